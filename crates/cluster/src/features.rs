@@ -21,6 +21,8 @@ pub const TRANSACTION_VERSION: &str = "transaction.version";
 pub const KRAFT_VERSION: &str = "kraft.version";
 /// A marker that is never finalized. A controller that advertises it is a Klamm controller.
 pub const KLAMM_CONTROLLER: &str = "klamm.controller";
+/// A marker that is never finalized. A broker that advertises it is a Klamm broker that can throttle replication.
+pub const KLAMM_BROKER: &str = "klamm.broker";
 /// A marker that is never finalized. A broker that advertises it was started with `klamm.durability=flushed`.
 pub const KLAMM_FLUSHED: &str = "klamm.flushed";
 
@@ -88,6 +90,12 @@ impl MetadataVersion {
     #[must_use]
     pub fn has_address_ranges(self) -> bool {
         self.0 >= 32
+    }
+
+    /// Returns whether controllers can be unregistered (from 4.4-IV2).
+    #[must_use]
+    pub fn has_controller_unregistration(self) -> bool {
+        self.0 >= 33
     }
 
     /// Returns whether records of this version can hold information that `earlier` cannot represent.

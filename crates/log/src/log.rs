@@ -141,6 +141,15 @@ impl Log {
         Ok(is_due)
     }
 
+    /// Rolls the active segment unless it is empty.
+    pub fn roll_now(&mut self, now: WallMs) -> Result<(), LogError> {
+        self.check_not_poisoned()?;
+        if self.active.size == 0 {
+            return Ok(());
+        }
+        self.roll(self.view.limits().end.offset, now)
+    }
+
     /// Begins a flush of everything appended so far, including index entries.
     pub fn begin_flush(&mut self) -> Result<FlushJob, LogError> {
         self.check_not_poisoned()?;

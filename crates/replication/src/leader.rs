@@ -72,6 +72,12 @@ impl Follower {
     fn is_caught_up(&self, now: MonoMs, end: Offset, lag_ms_max: u64) -> bool {
         self.end == Some(end) || self.caught_up_at.is_some_and(|at| now.since_ms(at) <= lag_ms_max)
     }
+
+    /// Whether the high watermark waits for this follower even outside the ISR. Without that, it could never catch up
+    /// with a fast producer.
+    fn is_about_to_join(&self, now: MonoMs, end: Offset, lag_ms_max: u64) -> bool {
+        self.is_isr_eligible && self.is_caught_up(now, end, lag_ms_max)
+    }
 }
 
 /// A proposed ISR, and whether it still has to be sent to the controller.
@@ -276,10 +282,7 @@ impl Leader {
         let mut new_watermark = local_end;
         for (node, follower) in &self.followers {
             let is_member = self.is_in_maximal_isr(*node);
-            // Also wait for a follower that is about to join. Otherwise it could never catch up with a fast
-            // producer.
-            let is_waited_for =
-                is_member || follower.is_isr_eligible && follower.is_caught_up(now, log_end, lag_ms_max);
+            let is_waited_for = is_member || follower.is_about_to_join(now, log_end, lag_ms_max);
             match follower.end {
                 Some(end) if is_waited_for => new_watermark = new_watermark.min(end),
                 None if is_member => return None,
@@ -299,6 +302,31 @@ impl Leader {
         }
         self.watermark = new_watermark;
         Some(new_watermark)
+    }
+
+    /// Whether follower `node` lacks committed records and the high watermark does not wait for it. Such a follower can
+    /// be throttled without delaying producers.
+    #[must_use]
+    pub fn is_catching_up(&self, node: NodeId, now: MonoMs, lag_ms_max: u64) -> bool {
+        let Some(follower) = self.followers.get(&node) else { return false };
+        follower.end.is_some_and(|end| end < self.watermark)
+            && !self.is_in_maximal_isr(node)
+            && !follower.is_about_to_join(now, self.end, lag_ms_max)
+    }
+
+    /// Chooses the follower from which a consumer should read `offset` (KIP-392). Among the members of the ISR that
+    /// have the offset and satisfy `is_near`, it is the one with the longest log.
+    #[must_use]
+    pub fn read_replica(&self, offset: Offset, is_near: &dyn Fn(NodeId) -> bool) -> Option<NodeId> {
+        let is_candidate = |(node, follower): &(&NodeId, &Follower)| {
+            let has_offset = follower.log_start <= offset && follower.end >= Some(offset);
+            has_offset && self.assignment.isr.contains(node) && is_near(**node)
+        };
+        self.followers
+            .iter()
+            .filter(is_candidate)
+            .max_by_key(|(_, follower)| follower.end)
+            .map(|(node, _)| *node)
     }
 
     /// Whether `node` is in the committed ISR or in the proposed one.

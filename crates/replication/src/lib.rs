@@ -3,6 +3,7 @@
 //! - [`leader`] tracks the followers, the ISR and the high watermark.
 //! - [`follower`] decides what a follower does with a fetch response.
 //! - [`session`] is the follower's side of an incremental fetch session.
+//! - [`throttle`] paces the replicas that are catching up.
 //! - [`copying`] has the checks that any replica applies to the data that it receives. Observers of the
 //!   metadata log use them too.
 
@@ -10,3 +11,4 @@ pub mod copying;
 pub mod follower;
 pub mod leader;
 pub mod session;
+pub mod throttle;

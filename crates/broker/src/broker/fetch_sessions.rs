@@ -229,6 +229,24 @@ impl FetchContext {
         }
     }
 
+    /// Returns true if the client has not been sent one of these high watermarks. Without a session, that is unknown.
+    pub(crate) fn has_unsent_watermark(
+        &self,
+        watermarks: &mut dyn Iterator<Item = (&FetchKey, i64)>,
+    ) -> bool {
+        let (Self::Full { session, .. } | Self::Incremental { session, .. }) = self else { return false };
+        let session = session.lock().expect("lock is not poisoned");
+        for (key, watermark) in watermarks {
+            let cached = session.positions.get(key).and_then(|position| session.order.get(position));
+            if cached
+                .is_some_and(|cached| cached.last_sent.is_none_or(|sent| sent.high_watermark < watermark))
+            {
+                return true;
+            }
+        }
+        false
+    }
+
     /// Returns true if the partition belongs in the response, and records what the client is sent.
     pub(crate) fn update_partition(&self, key: &FetchKey, result: PartitionFetchSummary) -> bool {
         let (session, is_incremental) = match self {
@@ -331,6 +349,7 @@ mod tests {
             current_leader_epoch: -1,
             last_fetched_epoch: -1,
             log_start_offset: -1,
+            omits_records: false,
         }
     }
 

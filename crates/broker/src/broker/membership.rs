@@ -1,13 +1,13 @@
 //! This broker's membership in a cluster: heartbeats, fencing and controlled shutdown.
 //!
 //! Heartbeats are sent at a fixed interval, with at most one in flight. A change of state is sent
-//! immediately, or right after the heartbeat in flight. Registration is not handled here, because it happens
-//! once at startup.
+//! immediately, or right after the heartbeat in flight. The broker registers at startup. It is registered
+//! again here only if an upgrade of `metadata.version` makes room for its log directories.
 
 use std::ops::Range;
 use std::sync::Arc;
 
-use klamm_cluster::controller::BrokerIdentity;
+use klamm_cluster::controller::{BrokerIdentity, RegisterBroker, requests};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::DirectoryId;
 use klamm_protocol::messages::broker_heartbeat::{BrokerHeartbeatRequest, BrokerHeartbeatResponse};
@@ -15,6 +15,7 @@ use klamm_protocol::time::MonoMs;
 use tokio::sync::watch;
 
 use crate::config::ControllerQuorum;
+use crate::kraft::client::ControllerClient;
 use crate::kraft::error::ControllerCallError;
 use crate::kraft::follower::FollowerHandle;
 use crate::kraft::remote::RemoteController;
@@ -77,6 +78,7 @@ impl Membership {
         controller: Arc<RemoteController<H>>,
         follower: FollowerHandle,
         dirs: Arc<LogDirs>,
+        registration: RegisterBroker,
         identity: BrokerIdentity,
         quorum: &ControllerQuorum,
     ) -> Self {
@@ -94,6 +96,7 @@ impl Membership {
             controller,
             follower,
             dirs,
+            registration,
             identity,
             interval_ms: quorum.heartbeat_interval_ms,
             dir_failure_timeout_ms: quorum.log_dir_failure_timeout_ms,
@@ -170,6 +173,7 @@ struct HeartbeatTask<H: Host> {
     controller: Arc<RemoteController<H>>,
     follower: FollowerHandle,
     dirs: Arc<LogDirs>,
+    registration: RegisterBroker,
     identity: BrokerIdentity,
     interval_ms: u64,
     /// How long a failed log directory may remain unreported to the controller.
@@ -203,6 +207,7 @@ impl<H: Host> HeartbeatTask<H> {
             if self.status_sender.borrow().may_stop || self.status_sender.borrow().fatal_error.is_some() {
                 return;
             }
+            self.register_directories(sent_at.plus_ms(self.interval_ms)).await;
             let interval_ms =
                 if desired_state == DesiredState::ShutDown { SHUTDOWN_INTERVAL_MS } else { self.interval_ms };
             tokio::select! { biased;
@@ -213,6 +218,36 @@ impl<H: Host> HeartbeatTask<H> {
                 true = async { observed.wait_for(|it| it.leader.is_some() && it.leader != controller).await.is_ok() } => {}
                 () = self.host.sleep_until(sent_at.plus_ms(interval_ms)) => {}
             }
+        }
+    }
+
+    /// Registers this process again if its registration predates log directories in the metadata (KIP-858). It keeps
+    /// its epoch and stays unfenced. A failed attempt is repeated after the next heartbeat.
+    async fn register_directories(&self, deadline: MonoMs) {
+        let image = self.controller.observed().borrow().image.clone();
+        let lacks_directories = image
+            .broker(self.identity.node)
+            .is_some_and(|broker| broker.epoch == self.identity.epoch && broker.directories.is_empty());
+        if !lacks_directories
+            || !image.metadata_version().has_directories()
+            || !self.status_sender.borrow().is_acknowledged
+        {
+            return;
+        }
+        let registration = RegisterBroker {
+            directories: self.dirs.online(),
+            cordoned: self.dirs.cordoned(),
+            ..self.registration.clone()
+        };
+        let controller = ControllerClient::Remote(self.controller.clone());
+        let result = controller
+            .call_with_deadline(&self.host, deadline, requests::register_broker(registration))
+            .await;
+        if let Ok(Err(error)) = result {
+            tracing::warn!(
+                error = error.code.name(),
+                "the controller rejected this broker's log directories"
+            );
         }
     }
 

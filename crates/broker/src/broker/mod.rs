@@ -6,6 +6,7 @@ pub(crate) mod fetch_sessions;
 pub(crate) mod membership;
 pub(crate) mod producer_ids;
 pub(crate) mod share_partitions;
+pub(crate) mod throttles;
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,6 +24,7 @@ use crate::broker::fetch_sessions::FetchSessions;
 use crate::broker::membership::Membership;
 use crate::broker::producer_ids::ProducerIds;
 use crate::broker::share_partitions::SharePartitionManager;
+use crate::broker::throttles::ReplicationBudgets;
 use crate::config::BrokerConfig;
 use crate::coordinator::BrokerCoordinators;
 use crate::kraft::client::ControllerClient;
@@ -92,6 +94,7 @@ pub struct Broker<H: Host> {
     pub(crate) dirs: Arc<LogDirs>,
     pub(crate) removals: Arc<Removals>,
     pub(crate) replicated_partitions: Arc<ReplicatedPartitions>,
+    pub(crate) replication_budgets: ReplicationBudgets,
     pub(crate) isr_changes: IsrChanges,
     pub(crate) coordinators: Arc<BrokerCoordinators<H>>,
     /// Rate-limits log messages about topics that clients request but that cannot be created.

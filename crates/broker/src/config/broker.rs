@@ -13,11 +13,12 @@ use klamm_protocol::ordered::CollectOrdered;
 
 use super::{
     consistency::{
-        check_groups, check_per_ip_overrides, check_quorum, has_authorizer, inter_broker_listener_name,
-        log_time_problem, node_id, queued_bytes,
+        check_groups, check_per_ip_overrides, check_quorum, has_authorizer, has_rack_aware_reads,
+        inter_broker_listener_name, log_time_problem, node_id, queued_bytes,
     },
     key_fetcher::KeyFetcher,
     listeners::{self, HostPort, Listener, ListenerSettings, SecurityProtocol, resolve_listeners},
+    metadata_log::MetadataLogLimits,
     problem::Problem,
     quorum::{
         ControllerQuorum, NodeRole, add_cluster_defaults, bootstrap_servers, node_role, replication_warning,
@@ -103,8 +104,10 @@ pub struct BrokerConfig {
     pub fetch_check_crcs: FetchCheckCrcs,
     /// `max.incremental.fetch.session.cache.slots`.
     pub max_incremental_fetch_session_cache_slots: i32,
-    /// `metadata.log.max.record.bytes.between.snapshots`.
-    pub metadata_snapshot_after_bytes: u64,
+    /// Whether `replica.selector.class` sends consumers to a replica in their rack.
+    pub has_rack_aware_reads: bool,
+    /// The limits of the metadata log.
+    pub metadata_log: MetadataLogLimits,
     /// `log.retention.check.interval.ms`.
     pub log_retention_check_interval_ms: u64,
     /// `log.initial.task.delay.ms`: the delay between startup and the first retention check.
@@ -267,10 +270,8 @@ impl BrokerConfig {
             },
             max_incremental_fetch_session_cache_slots: reader
                 .int("max.incremental.fetch.session.cache.slots"),
-            metadata_snapshot_after_bytes: u64::try_from(
-                reader.long("metadata.log.max.record.bytes.between.snapshots"),
-            )
-            .unwrap_or(u64::MAX),
+            has_rack_aware_reads: has_rack_aware_reads(&reader, &mut warnings),
+            metadata_log: MetadataLogLimits::read(&reader),
             log_retention_check_interval_ms: u64::try_from(reader.long("log.retention.check.interval.ms"))
                 .unwrap_or(1),
             log_initial_task_delay_ms: u64::try_from(reader.long("log.initial.task.delay.ms")).unwrap_or(0),

@@ -103,6 +103,19 @@ pub(super) fn has_authorizer(reader: &ConfigReader<'_>) -> Result<bool, Problem>
     }
 }
 
+/// Returns true if consumers are sent to a replica in their rack.
+pub(super) fn has_rack_aware_reads(reader: &ConfigReader<'_>, warnings: &mut Vec<String>) -> bool {
+    const RACK_AWARE: &str = "org.apache.kafka.common.replica.RackAwareReplicaSelector";
+    let Some(class) = reader.text("replica.selector.class") else { return false };
+    if class != RACK_AWARE {
+        warnings.push(format!(
+            "replica.selector.class: {class} is not supported, so consumers fetch from the leader; the only \
+             supported selector is {RACK_AWARE}"
+        ));
+    }
+    class == RACK_AWARE
+}
+
 /// Converts an error from `validate_log_times` into a problem that names the key to change.
 pub(super) fn log_time_problem(error: ConfigError) -> Problem {
     let text = error.to_string();

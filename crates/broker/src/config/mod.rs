@@ -7,11 +7,13 @@
 //! It opens no files or sockets. The caller supplies the text of each source, and a function that reads files
 //! for configuration providers.
 
+mod balancer;
 mod broker;
 mod consistency;
 mod key_fetcher;
 mod listeners;
 mod load;
+mod metadata_log;
 mod problem;
 mod providers;
 mod quorum;
@@ -22,6 +24,7 @@ mod sources;
 #[cfg(test)]
 mod page;
 
+pub(crate) use balancer::balancer_rate;
 pub use klamm_cluster::config::Durability;
 pub use klamm_protocol::properties::{MalformedEscape, Property, decode_text, parse_properties};
 pub(crate) use providers::placeholders;
@@ -31,6 +34,7 @@ pub use self::{
     key_fetcher::KeyFetcher,
     listeners::{HostPort, Listener, SecurityProtocol},
     load::{ConfigProblem, ConfigProblems, LoadedConfig, load},
+    metadata_log::MetadataLogLimits,
     quorum::{ControllerQuorum, VoterConfig},
     secrets::is_secret,
     sources::{FileReader, Origin, RawSetting, SourceError, Sources, env_var_to_key, is_cluster_id},

@@ -52,6 +52,7 @@ serve! {
     AddRaftVoter => voters::add;
     RemoveRaftVoter => voters::remove;
     UpdateRaftVoter => voters::update;
+    UnregisterController => voters::unregister;
     UpdateFeatures => voters::update_features;
     DescribeCluster => quorum::describe_cluster;
     ControllerRegistration => node_requests::register_controller;

@@ -9,6 +9,7 @@ mod auto_join;
 mod broker_liveness;
 mod connection;
 mod envelope;
+mod idle_records;
 mod node_requests;
 mod quorum;
 mod registration;
@@ -108,6 +109,7 @@ impl<H: Host> ControllerNode<H> {
         });
         host.spawn("controller registration", registration::run(node.clone(), registration));
         host.spawn("liveness", broker_liveness::run(node.clone()));
+        host.spawn("idle records", idle_records::run(node.clone()));
         host.spawn("auto-join", auto_join::run(node.clone(), voter, auto_join));
         if let Some(interval_ms) = node.config.leader_balance_interval_ms {
             host.spawn(

@@ -1,5 +1,5 @@
-//! Handlers for AddRaftVoter, RemoveRaftVoter and UpdateRaftVoter (KIP-853). UpdateFeatures is also handled
-//! here, because it can change `kraft.version`.
+//! Handlers for AddRaftVoter, RemoveRaftVoter and UpdateRaftVoter (KIP-853). UpdateFeatures and
+//! UnregisterController are also handled here, because they depend on the voters.
 
 use std::sync::Arc;
 
@@ -10,6 +10,9 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{DirectoryId, LeaderEpoch, NodeId};
 use klamm_protocol::messages::add_raft_voter::{AddRaftVoterRequest, AddRaftVoterResponse};
 use klamm_protocol::messages::remove_raft_voter::{RemoveRaftVoterRequest, RemoveRaftVoterResponse};
+use klamm_protocol::messages::unregister_controller::{
+    UnregisterControllerRequest, UnregisterControllerResponse,
+};
 use klamm_protocol::messages::update_features::{UpdateFeaturesRequest, UpdateFeaturesResponse};
 use klamm_protocol::messages::update_raft_voter::{UpdateRaftVoterRequest, UpdateRaftVoterResponse};
 use klamm_protocol::wire::WireStr;
@@ -83,6 +86,14 @@ impl<H: Host> ControllerNode<H> {
         ))
     }
 
+    async fn unregister(&self, node: NodeId) -> Result<(), ApiError> {
+        if self.observed.borrow().voters.all.iter().any(|voter| voter.node == node) {
+            let message = format!("Controller {node} is a voter; remove it from the quorum first");
+            return Err(ApiError::new(ErrorCode::InvalidRequest, message));
+        }
+        self.call_active(requests::unregister_controller(node)).await?
+    }
+
     async fn update_features(&self, command: UpdateFeatures) -> Result<(), ApiError> {
         if let Some(update) = command.updates.iter().find(|update| update.name == KRAFT_VERSION) {
             let dry_run = UpdateFeatures { validate_only: true, ..command.clone() };
@@ -149,6 +160,15 @@ pub(super) async fn update<H: Host>(
     let change = VoterChange::Update(voter, LeaderEpoch(request.current_leader_epoch));
     let (error_code, _) = error_code_and_message(node.change_voters(request.cluster_id, change).await);
     UpdateRaftVoterResponse { error_code, ..Default::default() }
+}
+
+pub(super) async fn unregister<H: Host>(
+    node: Arc<ControllerNode<H>>,
+    request: UnregisterControllerRequest,
+) -> UnregisterControllerResponse {
+    let (error_code, error_message) =
+        error_code_and_message(node.unregister(NodeId(request.controller_id)).await);
+    UnregisterControllerResponse { error_code, error_message, ..Default::default() }
 }
 
 pub(super) async fn update_features<H: Host>(

@@ -8,12 +8,16 @@
 //! (`super::replica_fetch`). Kafka's debugging consumer, which has replica id -2, also reads up to the log
 //! end offset.
 //!
+//! A consumer that names its rack may be sent to a follower (`super::read_replicas`), which serves it up to its own
+//! high watermark.
+//!
 //! A quota reduces the size of a response and makes the client wait afterwards. A response is empty only if
 //! it is the first on a connection whose quota is already exceeded (ADR 0024).
 //!
 //! - Version 5: the log start offset.
 //! - Version 7: fetch sessions (KIP-227).
 //! - Version 9: leader epochs (KIP-320).
+//! - Version 11: the consumer's rack (KIP-392).
 //! - Version 12: flexible encoding and diverging epochs.
 //! - Version 13: topic ids (KIP-516).
 //! - Version 15: replica state (KIP-903).
@@ -35,7 +39,8 @@ use klamm_protocol::time::MonoMs;
 use klamm_protocol::wire::Records;
 
 use super::context::RequestContext;
-use super::{leader_hints, replica_fetch};
+use super::replica_fetch::{self, FetchThrottle};
+use super::{leader_hints, read_replicas};
 use crate::broker::Broker;
 use crate::broker::account::FetchPayment;
 use crate::broker::fetch_sessions::{
@@ -88,9 +93,10 @@ pub(crate) fn handle<H: Host>(cx: RequestContext<H>, mut frame: Frame) -> Handle
             .min(quota_bytes),
         uses_topic_ids: cx.version >= 13,
         checks_always: broker.config.fetch_check_crcs == FetchCheckCrcs::Always,
+        // A consumer without a rack reaches a follower only by mistake, and would trust its errors like a leader's.
+        may_read_followers: !is_replica && !request.rack_id.is_empty(),
     };
-    // A minimum above the maximum could never be reached, so every fetch would wait.
-    let min_bytes = u64::try_from(request.min_bytes).unwrap_or(0).min(limits.bytes_max);
+    let min_bytes = u64::try_from(request.min_bytes).unwrap_or(0);
     let max_wait_ms = u64::try_from(request.max_wait_ms).unwrap_or(0);
     let session = session_request(broker, &request, cx.version);
     let random_id = || (broker.host.random() & 0x7fff_ffff) as i32;
@@ -114,11 +120,28 @@ pub(crate) fn handle<H: Host>(cx: RequestContext<H>, mut frame: Frame) -> Handle
         .unwrap_or_default();
     let rejected = if is_replica && denied.is_empty() {
         let epoch = BrokerEpoch(request.replica_state.replica_epoch);
-        replica_fetch::record_positions(broker, NodeId(replica_id), epoch, &partitions, limits.uses_topic_ids)
+        replica_fetch::record_positions(broker, NodeId(replica_id), epoch, &partitions, limits)
     } else {
         denied
     };
-    let fetch = PendingFetch { meta, context, partitions, limits, min_bytes, is_replica, rejected };
+    let mut fetch = PendingFetch {
+        meta,
+        context,
+        partitions,
+        limits,
+        min_bytes,
+        is_replica,
+        awaits_watermarks: is_replica && broker.config.has_rack_aware_reads,
+        rejected,
+        redirected: BTreeMap::new(),
+        throttle: None,
+    };
+    if is_replica {
+        fetch.throttle = FetchThrottle::hold(broker, NodeId(replica_id), &mut fetch.partitions, limits);
+    } else if limits.may_read_followers && replica_id != DEBUGGING_CONSUMER_ID {
+        fetch.redirected = read_replicas::redirect(&cx, &request.rack_id, &mut fetch.partitions, limits);
+        fetch.redirected.retain(|position, _| !fetch.rejected.contains_key(position));
+    }
     let result = fetch.read(broker);
     if result.from_disk.is_empty() && (max_wait_ms == 0 || fetch.is_satisfied(&result)) {
         return fetch.respond(&cx, result);
@@ -153,14 +176,21 @@ struct PendingFetch {
     partitions: Vec<(FetchKey, FetchParams)>,
     limits: ReadLimits,
     min_bytes: u64,
-
     is_replica: bool,
+    /// Whether a new high watermark ends the wait. A follower needs it immediately if it has consumers of its own.
+    awaits_watermarks: bool,
     /// The partitions that fail without being read, by their index in `partitions`.
     rejected: BTreeMap<usize, ErrorCode>,
+    /// The followers that the consumer should read from instead, by index in `partitions`.
+    redirected: BTreeMap<usize, NodeId>,
+    throttle: Option<FetchThrottle>,
 }
 
 impl PendingFetch {
-    fn read<H: Host>(&self, broker: &Broker<H>) -> ReadResult {
+    fn read<H: Host>(&mut self, broker: &Broker<H>) -> ReadResult {
+        if let Some(throttle) = &mut self.throttle {
+            throttle.release(broker.host.mono(), &mut self.partitions, &mut self.limits);
+        }
         let mut result = plan::read_all(&broker.topics.load(), &self.partitions, self.limits);
         for (index, error) in &self.rejected {
             result.reject(*index, *error);
@@ -170,7 +200,46 @@ impl PendingFetch {
 
     fn is_satisfied(&self, result: &ReadResult) -> bool {
         let are_all_unknown = result.unknown_count == self.partitions.len();
-        are_all_unknown || result.is_urgent || result.bytes >= self.min_bytes
+        are_all_unknown
+            || result.is_urgent
+            || self.missing_bytes(result) == 0
+            || !self.redirected.is_empty()
+            || self.awaits_watermarks && self.has_unsent_watermark(result)
+    }
+
+    fn missing_bytes(&self, result: &ReadResult) -> u64 {
+        // A minimum above the maximum could never be reached, so every fetch would wait.
+        self.min_bytes.min(self.limits.bytes_max).saturating_sub(result.bytes)
+    }
+
+    fn has_unsent_watermark(&self, result: &ReadResult) -> bool {
+        let reads = self.partitions.iter().zip(&result.partitions);
+        let mut watermarks =
+            reads.filter_map(|((key, _), read)| Some((key, read.limits?.high_watermark.offset.0)));
+        self.context.has_unsent_watermark(&mut watermarks)
+    }
+
+    /// Reads again, including the records that must come from disk.
+    async fn read_again<H: Host>(&mut self, cx: &RequestContext<H>) -> ReadResult {
+        let result = self.read(&cx.broker);
+        self.read_cold(cx, result).await
+    }
+
+    /// Registers `wait` with every partition whose growth can complete this fetch.
+    fn register<H: Host>(&self, broker: &Broker<H>, wait: &Arc<FetchWait>) {
+        let index = broker.topics.load();
+        for (key, _) in self.partitions.iter().filter(|(_, params)| !params.omits_records) {
+            let Ok(partition) = plan::find(&index, key, self.limits) else { continue };
+            if self.is_replica {
+                partition.replica_waiters.register(wait);
+            }
+            if !self.is_replica || self.awaits_watermarks {
+                partition.waiters.register(wait);
+            }
+            if !self.is_replica && partition.is_leader() {
+                partition.expedite_commit(&broker.host);
+            }
+        }
     }
 
     /// Completes `result` by reading the records that must come from disk.
@@ -185,7 +254,7 @@ impl PendingFetch {
     }
 
     async fn wait<H: Host>(
-        self,
+        mut self,
         cx: &RequestContext<H>,
         result: ReadResult,
         mut deadline: MonoMs,
@@ -195,47 +264,41 @@ impl PendingFetch {
         let mut result = self.read_cold(cx, result).await;
         let unknown_count = result.unknown_count;
         // If a topic is deleted during the wait, the response is sent immediately.
-        let is_done = |result: &ReadResult| {
-            self.is_satisfied(result) || result.unknown_count > unknown_count || broker.is_stopping()
+        let is_done = |fetch: &Self, result: &ReadResult| {
+            fetch.is_satisfied(result) || result.unknown_count > unknown_count || broker.is_stopping()
         };
-        while !is_done(&result) && broker.host.mono() < deadline {
-            let missing_bytes = self.min_bytes - result.bytes;
-            let wait = FetchWait::new(i64::try_from(missing_bytes).unwrap_or(i64::MAX));
-            {
-                let index = broker.topics.load();
-                for (key, _) in &self.partitions {
-                    match plan::find(&index, key, self.limits.uses_topic_ids) {
-                        Ok(partition) if self.is_replica => partition.replica_waiters.register(&wait),
-                        Ok(partition) => {
-                            partition.waiters.register(&wait);
-                            partition.expedite_commit(&broker.host);
-                        }
-                        Err(_) => {}
-                    }
-                }
-            }
+        while !is_done(&self, &result) && broker.host.mono() < deadline {
+            let wait = FetchWait::new(i64::try_from(self.missing_bytes(&result)).unwrap_or(i64::MAX));
+            self.register(broker, &wait);
             // Read again. Records that arrived between the last read and the registration did not wake this
             // fetch, but they count towards `min_bytes`.
             let known_bytes = result.bytes;
-            result = self.read_cold(cx, self.read(broker)).await;
-            if is_done(&result) {
+            result = self.read_again(cx).await;
+            if is_done(&self, &result) {
                 break;
             }
             wait.add_available(result.bytes.saturating_sub(known_bytes));
             // Release the read buffer, which other requests may need during the wait.
             drop(result);
+            let next_release = self.throttle.as_ref().and_then(FetchThrottle::next_release);
             tokio::select! { biased;
                 () = wait.ready() => {}
-                () = broker.host.sleep_until(deadline) => {}
+                () = broker.host.sleep_until(next_release.map_or(deadline, |at| at.min(deadline))) => {}
                 () = evicted(reservation.as_ref()) => deadline = broker.host.mono(),
             }
-            result = self.read_cold(cx, self.read(broker)).await;
+            result = self.read_again(cx).await;
         }
         self.respond(cx, result)
     }
 
-    fn respond<H: Host>(&self, cx: &RequestContext<H>, result: ReadResult) -> HandlerOutcome {
+    fn respond<H: Host>(&self, cx: &RequestContext<H>, mut result: ReadResult) -> HandlerOutcome {
         let broker = &cx.broker;
+        if self.is_replica {
+            replica_fetch::drop_partial_batches(&self.partitions, &mut result);
+        }
+        if let Some(throttle) = &self.throttle {
+            throttle.record(&result, broker.host.mono());
+        }
         let payment = if self.is_replica {
             FetchPayment::Afterwards { throttle_ms: 0 }
         } else {
@@ -248,8 +311,9 @@ impl PendingFetch {
         let mut regions: VecDeque<OutPart> = VecDeque::new();
         let mut responses: Vec<FetchableTopicResponse> = Vec::new();
         let mut has_error = false;
-        for ((key, _), read) in self.partitions.iter().zip(result.partitions) {
-            if !self.context.update_partition(key, session_summary(&read)) {
+        for (position, ((key, _), read)) in self.partitions.iter().zip(result.partitions).enumerate() {
+            let read_replica = self.redirected.get(&position);
+            if !self.context.update_partition(key, session_summary(&read, read_replica.is_some())) {
                 continue;
             }
             let is_same_topic = responses.last().is_some_and(|last| {
@@ -266,7 +330,8 @@ impl PendingFetch {
                     ..Default::default()
                 });
             }
-            let data = partition_data(key, read, &mut regions);
+            let mut data = partition_data(key, read, &mut regions);
+            data.preferred_read_replica = read_replica.map_or(-1, |node| node.0);
             has_error |= data.error_code != ErrorCode::None.code();
             if let Some(last) = responses.last_mut() {
                 last.partitions.push(data);
@@ -324,6 +389,7 @@ fn session_request<H: Host>(broker: &Broker<H>, request: &FetchRequest, version:
                 current_leader_epoch: partition.current_leader_epoch,
                 last_fetched_epoch: partition.last_fetched_epoch,
                 log_start_offset: partition.log_start_offset,
+                omits_records: false,
             };
             (key, params)
         }));
@@ -355,10 +421,10 @@ fn session_request<H: Host>(broker: &Broker<H>, request: &FetchRequest, version:
     }
 }
 
-fn session_summary(read: &PartitionRead) -> PartitionFetchSummary {
+fn session_summary(read: &PartitionRead, is_redirected: bool) -> PartitionFetchSummary {
     PartitionFetchSummary {
         has_records: read.region.is_some(),
-        must_send: read.error != ErrorCode::None || read.diverging.is_some(),
+        must_send: read.error != ErrorCode::None || read.diverging.is_some() || is_redirected,
         is_error: read.error != ErrorCode::None,
         high_watermark: read.limits.map_or(-1, |limits| limits.high_watermark.offset.0),
         log_start_offset: read.limits.map_or(-1, |limits| limits.log_start.0),

@@ -55,6 +55,7 @@ forwarded! {
     AlterUserScramCredentials => alter_user_scram_credentials::AlterUserScramCredentialsResponse;
     UpdateFeatures => update_features::UpdateFeaturesResponse;
     UnregisterBroker => unregister_broker::UnregisterBrokerResponse;
+    UnregisterController => unregister_controller::UnregisterControllerResponse;
     AddRaftVoter => add_raft_voter::AddRaftVoterResponse;
     RemoveRaftVoter => remove_raft_voter::RemoveRaftVoterResponse;
 }

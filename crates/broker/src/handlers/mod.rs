@@ -63,6 +63,7 @@ mod offset_delete;
 mod offset_fetch;
 mod offset_for_leader_epoch;
 mod partition_reassignments;
+mod read_replicas;
 mod replica_fetch;
 pub(crate) mod sasl;
 mod share_acknowledge;

@@ -1,4 +1,4 @@
-//! Updates the leader's view of a follower from the follower's fetch request.
+//! The parts of Fetch that apply only to followers: tracking their progress, and throttling them.
 //!
 //! The follower's fetch offset is recorded as soon as the request arrives. An offset that is outside the
 //! leader's log, or on a diverged part of the follower's, is never recorded.
@@ -8,12 +8,14 @@ use std::sync::Arc;
 
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{BrokerEpoch, LeaderEpoch, NodeId, Offset};
+use klamm_protocol::time::MonoMs;
 use klamm_replication::leader::ReplicaFetch;
 
 use crate::broker::Broker;
+use crate::broker::throttles::{Limit, Side, Throttles};
 use klamm_host::Host;
 use klamm_storage::partition::Partition;
-use klamm_storage::read::plan::{self, FetchKey, FetchParams, check_leader_epoch};
+use klamm_storage::read::plan::{self, FetchKey, FetchParams, ReadLimits, ReadResult, check_leader_epoch};
 
 /// The broker epoch of a follower that does not send one.
 const NO_EPOCH: BrokerEpoch = BrokerEpoch(-1);
@@ -25,7 +27,7 @@ pub(super) fn record_positions<H: Host>(
     node: NodeId,
     epoch: BrokerEpoch,
     partitions: &[(FetchKey, FetchParams)],
-    uses_topic_ids: bool,
+    limits: ReadLimits,
 ) -> BTreeMap<usize, ErrorCode> {
     // ISR eligibility and the broker epoch must be read from the same image.
     let index = broker.topics.load();
@@ -35,7 +37,7 @@ pub(super) fn record_positions<H: Host>(
         epoch != NO_EPOCH && image.broker(node).is_some_and(|registration| registration.epoch > epoch);
     let mut errors = BTreeMap::new();
     for (position, (key, params)) in partitions.iter().enumerate() {
-        let Ok(partition) = plan::find(&index, key, uses_topic_ids) else { continue };
+        let Ok(partition) = plan::find(&index, key, limits) else { continue };
         if check_leader_epoch(&partition, params.current_leader_epoch).is_err()
             || !is_on_log(&partition, params)
         {
@@ -75,4 +77,93 @@ fn is_on_log(partition: &Partition, params: &FetchParams) -> bool {
     is_in_range
         && epoch_end.leader_epoch.0 == params.last_fetched_epoch
         && epoch_end.end_offset.0 >= params.fetch_offset
+}
+
+/// The leader's throttles for one fetch request.
+///
+/// A partition whose follower is catching up returns no records until its budget allows it. That time is fixed when the
+/// request arrives, so all followers that wait for a budget get a turn.
+pub(super) struct FetchThrottle {
+    throttles: Throttles,
+    partitions: Vec<ThrottledPartition>,
+}
+
+struct ThrottledPartition {
+    /// The partition's position in the request.
+    position: usize,
+    limit: Limit,
+    is_catching_up: bool,
+    /// Set while the partition's records are held back.
+    held_until: Option<MonoMs>,
+}
+
+impl FetchThrottle {
+    /// Holds back the throttled partitions of a request from `follower`. Returns `None` if no rate is set.
+    pub(super) fn hold<H: Host>(
+        broker: &Broker<H>,
+        follower: NodeId,
+        requested: &mut [(FetchKey, FetchParams)],
+        limits: ReadLimits,
+    ) -> Option<Self> {
+        let throttles = broker.throttles(Side::Leader(follower))?;
+        let index = broker.topics.load();
+        let now = broker.host.mono();
+        let mut partitions = Vec::new();
+        for (position, (key, params)) in requested.iter_mut().enumerate() {
+            let Ok(partition) = plan::find(&index, key, limits) else { continue };
+            let Some(limit) = throttles.limit(&partition) else { continue };
+            // A follower that has to truncate its log must learn that without delay.
+            let is_catching_up =
+                partition.is_follower_catching_up(follower, now) && is_on_log(&partition, params);
+            let held_until = is_catching_up.then(|| throttles.ready_at(limit, now));
+            params.omits_records = is_catching_up;
+            partitions.push(ThrottledPartition { position, limit, is_catching_up, held_until });
+        }
+        Some(Self { throttles, partitions })
+    }
+
+    /// Returns when the next partition that is held back may be read.
+    pub(super) fn next_release(&self) -> Option<MonoMs> {
+        self.partitions.iter().filter_map(|partition| partition.held_until).min()
+    }
+
+    /// Lets the partitions whose time has come be read, and reduces the response to the size that their rate allows.
+    pub(super) fn release(
+        &mut self,
+        now: MonoMs,
+        requested: &mut [(FetchKey, FetchParams)],
+        limits: &mut ReadLimits,
+    ) {
+        for partition in &mut self.partitions {
+            if partition.held_until.take_if(|until| *until <= now).is_some() {
+                requested[partition.position].1.omits_records = false;
+                limits.bytes_max = limits.bytes_max.min(partition.limit.rate.response_bytes_max());
+            }
+        }
+    }
+
+    /// Counts the records of the response against the budgets.
+    pub(super) fn record(&self, result: &ReadResult, now: MonoMs) {
+        for partition in &self.partitions {
+            if let Some(region) = &result.partitions[partition.position].region {
+                self.throttles.record(
+                    partition.limit,
+                    region.len_bytes.into(),
+                    partition.is_catching_up,
+                    now,
+                );
+            }
+        }
+    }
+}
+
+/// Removes incomplete batches from the partitions in which the follower is behind. In the small responses of a throttled
+/// follower, they would waste up to half of the budget.
+pub(super) fn drop_partial_batches(requested: &[(FetchKey, FetchParams)], result: &mut ReadResult) {
+    for (position, (_, params)) in requested.iter().enumerate() {
+        let limits = result.partitions[position].limits;
+        if limits.is_some_and(|limits| params.fetch_offset < limits.high_watermark.offset.0) {
+            result.drop_partial_batch(position);
+        }
+    }
 }

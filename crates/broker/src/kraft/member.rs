@@ -10,6 +10,7 @@
 //! **Invariants:** [`Action`]s are performed in order. A failed write ends the task.
 
 mod actions;
+mod compaction;
 mod lineage;
 mod requests;
 mod status;
@@ -42,8 +43,10 @@ use super::history;
 use super::observed::ObservedCluster;
 use super::replica::MetadataReplica;
 pub(crate) use super::replica::SoleCopy;
+use crate::config::MetadataLogLimits;
 use crate::peers::connection::IdlePeers;
 use crate::security::OutboundIdentity;
+use compaction::CompactionTimers;
 use klamm_host::{Host, Pool};
 use klamm_storage::log_dirs::LogDirs;
 use requests::{LoggedProblems, QuorumClient, QuorumRequestError};
@@ -63,8 +66,7 @@ pub(crate) struct MetadataLogSettings {
     pub(crate) identity: OutboundIdentity,
     /// The reserve file of the log directory.
     pub(crate) reserve: Arc<Reserve>,
-    /// `metadata.log.max.record.bytes.between.snapshots`.
-    pub(crate) snapshot_after_bytes: u64,
+    pub(crate) limits: MetadataLogLimits,
     /// `controller.quorum.request.timeout.ms`.
     pub(crate) request_timeout_ms: u64,
 }
@@ -108,7 +110,7 @@ pub async fn observe<H: Host>(
         dir,
         identity,
         reserve,
-        snapshot_after_bytes,
+        limits: MetadataLogLimits { snapshot_after_bytes, ..MetadataLogLimits::default() },
         request_timeout_ms: REQUEST_TIMEOUT_MS,
     };
     let (member, observed) = MemberTask::open(host, observer_member_settings(settings), log, None).await?;
@@ -198,6 +200,7 @@ struct MemberTask<H: Host> {
     /// The history that this log is bound to.
     history: Option<HistoryId>,
     last_written_at: WallMs,
+    timers: CompactionTimers,
     /// Set if this node is a controller.
     controller: Option<ControllerOptions>,
     bootstrap: Option<Vec<MetadataRecord>>,
@@ -250,9 +253,11 @@ impl<H: Host> MemberTask<H> {
         let may_join = is_controller && standalone.is_none();
         let sole_copy = standalone.map(|standalone| standalone.log);
         let reserve = log.reserve.clone();
+        let limits = log.limits;
         let open = move || {
             let history = history::read(&*disk, &dir)?;
-            let (mut replica, image) = MetadataReplica::open(disk, dir, reserve, voters, sole_copy, now)?;
+            let (mut replica, image) =
+                MetadataReplica::open(disk, dir, reserve, limits, voters, sole_copy, now)?;
             let election = replica.election()?;
             let is_new = election.is_none() && replica.end() == Offset(0);
             let initial_election = ElectionState { epoch: LeaderEpoch(0), leader: None, voted: None };
@@ -281,6 +286,7 @@ impl<H: Host> MemberTask<H> {
             cluster_id,
             history,
             last_written_at: now,
+            timers: CompactionTimers::new(host.mono()),
             controller,
             bootstrap,
             active: watch::Sender::new(None),
@@ -333,8 +339,8 @@ impl<H: Host> MemberTask<H> {
             if stop_deadline.is_some() && !must_keep_voting {
                 return Ok(self.replica);
             }
-            let deadline =
-                stop_deadline.map_or(self.member.deadline(), |stop_at| self.member.deadline().min(stop_at));
+            let deadline = self.member.deadline().min(self.compaction_deadline());
+            let deadline = stop_deadline.map_or(deadline, |stop_at| deadline.min(stop_at));
             let log = self.active.borrow().as_ref().map(|active| active.log.clone());
             let decided = async {
                 match log {
@@ -426,7 +432,7 @@ impl<H: Host> MemberTask<H> {
         self = self.bind_history().await?;
         self.publish(!committed.is_empty());
         self.update_active_controller();
-        self.write_snapshot_if_due().await
+        self.compact_if_due().await
     }
 
     async fn offload(
@@ -573,26 +579,6 @@ impl<H: Host> MemberTask<H> {
     fn apply_committed(&mut self, batch: &DecodedBatch) {
         apply(&mut self.replay, batch);
         self.last_written_at = WallMs(batch.max_timestamp_ms);
-    }
-
-    async fn write_snapshot_if_due(self) -> Result<Self, MetadataError> {
-        if self.replica.bytes_since_snapshot() < self.log.snapshot_after_bytes
-            || self.replay.is_in_transaction()
-        {
-            return Ok(self);
-        }
-        self.offload(|this| {
-            let image = this.replay.stable_image().clone();
-            match this.replica.write_snapshot(&image, this.last_written_at, this.host.wall()) {
-                // The log still has every record, so the next start only has to replay more of it.
-                Err(error) if this.replica.is_intact() => {
-                    tracing::warn!(%error, "failed to write a metadata snapshot")
-                }
-                written => written?,
-            }
-            Ok(())
-        })
-        .await
     }
 }
 

@@ -39,6 +39,7 @@ use klamm_quorum::observer::LogChange;
 use super::error::{MetadataError, io_error};
 use super::inspect::read_bootstrap;
 use super::snapshots::{self, SNAPSHOT_BYTES_MAX, Snapshot, file_names, newest_checkpoint, read_checkpoint};
+use crate::config::MetadataLogLimits;
 use klamm_storage::log_dirs::log_report;
 
 mod leader;
@@ -89,6 +90,7 @@ impl MetadataReplica {
         disk: Arc<dyn Disk>,
         dir: PathBuf,
         reserve: Arc<Reserve>,
+        limits: MetadataLogLimits,
         static_voters: Option<Vec<Voter>>,
         sole_copy: Option<SoleCopy>,
         now: WallMs,
@@ -111,7 +113,11 @@ impl MetadataReplica {
             disk: disk.clone(),
             dir: dir.clone(),
             topic_id: METADATA_TOPIC_ID,
-            config: LogConfig::default(),
+            config: LogConfig {
+                segment_bytes: limits.segment_bytes,
+                segment_ms: limits.segment_ms,
+                ..LogConfig::default()
+            },
             recovery_point: Offset(0),
             log_start: Offset(0),
             high_watermark: None,
@@ -277,22 +283,49 @@ impl MetadataReplica {
         last_written_at: WallMs,
         now: WallMs,
     ) -> Result<(), MetadataError> {
+        // Reset the counter first, so that a failed write is not retried until the next snapshot is due.
+        self.bytes_since_snapshot = 0;
         let end_offset = image.next_offset();
         let Some(epoch) = self.log.view().epoch_for_offset(Offset(end_offset.0 - 1)) else { return Ok(()) };
         let id = CheckpointId { end_offset, epoch };
-        // Reset the counter first, so that a failed write is not retried until the next snapshot is due.
-        self.bytes_since_snapshot = 0;
         let snapshot = Snapshot { id, image, last_written_at, quorum: &self.quorum };
         snapshots::write(&*self.disk, &self.dir, &snapshot, now)?;
         self.start = self.snapshot.replace(id);
-        let committed = self
-            .log
-            .view()
-            .position_of(end_offset)
-            .map_err(|error| io_error("read", &self.dir, std::io::Error::other(error)))?;
-        self.log.view().raise_high_watermark(committed);
+        self.mark_committed(end_offset)?;
+        // The previous snapshot stays as a fallback, in case the new one is unreadable.
         let start = self.start.map_or(Offset(0), |start| start.end_offset);
-        snapshots::delete_obsolete(&*self.disk, &self.dir, &mut self.log, start)
+        snapshots::delete_before(&*self.disk, &self.dir, &mut self.log, start)?;
+        // Only whole segments can be deleted.
+        Ok(self.log.roll_now(now)?)
+    }
+
+    /// Deletes everything before the newest snapshot if the log exceeds its retention `limits`.
+    pub(crate) fn apply_retention(
+        &mut self,
+        limits: MetadataLogLimits,
+        now: WallMs,
+    ) -> Result<(), MetadataError> {
+        let Some(newest) = self.snapshot else { return Ok(()) };
+        if !snapshots::is_fallback_expired(&*self.disk, &self.dir, self.log.view().size_bytes(), limits, now)?
+        {
+            return Ok(());
+        }
+        // The snapshot is about to become the only copy of its records.
+        let path = self.dir.join(newest.file_name());
+        read_checkpoint(&*self.disk, &path)?.map_err(|source| MetadataError::Snapshot { path, source })?;
+        self.mark_committed(newest.end_offset)?;
+        self.start = Some(newest);
+        snapshots::delete_before(&*self.disk, &self.dir, &mut self.log, newest.end_offset)
+    }
+
+    /// Allows the log to delete the records below `end`.
+    fn mark_committed(&self, end: Offset) -> Result<(), MetadataError> {
+        let view = self.log.view();
+        let position = view
+            .position_of(end)
+            .map_err(|error| io_error("read", &self.dir, std::io::Error::other(error)))?;
+        view.raise_high_watermark(position);
+        Ok(())
     }
 
     /// Closes the log.

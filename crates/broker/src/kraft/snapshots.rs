@@ -16,11 +16,10 @@ use klamm_protocol::ids::Offset;
 use klamm_protocol::time::WallMs;
 
 use super::error::{MetadataError, io_error};
+use crate::config::MetadataLogLimits;
 
 /// The maximum size of a snapshot that is read. A million partitions take a tenth of this.
 pub(super) const SNAPSHOT_BYTES_MAX: u64 = 2 << 30;
-/// The number of snapshots to keep: the newest one, and a fallback in case that is unreadable.
-const SNAPSHOTS_KEPT: usize = 2;
 
 /// The contents of a snapshot that is about to be written.
 pub(super) struct Snapshot<'a> {
@@ -51,8 +50,8 @@ pub(super) fn write(
     Ok(())
 }
 
-/// Deletes the log below `end`, which must be the end offset of a snapshot, and deletes old snapshots.
-pub(super) fn delete_obsolete(
+/// Deletes the records and the snapshots that precede the snapshot with the end offset `end`.
+pub(super) fn delete_before(
     disk: &dyn Disk,
     dir: &Path,
     log: &mut Log,
@@ -63,11 +62,31 @@ pub(super) fn delete_obsolete(
     removal.mark_deleted(true)?;
     removal.unlink()?;
     let ids = checkpoints(disk, dir)?;
-    for old in ids.iter().rev().skip(SNAPSHOTS_KEPT) {
+    for old in ids.iter().filter(|id| id.end_offset < end) {
         let path = dir.join(old.file_name());
         disk.remove_file(&path).map_err(|source| io_error("remove", &path, source))?;
     }
     Ok(())
+}
+
+/// Returns true if there is a snapshot besides the newest, and it exceeds a retention limit.
+pub(super) fn is_fallback_expired(
+    disk: &dyn Disk,
+    dir: &Path,
+    log_bytes: u64,
+    limits: MetadataLogLimits,
+    now: WallMs,
+) -> Result<bool, MetadataError> {
+    let mut files = Vec::new();
+    for id in checkpoints(disk, dir)? {
+        let path = dir.join(id.file_name());
+        files.push(disk.metadata(&path).map_err(|source| io_error("read", &path, source))?);
+    }
+    let [.., fallback, _] = &files[..] else { return Ok(false) };
+    let total_bytes = log_bytes + files.iter().map(|file| file.len_bytes).sum::<u64>();
+    let age_ms = now.0.saturating_sub(fallback.modified_ms);
+    Ok(limits.retention_bytes.is_some_and(|max| total_bytes > max)
+        || limits.retention_ms.is_some_and(|max| age_ms > max))
 }
 
 /// Returns the ids of all snapshots in `dir`, oldest first.

@@ -133,6 +133,7 @@ impl<H: Host> Broker<H> {
             dirs,
             removals: Arc::default(),
             replicated_partitions: shared,
+            replication_budgets: Default::default(),
             isr_changes: IsrChanges::default(),
             coordinators,
             creation_log_throttle: ErrorThrottle::default(),

@@ -155,6 +155,9 @@ fn describe_change(frame: &Frame) -> Option<String> {
             })
         }
         ApiKey::UnregisterBroker => decode!(unregister_broker::UnregisterBrokerRequest).broker_id.to_string(),
+        ApiKey::UnregisterController => {
+            decode!(unregister_controller::UnregisterControllerRequest).controller_id.to_string()
+        }
         ApiKey::AddRaftVoter => decode!(add_raft_voter::AddRaftVoterRequest).voter_id.to_string(),
         ApiKey::RemoveRaftVoter => decode!(remove_raft_voter::RemoveRaftVoterRequest).voter_id.to_string(),
         ApiKey::RenewDelegationToken | ApiKey::ExpireDelegationToken => String::new(),

@@ -1,5 +1,5 @@
-//! The replica fetchers, which copy partitions from their leaders with one task and one connection per
-//! leader.
+//! The replica fetchers, which copy partitions from their leaders with two tasks and connections per leader:
+//! one for the partitions that are in sync, and one for those that are catching up (see [`lanes`]).
 //!
 //! For a topic whose records are committed only once they are flushed, the fetcher flushes before the next
 //! fetch, so the offset that it reports to the leader is durable. One flush round covers all partitions of a
@@ -10,7 +10,9 @@
 //!
 //! **Invariant:** a failure in one partition does not delay any other.
 
+mod lanes;
 mod offsets;
+mod response;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -18,31 +20,30 @@ use std::sync::{Arc, Mutex};
 use futures_util::future::join_all;
 use klamm_cluster::controller::BrokerIdentity;
 use klamm_protocol::error_code::ErrorCode;
-use klamm_protocol::ids::{LeaderEpoch, NodeId, Offset, PartitionIndex, TopicId};
+use klamm_protocol::ids::{LeaderEpoch, NodeId, Offset};
 use klamm_protocol::messages::fetch::{
-    FetchPartition, FetchRequest, FetchResponse, FetchTopic, ForgottenTopic, PartitionData, ReplicaState,
+    FetchPartition, FetchRequest, FetchResponse, FetchTopic, ForgottenTopic, ReplicaState,
 };
 use klamm_protocol::time::MonoMs;
 use klamm_protocol::wire::Request;
-use klamm_replication::follower::{self, FetchPosition, FollowerLog, LeaderResponse, Step};
+use klamm_replication::follower::FetchPosition;
 use klamm_replication::session::Session;
 use tokio::sync::watch;
 
+use self::lanes::{Lane, Lanes, Share};
 use crate::broker::Broker;
+use crate::broker::throttles::{Side, Throttles};
 use crate::peers::connection::{Peer, PeerError, with_timeout};
 use klamm_host::Host;
-use klamm_storage::log_dirs::Truncation;
 use klamm_storage::partition::Partition;
-use klamm_storage::partition::follower::LeaderData;
-use klamm_storage::retention::delete_delay_ms;
 use klamm_storage::shared::{Key, Partitions};
 
 /// The first version with topic ids.
 const FETCH_VERSION_MIN: i16 = 13;
-/// The retry delay when the leader has not yet learned that it leads the partition.
-const NOT_LEADER_RETRY_MS: u64 = 20;
+/// How long a fetch waits for records while a partition changes lanes.
+const HANDOVER_WAIT_MS: u64 = 5;
 
-/// Spawns one fetcher task for each leader, until the broker stops.
+/// Spawns the fetchers for each leader, until the broker stops.
 pub(crate) async fn run<H: Host>(
     broker: Arc<Broker<H>>,
     identity: BrokerIdentity,
@@ -55,11 +56,14 @@ pub(crate) async fn run<H: Host>(
             if !running.lock().expect("no code panics while holding this lock").insert(leader) {
                 continue;
             }
-            let fetcher = Fetcher::new(broker.clone(), identity, leader);
+            let lanes = Arc::<Lanes>::default();
+            let [in_sync, catch_up] = [Lane::InSync, Lane::CatchUp]
+                .map(|lane| Fetcher::new(broker.clone(), identity, leader, lane, lanes.clone()));
+            broker.host.spawn("catch-up fetcher", catch_up.run(stop.clone()));
             let stopped = stop.clone();
             let running = running.clone();
             broker.host.spawn("replica fetcher", async move {
-                fetcher.run(stopped).await;
+                in_sync.run(stopped).await;
                 running.lock().expect("no code panics while holding this lock").remove(&leader);
             });
         }
@@ -89,18 +93,41 @@ impl FetchState {
     }
 }
 
-/// The outcome for one partition in a Fetch response.
-enum PartitionOutcome {
-    /// Fetch the partition again immediately.
-    Continue,
-    /// Back off before the next fetch. Contains the error, unless the cause is only a leadership change.
-    Pause(Option<String>),
+/// What one Fetch request asks for.
+struct Round {
+    requested: BTreeMap<Key, FetchState>,
+    /// The requested partitions that have waited for a throttle.
+    throttled: BTreeSet<Key>,
+    bytes_max: u64,
+    /// The time until a partition that is left out becomes due.
+    wait_ms_max: u64,
+}
+
+impl Round {
+    /// Leaves out the throttled partitions whose budget is used up, and limits the response for the others.
+    fn throttle(&mut self, throttles: &Throttles, partitions: &Partitions, now: MonoMs) {
+        for (key, partition) in partitions.iter().filter(|(_, partition)| partition.is_catching_up()) {
+            let Some(limit) = throttles.limit(partition).filter(|_| self.requested.contains_key(key)) else {
+                continue;
+            };
+            let pause_ms = throttles.ready_at(limit, now).since_ms(now);
+            if pause_ms > 0 {
+                self.requested.remove(key);
+                self.wait_ms_max = self.wait_ms_max.min(pause_ms);
+            } else {
+                self.throttled.insert(*key);
+                self.bytes_max = self.bytes_max.min(limit.rate.response_bytes_max());
+            }
+        }
+    }
 }
 
 struct Fetcher<H: Host> {
     broker: Arc<Broker<H>>,
     identity: BrokerIdentity,
     leader: NodeId,
+    lane: Lane,
+    lanes: Arc<Lanes>,
     peer: Option<Peer<H::Transport>>,
     session: Session<Key, FetchState>,
     /// Partitions that are not fetched until the given time, unless their leader epoch changes first.
@@ -114,12 +141,20 @@ struct Fetcher<H: Host> {
 }
 
 impl<H: Host> Fetcher<H> {
-    fn new(broker: Arc<Broker<H>>, identity: BrokerIdentity, leader: NodeId) -> Self {
+    fn new(
+        broker: Arc<Broker<H>>,
+        identity: BrokerIdentity,
+        leader: NodeId,
+        lane: Lane,
+        lanes: Arc<Lanes>,
+    ) -> Self {
         let backoff_ms = broker.config_layers.load().integer("replica.fetch.backoff.ms").unwrap_or(0);
         Self {
             broker,
             identity,
             leader,
+            lane,
+            lanes,
             peer: None,
             session: Session::default(),
             pauses: BTreeMap::new(),
@@ -132,50 +167,19 @@ impl<H: Host> Fetcher<H> {
 
     /// Runs until this broker no longer follows any partition of this leader.
     async fn run(mut self, mut stop: watch::Receiver<bool>) {
+        let broker = self.broker.clone();
+        let lanes = self.lanes.clone();
         loop {
-            let partitions = self.broker.replicated_partitions.followed_from(self.leader);
-            if partitions.is_empty() {
-                return;
-            }
+            let roles_changed = broker.replicated_partitions.changed();
+            let lanes_changed = lanes.changed.notified();
+            let all = broker.replicated_partitions.followed_from(self.leader);
+            let Some(share) = lanes.share(self.lane, &all) else { return };
             let round = async {
-                // Flush before fetching. This includes records that this broker wrote as leader, which no
-                // flush may have covered yet.
-                let host = &self.broker.host;
-                let unflushed = partitions.values().filter(|partition| partition.needs_flush());
-                join_all(unflushed.map(|partition| partition.flushed(host))).await;
-                if self.broker.dirs.states().any(|dir| dir.is_full()) {
-                    Box::pin(self.follow_log_starts_while_full(&partitions)).await;
-                }
-                let requested = self.fetchable_partitions(&partitions);
-                if requested.is_empty() {
-                    self.pause().await;
-                    return;
-                }
-                let leadership_changed =
-                    self.broker.clone().leadership_changed(self.leader, &partitions, &requested);
-                let response = tokio::select! { biased;
-                    response = self.fetch(&requested) => response,
-                    // Abandon the fetch, because it may wait for a long time while acknowledgements depend on
-                    // these partitions.
-                    () = leadership_changed => {
-                        self.peer = None;
-                        self.session.reset();
-                        return;
-                    }
-                };
-                match response {
-                    Ok(response) => {
-                        self.has_warned = false;
-                        self.handle_response(&partitions, &requested, response).await;
-                    }
-                    Err(error) => {
-                        self.peer = None;
-                        self.session.reset();
-                        if !std::mem::replace(&mut self.has_warned, true) {
-                            tracing::warn!(leader = %self.leader, %error, "failed to fetch from the leader; retrying");
-                        }
-                        self.pause().await;
-                    }
+                let Some(pause_ms) = self.fetch_once(&all, &share).await else { return };
+                tokio::select! { biased;
+                    () = roles_changed => {}
+                    () = lanes_changed => {}
+                    () = broker.host.sleep_until(broker.host.mono().plus_ms(pause_ms)) => {}
                 }
             };
             tokio::select! { biased;
@@ -185,12 +189,69 @@ impl<H: Host> Fetcher<H> {
         }
     }
 
-    async fn pause(&mut self) {
-        let until = self.broker.host.mono().plus_ms(self.backoff_ms.min(self.next_due_ms()));
-        tokio::select! { biased;
-            () = self.broker.replicated_partitions.changed() => {}
-            () = self.broker.host.sleep_until(until) => {}
+    /// Fetches this fetcher's `share` of `all` partitions of the leader. Returns the time to wait before the next
+    /// attempt, if any.
+    async fn fetch_once(&mut self, all: &Partitions, share: &Share) -> Option<u64> {
+        let partitions = &share.partitions;
+        if partitions.is_empty() {
+            self.disconnect();
+            return Some(self.backoff_ms);
         }
+        // Flush before fetching. This includes records that this broker wrote as leader, which no flush may have covered
+        // yet.
+        let host = &self.broker.host;
+        let unflushed = partitions.values().filter(|partition| partition.needs_flush());
+        join_all(unflushed.map(|partition| partition.flushed(host))).await;
+        if self.broker.dirs.states().any(|dir| dir.is_full()) {
+            Box::pin(self.follow_log_starts_while_full(partitions)).await;
+        }
+        let mut round = Round {
+            requested: self.fetchable_partitions(partitions),
+            throttled: BTreeSet::new(),
+            bytes_max: u64::MAX,
+            wait_ms_max: self.next_due_ms(),
+        };
+        let throttles = self.broker.throttles(Side::Follower);
+        if let Some(throttles) = &throttles
+            && self.lane == Lane::CatchUp
+        {
+            round.throttle(throttles, partitions, self.broker.host.mono());
+        }
+        if round.requested.is_empty() {
+            return Some(self.backoff_ms.min(round.wait_ms_max));
+        }
+        if share.is_handing_over {
+            round.wait_ms_max = round.wait_ms_max.min(HANDOVER_WAIT_MS);
+        }
+        let leadership_changed = self.broker.clone().leadership_changed(self.leader, all, &round.requested);
+        let response = tokio::select! { biased;
+            response = self.fetch(&round) => response,
+            // Abandon the fetch, because it may wait for a long time while acknowledgements depend on these
+            // partitions.
+            () = leadership_changed => {
+                self.disconnect();
+                return None;
+            }
+        };
+        match response {
+            Ok(response) => {
+                self.has_warned = false;
+                self.handle_response(partitions, &round, throttles.as_ref(), response).await;
+                None
+            }
+            Err(error) => {
+                self.disconnect();
+                if !std::mem::replace(&mut self.has_warned, true) {
+                    tracing::warn!(leader = %self.leader, %error, "failed to fetch from the leader; retrying");
+                }
+                Some(self.backoff_ms.min(self.next_due_ms()))
+            }
+        }
+    }
+
+    fn disconnect(&mut self) {
+        self.peer = None;
+        self.session.reset();
     }
 
     /// Returns the time until the first partition's pause ends. Acknowledgements may be waiting for that
@@ -205,21 +266,17 @@ impl<H: Host> Fetcher<H> {
         self.pauses.retain(|key, (epoch, until)| {
             now < *until && partitions.get(key).is_some_and(|partition| partition.leader_epoch() == *epoch)
         });
-        let image = self.broker.image.load();
-        // The high watermark waits for a member of the ISR to report its position, even if it cannot write.
-        let is_awaited = |(topic, index): &Key| {
-            image.partition(*topic, *index).is_some_and(|it| it.isr.contains(&self.broker.config.node_id))
-        };
         let is_due = |key: &Key, partition: &Partition| {
-            let may_fetch = partition.is_writable() || !partition.is_offline() && is_awaited(key);
+            // The high watermark waits for a member of the ISR to report its position, even if it cannot write.
+            let may_fetch = partition.is_writable() || !partition.is_offline() && partition.is_in_isr();
             !self.pauses.contains_key(key) && !partition.is_leader() && may_fetch
         };
         let due = partitions.iter().filter(|(key, partition)| is_due(key, partition));
         due.map(|(key, partition)| (*key, FetchState::from_partition(partition))).collect()
     }
 
-    async fn fetch(&mut self, requested: &BTreeMap<Key, FetchState>) -> Result<FetchResponse, PeerError> {
-        let request = self.next_request(requested);
+    async fn fetch(&mut self, round: &Round) -> Result<FetchResponse, PeerError> {
+        let request = self.next_request(round);
         let response = self.send(&request, FETCH_VERSION_MIN).await?;
         match ErrorCode::of(response.error_code) {
             ErrorCode::None => self.session.handle_response(response.session_id),
@@ -255,12 +312,12 @@ impl<H: Host> Fetcher<H> {
         Ok(response)
     }
 
-    fn next_request(&mut self, requested: &BTreeMap<Key, FetchState>) -> FetchRequest {
+    fn next_request(&mut self, round: &Round) -> FetchRequest {
         let layers = self.broker.config_layers.load();
         let setting =
             |name: &str| layers.integer(name).and_then(|value| i32::try_from(value).ok()).unwrap_or(i32::MAX);
         let partition_max_bytes = setting("replica.fetch.max.bytes");
-        let session = self.session.request(requested.clone());
+        let session = self.session.request(round.requested.clone());
         let mut topics: Vec<FetchTopic> = Vec::new();
         for ((topic, index), fetch_state) in session.to_send {
             if topics.last().is_none_or(|last| last.topic_id != topic.0) {
@@ -290,73 +347,16 @@ impl<H: Host> Fetcher<H> {
                 replica_epoch: self.identity.epoch.0,
             },
             max_wait_ms: setting("replica.fetch.wait.max.ms")
-                .min(i32::try_from(self.next_due_ms()).unwrap_or(i32::MAX)),
+                .min(i32::try_from(round.wait_ms_max).unwrap_or(i32::MAX)),
             min_bytes: setting("replica.fetch.min.bytes"),
-            max_bytes: setting("replica.fetch.response.max.bytes"),
+            max_bytes: setting("replica.fetch.response.max.bytes")
+                .min(i32::try_from(round.bytes_max).unwrap_or(i32::MAX)),
             session_id: session.session_id,
             session_epoch: session.epoch,
             topics,
             forgotten_topics_data: forgotten,
             ..Default::default()
         }
-    }
-
-    async fn handle_response(
-        &mut self,
-        partitions: &Partitions,
-        requested: &BTreeMap<Key, FetchState>,
-        response: FetchResponse,
-    ) {
-        let mut results = Vec::new();
-        for topic in response.responses {
-            for data in topic.partitions {
-                let key = (TopicId(topic.topic_id), PartitionIndex(data.partition_index));
-                if let (Some(partition), Some(fetch_state)) = (partitions.get(&key), requested.get(&key)) {
-                    results.push((key, partition.clone(), *fetch_state, data));
-                }
-            }
-        }
-        let mut out_of_range = Vec::new();
-        let work = results.into_iter().map(|(key, partition, fetch_state, data)| {
-            let broker = self.broker.clone();
-            async move {
-                let outcome = apply_response(&broker, &partition, fetch_state, data).await;
-                (key, partition, fetch_state, outcome)
-            }
-        });
-        for (key, partition, fetch_state, outcome) in join_all(work).await {
-            match outcome {
-                Some(PartitionOutcome::Continue) => {
-                    self.failing_partitions.remove(&key);
-                }
-                Some(PartitionOutcome::Pause(failure)) => {
-                    let pause_ms = if failure.is_some() {
-                        self.backoff_ms
-                    } else {
-                        NOT_LEADER_RETRY_MS.min(self.backoff_ms)
-                    };
-                    if let Some(error) = failure
-                        && self.failing_partitions.insert(key)
-                    {
-                        tracing::warn!(topic = %partition.topic, partition = %partition.index, error, "failed to replicate a partition; retrying");
-                    }
-                    self.pause_one(key, fetch_state, pause_ms);
-                }
-                None => out_of_range.push((key, partition, fetch_state)),
-            }
-        }
-
-        for (key, partition, fetch_state) in out_of_range {
-            if let Err(error) = self.handle_out_of_range(&partition, fetch_state).await {
-                tracing::warn!(topic = %partition.topic, partition = %partition.index, %error, "failed to fetch the leader's log start and end offsets");
-                self.pause_one(key, fetch_state, self.backoff_ms);
-            }
-        }
-    }
-
-    fn pause_one(&mut self, key: Key, fetch_state: FetchState, pause_ms: u64) {
-        let until = self.broker.host.mono().plus_ms(pause_ms);
-        self.pauses.insert(key, (fetch_state.position.leader_epoch, until));
     }
 }
 
@@ -382,75 +382,4 @@ impl<H: Host> Broker<H> {
             changed.await;
         }
     }
-}
-
-/// Applies one partition of a Fetch response. Returns `None` if the leader's offset range must be requested.
-async fn apply_response<H: Host>(
-    broker: &Arc<Broker<H>>,
-    partition: &Arc<Partition>,
-    fetch_state: FetchState,
-    data: PartitionData,
-) -> Option<PartitionOutcome> {
-    let epochs = partition.view.leader_epochs();
-    let epochs: Vec<_> =
-        epochs.entries().iter().map(|entry| (entry.leader_epoch, entry.start_offset)).collect();
-    let local_log =
-        FollowerLog { epochs: &epochs, start: fetch_state.log_start, end: fetch_state.position.offset };
-    let diverging = &data.diverging_epoch;
-    let response = LeaderResponse {
-        error: ErrorCode::of(data.error_code),
-        diverging: (diverging.epoch >= 0 || diverging.end_offset >= 0)
-            .then_some((LeaderEpoch(diverging.epoch), Offset(diverging.end_offset))),
-        log_start: Offset(data.log_start_offset),
-        records: data.records.and_then(|records| records.as_inline().cloned()).unwrap_or_default(),
-    };
-    let leader_epoch = fetch_state.position.leader_epoch;
-    let high_watermark = Offset(data.high_watermark);
-    let leader_data = |from, batches| LeaderData {
-        leader_epoch,
-        fetch_offset: from,
-        batches,
-        high_watermark,
-        log_start: response.log_start,
-    };
-    let truncate = async |truncation| {
-        broker
-            .dirs
-            .truncate(&broker.host, partition, leader_epoch, truncation)
-            .await
-            .map_err(|error| error.to_string())
-    };
-    let result = match follower::next_step(fetch_state.position, local_log, &response) {
-        Ok(Step::Append(batches)) => copy(broker, partition, leader_data(local_log.end, batches)).await,
-        Ok(Step::ResetAndAppend(offset, batches)) => match truncate(Truncation::Reset(offset)).await {
-            Ok(()) => copy(broker, partition, leader_data(offset, batches)).await,
-            failed => failed,
-        },
-        Ok(Step::Truncate(to)) => {
-            if to < local_log.end {
-                tracing::info!(topic = %partition.topic, partition = %partition.index, %to, "the log has diverged from the leader's; truncating it");
-            }
-            truncate(Truncation::To(to)).await
-        }
-        Ok(Step::ListOffsets) => return None,
-        Ok(Step::Wait) => return Some(PartitionOutcome::Pause(None)),
-        Ok(Step::Retry(error)) => Err(error.name().to_owned()),
-        Err(reason) => Err(reason),
-    };
-    Some(result.map_or_else(|error| PartitionOutcome::Pause(Some(error)), |()| PartitionOutcome::Continue))
-}
-
-async fn copy<H: Host>(
-    broker: &Broker<H>,
-    partition: &Arc<Partition>,
-    data: LeaderData,
-) -> Result<(), String> {
-    if let Some(removal) =
-        partition.append_as_follower(&broker.host, data).await.map_err(|error| error.to_string())?
-    {
-        let topic = broker.topics.load().by_id(partition.topic_id).cloned();
-        let delay_ms = topic.map_or(0, |topic| delete_delay_ms(&topic.config.load()));
-        broker.removals.push(partition.clone(), removal, delay_ms);
-    }
-    Ok(())
 }

@@ -235,6 +235,7 @@ impl<H: Host> ShareFetch<'_, H> {
             bytes_max,
             uses_topic_ids: true,
             checks_always,
+            may_read_followers: false,
         };
         for _ in 0..READS_MAX {
             let Some(offsets) = live.range_to_read(fetched.rules, demand.records_max) else { break };

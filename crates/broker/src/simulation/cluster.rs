@@ -3,14 +3,18 @@
 //! A [`Cluster`] runs complete nodes in one simulated world, together with one machine for their clients. The
 //! tests in the submodules use it to start and stop nodes and to inject faults.
 
+mod administration;
 mod availability;
 mod bootstrapping;
 mod client;
 mod controller_port;
 mod histories;
+mod metadata_upkeep;
+mod read_replicas;
 mod replicas;
 mod share_histories;
 mod tenants;
+mod throttles;
 mod voters;
 mod watermarks;
 

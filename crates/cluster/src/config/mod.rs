@@ -44,7 +44,7 @@ pub use self::{
     scope::ConfigScope,
     subscription::Subscription,
     topic::{
-        CleanupPolicy, CompressionType, Durability, MessageTimestampType, TopicConfig,
+        CleanupPolicy, CompressionType, Durability, MessageTimestampType, ThrottledReplicas, TopicConfig,
         validate_topic_configs, validate_topic_configs_with_layers,
     },
     value::{ConfigValue, Secret, duration_ms, parse_value, split_list},

@@ -3,7 +3,9 @@
 //! Klamm has no tiered storage, so it cannot be enabled for a topic, and Kafka's rules for the configs of
 //! tiered topics do not apply.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+
+use klamm_protocol::ids::{NodeId, PartitionIndex};
 
 use super::{
     definition::topic_definitions,
@@ -54,6 +56,38 @@ pub enum MessageTimestampType {
     CreateTime,
     /// The broker's clock.
     LogAppendTime,
+}
+
+/// The replicas of a topic that a replication throttle applies to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ThrottledReplicas {
+    /// Every replica (`*`).
+    All,
+    /// The listed replicas (`partition:broker`).
+    Listed(BTreeSet<(PartitionIndex, NodeId)>),
+}
+
+impl ThrottledReplicas {
+    fn parse(items: &[String]) -> Self {
+        if items.iter().any(|item| item == "*") {
+            return Self::All;
+        }
+        let mut listed = BTreeSet::new();
+        for (partition, broker) in items.iter().filter_map(|item| item.split_once(':')) {
+            if let (Ok(partition), Ok(broker)) = (partition.parse(), broker.parse()) {
+                listed.insert((PartitionIndex(partition), NodeId(broker)));
+            }
+        }
+        Self::Listed(listed)
+    }
+
+    /// Returns whether the replica of `partition` on `broker` is throttled.
+    pub fn contains(&self, partition: PartitionIndex, broker: NodeId) -> bool {
+        match self {
+            Self::All => true,
+            Self::Listed(listed) => listed.contains(&(partition, broker)),
+        }
+    }
 }
 
 /// The effective configuration of one topic.
@@ -115,10 +149,10 @@ pub struct TopicConfig {
     pub message_timestamp_before_max_ms: i64,
     /// `message.timestamp.after.max.ms`.
     pub message_timestamp_after_max_ms: i64,
-    /// `leader.replication.throttled.replicas`: `*` or `partition:broker`.
-    pub leader_replication_throttled_replicas: Vec<String>,
-    /// `follower.replication.throttled.replicas`: `*` or `partition:broker`.
-    pub follower_replication_throttled_replicas: Vec<String>,
+    /// `leader.replication.throttled.replicas`.
+    pub leader_replication_throttled_replicas: ThrottledReplicas,
+    /// `follower.replication.throttled.replicas`.
+    pub follower_replication_throttled_replicas: ThrottledReplicas,
     /// `remote.storage.enable`.
     pub remote_storage_enable: bool,
     /// `local.retention.ms`. -2 means the same as `retention.ms`.
@@ -188,8 +222,12 @@ impl TopicConfig {
             },
             message_timestamp_before_max_ms: lookup.long("message.timestamp.before.max.ms"),
             message_timestamp_after_max_ms: lookup.long("message.timestamp.after.max.ms"),
-            leader_replication_throttled_replicas: lookup.list("leader.replication.throttled.replicas"),
-            follower_replication_throttled_replicas: lookup.list("follower.replication.throttled.replicas"),
+            leader_replication_throttled_replicas: ThrottledReplicas::parse(
+                &lookup.list("leader.replication.throttled.replicas"),
+            ),
+            follower_replication_throttled_replicas: ThrottledReplicas::parse(
+                &lookup.list("follower.replication.throttled.replicas"),
+            ),
             remote_storage_enable: lookup.flag("remote.storage.enable"),
             local_retention_ms: lookup.long("local.retention.ms"),
             local_retention_bytes: lookup.long("local.retention.bytes"),

@@ -83,6 +83,10 @@ pub enum ControllerCommand {
     AssignHistoryId,
     /// Removes a broker permanently (UnregisterBroker).
     UnregisterBroker(NodeId),
+    /// Removes the registration of a controller (UnregisterController).
+    UnregisterController(NodeId),
+    /// Writes a record that changes nothing, so that the log of an idle cluster advances.
+    WriteNoOp,
     /// Reports failed log directories of a broker (KIP-858). Their partitions get another leader or become
     /// leaderless.
     OfflineDirectories(BrokerIdentity, Vec<DirectoryId>),

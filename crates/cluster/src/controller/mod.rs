@@ -38,7 +38,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use klamm_protocol::ids::{NodeId, Offset};
-use klamm_protocol::messages::metadata_records::{BeginTransactionRecord, EndTransactionRecord};
+use klamm_protocol::messages::metadata_records::{BeginTransactionRecord, EndTransactionRecord, NoOpRecord};
 
 use crate::history::HistoryId;
 use crate::image::MetadataImage;
@@ -156,6 +156,10 @@ impl Controller {
                 Decision::write(record.into_iter().collect(), ControllerReply::Done(Ok(())))
             }
             ControllerCommand::UnregisterBroker(node) => self.unregister_broker(node),
+            ControllerCommand::UnregisterController(node) => self.unregister_controller(node),
+            ControllerCommand::WriteNoOp => {
+                Decision::write(vec![NoOpRecord::default().into()], ControllerReply::Done(Ok(())))
+            }
             ControllerCommand::OfflineDirectories(broker, failed) => {
                 self.offline_directories(broker, &failed)
             }

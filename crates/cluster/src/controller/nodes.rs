@@ -4,7 +4,7 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{NodeId, Offset, ProducerId};
 use klamm_protocol::messages::metadata_records::{
     BrokerRegistrationChangeRecord, ControllerEndpoint, ControllerFeature, FeatureLevelRecord,
-    ProducerIdsRecord, RegisterControllerRecord, UnregisterBrokerRecord,
+    ProducerIdsRecord, RegisterControllerRecord, UnregisterBrokerRecord, UnregisterControllerRecord,
 };
 
 use super::configs::MIN_INSYNC_REPLICAS;
@@ -65,6 +65,22 @@ impl Controller {
             records.push(register_controller_record(node).into());
         }
         Decision::write(records, ControllerReply::Done(Ok(())))
+    }
+
+    pub(super) fn unregister_controller(&self, node: NodeId) -> Decision {
+        let reject = |code: ErrorCode, message: String| {
+            Decision::read(ControllerReply::Done(Err(ApiError::new(code, message))))
+        };
+        if !self.image().metadata_version().has_controller_unregistration() {
+            let message = "Unregistering a controller requires metadata.version 4.4-IV2 (level 33)";
+            return reject(ErrorCode::UnsupportedVersion, message.to_owned());
+        }
+        if !self.image().controllers().contains_key(&node) {
+            let message = format!("Controller ID {node} is not currently registered");
+            return reject(ErrorCode::ControllerIdNotRegistered, message);
+        }
+        let record = UnregisterControllerRecord { controller_id: node.0 };
+        Decision::write(vec![record.into()], ControllerReply::Done(Ok(())))
     }
 
     pub(super) fn unfence_broker(&self, broker: BrokerIdentity) -> Decision {

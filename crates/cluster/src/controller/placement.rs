@@ -9,7 +9,7 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{DirectoryId, LeaderEpoch, NodeId};
 
 use super::ApiError;
-use crate::image::{BrokerRegistration, MetadataImage, PartitionImage, RecoveryState};
+use crate::image::{MetadataImage, PartitionImage, RecoveryState};
 
 /// Returns the replica lists for `partition_count` partitions.
 pub(super) fn place_replicas(
@@ -23,7 +23,7 @@ pub(super) fn place_replicas(
         Err(ApiError::new(ErrorCode::InvalidReplicationFactor, message))
     };
     let usable: Vec<NodeId> =
-        image.brokers().values().filter(|broker| !is_cordoned(broker)).map(|broker| broker.id).collect();
+        image.brokers().values().filter(|broker| !broker.is_cordoned()).map(|broker| broker.id).collect();
     if replication_factor > usable.len() {
         return reject(&format!(
             "The target replication factor of {replication_factor} cannot be reached because only {} broker(s) \
@@ -68,7 +68,7 @@ pub(super) fn place_replicas(
 ///
 /// # Errors
 /// Returns INVALID_REPLICA_ASSIGNMENT if the list is empty, contains a duplicate, or names a broker that is
-/// not registered.
+/// not registered or has cordoned all its log directories.
 pub fn check_assignment(image: &MetadataImage, replicas: &[NodeId]) -> Result<(), ApiError> {
     let reject = |reason: String| {
         let message = format!("The manual partition assignment includes {reason}");
@@ -80,8 +80,11 @@ pub fn check_assignment(image: &MetadataImage, replicas: &[NodeId]) -> Result<()
     let mut sorted = replicas.to_vec();
     sorted.sort_unstable();
     for (index, node) in sorted.iter().enumerate() {
-        if image.broker(*node).is_none() {
+        let Some(broker) = image.broker(*node) else {
             return reject(format!("broker {node}, but no such broker is registered."));
+        };
+        if broker.is_cordoned() {
+            return reject(format!("broker {node}, but all its log directories are cordoned."));
         }
         if index > 0 && sorted[index - 1] == *node {
             return reject(format!("the broker {node} more than once."));
@@ -123,9 +126,4 @@ pub(super) fn new_partition(
         leader_epoch: LeaderEpoch(0),
         partition_epoch: 0,
     })
-}
-
-fn is_cordoned(broker: &BrokerRegistration) -> bool {
-    let Some(cordoned) = &broker.cordoned_directories else { return false };
-    !broker.directories.is_empty() && broker.directories.iter().all(|directory| cordoned.contains(directory))
 }

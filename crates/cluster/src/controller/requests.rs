@@ -86,6 +86,16 @@ typed_requests! {
         ControllerCommand::UnregisterBroker(node);
         ControllerReply::Done(result) => result
     }
+    /// Removes a controller's registration.
+    unregister_controller(node: NodeId) -> Result<(), ApiError> {
+        ControllerCommand::UnregisterController(node);
+        ControllerReply::Done(result) => result
+    }
+    /// Writes a record that changes nothing.
+    write_no_op() -> Result<(), ApiError> {
+        ControllerCommand::WriteNoOp;
+        ControllerReply::Done(result) => result
+    }
     /// Reports that log directories of a broker have failed.
     offline_directories(broker: BrokerIdentity, failed: Vec<DirectoryId>) -> Result<(), ApiError> {
         ControllerCommand::OfflineDirectories(broker, failed);

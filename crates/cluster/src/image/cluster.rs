@@ -79,6 +79,13 @@ pub struct BrokerRegistration {
 }
 
 impl BrokerRegistration {
+    /// Returns whether all of the broker's log directories are cordoned, so that it accepts no new replicas.
+    #[must_use]
+    pub fn is_cordoned(&self) -> bool {
+        let Some(cordoned) = &self.cordoned_directories else { return false };
+        !self.directories.is_empty() && self.directories.iter().all(|directory| cordoned.contains(directory))
+    }
+
     /// Returns the endpoint of a listener.
     #[must_use]
     pub fn endpoint(&self, listener: &str) -> Option<&Endpoint> {

@@ -43,6 +43,43 @@ pub struct FileRegion {
     pub base_offset: Offset,
 }
 
+impl FileRegion {
+    /// Shortens the region so that it does not end inside a batch. `contents` are the region's bytes, if they have
+    /// been read already.
+    ///
+    /// This is an optimization that never blocks. It gives up if a header is not in memory, or if the region has so
+    /// many batches that the incomplete one does not matter.
+    pub fn drop_partial_batch(&mut self, contents: Option<&[u8]>) {
+        const BATCHES_MAX: usize = 32;
+        /// A batch starts with its base offset and the length of what follows.
+        const PREFIX_BYTES: usize = 12;
+        let mut end = 0_u32;
+        for _ in 0..BATCHES_MAX {
+            let remaining = self.len_bytes - end;
+            if remaining as usize >= PREFIX_BYTES {
+                let mut prefix = [0; PREFIX_BYTES];
+                let read = match contents {
+                    Some(contents) => io::Read::read(&mut &contents[end as usize..], &mut prefix),
+                    None => self.handle.read_at_nonblocking(&mut prefix, self.position + u64::from(end)),
+                };
+                if read.ok() != Some(PREFIX_BYTES) {
+                    return;
+                }
+                let [.., a, b, c, d] = prefix;
+                let size = u32::from_be_bytes([a, b, c, d]).saturating_add(PREFIX_BYTES as u32);
+                if size <= remaining {
+                    end += size;
+                    continue;
+                }
+            }
+            if end > 0 {
+                self.len_bytes = end;
+            }
+            return;
+        }
+    }
+}
+
 /// Reads batches from a segment file. When a read misses the page cache, the rest of the file from that
 /// position is marked as unchecked, because kernel readahead loads data that has not been verified.
 pub(crate) struct SegmentReader<'a> {

@@ -87,6 +87,7 @@ impl ApiKey {
                 | Self::DescribeShareGroupOffsets
                 | Self::AlterShareGroupOffsets
                 | Self::DeleteShareGroupOffsets
+                | Self::UnregisterController
         )
     }
 
@@ -136,6 +137,7 @@ impl ApiKey {
                 | Self::AddRaftVoter
                 | Self::RemoveRaftVoter
                 | Self::UpdateRaftVoter
+                | Self::UnregisterController
         )
     }
 }

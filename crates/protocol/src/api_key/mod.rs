@@ -187,6 +187,8 @@ pub enum ApiKey {
     AlterShareGroupOffsets = 91,
     /// Versions 0.
     DeleteShareGroupOffsets = 92,
+    /// Versions 0.
+    UnregisterController = 94,
 }
 
 impl ApiKey {
@@ -281,6 +283,7 @@ impl ApiKey {
         Self::DescribeShareGroupOffsets,
         Self::AlterShareGroupOffsets,
         Self::DeleteShareGroupOffsets,
+        Self::UnregisterController,
     ];
 
     /// The API with that key.
@@ -376,6 +379,7 @@ impl ApiKey {
             90 => Some(Self::DescribeShareGroupOffsets),
             91 => Some(Self::AlterShareGroupOffsets),
             92 => Some(Self::DeleteShareGroupOffsets),
+            94 => Some(Self::UnregisterController),
             _ => None,
         }
     }
@@ -478,6 +482,7 @@ impl ApiKey {
             Self::DescribeShareGroupOffsets => "DescribeShareGroupOffsets",
             Self::AlterShareGroupOffsets => "AlterShareGroupOffsets",
             Self::DeleteShareGroupOffsets => "DeleteShareGroupOffsets",
+            Self::UnregisterController => "UnregisterController",
         }
     }
 }

@@ -91,7 +91,8 @@ impl ApiKey {
             | Self::ReadShareGroupState
             | Self::DeleteShareGroupState
             | Self::AlterShareGroupOffsets
-            | Self::DeleteShareGroupOffsets => 0..=0,
+            | Self::DeleteShareGroupOffsets
+            | Self::UnregisterController => 0..=0,
             Self::AlterPartition => 2..=3,
             Self::ShareGroupHeartbeat | Self::ShareGroupDescribe => 1..=1,
         }
@@ -193,7 +194,8 @@ impl ApiKey {
             | Self::StreamsGroupDescribe
             | Self::DescribeShareGroupOffsets
             | Self::AlterShareGroupOffsets
-            | Self::DeleteShareGroupOffsets => Some(0),
+            | Self::DeleteShareGroupOffsets
+            | Self::UnregisterController => Some(0),
         }
     }
 

@@ -98,6 +98,7 @@ pub mod sync_group;
 pub mod transaction_records;
 pub mod txn_offset_commit;
 pub mod unregister_broker;
+pub mod unregister_controller;
 pub mod update_features;
 pub mod update_raft_voter;
 pub mod vote;
@@ -198,6 +199,7 @@ macro_rules! for_each_api {
             (DescribeShareGroupOffsets, describe_share_group_offsets, DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsResponse)
             (AlterShareGroupOffsets, alter_share_group_offsets, AlterShareGroupOffsetsRequest, AlterShareGroupOffsetsResponse)
             (DeleteShareGroupOffsets, delete_share_group_offsets, DeleteShareGroupOffsetsRequest, DeleteShareGroupOffsetsResponse)
+            (UnregisterController, unregister_controller, UnregisterControllerRequest, UnregisterControllerResponse)
         }
     };
 }

@@ -1,6 +1,7 @@
 //! The follower side of a partition, which appends the leader's batches unchanged.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use klamm_log::{AppendError, AppendOrigin, Log, LogError, Removal, trusted_batch};
@@ -27,6 +28,11 @@ pub struct LeaderData {
 }
 
 impl Partition {
+    /// Returns true if this follower is outside the ISR and has not reached its leader's high watermark.
+    pub fn is_catching_up(&self) -> bool {
+        !self.is_in_isr() && self.is_behind_leader.load(Ordering::Acquire)
+    }
+
     /// Appends the leader's batches and adopts its high watermark and log start offset. Returns the segments
     /// that were removed from the view, whose files the caller must delete.
     ///
@@ -61,6 +67,7 @@ impl Partition {
         }
         self.raise_as_follower(fetched.high_watermark);
         let limits = self.view.limits();
+        self.is_behind_leader.store(limits.end.offset < fetched.high_watermark, Ordering::Release);
         let log_start = fetched.log_start.min(limits.high_watermark.offset);
         if log_start <= limits.log_start {
             return Ok(None);

@@ -181,6 +181,10 @@ pub struct Partition {
     is_leader: AtomicBool,
     /// True if there is no other replica, so that callers need not lock `replication`.
     is_sole_replica: AtomicBool,
+    /// True if the metadata lists this replica in the ISR.
+    is_in_isr: AtomicBool,
+    /// False if this follower had reached the high watermark in the leader's last response.
+    is_behind_leader: AtomicBool,
     replication: Mutex<ReplicationState>,
     log: CombiningLock<Box<Log>, Work>,
     /// The log directory, which changes when the partition is moved.
@@ -221,6 +225,8 @@ impl Partition {
             first_led_epoch: AtomicI32::new(-1),
             is_leader: AtomicBool::new(false),
             is_sole_replica: AtomicBool::new(true),
+            is_in_isr: AtomicBool::new(false),
+            is_behind_leader: AtomicBool::new(true),
             replication: Mutex::default(),
             log: CombiningLock::new(Box::new(log)),
             dir: ArcSwap::new(dir),

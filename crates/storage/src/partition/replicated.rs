@@ -39,6 +39,11 @@ impl Partition {
         self.is_sole_replica.load(Ordering::Acquire)
     }
 
+    /// Returns true if the metadata lists this replica in the ISR.
+    pub fn is_in_isr(&self) -> bool {
+        self.is_in_isr.load(Ordering::Acquire)
+    }
+
     /// The current leader epoch.
     pub fn leader_epoch(&self) -> LeaderEpoch {
         LeaderEpoch(self.leader_epoch.load(Ordering::Acquire))
@@ -159,6 +164,7 @@ impl Partition {
         }
         self.leader_epoch.store(epoch.0, Ordering::Release);
         self.is_sole_replica.store(role.is_sole_replica(), Ordering::Release);
+        self.is_in_isr.store(role.assignment.isr.contains(&role.node), Ordering::Release);
         self.is_leader.store(role.is_leader(), Ordering::Release);
     }
 
@@ -232,6 +238,18 @@ impl Partition {
         }
         self.raise_watermark_from_isr();
         Ok(is_change_due)
+    }
+
+    /// Returns true if follower `node` can be throttled without delaying producers.
+    pub fn is_follower_catching_up(&self, node: NodeId, now: MonoMs) -> bool {
+        let ReplicationState::Leading(followers) = &*self.replication() else { return false };
+        followers.leader.is_catching_up(node, now, followers.lag_ms_max)
+    }
+
+    /// Chooses a follower that satisfies `is_near` and from which a consumer can read `offset`.
+    pub fn read_replica(&self, offset: Offset, is_near: &dyn Fn(NodeId) -> bool) -> Option<NodeId> {
+        let ReplicationState::Leading(followers) = &*self.replication() else { return None };
+        followers.leader.read_replica(offset, is_near)
     }
 
     /// Returns the ISR change to request from the controller, if one is due.

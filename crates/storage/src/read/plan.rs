@@ -58,6 +58,8 @@ pub struct FetchParams {
     pub last_fetched_epoch: i32,
     /// The follower's log start offset.
     pub log_start_offset: i64,
+    /// True if only the partition's offsets are returned, because the reader is throttled or sent to another replica.
+    pub omits_records: bool,
 }
 
 /// The offset up to which a reader may read.
@@ -82,6 +84,8 @@ pub struct ReadLimits {
     pub uses_topic_ids: bool,
     /// True for `klamm.fetch.check.crcs=always`, which verifies data even if it was verified before.
     pub checks_always: bool,
+    /// True if in-sync followers serve the request too (KIP-392).
+    pub may_read_followers: bool,
 }
 
 /// The result of reading one partition.
@@ -138,6 +142,19 @@ impl ReadResult {
         self.is_urgent = true;
     }
 
+    /// Removes the incomplete batch at the end of the records at `position`, which the reader would discard.
+    pub fn drop_partial_batch(&mut self, position: usize) {
+        let PartitionRead { region: Some(region), bytes, .. } = &mut self.partitions[position] else {
+            return;
+        };
+        let len_before = region.len_bytes;
+        region.drop_partial_batch(bytes.as_deref());
+        self.bytes -= u64::from(len_before - region.len_bytes);
+        if let Some(bytes) = bytes {
+            bytes.truncate(region.len_bytes as usize);
+        }
+    }
+
     /// Adds one partition's result to the totals.
     fn account_for(&mut self, read: &PartitionRead, isolation: Isolation) {
         let len = read.region.as_ref().map_or(0, |region| u64::from(region.len_bytes));
@@ -165,14 +182,16 @@ impl Isolation {
     }
 }
 
-/// Looks up the partition that a key identifies.
-pub fn find(index: &TopicIndex, key: &FetchKey, uses_topic_ids: bool) -> Result<Arc<Partition>, ErrorCode> {
-    let topic = if uses_topic_ids {
+/// Looks up the partition that a key identifies, if this node may serve a request with these limits.
+pub fn find(index: &TopicIndex, key: &FetchKey, limits: ReadLimits) -> Result<Arc<Partition>, ErrorCode> {
+    let topic = if limits.uses_topic_ids {
         index.by_id(key.topic_id).ok_or(ErrorCode::UnknownTopicId)?
     } else {
         index.by_name(&key.topic).ok_or(ErrorCode::UnknownTopicOrPartition)?
     };
-    topic.partition(key.partition).map_err(PartitionUnavailable::error_code)
+    let partition = topic.replica(key.partition).map_err(PartitionUnavailable::error_code)?;
+    let may_serve = partition.is_leader() || limits.may_read_followers && partition.is_in_isr();
+    if may_serve { Ok(partition) } else { Err(ErrorCode::NotLeaderOrFollower) }
 }
 
 /// Reads all partitions as far as that is possible without blocking.
@@ -184,7 +203,7 @@ pub fn read_all(index: &TopicIndex, requested: &[(FetchKey, FetchParams)], limit
     };
     let mut check_bytes_left = INLINE_CHECK_BYTES_MAX;
     for (position, (key, params)) in requested.iter().enumerate() {
-        let partition = match find(index, key, limits.uses_topic_ids) {
+        let partition = match find(index, key, limits) {
             Ok(partition) => partition,
             Err(error) => {
                 let read = failed(error, None);
@@ -355,6 +374,9 @@ fn read_one(
             return Ok(read);
         }
     }
+    if params.omits_records {
+        return Ok(read);
+    }
     let up_to = isolation.limit(&limits);
     // A negative limit from the client is treated as 0.
     let bytes_max = u64::try_from(params.bytes_max).unwrap_or(0).min(bytes_left);
@@ -498,6 +520,7 @@ mod tests {
                 current_leader_epoch: -1,
                 last_fetched_epoch: -1,
                 log_start_offset: 0,
+                omits_records: false,
             };
             (key, params)
         });
@@ -506,6 +529,7 @@ mod tests {
             bytes_max: 1 << 20,
             uses_topic_ids: true,
             checks_always: false,
+            may_read_followers: false,
         };
         let mut result = read_all(&index, &requested, limits);
         let bytes = result.bytes;

@@ -110,6 +110,7 @@ impl SpanRequest {
             current_leader_epoch: -1,
             last_fetched_epoch: -1,
             log_start_offset: -1,
+            omits_records: false,
         };
         plan::read_all(index, &[(key, params)], self.limits)
     }

@@ -48,7 +48,15 @@ fn value(image: &MetadataImage) -> Option<u32> {
 
 fn open(disk: Arc<MemoryDisk>) -> Result<(MetadataReplica, MetadataImage), MetadataError> {
     let reserve = Arc::new(Reserve::load(disk.clone(), Path::new("/metadata")));
-    MetadataReplica::open(disk, DIR.into(), reserve, Some(Vec::new()), None, NOW)
+    MetadataReplica::open(
+        disk,
+        DIR.into(),
+        reserve,
+        MetadataLogLimits::default(),
+        Some(Vec::new()),
+        None,
+        NOW,
+    )
 }
 
 /// Opens the log and replicates all of `leader`, treating it as committed.
@@ -193,4 +201,24 @@ fn a_controller_does_not_start_without_the_snapshot_that_precedes_its_log() {
     run_scenario(&disk).unwrap();
     disk.remove_file(&Path::new(DIR).join("00000000000000000005-0000000002.checkpoint")).unwrap();
     assert!(matches!(open(disk), Err(MetadataError::Gap { .. })));
+}
+
+#[test]
+fn retention_deletes_the_fallback_snapshot_once_it_is_too_old_but_never_the_newest() {
+    let disk = Arc::new(MemoryDisk::new());
+    for log in [initial_log(), final_log()] {
+        let (mut replica, replay) = follow(disk.clone(), &log).unwrap();
+        replica.write_snapshot(replay.image(), NOW, NOW).unwrap();
+        replica.close().unwrap();
+    }
+    let (mut replica, _) = open(disk.clone()).unwrap();
+    let limits = MetadataLogLimits { retention_ms: Some(5_000), ..MetadataLogLimits::default() };
+    for (now, count, log_start) in [(NOW, 2, 3), (WallMs(9_000), 1, 7), (WallMs(90_000), 1, 7)] {
+        replica.apply_retention(limits, now).unwrap();
+        let names = file_names(&*disk, Path::new(DIR)).unwrap();
+        assert_eq!(names.iter().filter_map(|name| CheckpointId::parse(name)).count(), count);
+        assert_eq!(replica.log.view().limits().log_start, Offset(log_start));
+    }
+    replica.close().unwrap();
+    assert_eq!(value(&open(disk).unwrap().1), Some(47));
 }

@@ -112,7 +112,7 @@ pub(super) fn log_settings(
         dir: dirs.metadata_path(),
         identity: caller.with_client_id(format!("raft-client-{}", config.node_id)),
         reserve: dirs.metadata_reserve(),
-        snapshot_after_bytes: config.metadata_snapshot_after_bytes,
+        limits: config.metadata_log,
         request_timeout_ms: quorum.request_timeout_ms,
     }
 }

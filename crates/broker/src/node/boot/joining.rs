@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use klamm_cluster::config::{Durability, TopicConfig};
 use klamm_cluster::controller::{ApiError, BrokerIdentity, DirectoryAssignment, RegisterBroker, requests};
-use klamm_cluster::features::{KLAMM_CONTROLLER, KLAMM_FLUSHED, SUPPORTED_FEATURES};
+use klamm_cluster::features::{KLAMM_BROKER, KLAMM_CONTROLLER, KLAMM_FLUSHED, SUPPORTED_FEATURES};
 use klamm_cluster::image::MetadataImage;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{BrokerEpoch, DirectoryId, NodeId};
@@ -108,13 +108,14 @@ pub(super) async fn join<H: Host>(
     );
     let controller = Arc::new(controller);
     let mut node = registration(host, config, bound);
-    // Register this feature only with Klamm controllers. Kafka's would only log a warning about it.
+    // Register these features only with Klamm controllers. Kafka's would only log a warning about them.
     let has_klamm_controllers = quorum.voter.is_some()
         || image.controllers().values().all(|it| it.features.contains_key(KLAMM_CONTROLLER));
-    if has_klamm_controllers
-        && TopicConfig::effective(&BTreeMap::new(), &config.layers).durability == Durability::Flushed
-    {
-        node.features.extend([feature_marker(KLAMM_FLUSHED)]);
+    if has_klamm_controllers {
+        node.features.extend([feature_marker(KLAMM_BROKER)]);
+        if TopicConfig::effective(&BTreeMap::new(), &config.layers).durability == Durability::Flushed {
+            node.features.extend([feature_marker(KLAMM_FLUSHED)]);
+        }
     }
     let register = RegisterBroker {
         node,
@@ -126,7 +127,7 @@ pub(super) async fn join<H: Host>(
         silent_brokers: Vec::new(),
     };
     let client = ControllerClient::Remote(controller.clone());
-    let epoch = register_broker(host, &client, register, &image, &dirs, deadline, progress).await?;
+    let epoch = register_broker(host, &client, register.clone(), &image, &dirs, deadline, progress).await?;
     let identity = BrokerIdentity { node: config.node_id, epoch };
     let lost = lost_replicas(&image, config.node_id, &dirs);
     if !lost.is_empty() {
@@ -152,7 +153,7 @@ pub(super) async fn join<H: Host>(
     let (published, coordinators, applier) = open_partitions(host, config, &dirs, &image).await;
     let follower = spawn_follower(host, applier, &image, observed);
     let membership =
-        Some(Membership::start(host, controller, follower.clone(), dirs.clone(), identity, quorum));
+        Some(Membership::start(host, controller, follower.clone(), dirs.clone(), register, identity, quorum));
     Ok(BootedNode {
         published,
         member,

@@ -22,7 +22,7 @@ use super::registration::{
     controller_endpoints, controller_listeners, controller_settings, random_uuid, registration,
 };
 use super::serving::{BootedNode, config_layers_from_image, open_partitions};
-use crate::config::{BrokerConfig, HostPort};
+use crate::config::{BrokerConfig, HostPort, MetadataLogLimits};
 use crate::kraft::active::ActiveController;
 use crate::kraft::client::{ControllerClient, LocalController};
 use crate::kraft::error::{ControllerCallError, MetadataError};
@@ -175,7 +175,10 @@ async fn start_quorum<H: Host>(
         dir: dirs.metadata_path(),
         identity: OutboundIdentity::plain(format!("raft-client-{}", config.node_id)),
         reserve: dirs.metadata_reserve(),
-        snapshot_after_bytes: config.metadata_snapshot_after_bytes.min(SNAPSHOT_AFTER_BYTES_MAX),
+        limits: MetadataLogLimits {
+            snapshot_after_bytes: config.metadata_log.snapshot_after_bytes.min(SNAPSHOT_AFTER_BYTES_MAX),
+            ..config.metadata_log
+        },
         request_timeout_ms: QUORUM_TIMEOUT_MS,
     };
     let controller = ControllerOptions {

@@ -14,7 +14,8 @@ use klamm_storage::partition::Partition;
 use klamm_storage::partition::follower::LeaderData;
 use klamm_storage::shared::Partitions;
 
-use super::{FetchState, Fetcher, copy};
+use super::response::copy;
+use super::{FetchState, Fetcher};
 use crate::peers::connection::PeerError;
 
 /// The oldest version that a follower may send to a leader that runs Kafka 4.0.

@@ -15,8 +15,8 @@ use klamm_protocol::messages::{
     describe_quorum, describe_user_scram_credentials, elect_leaders, end_quorum_epoch,
     expire_delegation_token, fetch, fetch_snapshot, get_telemetry_subscriptions, incremental_alter_configs,
     list_config_resources, list_partition_reassignments, push_telemetry, remove_raft_voter,
-    renew_delegation_token, sasl_authenticate, sasl_handshake, unregister_broker, update_features,
-    update_raft_voter, vote,
+    renew_delegation_token, sasl_authenticate, sasl_handshake, unregister_broker, unregister_controller,
+    update_features, update_raft_voter, vote,
 };
 
 use super::{Guarded, Verdict, amend, message, take_denied};
@@ -75,6 +75,7 @@ with_message! {
         add_raft_voter::AddRaftVoterRequest,
         remove_raft_voter::RemoveRaftVoterRequest,
         unregister_broker::UnregisterBrokerRequest,
+        unregister_controller::UnregisterControllerRequest,
         update_features::UpdateFeaturesRequest;
 }
 

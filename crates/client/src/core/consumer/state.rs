@@ -639,7 +639,9 @@ impl Core {
                 }
                 Err(error) => {
                     let failures = positions.cursors.get(&topic_partition).map(|it| it.backoff.failures());
-                    if error.wire_code() == Code::UnstableOffsetCommit && failures == Some(UNSTABLE_LOOKUPS_MAX) {
+                    if error.wire_code() == Code::UnstableOffsetCommit
+                        && failures == Some(UNSTABLE_LOOKUPS_MAX)
+                    {
                         tracing::warn!(
                             partition = %topic_partition,
                             "an open transaction still holds the group's offset; if this outlasts \

@@ -1,0 +1,47 @@
+//! Sends consumers to a follower in their own rack (KIP-392), as Kafka's `RackAwareReplicaSelector` does.
+
+use std::collections::BTreeMap;
+
+use klamm_host::Host;
+use klamm_protocol::ids::{NodeId, Offset};
+use klamm_storage::read::plan::{self, FetchKey, FetchParams, ReadLimits, check_leader_epoch};
+
+use super::context::RequestContext;
+
+/// Chooses a follower in `rack` for each partition that this broker leads, and omits the records of the partitions that
+/// have one. Returns the followers, keyed by the index in `requested`.
+pub(super) fn redirect<H: Host>(
+    cx: &RequestContext<H>,
+    rack: &str,
+    requested: &mut [(FetchKey, FetchParams)],
+    limits: ReadLimits,
+) -> BTreeMap<usize, NodeId> {
+    let broker = &cx.broker;
+    let mut followers = BTreeMap::new();
+    if !broker.config.has_rack_aware_reads || broker.config.broker_rack.as_deref() == Some(rack) {
+        return followers;
+    }
+    let image = broker.image.load();
+    let is_near = |node: NodeId| {
+        image.is_active(node)
+            && image.broker(node).is_some_and(|it| {
+                it.rack.as_deref() == Some(rack) && it.endpoint(&cx.listener_name).is_some()
+            })
+    };
+    let index = broker.topics.load();
+    for (position, (key, params)) in requested.iter_mut().enumerate() {
+        let Ok(partition) = plan::find(&index, key, limits) else { continue };
+        // A follower may still have records that the leader has deleted. Only the leader's error resets the consumer.
+        let offset = Offset(params.fetch_offset);
+        if check_leader_epoch(&partition, params.current_leader_epoch).is_err()
+            || offset < partition.view.limits().log_start
+        {
+            continue;
+        }
+        if let Some(follower) = partition.read_replica(offset, &is_near) {
+            params.omits_records = true;
+            followers.insert(position, follower);
+        }
+    }
+    followers
+}

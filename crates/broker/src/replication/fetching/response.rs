@@ -1,0 +1,176 @@
+//! Applies a leader's Fetch response to the local logs.
+
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+use klamm_host::Host;
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, TopicId};
+use klamm_protocol::messages::fetch::{FetchResponse, PartitionData};
+use klamm_replication::follower::{self, FollowerLog, LeaderResponse, Step};
+use klamm_storage::log_dirs::Truncation;
+use klamm_storage::partition::Partition;
+use klamm_storage::partition::follower::LeaderData;
+use klamm_storage::retention::delete_delay_ms;
+use klamm_storage::shared::{Key, Partitions};
+
+use super::{FetchState, Fetcher, Round};
+use crate::broker::Broker;
+use crate::broker::throttles::Throttles;
+
+/// The retry delay when the leader has not yet learned that it leads the partition.
+const NOT_LEADER_RETRY_MS: u64 = 20;
+
+/// The outcome for one partition in a Fetch response.
+enum PartitionOutcome {
+    /// Fetch the partition again immediately.
+    Continue,
+    /// Back off before the next fetch. Contains the error, unless the cause is only a leadership change.
+    Pause(Option<String>),
+}
+
+impl<H: Host> Fetcher<H> {
+    pub(super) async fn handle_response(
+        &mut self,
+        partitions: &Partitions,
+        round: &Round,
+        throttles: Option<&Throttles>,
+        response: FetchResponse,
+    ) {
+        let mut results = Vec::new();
+        for topic in response.responses {
+            for data in topic.partitions {
+                let key = (TopicId(topic.topic_id), PartitionIndex(data.partition_index));
+                if let (Some(partition), Some(fetch_state)) =
+                    (partitions.get(&key), round.requested.get(&key))
+                {
+                    results.push((key, partition.clone(), *fetch_state, data));
+                }
+            }
+        }
+        let mut out_of_range = Vec::new();
+        let work = results.into_iter().map(|(key, partition, fetch_state, data)| {
+            let broker = self.broker.clone();
+            async move {
+                let count_bytes = |bytes: u64| {
+                    if let Some(throttles) = throttles
+                        && let Some(limit) = throttles.limit(&partition)
+                    {
+                        throttles.record(limit, bytes, round.throttled.contains(&key), broker.host.mono());
+                    }
+                };
+                let outcome = apply_response(&broker, &partition, fetch_state, data, count_bytes).await;
+                (key, partition, fetch_state, outcome)
+            }
+        });
+        for (key, partition, fetch_state, outcome) in join_all(work).await {
+            match outcome {
+                Some(PartitionOutcome::Continue) => {
+                    self.failing_partitions.remove(&key);
+                }
+                Some(PartitionOutcome::Pause(failure)) => {
+                    let pause_ms = if failure.is_some() {
+                        self.backoff_ms
+                    } else {
+                        NOT_LEADER_RETRY_MS.min(self.backoff_ms)
+                    };
+                    if let Some(error) = failure
+                        && self.failing_partitions.insert(key)
+                    {
+                        tracing::warn!(topic = %partition.topic, partition = %partition.index, error, "failed to replicate a partition; retrying");
+                    }
+                    self.pause_one(key, fetch_state, pause_ms);
+                }
+                None => out_of_range.push((key, partition, fetch_state)),
+            }
+        }
+
+        for (key, partition, fetch_state) in out_of_range {
+            if let Err(error) = self.handle_out_of_range(&partition, fetch_state).await {
+                tracing::warn!(topic = %partition.topic, partition = %partition.index, %error, "failed to fetch the leader's log start and end offsets");
+                self.pause_one(key, fetch_state, self.backoff_ms);
+            }
+        }
+    }
+
+    fn pause_one(&mut self, key: Key, fetch_state: FetchState, pause_ms: u64) {
+        let until = self.broker.host.mono().plus_ms(pause_ms);
+        self.pauses.insert(key, (fetch_state.position.leader_epoch, until));
+    }
+}
+
+/// Applies one partition of a Fetch response, and passes the size of its complete batches to `count_bytes`. Returns `None` if the leader's offset range must be requested.
+async fn apply_response<H: Host>(
+    broker: &Arc<Broker<H>>,
+    partition: &Arc<Partition>,
+    fetch_state: FetchState,
+    data: PartitionData,
+    count_bytes: impl FnOnce(u64),
+) -> Option<PartitionOutcome> {
+    let epochs = partition.view.leader_epochs();
+    let epochs: Vec<_> =
+        epochs.entries().iter().map(|entry| (entry.leader_epoch, entry.start_offset)).collect();
+    let local_log =
+        FollowerLog { epochs: &epochs, start: fetch_state.log_start, end: fetch_state.position.offset };
+    let diverging = &data.diverging_epoch;
+    let response = LeaderResponse {
+        error: ErrorCode::of(data.error_code),
+        diverging: (diverging.epoch >= 0 || diverging.end_offset >= 0)
+            .then_some((LeaderEpoch(diverging.epoch), Offset(diverging.end_offset))),
+        log_start: Offset(data.log_start_offset),
+        records: data.records.and_then(|records| records.as_inline().cloned()).unwrap_or_default(),
+    };
+    let leader_epoch = fetch_state.position.leader_epoch;
+    let high_watermark = Offset(data.high_watermark);
+    let leader_data = |from, batches| LeaderData {
+        leader_epoch,
+        fetch_offset: from,
+        batches,
+        high_watermark,
+        log_start: response.log_start,
+    };
+    let truncate = async |truncation| {
+        broker
+            .dirs
+            .truncate(&broker.host, partition, leader_epoch, truncation)
+            .await
+            .map_err(|error| error.to_string())
+    };
+    let step = follower::next_step(fetch_state.position, local_log, &response);
+    if let Ok(Step::Append(batches) | Step::ResetAndAppend(_, batches)) = &step {
+        count_bytes(batches.len() as u64);
+    }
+    let result = match step {
+        Ok(Step::Append(batches)) => copy(broker, partition, leader_data(local_log.end, batches)).await,
+        Ok(Step::ResetAndAppend(offset, batches)) => match truncate(Truncation::Reset(offset)).await {
+            Ok(()) => copy(broker, partition, leader_data(offset, batches)).await,
+            failed => failed,
+        },
+        Ok(Step::Truncate(to)) => {
+            if to < local_log.end {
+                tracing::info!(topic = %partition.topic, partition = %partition.index, %to, "the log has diverged from the leader's; truncating it");
+            }
+            truncate(Truncation::To(to)).await
+        }
+        Ok(Step::ListOffsets) => return None,
+        Ok(Step::Wait) => return Some(PartitionOutcome::Pause(None)),
+        Ok(Step::Retry(error)) => Err(error.name().to_owned()),
+        Err(reason) => Err(reason),
+    };
+    Some(result.map_or_else(|error| PartitionOutcome::Pause(Some(error)), |()| PartitionOutcome::Continue))
+}
+
+pub(super) async fn copy<H: Host>(
+    broker: &Broker<H>,
+    partition: &Arc<Partition>,
+    data: LeaderData,
+) -> Result<(), String> {
+    if let Some(removal) =
+        partition.append_as_follower(&broker.host, data).await.map_err(|error| error.to_string())?
+    {
+        let topic = broker.topics.load().by_id(partition.topic_id).cloned();
+        let delay_ms = topic.map_or(0, |topic| delete_delay_ms(&topic.config.load()));
+        broker.removals.push(partition.clone(), removal, delay_ms);
+    }
+    Ok(())
+}
