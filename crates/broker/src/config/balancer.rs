@@ -1,6 +1,28 @@
 //! The settings of the automatic balancer, which can change at runtime.
 
-use klamm_cluster::config::{ConfigLayers, ConfigValue};
+use klamm_cluster::config::{ConfigLayers, ConfigValue, TopicPatterns};
+
+/// What the active controller's balancer may do.
+pub(crate) struct BalancerSettings {
+    /// `klamm.balance.replace.after.ms`.
+    pub(crate) replace_after_ms: u64,
+    /// `klamm.balance.exclude.topics`.
+    pub(crate) excluded_topics: TopicPatterns,
+}
+
+impl BalancerSettings {
+    /// Returns `None` if the balancer is disabled.
+    pub(crate) fn read(layers: &ConfigLayers) -> Option<Self> {
+        balancer_rate(layers)?;
+        let Some(ConfigValue::List(excluded)) = layers.value("klamm.balance.exclude.topics") else {
+            return None;
+        };
+        Some(Self {
+            replace_after_ms: layers.integer("klamm.balance.replace.after.ms")?.unsigned_abs(),
+            excluded_topics: TopicPatterns::compile(&excluded).ok()?,
+        })
+    }
+}
 
 /// Returns the rate in bytes per second for replicas that are being added, or `None` if the balancer is disabled.
 pub(crate) fn balancer_rate(layers: &ConfigLayers) -> Option<u64> {

@@ -24,7 +24,7 @@ mod sources;
 #[cfg(test)]
 mod page;
 
-pub(crate) use balancer::balancer_rate;
+pub(crate) use balancer::{BalancerSettings, balancer_rate};
 pub use klamm_cluster::config::Durability;
 pub use klamm_protocol::properties::{MalformedEscape, Property, decode_text, parse_properties};
 pub(crate) use providers::placeholders;

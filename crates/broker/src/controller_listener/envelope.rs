@@ -7,7 +7,6 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use klamm_cluster::acl::Operation;
-use klamm_cluster::image::ConfigResource;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::envelope::{EnvelopeRequest, EnvelopeResponse};
 use klamm_protocol::messages::security_data::DefaultPrincipalData;
@@ -18,7 +17,6 @@ use super::{ControllerNode, apis};
 use crate::broker::account::QuotaAccount;
 use crate::handlers::context::AdminContext;
 use crate::handlers::{ADMIN_APIS, FORWARDED, handle_admin as run_admin_handler};
-use crate::kraft::applier::dynamic_configs;
 use crate::kraft::client::ControllerClient;
 use crate::request::{Frame, HandlerOutcome};
 use crate::security::Access;
@@ -87,9 +85,7 @@ pub(super) fn administer<H: Host>(
     is_forwarded: bool,
 ) -> Option<HandlerOutcome> {
     let image = node.observed.borrow().image.clone();
-    let mut layers = node.config.layers.clone();
-    layers.cluster = Arc::new(dynamic_configs(&image, &ConfigResource::broker_default()));
-    layers.broker = Arc::new(dynamic_configs(&image, &ConfigResource::broker(node.config.node_id)));
+    let layers = node.config_layers(&image);
     let client_id = frame.header.client_id.as_deref().unwrap_or_default();
     let mut account =
         QuotaAccount::open(&node.quotas, &image, client, client_id, Arc::default(), node.host.mono());

@@ -6,6 +6,7 @@
 
 mod apis;
 mod auto_join;
+mod balancer;
 mod broker_liveness;
 mod connection;
 mod envelope;
@@ -18,8 +19,10 @@ mod voters;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
+use klamm_cluster::config::ConfigLayers;
 use klamm_cluster::controller::liveness::Liveness;
 use klamm_cluster::controller::{NodeRegistration, requests};
+use klamm_cluster::image::{ConfigResource, MetadataImage};
 use klamm_cluster::metadata_log::control::Voter;
 use klamm_protocol::ids::{LeaderEpoch, NodeId};
 use klamm_security::acl::ClientIdentity;
@@ -28,6 +31,7 @@ use tokio::sync::{Notify, mpsc, watch};
 
 use crate::config::BrokerConfig;
 use crate::kraft::active::ActiveController;
+use crate::kraft::applier::dynamic_configs;
 use crate::kraft::member::{MemberCommand, MemberHandle};
 use crate::kraft::observed::ObservedCluster;
 use crate::kraft::remote::RemoteController;
@@ -110,6 +114,7 @@ impl<H: Host> ControllerNode<H> {
         host.spawn("controller registration", registration::run(node.clone(), registration));
         host.spawn("liveness", broker_liveness::run(node.clone()));
         host.spawn("idle records", idle_records::run(node.clone()));
+        host.spawn("balancer", balancer::run(node.clone()));
         host.spawn("auto-join", auto_join::run(node.clone(), voter, auto_join));
         if let Some(interval_ms) = node.config.leader_balance_interval_ms {
             host.spawn(
@@ -158,6 +163,14 @@ impl<H: Host> ControllerNode<H> {
     fn on_heartbeat_connection_closed(&self, broker: NodeId) {
         self.liveness.lock().expect("the liveness lock is not poisoned").1.mark_disconnected(broker);
         self.connection_closed.notify_one();
+    }
+
+    /// Returns this node's configuration, including the dynamic settings in `image`.
+    fn config_layers(&self, image: &MetadataImage) -> ConfigLayers {
+        let mut layers = self.config.layers.clone();
+        layers.cluster = Arc::new(dynamic_configs(image, &ConfigResource::broker_default()));
+        layers.broker = Arc::new(dynamic_configs(image, &ConfigResource::broker(self.config.node_id)));
+        layers
     }
 
     fn outbound_identity(&self) -> OutboundIdentity {

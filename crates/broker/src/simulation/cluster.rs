@@ -5,6 +5,7 @@
 
 mod administration;
 mod availability;
+mod balancer;
 mod bootstrapping;
 mod client;
 mod controller_port;

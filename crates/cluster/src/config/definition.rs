@@ -106,6 +106,8 @@ pub enum Check {
     GzipLevel,
     /// `*`, or a list of `partition:broker`.
     ThrottledReplicas,
+    /// A list of topic names or regular expressions.
+    TopicPatterns,
     /// A list of `id@host:port`.
     QuorumVoters,
     /// A list of `host:port`.
@@ -228,6 +230,9 @@ impl Definition {
             }
             Check::GzipLevel => Some("1 to 9, or -1 for the default".to_owned()),
             Check::ThrottledReplicas => Some("* or a list of partition:broker".to_owned()),
+            Check::TopicPatterns => {
+                Some("topic names or regular expressions, as in audit,orders-.*".to_owned())
+            }
             Check::QuorumVoters => Some("a list of id@host:port".to_owned()),
             Check::BootstrapServers => Some("a list of host:port".to_owned()),
             Check::OffsetReset => Some("earliest, latest, by_duration:<ISO-8601 duration>".to_owned()),
@@ -451,6 +456,7 @@ fn parse_check(word: &'static str) -> Option<Check> {
         "items-required" => Check::Items { allowed: arguments(), may_be_empty: false },
         "non-empty" => Check::NonEmpty,
         "gzip-level" => Check::GzipLevel,
+        "topic-patterns" => Check::TopicPatterns,
         "throttled-replicas" => Check::ThrottledReplicas,
         "quorum-voters" => Check::QuorumVoters,
         "bootstrap-servers" => Check::BootstrapServers,

@@ -19,6 +19,7 @@ mod layers;
 mod scope;
 mod subscription;
 mod topic;
+mod topic_patterns;
 mod value;
 
 pub use klamm_protocol::nearest::nearest_key;
@@ -47,5 +48,6 @@ pub use self::{
         CleanupPolicy, CompressionType, Durability, MessageTimestampType, ThrottledReplicas, TopicConfig,
         validate_topic_configs, validate_topic_configs_with_layers,
     },
+    topic_patterns::{InvalidPattern, TopicPatterns},
     value::{ConfigValue, Secret, duration_ms, parse_value, split_list},
 };

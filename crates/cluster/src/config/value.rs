@@ -9,6 +9,7 @@ use std::fmt;
 use super::{
     definition::{Check, ConfigType, Definition},
     error::ConfigError,
+    topic_patterns::TopicPatterns,
 };
 
 /// A typed config value.
@@ -180,6 +181,10 @@ fn check(definition: &Definition, value: &ConfigValue) -> Result<(), ConfigError
             );
             Err(ConfigError::invalid_value(name, &format!("[{}]", items.join(", ")), &problem))
         }
+        (Check::TopicPatterns, ConfigValue::List(items)) => match TopicPatterns::compile(items) {
+            Ok(_) => Ok(()),
+            Err(invalid) => Err(ConfigError::invalid_value(name, &invalid.pattern, invalid.advice)),
+        },
         (Check::QuorumVoters, ConfigValue::List(items)) => {
             if items.iter().all(|item| is_voter(item)) {
                 return Ok(());

@@ -33,8 +33,6 @@ use self::operator::Operator;
 use self::plan::Plan;
 use super::{Cluster, run_in};
 
-const DEFAULT_SEED_COUNT: u64 = 6;
-
 /// The amount of work done in one or more simulation runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Totals {
@@ -69,6 +67,9 @@ async fn run_simulation(cluster: &mut Cluster, plan: &Plan) -> Totals {
         () = Box::pin(faults) => {}
         _ = loads => unreachable!("the clients never stop"),
     }
+    if plan.has_balancer {
+        Box::pin(operator.expect_balancer_to_rest()).await;
+    }
     Box::pin(operator.check_every_replica()).await;
     Totals { runs: 1, simulated_ms: clients.host.mono().0, ..clients.ledger.borrow().totals() }
 }
@@ -88,8 +89,8 @@ fn panic_count() -> u64 {
     PANICS.get()
 }
 
-fn run_seed(seed: u64) -> Totals {
-    let plan = Plan::from_seed(seed);
+fn run_seed(seed: u64, make_plan: fn(u64) -> Plan) -> Totals {
+    let plan = make_plan(seed);
     tracing::warn!(?plan, "starting a simulation run");
     let panics_before = panic_count();
     let scenario = |world| run_in(world, &[], async |cluster| Box::pin(run_simulation(cluster, &plan)).await);
@@ -99,13 +100,22 @@ fn run_seed(seed: u64) -> Totals {
 }
 
 #[test]
-#[expect(clippy::disallowed_methods, reason = "the real clock only determines how many seeds are run")]
 fn cluster_keeps_its_guarantees_under_random_faults() {
+    run_seeds(Plan::from_seed, 6);
+}
+
+#[test]
+fn balancer_loses_nothing_and_comes_to_rest_under_random_faults() {
+    run_seeds(Plan::with_balancer, 4);
+}
+
+#[expect(clippy::disallowed_methods, reason = "the real clock only determines how many seeds are run")]
+fn run_seeds(make_plan: fn(u64) -> Plan, default_count: u64) {
     let env_number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     let first_seed = env_number("KLAMM_CLUSTER_SEED").unwrap_or(0);
     let deadline =
         env_number("KLAMM_CLUSTER_MINUTES").map(|minutes| Instant::now() + Duration::from_secs(minutes * 60));
-    let count = env_number("KLAMM_CLUSTER_SEEDS").or(deadline.is_none().then_some(DEFAULT_SEED_COUNT));
+    let count = env_number("KLAMM_CLUSTER_SEEDS").or(deadline.is_none().then_some(default_count));
     if count == Some(1) {
         tracing_subscriber::fmt().without_time().with_ansi(false).with_test_writer().init();
     }
@@ -118,10 +128,10 @@ fn cluster_keeps_its_guarantees_under_random_faults() {
             if count.is_some_and(|count| seed >= first_seed + count) {
                 return;
             }
-            if let Ok(run_totals) = catch_unwind(AssertUnwindSafe(|| run_seed(seed))) {
+            if let Ok(run_totals) = catch_unwind(AssertUnwindSafe(|| run_seed(seed, make_plan))) {
                 totals.lock().unwrap().add(run_totals);
             } else {
-                println!("KLAMM_CLUSTER_SEED={seed} failed: {:?}", Plan::from_seed(seed));
+                println!("KLAMM_CLUSTER_SEED={seed} failed: {:?}", make_plan(seed));
                 failed.lock().unwrap().push(seed);
             }
         }
@@ -147,5 +157,5 @@ fn cluster_keeps_its_guarantees_under_random_faults() {
 
 #[test]
 fn same_seed_gives_the_same_run() {
-    assert_eq!(run_seed(1), run_seed(1));
+    assert_eq!(run_seed(1, Plan::from_seed), run_seed(1, Plan::from_seed));
 }

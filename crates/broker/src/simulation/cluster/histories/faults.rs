@@ -63,6 +63,7 @@ impl Operator<'_> {
                     self.log(format_args!("starting all nodes"));
                     self.cluster.start_all();
                 }
+                5 | 6 if self.plan.has_balancer => self.sleep_between(10_000, 20_000).await,
                 5 | 6 => Box::pin(self.run_incident(self.clients.pick(&self.plan.incidents))).await,
                 _ if self.plan.faults.is_empty() => {}
                 _ => self.inject_fault(self.clients.pick(&self.plan.faults)).await,

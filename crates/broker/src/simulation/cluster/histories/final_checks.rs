@@ -24,6 +24,28 @@ impl Operator<'_> {
         }
     }
 
+    /// Checks that the balancer evens out the replicas and then moves nothing more. Disables it afterwards, because the
+    /// remaining checks choose the leaders themselves.
+    pub(super) async fn expect_balancer_to_rest(&mut self) {
+        /// More than the interval between two plans.
+        const REST_MS: u64 = 35_000;
+        self.assert_eventually("the balancer rests", async |this| {
+            let replicas = |all: Vec<PartitionState>| Vec::from_iter(all.into_iter().map(|it| it.replicas));
+            let before = replicas(this.partitions().await);
+            let counts = NODES.map(|node| before.iter().filter(|it| it.contains(&node)).count());
+            let is_even = counts.iter().all(|a| counts.iter().all(|b| a.abs_diff(*b) <= 1));
+            if !is_even || before.iter().any(|it| it.len() != this.plan.replication_factor) {
+                return false;
+            }
+            let topics = |this: &mut Self| this.cluster.broker(1).image.load().topics().clone();
+            let topics_before = topics(this);
+            this.cluster.sleep(REST_MS).await;
+            topics(this) == topics_before
+        })
+        .await;
+        self.cluster.set_config(None, "klamm.balance.enable", Some("false")).await;
+    }
+
     fn transaction_levels(&self) -> Vec<TransactionVersion> {
         let is_used = |level: &TransactionVersion| self.plan.loads.contains(&Load::Transactions(*level));
         [TransactionVersion::V1, TransactionVersion::V2].into_iter().filter(is_used).collect()

@@ -48,6 +48,7 @@ pub(super) struct Plan {
     pub(super) has_elr: bool,
     /// False for `klamm.durability=page_cache`, which gives no guarantee in a power cut.
     pub(super) is_flushed: bool,
+    pub(super) has_balancer: bool,
     pub(super) loads: Vec<Load>,
     pub(super) faults: Vec<Fault>,
     pub(super) incidents: Vec<Incident>,
@@ -80,9 +81,25 @@ impl Plan {
             min_isr: pick(rng, &[1, 2, 2]),
             has_elr: pick(rng, &[true, true, false]),
             is_flushed: rng.below(6) != 0,
+            has_balancer: false,
             loads,
             faults: sample(rng, 2, &Fault::ALL),
             incidents: (0..2).map(|_| pick(rng, &Incident::ALL)).collect(),
+        }
+    }
+
+    /// Returns a plan in which the balancer moves replicas while nodes and links fail.
+    pub(super) fn with_balancer(seed: u64) -> Self {
+        use Fault::{CleanStop, Kill, OneWayDisconnect, Pause, PowerCut, Reassignment, TwoWayDisconnect};
+        let plan = Self::from_seed(seed);
+        let transactions = plan.loads.iter().copied().find(|load| matches!(load, Load::Transactions(_)));
+        Self {
+            has_balancer: true,
+            replication_factor: 2,
+            loads: [Load::DurableProducer, Load::Consumer].into_iter().chain(transactions).collect(),
+            faults: vec![Kill, CleanStop, PowerCut, Pause, OneWayDisconnect, TwoWayDisconnect, Reassignment],
+            incidents: Vec::new(),
+            ..plan
         }
     }
 
@@ -96,6 +113,10 @@ impl Plan {
             format!("min.insync.replicas={}", self.min_isr),
             format!("transaction.state.log.min.isr={}", self.min_isr),
         ]);
+        if self.has_balancer {
+            let balancer = ["enable=true", "replace.after.ms=10000", "rate=20000"];
+            cluster.settings.extend(balancer.map(|setting| format!("klamm.balance.{setting}")));
+        }
         match self.topology {
             Topology::StaticQuorum => cluster.settings.push(STATIC_QUORUM.to_owned()),
             Topology::DynamicQuorum => cluster.settings.push(DYNAMIC_QUORUM.to_owned()),
