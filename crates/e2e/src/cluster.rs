@@ -82,7 +82,7 @@ impl<'a> Cluster<'a> {
     /// Starts one node in `folder` for each entry of `products`, and waits until all of them are serving.
     ///
     /// With `has_links`, the nodes are reached through proxy links that [`Cluster::set_isolated`] can block.
-    /// A dead node is then detected only when its session expires.
+    /// A dead node is then detected only when its session expires. In `settings`, `{node}` stands for the node id.
     ///
     /// # Panics
     /// Panics if the nodes do not start.
@@ -140,7 +140,8 @@ impl<'a> Cluster<'a> {
                 voters = voters.join(","),
             );
             let properties = folder.join(format!("node-{id}.properties"));
-            std::fs::write(&properties, text).expect("write the properties");
+            std::fs::write(&properties, text.replace("{node}", &id.to_string()))
+                .expect("write the properties");
             if let Product::Kafka(tools) = spec.product {
                 kafka::format(tools, &properties, &[]);
             }
@@ -170,6 +171,14 @@ impl<'a> Cluster<'a> {
             panic!("the node is not a running Klamm broker")
         };
         broker.registry()
+    }
+
+    /// Returns a node's `/metrics` page, under the same conditions as [`Cluster::registry`].
+    pub fn metrics(&self, index: usize) -> String {
+        let Some(NodeProcess::Klamm(broker)) = &self.nodes[index].running else {
+            panic!("the node is not a running Klamm broker")
+        };
+        broker.http_get("/metrics")
     }
 
     /// Returns the URL of a node's console, under the same conditions as [`Cluster::registry`].

@@ -8,6 +8,8 @@ use klamm_e2e::kafka::{self, CLUSTER_ID, Kafka};
 use klamm_e2e::server::Product;
 use klamm_e2e::{clients, load, process, wait};
 use rdkafka::consumer::Consumer;
+use rdkafka::producer::BaseRecord;
+use rdkafka::{Message, Offset};
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
@@ -125,4 +127,32 @@ fn a_multi_voter_node_does_not_bootstrap_without_a_cluster_id() {
     let line = finished.stderr.lines().find(|line| line.contains("--cluster-id")).map(str::trim);
     let id = line.and_then(|line| line.rsplit(' ').next()).unwrap_or_default();
     assert_eq!(id.len(), 22, "{}", finished.stderr);
+}
+
+#[test]
+fn a_consumer_reads_from_the_follower_in_its_rack() {
+    const RECORD_BYTES: usize = 100_000;
+    let folder = broker::temp_dir();
+    let settings = [
+        ("broker.rack", "r{node}"),
+        ("replica.selector.class", "org.apache.kafka.common.replica.RackAwareReplicaSelector"),
+    ];
+    let cluster = Cluster::start(&[Product::Klamm; 3], folder.path(), false, &settings);
+    let bootstrap = cluster.bootstrap();
+    clients::create_topic_on(&bootstrap, "near", &[&[1, 2, 3]], &[]);
+    let producer = clients::producer(&bootstrap, &[]);
+    let value = vec![7; RECORD_BYTES];
+    clients::send(&producer, BaseRecord::with_opaque_to("near", Box::new(0)).payload(&value[..]));
+    clients::flush(&producer);
+
+    let consumer = clients::consumer(&bootstrap, &[("client.rack", "r3")]);
+    clients::assign(&consumer, "near", 0, Offset::Beginning);
+    let read = wait::until("the record", || Some(consumer.poll(Duration::ZERO)?.ok()?.detach()));
+    assert_eq!(read.payload(), Some(&value[..]));
+    let has_sent_record = [1, 2].map(|index| {
+        let metrics = cluster.metrics(index);
+        let fetched = metrics.lines().find_map(|line| line.strip_prefix("klamm_fetched_bytes_total "));
+        fetched.expect("the metric").parse::<usize>().expect("a number") >= RECORD_BYTES
+    });
+    assert_eq!(has_sent_record, [false, true]);
 }

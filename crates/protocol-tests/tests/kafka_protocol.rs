@@ -399,6 +399,8 @@ const MESSAGES_THEY_LACK: &[&str] = &[
     "UnfenceBrokerRecord",
     "UnregisterBrokerRecord",
     "UnregisterControllerRecord",
+    "UnregisterControllerRequest",
+    "UnregisterControllerResponse",
     "UserScramCredentialRecord",
     "VotersRecord",
     "ZkMigrationStateRecord",
