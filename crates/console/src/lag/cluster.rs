@@ -11,12 +11,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use klamm_client::TopicPartition;
+use klamm_client::admin::ListedOffset;
 use klamm_protocol::ordered::CollectOrdered;
 use serde::{Deserialize, Serialize};
 
 use super::end_offsets::EndOffsets;
 use super::history::History;
 use super::pair::{GroupPartition, Owner, Probe, Status, Timing, WINDOW_LEN};
+use super::throughput::{MinuteSums, Rounds};
 
 const PROBES_MAX: usize = 100;
 const SHARE_STATE_LOST: &str = "the queue's delivery state is missing or unreadable";
@@ -44,6 +46,8 @@ pub(crate) struct ClusterLag {
     /// How long the last round took, or `None` before the first round.
     #[serde(skip)]
     pub(crate) round_ms: Option<i64>,
+    #[serde(skip)]
+    pub(crate) rounds: Rounds,
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -51,6 +55,9 @@ pub(crate) struct Topic {
     id: String,
     #[serde(skip)]
     pub(crate) partitions: Vec<(Placement, EndOffsets)>,
+    /// The records written in each minute.
+    #[serde(skip)]
+    written: Arc<MinuteSums>,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -225,7 +232,7 @@ impl ClusterLag {
                 .then(|| removed.remove_entry(&*name))
                 .flatten();
             let (name, mut topic) =
-                existing.unwrap_or_else(|| (name.into(), Topic { id, partitions: Vec::new() }));
+                existing.unwrap_or_else(|| (name.into(), Topic { id, ..Topic::default() }));
             topic.partitions.resize_with(placements.len(), Default::default);
             for ((current, _), placement) in topic.partitions.iter_mut().zip(placements) {
                 *current = placement;
@@ -252,6 +259,30 @@ impl ClusterLag {
                 .get_mut(topic_partition.partition as usize)?
                 .1,
         )
+    }
+
+    /// Records a partition's end offset, and adds its growth since the round at `previous_round` to the topic's
+    /// throughput. Growth over a longer time is not added, because it would appear as a peak.
+    pub(crate) fn handle_end_offset(
+        &mut self,
+        now: i64,
+        previous_round: Option<i64>,
+        topic_partition: &TopicPartition,
+        listed: &ListedOffset,
+    ) -> Option<&mut EndOffsets> {
+        let topic = self.topics.get_mut(&topic_partition.topic)?;
+        let (_, ends) = topic.partitions.get_mut(topic_partition.partition as usize)?;
+        let before = ends.end().filter(|_| Some(ends.seen_at) == previous_round);
+        ends.observe(now, listed.offset, listed.leader_epoch);
+        if let Some((before, after)) = before.zip(ends.end()).filter(|(before, after)| after > before) {
+            Arc::make_mut(&mut topic.written).add(now, after.saturating_sub(before));
+        }
+        Some(ends)
+    }
+
+    /// Returns the records per minute that were written to these topics together, over time.
+    pub(crate) fn throughput<'a>(&self, topics: impl Iterator<Item = &'a str>) -> Vec<(i64, i64)> {
+        self.rounds.points(topics.filter_map(|name| Some(&*self.topics.get(name)?.written)))
     }
 
     /// Records a group's committed offset. `is_commit` means that a new commit is known to have happened,

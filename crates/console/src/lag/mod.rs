@@ -10,3 +10,4 @@ pub(crate) mod incident;
 pub(crate) mod pair;
 #[cfg(test)]
 mod tests;
+pub(crate) mod throughput;

@@ -237,9 +237,12 @@ impl Monitor {
             lag.handle_topics(topics.into_values().map(topic_placements));
             groups.check_share_state(lag, now);
             groups.derive_share_offsets(lag, &ends);
+            let previous_round = lag.rounds.record(now);
             for (partition, listed) in ends {
-                let (Some(ends), Some(listed)) = (lag.end_offsets_mut(&partition), listed) else { continue };
-                ends.observe(now, listed.offset, listed.leader_epoch);
+                let Some(listed) = listed else { continue };
+                let Some(ends) = lag.handle_end_offset(now, previous_round, &partition, &listed) else {
+                    continue;
+                };
                 ends.start = starts.get(&partition).copied().or(ends.start);
             }
             groups.apply(lag, now, ahead_ms);

@@ -88,6 +88,19 @@ fn record_age_is_correct_for_old_records_and_wrong_producer_clocks() {
 }
 
 #[test]
+fn throughput_counts_the_records_written_between_rounds() {
+    with_monitor(async |it| {
+        for _ in 0..20 {
+            it.produce(0).await;
+            it.produce(0).await;
+            it.status_after(1).await;
+        }
+        let points = it.monitor.lag.get().throughput(["t"].into_iter());
+        assert!(points.len() >= 3 && points.iter().all(|(_, per_minute)| *per_minute == 12), "{points:?}");
+    });
+}
+
+#[test]
 fn an_open_transaction_is_reported_and_an_aborted_one_is_not_lag() {
     with_monitor(async |it| {
         it.commit(0).await;

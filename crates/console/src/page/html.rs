@@ -180,7 +180,12 @@ fn is_number(cell: &Cell) -> bool {
         _ => {
             matches!(
                 cell,
-                Cell::Number(_) | Cell::Count(_) | Cell::Bytes(_) | Cell::Duration(_) | Cell::Rate(_)
+                Cell::Number(_)
+                    | Cell::Count(_)
+                    | Cell::Bytes(_)
+                    | Cell::Duration(_)
+                    | Cell::Rate(_)
+                    | Cell::Percent(_)
             )
         }
     }
@@ -263,6 +268,9 @@ impl Render for Cell {
             Self::Duration(ms) => format_duration(*ms).render_to(out),
             Self::Rate(rate) if (0.05..10.0).contains(rate) => format!("{rate:.1}/s").render_to(out),
             Self::Rate(rate) => (format_number(rate.round() as i64) + "/s").render_to(out),
+            Self::Percent(percent) => {
+                html! { (percent) "%" progress max="100" value=(percent) aria-hidden="true" {} }.render_to(out);
+            }
             Self::Time(ms) => match jiff::Timestamp::from_millisecond(*ms).ok().filter(|_| *ms >= 0) {
                 Some(time) => html! { time datetime=(time) { (format!("{time:.0}").replace('T', " ").replace('Z', " UTC")) } }.render_to(out),
                 None => ms.render_to(out),

@@ -55,6 +55,7 @@ fn value(cell: &Cell) -> Value {
         | Cell::Count(number)
         | Cell::Bytes(number)
         | Cell::Duration(number)
+        | Cell::Percent(number)
         | Cell::Time(number) => json!(number),
         Cell::Rate(rate) => json!(rate),
         Cell::Link(text, _) => value(text),

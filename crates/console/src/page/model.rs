@@ -64,6 +64,8 @@ pub(crate) enum Cell {
     Time(i64),
     /// A rate per second.
     Rate(f64),
+    /// A share from 0 to 100, which HTML also shows as a bar.
+    Percent(i64),
     Badge(Tone, String),
     Link(Box<Cell>, Link),
     Row(Vec<Cell>),
@@ -163,6 +165,14 @@ impl Label {
 }
 
 impl Cell {
+    /// Returns `part` as a percentage of `whole`, rounded down. It is unknown if `whole` is not positive.
+    pub(crate) fn share(part: i64, whole: i64) -> Self {
+        match whole {
+            ..=0 => Self::Unknown,
+            _ => Self::Percent((i128::from(part.clamp(0, whole)) * 100 / i128::from(whole)) as i64),
+        }
+    }
+
     /// Sets the value in JSON, so that the displayed text can be reworded without breaking scripts.
     pub(crate) fn with_json_value(self, value: &'static str) -> Self {
         Self::WithJsonValue(Box::new(self), value)

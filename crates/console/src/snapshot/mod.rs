@@ -4,6 +4,7 @@
 //! pays the cost of ten thousand topics.
 
 pub(crate) mod cache;
+pub(crate) mod reassignments;
 pub(crate) mod risk;
 pub(crate) mod rows;
 pub(crate) mod visibility;

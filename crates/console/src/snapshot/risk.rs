@@ -98,10 +98,16 @@ impl Risk {
         self <= Self::LastCopy || self == Self::DeletedUnread
     }
 
-    pub(crate) fn for_partition(partition: &PartitionDescription, min_isr: i64) -> Option<Self> {
+    /// `adding` holds the replicas that a reassignment is adding, which are not expected to be in sync yet.
+    pub(crate) fn for_partition(
+        partition: &PartitionDescription,
+        adding: &[i32],
+        min_isr: i64,
+    ) -> Option<Self> {
+        let is_healthy = |replica| partition.isr.contains(replica) || adding.contains(replica);
         match partition.isr.len() {
             _ if partition.leader.is_none() => Some(Self::NoLeader),
-            count if count >= partition.replicas.len() => None,
+            _ if partition.replicas.iter().all(is_healthy) => None,
             count if (count as i64) < min_isr => Some(Self::UnderMinIsr),
             1 => Some(Self::LastCopy),
             _ => Some(Self::UnderReplicated),

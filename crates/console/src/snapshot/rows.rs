@@ -10,6 +10,7 @@ use klamm_client::admin::{
 use klamm_client::{Admin, Error, TopicPartition};
 use klamm_protocol::ordered::CollectOrdered;
 
+use super::reassignments::{self, ReassignmentRow};
 use super::risk::{DAY_MS, Retention, Risk};
 use super::visibility::{MissingData, Visibility};
 use crate::lag::cluster::ClusterLag;
@@ -38,6 +39,10 @@ pub(crate) struct ClusterSnapshot {
     /// Sorted by status, worst first.
     pub(crate) groups: Vec<GroupRow>,
     pub(crate) brokers: BTreeMap<i32, BrokerRow>,
+    /// Sorted by partition. A failure to list them is kept apart from `missing`, because it hides no risk.
+    pub(crate) reassignments: Result<Vec<ReassignmentRow>, Error>,
+    /// The records per minute that were written to the user's topics, over time. Internal topics do not count.
+    pub(crate) throughput: Vec<(i64, i64)>,
     pub(crate) risks: Risks,
     pub(crate) missing: MissingData,
     /// Whether all data was fetched, nothing is hidden from the user, and the monitor could see everything.
@@ -77,6 +82,8 @@ pub(crate) struct BrokerRow {
     pub(crate) broker: Option<Broker>,
     pub(crate) leader_count: usize,
     pub(crate) replica_count: usize,
+    /// The records per second that are written to the partitions that the broker leads.
+    pub(crate) rate: Option<f64>,
     /// Each log directory, with its replica list emptied, and the total size of its replicas.
     pub(crate) directories: Vec<(LogDir, i64)>,
     pub(crate) risks: Risks,
@@ -87,6 +94,7 @@ struct SnapshotBuilder {
     lag: Arc<ClusterLag>,
     sizes_bytes: BTreeMap<TopicPartition, i64>,
     stable_offsets: BTreeMap<TopicPartition, i64>,
+    reassignments: Result<Vec<ReassignmentRow>, Error>,
     topics: BTreeMap<String, TopicRow>,
     brokers: BTreeMap<i32, BrokerRow>,
 }
@@ -100,7 +108,8 @@ impl ClusterSnapshot {
     ) -> Result<Self, Error> {
         let cluster = admin.describe_cluster().await?;
         let time = jiff::Timestamp::now().as_millisecond();
-        let (visibility, directories) = tokio::join!(Visibility::fetch(&admin), admin.describe_log_dirs());
+        let (visibility, directories, reassignments) =
+            tokio::join!(Visibility::fetch(&admin), admin.describe_log_dirs(), admin.list_reassignments());
         let mut visibility = visibility?;
         let count = |lag: &ClusterLag| lag.topics.len() + lag.groups.len();
         let monitored_count = count(&lag);
@@ -118,7 +127,9 @@ impl ClusterSnapshot {
             .map(|(topic_partition, _)| topic_partition)
             .collect();
         let directories = missing.ok_or_record_each("log directories", directories);
+        let throughput = lag.throughput(topics.values().filter(|it| !it.is_internal).map(|it| &*it.name));
         let mut builder = SnapshotBuilder {
+            reassignments: reassignments.map(|listed| reassignments::rows(listed, &topics, &directories)),
             lag,
             sizes_bytes: BTreeMap::new(),
             stable_offsets: missing
@@ -170,6 +181,8 @@ impl ClusterSnapshot {
             topics,
             groups,
             brokers: builder.brokers,
+            reassignments: builder.reassignments,
+            throughput,
             risks,
             is_complete: is_fully_monitored && missing.0.is_empty(),
             missing,
@@ -182,6 +195,15 @@ impl ClusterSnapshot {
         };
         self.topics.get(find(false).or_else(|_| find(true)).ok()?)
     }
+}
+
+/// Returns the replicas that a reassignment is adding to a partition.
+pub(crate) fn adding_replicas<'a>(
+    reassignments: &'a Result<Vec<ReassignmentRow>, Error>,
+    partition: &TopicPartition,
+) -> &'a [i32] {
+    let rows = reassignments.as_deref().unwrap_or_default();
+    rows.binary_search_by(|row| row.partition.cmp(partition)).map_or(&[], |index| &rows[index].adding)
 }
 
 impl SnapshotBuilder {
@@ -205,10 +227,6 @@ impl SnapshotBuilder {
             name: topic.name.clone(),
             is_internal: topic.is_internal,
             replication_factor: topic.partitions.iter().map(|it| it.replicas.len()).min().unwrap_or(0),
-            rate: topic
-                .topic_partitions()
-                .filter_map(|topic_partition| self.lag.end_offsets(&topic_partition)?.rate(1..60_000))
-                .reduce(|a, b| a + b),
             retention: configs.map(|_| Retention {
                 is_compacted: policy.contains("compact"),
                 ms: limit(ms),
@@ -225,13 +243,20 @@ impl SnapshotBuilder {
                 .end_offsets(&topic_partition)
                 .and_then(|ends| ends.append_time(*self.stable_offsets.get(&topic_partition)?));
             let hung = open.filter(|it| self.lag.time - it.by > DAY_MS / 24).map(|_| Risk::HungTransaction);
-            for risk in Risk::for_partition(partition, row.min_isr).into_iter().chain(hung) {
+            let adding = adding_replicas(&self.reassignments, &topic_partition);
+            for risk in Risk::for_partition(partition, adding, row.min_isr).into_iter().chain(hung) {
                 *row.risks.entry(risk).or_default() += 1;
             }
             for id in &partition.replicas {
                 let broker = self.brokers.entry(*id).or_default();
                 broker.replica_count += 1;
                 broker.leader_count += usize::from(partition.leader == Some(*id));
+            }
+            if let Some(rate) = self.lag.end_offsets(&topic_partition).and_then(|ends| ends.rate(1..60_000)) {
+                *row.rate.get_or_insert(0.0) += rate;
+                if let Some(leader) = partition.leader {
+                    *self.brokers.entry(leader).or_default().rate.get_or_insert(0.0) += rate;
+                }
             }
         }
         row.size_bytes = row.sizes_bytes.iter().flatten().copied().reduce(i64::saturating_add);

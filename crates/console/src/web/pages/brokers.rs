@@ -1,19 +1,79 @@
-//! The broker pages: brokers and their log directories, the controller quorum, and feature levels.
+//! The broker pages: brokers and their log directories, reassignments, the controller quorum, and feature
+//! levels.
 
-use super::components::show_missing;
+use klamm_client::admin::LogDir;
+
+use super::components::{joined, show_missing};
 use crate::page::model::{Block, Cell, Label, Page, Table, Tone, cells, labels};
+use crate::snapshot::reassignments::{Progress, ReassignmentRow};
 use crate::snapshot::rows::BrokerRow;
 use crate::snapshot::visibility::MissingData;
 use crate::web::context::{EarlyExit, PageResult, RequestContext};
 
-const COLUMNS: [Label; 6] = labels![
+const COLUMNS: [Label; 9] = labels![
     "Address",
     "Rack",
     "Leader partitions" => "leads",
     "Replicas",
+    "Write rate" => "written",
     "Log size" => "stored",
+    "Disk used",
+    "Free space" => "free",
     "State",
 ];
+
+/// Returns the used and the total bytes of a directory's disk, if the broker reports them.
+fn disk_usage(directory: &LogDir) -> Option<(i64, i64)> {
+    let total_bytes = directory.total_bytes.filter(|bytes| *bytes > 0)?;
+    Some((total_bytes.saturating_sub(directory.usable_bytes?), total_bytes))
+}
+
+fn disk_used_cell(directory: &LogDir) -> Cell {
+    disk_usage(directory).map(|(used_bytes, total_bytes)| Cell::share(used_bytes, total_bytes)).into()
+}
+
+fn progress_cells(progress: Option<Progress>) -> Vec<Cell> {
+    cells![
+        progress.map(|it| Cell::Bytes(it.copied_bytes)),
+        progress.map(|it| Cell::Bytes(it.total_bytes)),
+        progress.map(|it| Cell::share(it.copied_bytes, it.total_bytes)),
+    ]
+}
+
+fn show_reassignments(
+    context: &RequestContext<'_>,
+    page: &mut Page,
+    rows: &[&ReassignmentRow],
+) -> PageResult {
+    if rows.is_empty() {
+        return Ok(());
+    }
+    page.heading("Reassignments");
+    let total = rows.iter().filter_map(|row| row.progress).reduce(Progress::plus);
+    page.facts(
+        labels!["Partitions" => "reassigning", "Copied", "To copy in total" => "to_copy", "Progress"],
+        [cells![rows.len()], progress_cells(total)].concat(),
+    );
+    let columns = labels![
+        "Topic",
+        "Partition",
+        "To brokers" => "adding",
+        "From brokers" => "removing",
+        "Copied",
+        "To copy in total" => "to_copy",
+        "Progress",
+    ];
+    page.table(context.paginate("reassignments", &columns, rows, |row| {
+        let placement = cells![
+            context.item_link("topics", &row.partition.topic),
+            row.partition.partition,
+            joined(&row.adding, ", "),
+            joined(&row.removing, ", "),
+        ];
+        [placement, progress_cells(row.progress)].concat()
+    })?);
+    Ok(())
+}
 
 fn broker_cells(row: &BrokerRow) -> Vec<Cell> {
     let state = match &row.broker {
@@ -23,12 +83,19 @@ fn broker_cells(row: &BrokerRow) -> Vec<Cell> {
         }
         Some(_) => Cell::from(&row.risks),
     };
+    // Directories may share a disk, so their space cannot be added up. The fullest one matters most.
+    let used_share = |it: &LogDir| disk_usage(it).map_or(-1.0, |(used, total)| used as f64 / total as f64);
+    let directories = row.directories.iter().map(|(directory, _)| directory);
+    let fullest = directories.max_by(|one, other| used_share(one).total_cmp(&used_share(other)));
     cells![
         row.broker.as_ref().map(|it| format!("{}:{}", it.host, it.port)),
         row.broker.as_ref().and_then(|it| it.rack.as_ref()),
         row.leader_count,
         row.replica_count,
+        row.rate.map(Cell::Rate),
         row.directories.iter().map(|(_, bytes)| *bytes).reduce(i64::saturating_add).map(Cell::Bytes),
+        fullest.map(disk_used_cell),
+        fullest.and_then(|it| it.usable_bytes).map(Cell::Bytes),
         state,
     ]
 }
@@ -42,6 +109,8 @@ pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page) -> PageR
     let mut missing = MissingData(snapshot.missing.0.clone());
     let quorum = missing.ok_or_record("controllers", quorum);
     let features = missing.ok_or_record("features", features);
+    let reassignments =
+        missing.ok_or_record("reassignments", snapshot.reassignments.as_deref().map_err(Clone::clone));
     show_missing(page, &missing);
     page.table(context.paginate(
         "brokers",
@@ -59,6 +128,7 @@ pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page) -> PageR
         Label::new("Configuration of all brokers"),
         context.link(&["configs", "broker", ""]),
     )]));
+    show_reassignments(context, page, &Vec::from_iter(reassignments.unwrap_or_default()))?;
     if let Some(quorum) = quorum {
         page.heading("Controllers");
         page.facts(
@@ -108,10 +178,10 @@ pub(super) async fn detail(context: &RequestContext<'_>, page: &mut Page, id: &s
     context.set_header(page, "Brokers", None, format!("Broker {id}"));
     page.is_live = true;
     let snapshot = context.snapshot().await?;
-    let row = id
+    let (broker, row) = id
         .parse()
         .ok()
-        .and_then(|id| snapshot.brokers.get(&id))
+        .and_then(|id| snapshot.brokers.get_key_value(&id))
         .ok_or_else(|| EarlyExit::not_found("There is no broker with this id."))?;
     page.facts(COLUMNS, broker_cells(row));
     page.add(Block::Actions(vec![(Label::new("Configuration"), context.link(&["configs", "broker", id]))]));
@@ -123,11 +193,13 @@ pub(super) async fn detail(context: &RequestContext<'_>, page: &mut Page, id: &s
             Cell::Bytes(*bytes),
             directory.usable_bytes.map(Cell::Bytes),
             directory.total_bytes.map(Cell::Bytes),
+            disk_used_cell(directory),
             directory.error.as_ref().map_or("online".to_owned(), ToString::to_string),
         ]
     });
-    let columns =
-        labels!["Path", "Log size" => "stored", "Free space" => "free", "Capacity" => "disk", "State"];
+    let columns = labels!["Path", "Log size" => "stored", "Free space" => "free", "Capacity" => "disk", "Disk used", "State"];
     page.table(Table::new("directories", &columns, rows));
-    Ok(())
+    let reassignments = snapshot.reassignments.iter().flatten();
+    let involved = reassignments.filter(|it| it.adding.contains(broker) || it.removing.contains(broker));
+    show_reassignments(context, page, &Vec::from_iter(involved))
 }

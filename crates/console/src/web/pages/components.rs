@@ -12,9 +12,10 @@ use klamm_protocol::ordered::{CollectOrdered, singleton};
 
 use crate::display::truncate;
 use crate::lag::pair::Status;
+use crate::lag::throughput;
 use crate::page::input::{self, ValidationError};
 use crate::page::link::Link;
-use crate::page::model::{Cell, Label, Page, Table, Tone, cells};
+use crate::page::model::{Block, Cell, Chart, Label, Page, Table, Tone, cells};
 use crate::records::decode::RecordPart;
 use crate::snapshot::risk::Risk;
 use crate::snapshot::rows::Risks;
@@ -59,6 +60,18 @@ pub(super) fn show_missing(page: &mut Page, missing: &MissingData) {
     if !missing.0.is_empty() {
         let items: Vec<_> = missing.0.iter().map(|(what, reason)| format!("{what}: {reason}")).collect();
         page.note(Tone::Plain, format!("Some information is unavailable – {}.", items.join("; ")));
+    }
+}
+
+/// Adds a chart of `points`, which are in records per minute, unless the monitor has none yet.
+pub(super) fn show_throughput(page: &mut Page, points: Vec<(i64, i64)>) {
+    if !points.is_empty() {
+        page.add(Block::Chart(Chart {
+            title: Label::new("Records written").with_key("records_per_minute"),
+            unit: |per_minute| Cell::Rate(per_minute as f64 / 60.0),
+            step_ms: throughput::STEP_MS,
+            points,
+        }));
     }
 }
 

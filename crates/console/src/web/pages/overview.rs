@@ -1,6 +1,6 @@
 //! The overview page. It shows whether data is at risk, then the unhealthy groups, then the busiest topics.
 
-use super::components::{risk_tone, show_missing};
+use super::components::{risk_tone, show_missing, show_throughput};
 use crate::display::pluralize;
 use crate::lag::pair::Status;
 use crate::page::model::{Cell, Page, Table, Tone, cells, labels};
@@ -35,6 +35,10 @@ pub(super) async fn show(context: &RequestContext<'_>, page: &mut Page) -> PageR
             risk_tone(*risk),
             context.link(&[risk.list_path()]).with("q", risk.label()).named(risk.describe(*count)),
         );
+    }
+    if let Ok(reassignments @ [_, ..]) = snapshot.reassignments.as_deref() {
+        let text = format!("{} in progress", pluralize(reassignments.len(), "reassignment"));
+        page.note(Tone::Plain, context.link(&["brokers"]).named(text));
     }
     if snapshot.brokers.len() == 1 {
         page.text(
@@ -92,6 +96,7 @@ pub(super) async fn show(context: &RequestContext<'_>, page: &mut Page) -> PageR
         context.add_change_actions(page, vec![("Create a topic", context.link(&["new-topic"]))]);
         return Ok(());
     }
+    show_throughput(page, snapshot.throughput.clone());
     let mut busiest = Vec::with_capacity(ROWS_MAX + 1);
     for topic in user_topics {
         let load = (topic.rate.unwrap_or(0.0), topic.size_bytes);

@@ -1,11 +1,11 @@
 //! The read-only topic pages: the list of topics and the details of one topic.
 
-use super::components::{SortColumn, joined, show_missing};
+use super::components::{SortColumn, joined, show_missing, show_throughput};
 use crate::display::{format_bytes, format_duration, pluralize};
 use crate::page::form::Form;
 use crate::page::model::{Cell, Page, cells, labels};
 use crate::snapshot::risk::{Retention, Risk};
-use crate::snapshot::rows::TopicRow;
+use crate::snapshot::rows::{TopicRow, adding_replicas};
 use crate::snapshot::visibility::MissingData;
 use crate::web::context::{PageResult, RequestContext};
 
@@ -117,6 +117,7 @@ pub(super) async fn detail(context: &RequestContext<'_>, page: &mut Page, name: 
             Cell::Code(topic.id.clone()),
         ],
     );
+    show_throughput(page, context.cluster.lag.get().throughput([name].into_iter()));
     if !row.lags.is_empty() {
         page.heading("Groups");
         let mut groups = Vec::from_iter(&row.lags);
@@ -144,6 +145,7 @@ pub(super) async fn detail(context: &RequestContext<'_>, page: &mut Page, name: 
         ],
         &partitions,
         |(topic_partition, partition)| {
+            let adding = snapshot.as_ref().map(|it| adding_replicas(&it.reassignments, topic_partition));
             cells![
                 context
                     .link(&["topics", name, "messages"])
@@ -155,7 +157,9 @@ pub(super) async fn detail(context: &RequestContext<'_>, page: &mut Page, name: 
                 partition.leader,
                 joined(&partition.replicas, ", "),
                 joined(&partition.isr, ", "),
-                Vec::from_iter(Risk::for_partition(partition, row.min_isr).map(Cell::from)),
+                Vec::from_iter(
+                    Risk::for_partition(partition, adding.unwrap_or_default(), row.min_isr).map(Cell::from)
+                ),
             ]
         },
     )?);
