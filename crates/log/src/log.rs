@@ -150,6 +150,19 @@ impl Log {
         self.roll(self.view.limits().end.offset, now)
     }
 
+    /// Returns the size of the batches in the active segment.
+    #[must_use]
+    pub fn active_segment_bytes(&self) -> u64 {
+        self.active.size.into()
+    }
+
+    /// Returns the time since the active segment was created, or since it was opened if an earlier process
+    /// created it.
+    #[must_use]
+    pub fn active_segment_age_ms(&self, now: WallMs) -> u64 {
+        u64::try_from(now.0.saturating_sub(self.active.shape.created.0)).unwrap_or(0)
+    }
+
     /// Begins a flush of everything appended so far, including index entries.
     pub fn begin_flush(&mut self) -> Result<FlushJob, LogError> {
         self.check_not_poisoned()?;

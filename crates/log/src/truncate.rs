@@ -148,6 +148,22 @@ impl Log {
         self.advance_log_start(decision.log_start.min(self.active.segment.base_offset()))
     }
 
+    /// Removes the segments that end at or below `offset`, which were chosen when the log had this `generation`.
+    ///
+    /// Nothing is chosen anew. The log start offset stays where it is if the log has been truncated since then,
+    /// or if `offset` is above the last stable offset. An active segment that has grown since then is kept.
+    pub fn evict_below(&mut self, offset: Offset, generation: u64, now: WallMs) -> Result<Removal, LogError> {
+        let limits = self.view.limits();
+        if generation != limits.generation || offset > limits.last_stable.offset {
+            return self.advance_log_start(limits.log_start);
+        }
+        if offset == limits.end.offset {
+            self.roll_now(now)?;
+        }
+        let segments = self.view.segments();
+        self.advance_log_start(segments[segments.floor(offset)].base_offset().min(offset))
+    }
+
     /// Removes the segments that lie entirely below the log start offset from the view.
     fn release_head(&mut self) -> Removal {
         let log_start = self.view.limits().log_start;

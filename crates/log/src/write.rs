@@ -102,6 +102,7 @@ impl Log {
             }
             return Err(LogError::io("append to", file.path())(error));
         }
+        file.record_write(plan.now);
         self.extend_prefill(&*handle, size);
         self.publish_run(run, plan.now);
         Ok(())

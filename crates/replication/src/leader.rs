@@ -212,10 +212,9 @@ impl Leader {
         &self.assignment.isr
     }
 
-    /// The number of replicas, including the leader.
-    #[must_use]
-    pub fn replica_count(&self) -> usize {
-        self.assignment.replicas.len()
+    /// The log end offset of each follower whose position is known.
+    pub fn follower_ends(&self) -> impl Iterator<Item = (NodeId, Offset)> {
+        self.followers.iter().filter_map(|(node, follower)| Some((*node, follower.end?)))
     }
 
     /// Whether the ISR is large enough for `acks=all`. `min_isr` is capped at the number of replicas.

@@ -9,6 +9,7 @@
 
 pub mod checkpoints;
 pub mod cleaner;
+pub mod eviction;
 pub mod idle_files;
 pub mod isr_changes;
 pub mod log_dir;

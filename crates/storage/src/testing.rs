@@ -12,8 +12,8 @@ use klamm_protocol::ids::{DirectoryId, LeaderEpoch, Offset, PartitionIndex, Topi
 use klamm_protocol::records::BatchBuilder;
 use klamm_protocol::time::WallMs;
 
-use crate::log_dir::DirState;
 use crate::log_dir::flusher::DirFlusher;
+use crate::log_dir::{CapState, DirState};
 use crate::partition::acks::AppendOwner;
 use crate::partition::waker::ProduceWaker;
 use crate::partition::{AppendGroup, AppendOutcome, FlushPolicy, Partition, Role, Ticket};
@@ -29,8 +29,14 @@ pub fn slow_down(dir: &DirState, host: &RealHost) {
 pub fn directory_on(disk: &MemoryDisk) -> Arc<DirState> {
     let path = Path::new("/d");
     let reserve = Arc::new(Reserve::load(Arc::new(disk.clone()), path));
-    let mut dir =
-        DirState::new(path, DirectoryId(Uuid(1)), Arc::default(), DirFlusher::new(disk, path), reserve);
+    let mut dir = DirState::new(
+        path,
+        DirectoryId(Uuid(1)),
+        Arc::default(),
+        DirFlusher::new(disk, path),
+        reserve,
+        CapState::default(),
+    );
     Arc::get_mut(&mut dir).expect("the directory is not shared yet").pressure = DirPressure::never_watched();
     dir
 }

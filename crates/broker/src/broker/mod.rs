@@ -31,8 +31,9 @@ use crate::kraft::client::ControllerClient;
 use crate::kraft::follower::FollowerHandle;
 use crate::observability::activity::ClientActivity;
 use crate::observability::exposition::Exposition;
-use crate::observability::metrics::{Metrics, TopicLabel};
+use crate::observability::metrics::Metrics;
 use crate::observability::telemetry::Telemetry;
+use crate::observability::{cluster, disks, replicas};
 use crate::peers::brokers::BrokerClient;
 use crate::request::limits::concurrency::OwnerPermits;
 use crate::request::limits::connections::{ConnectionCaps, ConnectionLimits};
@@ -105,38 +106,27 @@ pub struct Broker<H: Host> {
 }
 
 impl<H: Host> Broker<H> {
-    /// Renders the body of a `/metrics` response.
+    /// Renders the body of a `/metrics` response. This queries the file systems and may block.
     #[must_use]
     pub fn render_metrics(&self) -> String {
         let metrics = &self.metrics;
-        // Each scrape rebuilds the log size series. Without the lock, a concurrent scrape could see only some
-        // of them.
-        let _guard = metrics.scrape.lock().expect("lock is not poisoned");
         let as_gauge = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
         metrics.connections.set(as_gauge(self.connection_limits.count()));
         metrics.fetch_sessions.set(as_gauge(self.fetch_sessions.count()));
         metrics.request_memory_bytes.set(as_gauge(self.memory.used_bytes()));
         let image = self.image.load();
         metrics.topics.set(as_gauge(image.topics().len()));
-        metrics.partitions.set(as_gauge(image.partition_count()));
         if let Some(controller) = self.controller.remote() {
             let observed = controller.observed().borrow();
             metrics.metadata_lag.set(observed.lag);
             metrics.quorum_epoch.set(i64::from(observed.epoch.0));
             metrics.quorum_leads.set(i64::from(observed.leader == Some(self.config.node_id)));
-            drop(observed);
-            self.set_replication_metrics(&image);
+            metrics.quorum_has_leader.set(observed.leader.is_some().into());
+        } else {
+            metrics.quorum_has_leader.set((!self.controller.has_failed()).into());
         }
         metrics.metadata_offset.set(image.next_offset().0 - 1);
         metrics.storage.cleaner.set_time(self.host.mono());
-        metrics.log_size_bytes.clear();
-        for topic in self.topics.load().topics() {
-            let partitions = topic.partitions.load();
-            let size_bytes: u64 =
-                partitions.iter().flatten().map(|partition| partition.view.size_bytes()).sum();
-            let label = TopicLabel { topic: topic.name.to_string() };
-            metrics.log_size_bytes.get_or_create(&label).set(i64::try_from(size_bytes).unwrap_or(i64::MAX));
-        }
         self.render_labelled() + &metrics.render()
     }
 
@@ -160,34 +150,14 @@ impl<H: Host> Broker<H> {
             "Memory reserved by large requests or held by unread responses",
         );
         out.sample("", &[], self.response_memory.used());
-        out.family("log_directory_full", "gauge", "1 while a log directory's disk is full");
-        for dir in self.dirs.states() {
-            out.sample("", &[("directory", &dir.path.to_string_lossy())], u8::from(dir.is_full()));
-        }
+        let image = self.image.load();
+        let topics = self.topics.load();
+        cluster::render(&mut out, &image);
+        replicas::render(&mut out, &image, &topics);
+        disks::render_volumes(&mut out, &self.dirs);
+        disks::render_log_dirs(&mut out, &self.dirs, &topics);
+        self.metrics.topic_totals.lock().expect("lock is not poisoned").render(&mut out, &topics);
         out.text
-    }
-
-    /// Updates the replication gauges. They do not apply to a standalone node, which has no other replicas.
-    fn set_replication_metrics(&self, image: &MetadataImage) {
-        let mut leader_count = 0;
-        let mut under_replicated = 0;
-        let mut under_min_isr = 0;
-        for topic in self.topics.load().topics() {
-            for partition in
-                topic.partitions.load().iter().flatten().filter(|partition| partition.is_leader())
-            {
-                let isr_status = partition.isr_status();
-                leader_count += 1;
-                under_replicated += i64::from(isr_status.is_under_replicated);
-                under_min_isr += i64::from(isr_status.is_under_min_isr);
-            }
-        }
-        let partitions = image.topics().values().flat_map(|topic| topic.partitions.values());
-        let offline = partitions.filter(|partition| !partition.has_leader()).count();
-        self.metrics.partitions.set(leader_count);
-        self.metrics.under_replicated_partitions.set(under_replicated);
-        self.metrics.under_min_isr_partitions.set(under_min_isr);
-        self.metrics.offline_partitions.set(i64::try_from(offline).unwrap_or(i64::MAX));
     }
 
     /// Returns true once shutdown has begun. From then on, no request may keep waiting.

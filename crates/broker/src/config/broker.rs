@@ -13,8 +13,8 @@ use klamm_protocol::ordered::CollectOrdered;
 
 use super::{
     consistency::{
-        check_groups, check_per_ip_overrides, check_quorum, has_authorizer, has_rack_aware_reads,
-        inter_broker_listener_name, log_time_problem, node_id, queued_bytes,
+        check_disk_cap, check_groups, check_per_ip_overrides, check_quorum, has_authorizer,
+        has_rack_aware_reads, inter_broker_listener_name, log_time_problem, node_id, queued_bytes,
     },
     key_fetcher::KeyFetcher,
     listeners::{self, HostPort, Listener, ListenerSettings, SecurityProtocol, resolve_listeners},
@@ -210,6 +210,7 @@ impl BrokerConfig {
         let sole_controller =
             if is_multi_node || has_voters { None } else { bootstrap_servers(&reader).pop() };
         validate_log_times(&layers).map_err(log_time_problem)?;
+        check_disk_cap(&layers)?;
         check_groups(&reader)?;
         let log_dirs = log_dirs(&reader)?;
         let metadata_log_dir = metadata_log_dir(&reader, &log_dirs);

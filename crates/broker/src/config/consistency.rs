@@ -5,7 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use klamm_cluster::config::{ConfigError, broker_definitions, split_list, validate_group_bounds};
+use klamm_cluster::config::{
+    ConfigError, ConfigLayers, DiskCap, broker_definitions, split_list, validate_group_bounds,
+};
 
 use super::listeners::Listener;
 use super::problem::Problem;
@@ -135,6 +137,14 @@ pub(super) fn log_time_problem(error: ConfigError) -> Problem {
          limit) or at least 1"
             .to_owned(),
     )
+}
+
+/// Checks the `klamm.disk.*` settings.
+pub(super) fn check_disk_cap(layers: &ConfigLayers) -> Result<(), Problem> {
+    match DiskCap::from_layers(layers) {
+        Ok(_) => Ok(()),
+        Err(invalid) => Err((invalid.name, format!("{} is not allowed; {}", invalid.value, invalid.problem))),
+    }
 }
 
 /// Checks the constraints on group settings that go beyond validating each key, as Kafka does.

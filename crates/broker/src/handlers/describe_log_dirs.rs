@@ -1,8 +1,8 @@
 //! DescribeLogDirs, versions 1 to 5 (KIP-113). Lists the partitions and the disk space of each log directory.
 //!
 //! - An offline directory is listed with `KAFKA_STORAGE_ERROR` and no partitions.
-//! - Version 4 adds the total and usable size of the file system (KIP-827). Version 5 adds whether the
-//!   directory accepts new partitions (KIP-1066).
+//! - Version 4 adds the total and usable size of the file system (KIP-827). Both are reduced to the
+//!   directory's cap if it has one. Version 5 adds whether the directory accepts new partitions (KIP-1066).
 //! - A partition that is moving to another directory is listed in both. The copy has `is_future_key` set, and
 //!   its lag is the number of offsets left to copy, estimated from the bytes.
 //! - As in Kafka, the metadata log is not listed.

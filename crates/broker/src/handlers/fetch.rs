@@ -330,6 +330,9 @@ impl PendingFetch {
                     ..Default::default()
                 });
             }
+            if let Some(tally) = read.tally.as_ref().filter(|_| !self.is_replica) {
+                tally.record();
+            }
             let mut data = partition_data(key, read, &mut regions);
             data.preferred_read_replica = read_replica.map_or(-1, |node| node.0);
             has_error |= data.error_code != ErrorCode::None.code();

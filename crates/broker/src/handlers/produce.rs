@@ -24,7 +24,7 @@
 //! | Errors from the transaction coordinator | See `transactional`. |
 //! | Errors from record batch validation | See `klamm_protocol::records`. |
 //! | `OUT_OF_ORDER_SEQUENCE_NUMBER`, `INVALID_PRODUCER_EPOCH` | An idempotence check failed (KIP-98). |
-//! | `KAFKA_STORAGE_ERROR` | The log directory failed. |
+//! | `KAFKA_STORAGE_ERROR` | The log directory failed, is full, or is at its cap. |
 
 mod growth;
 mod transactional;
@@ -99,6 +99,8 @@ pub(crate) struct ProduceGroup {
     growth_bytes: usize,
     /// Whether part of an acks=0 request was rejected. The connection closes once the rest is in the log.
     has_unacknowledged_failure: bool,
+    /// A log directory whose eviction the connection must wait for before it handles more requests.
+    pub(crate) dir_awaiting_eviction: Option<Arc<DirState>>,
 }
 
 struct PendingBatch {
@@ -475,6 +477,9 @@ pub(crate) fn append<H: Host>(
                     record_result(slots, ticket.slot, ticket.response_index, result);
                 }
             }
+        }
+        if let Some(dir) = partition.dir_awaiting_eviction() {
+            group.dir_awaiting_eviction = Some(dir);
         }
     }
     drop(remaining);

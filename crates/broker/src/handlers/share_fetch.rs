@@ -167,7 +167,13 @@ fn build_response<H: Host>(
     fetched.delivered.sort_by_key(|(topic_partition, _)| *topic_partition);
     let mut regions = VecDeque::new();
     let mut bytes = 0;
+    let topics = cx.broker.topics.load();
     for (topic_partition, DeliveredRecords { acquired, records, len_bytes }) in fetched.delivered {
+        let (topic_id, index) = topic_partition;
+        if let Some(partition) = topics.by_id(topic_id).and_then(|topic| topic.replica(index).ok()) {
+            let record_count = acquired.iter().map(|it| it.offsets.end.0.abs_diff(it.offsets.start.0)).sum();
+            partition.counters.record_fetched(record_count, len_bytes.into());
+        }
         let data = partitions.entry(topic_partition).or_insert_with_key(empty);
         data.acquired_records = acquired.into_iter().map(acquired_records).collect();
         data.records = Some(Records::External { len_bytes, tag: 0 });

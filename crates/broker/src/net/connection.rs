@@ -304,6 +304,9 @@ impl<H: Host> Connection<H> {
             while let Some(dir) = self.uncommitted.pop() {
                 dir.commit(&self.broker.host).await;
             }
+            if let Some(dir) = self.group.dir_awaiting_eviction.take() {
+                Box::pin(dir.cap.wait_for_eviction(&self.broker.host)).await;
+            }
             let has_ready_request = self.has_ready_request();
             if self.is_drained()
                 && let Some(reason) = self.close_reason.take()

@@ -3,7 +3,7 @@
 //! This module only builds routers. The code that starts the broker binds and serves the socket, so that this
 //! crate opens sockets only through its `Host`.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use axum::Router;
 use axum::http::{StatusCode, header};
@@ -11,6 +11,7 @@ use axum::response::Html;
 use axum::routing::get;
 use klamm_protocol::ids::NodeId;
 use klamm_quorum::member::ReplicaKey;
+use klamm_storage::log_dirs::LogDirs;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
@@ -18,7 +19,8 @@ use tokio::sync::{Mutex, watch};
 
 use crate::broker::Broker;
 use crate::kraft::observed::ObservedCluster;
-use crate::observability::process;
+use crate::observability::exposition::Exposition;
+use crate::observability::{cluster, disks, process};
 use klamm_host::{Host, Pool};
 
 /// The media type of Prometheus' OpenMetrics text.
@@ -75,15 +77,24 @@ fn sync_state(not_synced_reason: Option<&str>) -> (StatusCode, String) {
 }
 
 /// Returns the routes of a dedicated controller.
-pub(crate) fn controller_router(observed: watch::Receiver<ObservedCluster>, voter: ReplicaKey) -> Router {
-    let node = voter.node;
-    let for_metrics = observed.clone();
+pub(crate) fn controller_router<H: Host>(
+    host: H,
+    dirs: &Arc<LogDirs>,
+    observed: watch::Receiver<ObservedCluster>,
+    voter: ReplicaKey,
+) -> Router {
+    let for_metrics = Arc::new(Mutex::new(ControllerMetrics {
+        host,
+        node: voter.node,
+        observed: observed.clone(),
+        dirs: Arc::downgrade(dirs),
+    }));
     let for_synced = observed.clone();
     Router::new()
         .route(
             "/metrics",
             get(move || async move {
-                ([(header::CONTENT_TYPE, METRICS_TYPE)], quorum_metrics(&for_metrics.borrow(), node))
+                ([(header::CONTENT_TYPE, METRICS_TYPE)], controller_metrics(for_metrics).await)
             }),
         )
         .route("/livez", get(|| async { "live\n" }))
@@ -102,7 +113,31 @@ pub(crate) fn controller_router(observed: watch::Receiver<ObservedCluster>, vote
         )
 }
 
-/// Renders the metrics of a dedicated controller, under the same names that a broker uses.
+/// The sources of a dedicated controller's metrics.
+struct ControllerMetrics<H> {
+    host: H,
+    node: NodeId,
+    observed: watch::Receiver<ObservedCluster>,
+    /// A weak reference, so that the routes do not keep the directories locked after the controller stops.
+    dirs: Weak<LogDirs>,
+}
+
+/// Renders the metrics of a dedicated controller in the same way as [`metrics`], and under the same names.
+async fn controller_metrics<H: Host>(sources: Arc<Mutex<ControllerMetrics<H>>>) -> String {
+    let sources = sources.lock_owned().await;
+    let host = sources.host.clone();
+    let render = move || {
+        let observed = sources.observed.borrow().clone();
+        let mut out = Exposition::default();
+        cluster::render(&mut out, &observed.image);
+        if let Some(dirs) = sources.dirs.upgrade() {
+            disks::render_volumes(&mut out, &dirs);
+        }
+        out.text + &quorum_metrics(&observed, sources.node)
+    };
+    host.offload(Pool::Flush, render).await
+}
+
 fn quorum_metrics(observed: &ObservedCluster, node: NodeId) -> String {
     let mut registry = Registry::with_prefix("klamm");
     let mut gauge = |name: &str, help: &str, value: i64| {
@@ -125,6 +160,11 @@ fn quorum_metrics(observed: &ObservedCluster, node: NodeId) -> String {
         "quorum_leads",
         "1 while this node is the active controller",
         i64::from(observed.leader == Some(node)),
+    );
+    gauge(
+        "quorum_has_leader",
+        "1 while this node knows of an active controller",
+        observed.leader.is_some().into(),
     );
     let mut text = process::metrics();
     // Writing to a String cannot fail.

@@ -172,7 +172,7 @@ impl ControllerServer {
 
     /// The routes `/metrics`, `/livez`, `/readyz` and `/syncedz`.
     pub fn router(&self) -> Router {
-        http::controller_router(self.0.observed(), self.0.replica_key())
+        http::controller_router(self.0.host.clone(), &self.0.dirs, self.0.observed(), self.0.replica_key())
     }
 
     /// Resolves, with the reason, when the controller cannot continue.

@@ -5,27 +5,21 @@
 use std::sync::{Arc, Mutex};
 
 use klamm_protocol::records::ValidatedBatch;
-use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::counter::Counter;
-use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
 use klamm_storage::metrics::StorageMetrics;
 
-/// The label of a per-topic metric.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub(crate) struct TopicLabel {
-    pub(crate) topic: String,
-}
+use super::topics::TopicTotals;
 
 /// Every metric of one broker.
 #[derive(Debug)]
 pub(crate) struct Metrics {
     registry: Registry,
-    /// Held while the gauges are set and read.
-    pub(crate) scrape: Mutex<()>,
+    /// Only a scrape takes this lock.
+    pub(crate) topic_totals: Mutex<TopicTotals>,
     pub(crate) connections_accepted: Counter,
     pub(crate) connections_refused: Counter,
     pub(crate) connections_throttled: Counter,
@@ -39,16 +33,12 @@ pub(crate) struct Metrics {
     pub(crate) fetch_sessions: Gauge,
     pub(crate) request_memory_bytes: Gauge,
     pub(crate) topics: Gauge,
-    pub(crate) partitions: Gauge,
-    pub(crate) under_replicated_partitions: Gauge,
-    pub(crate) under_min_isr_partitions: Gauge,
-    pub(crate) offline_partitions: Gauge,
     pub(crate) isr_changes: Counter,
     pub(crate) metadata_offset: Gauge,
     pub(crate) metadata_lag: Gauge,
     pub(crate) quorum_epoch: Gauge,
     pub(crate) quorum_leads: Gauge,
-    pub(crate) log_size_bytes: Family<TopicLabel, Gauge>,
+    pub(crate) quorum_has_leader: Gauge,
     pub(crate) storage: Arc<StorageMetrics>,
 }
 
@@ -83,7 +73,7 @@ impl Metrics {
             failed_reloads,
         );
         Self {
-            scrape: Mutex::default(),
+            topic_totals: Mutex::default(),
             connections_accepted: metric!("connections_accepted", "Connections accepted since startup"),
             connections_refused: metric!(
                 "connections_refused",
@@ -103,20 +93,6 @@ impl Metrics {
             fetch_sessions: metric!("fetch_sessions", "Currently open fetch sessions"),
             request_memory_bytes: metric!("request_memory_bytes", "Memory held by requests being read"),
             topics: metric!("topics", "Topics"),
-            partitions: metric!("partitions", "Partitions led by this broker"),
-            under_replicated_partitions: metric!(
-                "under_replicated_partitions",
-                "Partitions led by this broker that have an out-of-sync replica"
-            ),
-            under_min_isr_partitions: metric!(
-                "under_min_isr_partitions",
-                "Partitions led by this broker that reject acks=all because the ISR is below \
-                 min.insync.replicas"
-            ),
-            offline_partitions: metric!(
-                "offline_partitions",
-                "Partitions in the cluster that have no leader"
-            ),
             isr_changes: metric!(
                 "isr_changes",
                 "ISR changes that the controller has accepted from this broker"
@@ -131,7 +107,10 @@ impl Metrics {
                 "Latest epoch of the controller quorum; each election starts a new epoch"
             ),
             quorum_leads: metric!("quorum_leads", "1 while this node is the active controller of a cluster"),
-            log_size_bytes: metric!("log_size_bytes", "Bytes of a topic's segments on this broker"),
+            quorum_has_leader: metric!(
+                "quorum_has_leader",
+                "1 while this node knows of an active controller"
+            ),
             storage: Arc::new(StorageMetrics::register(&mut registry)),
             registry,
         }

@@ -2,8 +2,12 @@
 
 pub(crate) mod activity;
 pub(crate) mod audit;
+pub(crate) mod cluster;
+pub(crate) mod disks;
 pub(crate) mod exposition;
 pub mod loggers;
 pub(crate) mod metrics;
 pub(crate) mod process;
+pub(crate) mod replicas;
 pub(crate) mod telemetry;
+pub(crate) mod topics;

@@ -266,7 +266,17 @@ impl<H: Host> Fetcher<H> {
         self.pauses.retain(|key, (epoch, until)| {
             now < *until && partitions.get(key).is_some_and(|partition| partition.leader_epoch() == *epoch)
         });
+        let image = self.broker.image.load();
+        let is_adding = |(topic, index): &Key| {
+            image
+                .partition(*topic, *index)
+                .is_some_and(|it| it.adding_replicas.contains(&self.broker.config.node_id))
+        };
         let is_due = |key: &Key, partition: &Partition| {
+            // A replica that is being added waits for space, so that it does not cause an eviction.
+            if !partition.has_spare_space() && is_adding(key) && !partition.is_in_isr() {
+                return false;
+            }
             // The high watermark waits for a member of the ISR to report its position, even if it cannot write.
             let may_fetch = partition.is_writable() || !partition.is_offline() && partition.is_in_isr();
             !self.pauses.contains_key(key) && !partition.is_leader() && may_fetch

@@ -9,6 +9,7 @@ mod balancer;
 mod bootstrapping;
 mod client;
 mod controller_port;
+mod disk_cap;
 mod histories;
 mod metadata_upkeep;
 mod read_replicas;

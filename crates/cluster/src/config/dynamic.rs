@@ -17,6 +17,7 @@ use super::{
         UpdateMode, Visibility, broker_definition, broker_definitions, group_definitions, topic_definitions,
         without_listener_prefix,
     },
+    disk_cap::DiskCap,
     error::ConfigError,
     group_bounds::validate_group_bounds,
     layers::{ConfigLayers, Values},
@@ -66,6 +67,7 @@ pub fn validate_broker_configs(
     let layer = if per_broker { &mut next.broker } else { &mut next.cluster };
     *layer = Arc::new(configs.clone());
     validate_cordons(&next)?;
+    DiskCap::from_layers(&next)?;
     validate_cleaner_threads(layers, &next)?;
     validate_log_times(&next)?;
     validate_group_bounds(&next)

@@ -12,6 +12,7 @@
 mod alter;
 mod definition;
 mod describe;
+mod disk_cap;
 mod dynamic;
 mod error;
 mod group_bounds;
@@ -35,6 +36,7 @@ pub use self::{
         ConfigEntry, ConfigSource, ConfigSynonym, describe_broker, describe_broker_defaults,
         describe_client_metrics, describe_group, describe_topic,
     },
+    disk_cap::{DiskCap, InvalidDiskCap},
     dynamic::{
         clamped_group_override, is_listener_security_override, validate_broker_configs,
         validate_client_metrics_configs, validate_group_configs, validate_log_times,

@@ -4,9 +4,10 @@ use std::io;
 use std::os::fd::BorrowedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU32, Ordering};
 
 use klamm_protocol::ids::Offset;
+use klamm_protocol::time::WallMs;
 
 use super::checked::{CheckedUnits, overlapping_units};
 use super::lazy_file::LazyFile;
@@ -21,6 +22,8 @@ pub struct SegmentFile {
     /// Everything below this position has been read with direct I/O, or was skipped by a reader of later
     /// data.
     direct_read_end: AtomicU32,
+    /// When the file was last appended to, in milliseconds since the Unix epoch, or 0 if that is not known yet.
+    written_ms: AtomicI64,
 }
 
 /// A byte range in a segment file. It starts at a batch boundary, but the last batch may be incomplete.
@@ -124,7 +127,13 @@ impl SegmentFile {
     }
 
     fn from_parts(file: LazyFile, checked: CheckedUnits) -> Self {
-        Self { file, checked, quarantine: Quarantine::default(), direct_read_end: AtomicU32::new(0) }
+        Self {
+            file,
+            checked,
+            quarantine: Quarantine::default(),
+            direct_read_end: AtomicU32::new(0),
+            written_ms: AtomicI64::new(0),
+        }
     }
 
     /// Returns the path that the file had when it was published. It may have been renamed since.
@@ -136,6 +145,21 @@ impl SegmentFile {
     /// Returns a handle to the file, opening it if necessary.
     pub fn get(&self) -> io::Result<Arc<dyn DiskFile>> {
         self.file.get()
+    }
+
+    /// Returns when the file was last appended to, or `None` if that cannot be determined. For a file that an
+    /// earlier process wrote, the first call reads its modification time and may block.
+    #[must_use]
+    pub fn written_at(&self) -> Option<WallMs> {
+        if self.written_ms.load(Ordering::Acquire) == 0 {
+            self.written_ms.fetch_max(self.file.metadata().ok()?.modified_ms, Ordering::AcqRel);
+        }
+        let written_ms = self.written_ms.load(Ordering::Acquire);
+        (written_ms > 0).then_some(WallMs(written_ms))
+    }
+
+    pub(crate) fn record_write(&self, now: WallMs) {
+        self.written_ms.store(now.0, Ordering::Release);
     }
 
     /// Returns the ranges of the file that were found to be corrupt.

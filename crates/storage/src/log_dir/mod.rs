@@ -8,9 +8,11 @@
 //! is kept and logged once. A transient error that leaves no torn data, such as a full disk or too many open
 //! files, does not take the directory offline (see `docs/adr/0010-full-disk.md`).
 
+mod cap;
 pub mod flusher;
 mod work_queue;
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -19,6 +21,7 @@ use klamm_log::{LogError, Reserve};
 use klamm_protocol::ids::DirectoryId;
 use tokio::sync::Notify;
 
+pub use cap::{CapState, CapUsage};
 use flusher::DirFlusher;
 use klamm_host::DirPressure;
 use work_queue::WorkQueue;
@@ -35,6 +38,8 @@ pub struct DirState {
     pub(crate) flusher: DirFlusher,
     /// The reserve file, whose space is released when the disk is full.
     pub reserve: Arc<Reserve>,
+    /// The cap on the directory's size, and its use.
+    pub cap: CapState,
     failure: OnceLock<Arc<LogError>>,
     /// Whether a write has failed for lack of space since the last [`DirState::check_space`].
     has_space_error: AtomicBool,
@@ -53,6 +58,7 @@ impl DirState {
         failure_notify: Arc<Notify>,
         flusher: DirFlusher,
         reserve: Arc<Reserve>,
+        cap: CapState,
     ) -> Arc<Self> {
         let path = path.to_owned();
         let failure = OnceLock::new();
@@ -63,6 +69,7 @@ impl DirState {
             work_queue: WorkQueue::default(),
             flusher,
             reserve,
+            cap,
             failure,
             has_space_error: AtomicBool::new(false),
             is_full: AtomicBool::new(false),
@@ -107,6 +114,13 @@ impl DirState {
     /// Returns `true` from the time a write finds the disk full until the disk has spare space again.
     pub fn is_full(&self) -> bool {
         self.is_full.load(Ordering::Relaxed)
+    }
+
+    /// Returns the error for a write that the directory's cap has no space for.
+    pub fn cap_error(&self, action: &'static str) -> LogError {
+        let source =
+            io::Error::new(io::ErrorKind::QuotaExceeded, "the log directory is too close to its cap");
+        LogError::Io { action, path: self.path.clone(), source }
     }
 
     /// Returns whether [`DirState::check_space`] needs to run.

@@ -43,7 +43,7 @@ use tokio::sync::Notify;
 use crate::log_dir::DirState;
 
 use checkpoints::Checkpoints;
-pub use describe::LogDirDescription;
+pub use describe::{LogDirDescription, Volume};
 pub use error::LogDirsError;
 use journal_recovery::JournalRecovery;
 use locations::Locations;
@@ -96,6 +96,8 @@ pub struct LogDirs {
     previous_epoch: Option<BrokerEpoch>,
     /// Notified when a directory fails, or when there is something else to report to the controller.
     change_notify: Arc<Notify>,
+    /// Notified when an append takes a directory above its cap.
+    pub(crate) cap_exceeded: Arc<Notify>,
     /// The location of each partition, including those left by an earlier process.
     locations: Mutex<Locations>,
     /// Deleted partitions whose removal was interrupted by a shutdown.

@@ -28,8 +28,8 @@ use super::checkpoints::Checkpoints;
 use super::locations::{Location, Locations};
 use super::strays::PendingDeletion;
 use super::{Dir, LogDirs, LogDirsError, MetadataDir, Move, PartitionKey, io_error};
-use crate::log_dir::DirState;
 use crate::log_dir::flusher::DirFlusher;
+use crate::log_dir::{CapState, DirState};
 
 impl LogDirs {
     /// Locks and reads the log directories, and the metadata log directory if it is not one of them.
@@ -72,6 +72,7 @@ impl LogDirs {
         let mut previous_epochs = Vec::new();
         let mut dirs = Vec::with_capacity(opened.len());
         let change_notify = Arc::<Notify>::default();
+        let cap_exceeded = Arc::<Notify>::default();
         let mut metadata = None;
         let mut unwritten = Vec::new();
         for (directory, properties) in opened {
@@ -109,6 +110,7 @@ impl LogDirs {
                     change_notify.clone(),
                     DirFlusher::new(&*disk, directory.path()),
                     reserve,
+                    CapState::new(cap_exceeded.clone()),
                 ),
                 was_clean: clean.is_some(),
                 checkpoints: DiskMutex::new(Checkpoints::read(&directory)),
@@ -132,6 +134,7 @@ impl LogDirs {
             cluster_id,
             previous_epoch,
             change_notify,
+            cap_exceeded,
             locations: Mutex::default(),
             pending_deletions: Mutex::default(),
             renaming: DiskMutex::default(),

@@ -112,11 +112,12 @@ impl LogDirs {
         std::mem::take(&mut *self.pending_deletions.lock().expect("the lock is not poisoned"))
     }
 
-    /// Returns the indexes of the log directories that are so low on disk space that deletions should not
-    /// wait.
+    /// Returns the indexes of the log directories that are so low on disk space, or so close to their cap,
+    /// that deletions should not wait.
     pub fn dirs_low_on_space(&self) -> BTreeSet<usize> {
         let is_low_on_space = |dir: &Dir| {
-            self.disk.available_bytes(dir.directory.path()).is_ok_and(|free| free < FREE_BYTES_MIN)
+            dir.state.cap.is_nearly_reached()
+                || self.disk.available_bytes(dir.directory.path()).is_ok_and(|free| free < FREE_BYTES_MIN)
         };
         (0..self.dirs.len()).filter(|dir_index| is_low_on_space(&self.dirs[*dir_index])).collect_ordered()
     }

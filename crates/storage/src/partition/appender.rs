@@ -9,7 +9,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use klamm_log::{AppendContext, AppendError, AppendOrigin, Log};
+use klamm_log::{AppendContext, AppendError, AppendOrigin, Log, LogError};
 use klamm_protocol::records::ValidatedBatch;
 
 use super::acks::AppendOwner;
@@ -136,6 +136,30 @@ impl Partition {
         AppendContext { now: host.wall(), leader_epoch: self.leader_epoch(), origin }
     }
 
+    /// Checks that the directory accepts the batches, and rolls the active segment if the directory's cap
+    /// requires smaller segments than the topic does. The cap rejects only the batches of producers.
+    fn prepare_write<H: Host>(
+        &self,
+        host: &H,
+        log: &mut Log,
+        batch_count: usize,
+        origin: AppendOrigin,
+    ) -> Result<(), Arc<LogError>> {
+        let dir = self.dir.load();
+        if origin == AppendOrigin::Client && !dir.cap.admit(batch_count) {
+            return Err(Arc::new(dir.cap_error("append to")));
+        }
+        let must_roll = dir.cap.segment_bytes().is_some_and(|max| log.active_segment_bytes() >= max);
+        if must_roll
+            && !dir.is_offline()
+            && let Err(error) = host.maybe_slow(&dir.pressure, || log.roll_now(host.wall()))
+        {
+            // After a transient error the batches go into the old segment, and the next append tries again.
+            dir.record_error(&error);
+        }
+        dir.failure().map_or(Ok(()), |error| Err(error.clone()))
+    }
+
     /// Plans the append, does one vectored write, publishes the log end offset and wakes waiters, in that
     /// order.
     pub(super) fn write<H: Host>(
@@ -148,7 +172,7 @@ impl Partition {
         if !self.is_leader() && origin != AppendOrigin::Replication {
             return batches.iter().map(|_| Err(AppendFailure::Closed)).collect();
         }
-        if let Some(error) = self.dir.load().failure() {
+        if let Err(error) = self.prepare_write(host, log, batches.len(), origin) {
             let rejected = || Err(AppendError::Storage(error.clone()).into());
             return batches.iter().map(|_| rejected()).collect();
         }
@@ -158,13 +182,17 @@ impl Partition {
             .into_iter()
             .map(|result| result.map_err(AppendFailure::from))
             .collect();
-        let appended_bytes: u64 = results
-            .iter()
-            .flatten()
-            .filter(|append_info| !append_info.is_duplicate)
-            .map(|append_info| u64::from(append_info.bytes))
-            .sum();
+        let mut appended_records = 0;
+        let mut appended_bytes = 0;
+        for append_info in results.iter().flatten().filter(|append_info| !append_info.is_duplicate) {
+            appended_records += append_info.last_offset.0.abs_diff(append_info.base_offset.0) + 1;
+            appended_bytes += u64::from(append_info.bytes);
+        }
         if appended_bytes > 0 {
+            if matches!(origin, AppendOrigin::Client | AppendOrigin::Coordinator) {
+                self.counters.record_produced(appended_records, appended_bytes);
+            }
+            self.dir.load().cap.record_written(appended_bytes);
             self.on_appended(host, appended_bytes);
             if self.error_throttle.should_log_recovery(|| host.mono()) {
                 tracing::warn!(topic = %self.topic, partition = %self.index, "appends are succeeding again");

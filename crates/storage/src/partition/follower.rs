@@ -42,6 +42,9 @@ impl Partition {
         host: &H,
         fetched: LeaderData,
     ) -> Result<Option<Removal>, AppendFailure> {
+        if let Some(dir) = self.dir_awaiting_eviction() {
+            dir.cap.wait_for_eviction(host).await;
+        }
         let partition = self.clone();
         let job_host = host.clone();
         let result =

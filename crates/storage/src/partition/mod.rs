@@ -16,6 +16,7 @@ pub mod acks;
 mod append_ends;
 pub mod append_one;
 mod appender;
+pub mod counters;
 mod durability;
 mod error_throttle;
 pub mod follower;
@@ -42,6 +43,7 @@ use crate::log_dir::DirState;
 use crate::log_dir::flusher::DirtyFlags;
 use crate::turn::{CombiningLock, TakeResult};
 use acks::AppendOwner;
+use counters::TrafficCounters;
 use durability::AtomicFlushPolicy;
 pub use durability::FlushPolicy;
 pub use error_throttle::ErrorThrottle;
@@ -166,6 +168,8 @@ pub struct Partition {
     pub view: Arc<PartitionView>,
     /// The fetches that are waiting for more data.
     pub waiters: Waiters,
+    /// The traffic for the per-topic metrics.
+    pub counters: Arc<TrafficCounters>,
     pub(crate) dirty_flags: DirtyFlags,
     flush_policy: AtomicFlushPolicy,
     /// The bytes appended since the last flush began.
@@ -215,6 +219,7 @@ impl Partition {
             index,
             view,
             waiters: Waiters::default(),
+            counters: Arc::default(),
             dirty_flags: DirtyFlags::default(),
             flush_policy: AtomicFlushPolicy::new(flush_policy),
             unflushed_bytes: AtomicU64::new(0),
@@ -257,6 +262,19 @@ impl Partition {
     pub fn is_writable(&self) -> bool {
         let dir = self.dir.load();
         !dir.is_offline() && !dir.is_full()
+    }
+
+    /// Returns false while copying more records into this replica could cause an eviction. A replica that a
+    /// reassignment is adding then pauses.
+    pub fn has_spare_space(&self) -> bool {
+        self.dir.load().cap.has_spare_space(0)
+    }
+
+    /// Returns the log directory if its writers should [wait](crate::log_dir::CapState::wait_for_eviction) for
+    /// an eviction.
+    pub fn dir_awaiting_eviction(&self) -> Option<Arc<DirState>> {
+        let dir = self.dir.load();
+        dir.cap.is_eviction_behind().then(|| Arc::clone(&dir))
     }
 
     /// Appends `group` on this thread if the log is free, and otherwise queues it for the thread that holds

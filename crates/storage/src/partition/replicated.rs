@@ -19,15 +19,6 @@ use super::waiters::FetchWait;
 use super::{AppendFailure, Partition};
 use klamm_host::Host;
 
-/// The state of a partition's ISR.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct IsrStatus {
-    /// True if some replicas are not in the ISR.
-    pub is_under_replicated: bool,
-    /// True if the ISR is so small that `acks=all` is rejected.
-    pub is_under_min_isr: bool,
-}
-
 impl Partition {
     /// Returns true if this node is the leader.
     pub fn is_leader(&self) -> bool {
@@ -292,15 +283,12 @@ impl Partition {
         self.raise_watermark_from_isr();
     }
 
-    /// Returns the state of the ISR, if this node is the leader.
-    pub fn isr_status(&self) -> IsrStatus {
-        match &*self.replication() {
-            ReplicationState::Leading(followers) => IsrStatus {
-                is_under_replicated: followers.leader.isr().len() < followers.leader.replica_count(),
-                is_under_min_isr: !followers.leader.has_enough_in_sync(self.flush_policy.min_isr()),
-            },
-            ReplicationState::Unreplicated | ReplicationState::Following(_) => IsrStatus::default(),
-        }
+    /// On the leader, returns how many offsets each follower whose position is known is behind the log end.
+    pub fn follower_lags(&self) -> Vec<(NodeId, u64)> {
+        let end = self.view.limits().end.offset;
+        let ReplicationState::Leading(followers) = &*self.replication() else { return Vec::new() };
+        let lag = |follower_end: Offset| u64::try_from(end.0 - follower_end.0).unwrap_or(0);
+        followers.leader.follower_ends().map(|(node, follower_end)| (node, lag(follower_end))).collect()
     }
 
     /// Waits until the log start offset is at least `start` on every live replica. The caller applies any

@@ -3,3 +3,4 @@
 pub mod buffers;
 pub mod plan;
 pub mod span;
+pub mod tally;

@@ -22,6 +22,7 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, TopicId};
 
 use super::buffers::{BUFFERS_PER_REQUEST_MAX, ReadBuffers};
+use super::tally::Tally;
 use crate::partition::Partition;
 use crate::partition::registry::{PartitionUnavailable, TopicIndex};
 
@@ -99,6 +100,8 @@ pub struct PartitionRead {
     pub region: Option<FileRegion>,
     /// The region's contents, if it was read with direct I/O.
     pub bytes: Option<Bytes>,
+    /// The records in the region, for the metrics.
+    pub tally: Option<Tally>,
     /// The aborted transactions as (producer id, first offset), for `read_committed`.
     pub aborted: Option<Vec<(i64, i64)>>,
     /// The point at which the reader's log diverges from this one.
@@ -359,6 +362,7 @@ fn read_one(
         limits: Some(limits),
         region: None,
         bytes: None,
+        tally: None,
         aborted: (isolation == Isolation::ReadCommitted).then(Vec::new),
         diverging: None,
     };
@@ -390,6 +394,7 @@ fn read_one(
         // partition already returned records.
         Ok(found) => {
             if let Some((region, bytes)) = found.filter(|(region, _)| region.len_bytes > 0) {
+                read.tally = Some(Tally::new(partition, &region, up_to));
                 read.region = Some(region);
                 read.bytes = bytes;
             }
@@ -435,7 +440,7 @@ pub fn check_leader_epoch(partition: &Partition, current_leader_epoch: i32) -> R
 }
 
 fn failed(error: ErrorCode, limits: Option<LogLimits>) -> PartitionRead {
-    PartitionRead { error, limits, region: None, bytes: None, aborted: None, diverging: None }
+    PartitionRead { error, limits, region: None, bytes: None, tally: None, aborted: None, diverging: None }
 }
 
 /// Returns true if the region can be sent as it is, because it is in memory and verified.

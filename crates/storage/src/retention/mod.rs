@@ -2,7 +2,8 @@
 //!
 //! Each partition is checked every `log.retention.check.interval.ms`. Segments that retention or
 //! DeleteRecords deletes are removed from the view while the log is held. This task then checkpoints the new
-//! log start offsets, renames the files, and deletes them `file.delete.delay.ms` later.
+//! log start offsets, renames the files, and deletes them `file.delete.delay.ms` later. It also enforces
+//! the cap on disk use (see `capping`), so that segment files have only one task that deletes them.
 //!
 //! This module deliberately does not decide what to delete (`klamm-log` does), compact logs, or finish
 //! pending deletions at shutdown (the next startup does).
@@ -15,18 +16,22 @@
 //!   `broker/src/simulation/retention.rs`.
 //! - Files are accessed only on threads that may block, and never while a partition's log is held.
 
+mod capping;
+mod usage;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use klamm_cluster::config::{ConfigLayers, TopicConfig};
 use klamm_log::{HeadTruncation, LogError, Removal, RetentionLimits};
-use klamm_protocol::ids::{PartitionIndex, TopicId};
+use klamm_protocol::ids::{DirectoryId, PartitionIndex, TopicId};
 use klamm_protocol::time::{MonoMs, WallMs};
 use tokio::sync::watch;
 
+use crate::log_dir::DirState;
 use crate::partition::Partition;
-use crate::removals::QueuedRemoval;
 use crate::storage::Storage;
+use capping::Capping;
 use klamm_host::{Host, Pool};
 
 /// The number of partitions that one blocking job checks.
@@ -35,6 +40,11 @@ const PARTITIONS_PER_JOB: usize = 256;
 /// default of `message.timestamp.after.max.ms`.
 const FUTURE_TIMESTAMP_WARNING_MS: i64 = 3_600_000;
 
+/// How often the cap's settings are read and the capped directories are measured.
+const CAP_INTERVAL_MS: u64 = 1_000;
+/// How long appends cannot wake the task after it has found nothing to evict.
+const CAP_BACKOFF_MS: u64 = 20;
+
 /// A partition to check, with its topic's retention settings.
 struct Candidate {
     partition: Arc<Partition>,
@@ -42,13 +52,20 @@ struct Candidate {
     delay_ms: u64,
 }
 
+/// Renamed files that are waiting for `file.delete.delay.ms`.
+struct PendingUnlink {
+    dir: DirectoryId,
+    removal: Removal,
+}
+
 struct RetentionTask<H: Host> {
     storage: Arc<Storage<H>>,
     /// Renamed files, keyed by their deletion time and a number that makes the key unique.
-    pending_unlinks: BTreeMap<(MonoMs, u64), Removal>,
+    pending_unlinks: BTreeMap<(MonoMs, u64), PendingUnlink>,
     next_number: u64,
     /// The future timestamps that have already been reported.
     reported_timestamps: BTreeMap<(TopicId, PartitionIndex), i64>,
+    capping: Capping,
 }
 
 /// `file.delete.delay.ms`.
@@ -84,26 +101,40 @@ pub async fn run<H: Host>(
     let removals = storage.removals.clone();
     let mut next_check = storage.host.mono().plus_ms(initial_delay_ms);
     let mut next_compacted_check = next_check;
+    let cap_exceeded = storage.dirs.cap_exceeded.clone();
+    let mut next_cap_check = storage.host.mono();
+    let mut cap_backoff_until = None;
     let mut task = RetentionTask {
+        capping: Capping::new(storage.host.wall()),
         storage,
         pending_unlinks: BTreeMap::new(),
         next_number: 0,
         reported_timestamps: BTreeMap::new(),
     };
     loop {
-        let next = next_check.min(next_compacted_check);
+        let next = next_check.min(next_compacted_check).min(next_cap_check);
         let due = task.pending_unlinks.keys().next().map_or(next, |(due, _)| next.min(*due));
+        let exceeded = async {
+            if let Some(until) = cap_backoff_until {
+                task.storage.host.sleep_until(until).await;
+            }
+            cap_exceeded.notified().await;
+        };
         tokio::select! { biased;
             _ = stop.wait_for(|stop| *stop) => return,
+            () = exceeded => next_cap_check = task.storage.host.mono(),
             () = removals.arrived() => {}
             () = task.storage.host.sleep_until(due) => {}
         }
-        let queued = removals.take();
-        if !queued.is_empty() {
-            task.mark_deleted(queued).await;
-        }
-        task.unlink_due().await;
+        task.mark_deleted().await;
         let now = task.storage.host.mono();
+        task.unlink(|due, _| due <= now).await;
+        if now >= next_cap_check {
+            let has_evicted = task.enforce_caps(&stop).await;
+            let now = task.storage.host.mono();
+            next_cap_check = now.plus_ms(CAP_INTERVAL_MS);
+            cap_backoff_until = (!has_evicted).then(|| now.plus_ms(CAP_BACKOFF_MS));
+        }
         let is_check_due = now >= next_check;
         if is_check_due || now >= next_compacted_check {
             task.check(is_check_due, &stop).await;
@@ -188,8 +219,12 @@ impl<H: Host> RetentionTask<H> {
         }
     }
 
-    /// Checkpoints the log start offsets, then renames the segment files for deletion.
-    async fn mark_deleted(&mut self, removals: Vec<QueuedRemoval>) {
+    /// Checkpoints the log start offsets, then renames the files of the queued segments for deletion.
+    async fn mark_deleted(&mut self) {
+        let removals = self.storage.removals.take();
+        if removals.is_empty() {
+            return;
+        }
         for queued in &removals {
             self.storage.metrics.deleted_segments.inc_by(queued.removal.segment_count() as u64);
             self.storage.metrics.deleted_bytes.inc_by(queued.removal.size_bytes());
@@ -201,7 +236,7 @@ impl<H: Host> RetentionTask<H> {
             let mut marked = Vec::new();
             for (queued, is_durable) in removals.into_iter().zip(is_durable) {
                 match queued.removal.mark_deleted(is_durable) {
-                    Ok(()) => marked.push((queued.removal, queued.delay_ms)),
+                    Ok(()) => marked.push(queued),
                     Err(error) => {
                         queued.partition.dir().record_error(&error);
                         let topic = &queued.partition.topic;
@@ -217,20 +252,28 @@ impl<H: Host> RetentionTask<H> {
         };
         let marked = self.storage.host.offload(Pool::Flush, job).await;
         let now = self.storage.host.mono();
-        for (removal, delay_ms) in marked {
-            self.pending_unlinks.insert((now.plus_ms(delay_ms), self.next_number), removal);
+        for queued in marked {
+            let pending = PendingUnlink { dir: queued.partition.dir().id, removal: queued.removal };
+            self.pending_unlinks.insert((now.plus_ms(queued.delay_ms), self.next_number), pending);
             self.next_number += 1;
         }
     }
 
-    async fn unlink_due(&mut self) {
-        let later = self.pending_unlinks.split_off(&(self.storage.host.mono().plus_ms(1), 0));
-        let due = std::mem::replace(&mut self.pending_unlinks, later);
+    /// Deletes the files of all segments that were removed from the logs in `dir`, without further delay.
+    async fn unlink_now(&mut self, dir: &DirState) {
+        self.mark_deleted().await;
+        self.unlink(|_, pending_dir| pending_dir == dir.id).await;
+    }
+
+    /// Deletes the renamed files that `is_due` selects by their deletion time and their log directory.
+    async fn unlink(&mut self, is_due: impl Fn(MonoMs, DirectoryId) -> bool) {
+        let due = self.pending_unlinks.extract_if(.., |(due, _), pending| is_due(*due, pending.dir));
+        let due: Vec<Removal> = due.map(|(_, pending)| pending.removal).collect();
         if due.is_empty() {
             return;
         }
         let job = move || {
-            for removal in due.into_values() {
+            for removal in due {
                 if let Err(error) = removal.unlink() {
                     tracing::warn!(%error, "cannot remove a deleted segment; the next startup will try again");
                 }

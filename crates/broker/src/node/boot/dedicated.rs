@@ -20,11 +20,11 @@ use klamm_storage::log_dirs::LogDirs;
 
 /// A running dedicated controller. Use [`RunningController::stop`] to stop it.
 pub struct RunningController<H: Host> {
-    host: H,
+    pub(crate) host: H,
     node: NodeId,
     listener: (String, SocketAddr),
     /// The directories, which stay locked for as long as this value exists.
-    dirs: Arc<LogDirs>,
+    pub(crate) dirs: Arc<LogDirs>,
     member: MemberHandle,
     observed: watch::Receiver<ObservedCluster>,
 }

@@ -58,6 +58,10 @@ async fn move_one<H: Host>(
     if partition.dir().id == broker.dirs.target_dir(request).id {
         return Ok(());
     }
+    let target = broker.dirs.target_dir(request);
+    if !target.cap.has_spare_space(partition.view.size_bytes()) {
+        return Err(target.cap_error("move the partition to"));
+    }
     match move_partition(broker, &partition, request, stop).await {
         Err(error) if broker.dirs.is_caused_by_deletion(&partition, &error) => Ok(()),
         moved => moved,

@@ -169,9 +169,10 @@ impl DirState {
         let half_bytes = JOURNAL_HALF_BYTES / H::SCALE_DOWN_FACTOR;
         let room_bytes = 2 * u64::from(half_bytes) * JOURNAL_FREE_SPACE_FACTOR;
         let has_space = !disk.available_bytes(&self.path).is_ok_and(|available| available < room_bytes);
-        if has_space {
+        if has_space && self.cap.can_absorb(2 * u64::from(half_bytes)) {
             match CommitJournal::create(&*disk, &self.path, half_bytes) {
                 Ok(journal) => {
+                    self.cap.record_written(2 * u64::from(half_bytes));
                     let _ = self.flusher.journal.set(journal);
                     return;
                 }
