@@ -20,6 +20,7 @@ mod joined;
 mod kafka_directory;
 mod kcat;
 mod limits;
+mod monitoring;
 mod observer;
 mod package;
 mod partitions;

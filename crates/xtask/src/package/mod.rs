@@ -93,8 +93,14 @@ impl Release {
 
     /// Adds the documentation and the licence notices under `folder`.
     fn add_documents(&self, tree: &mut Tree, folder: &str) -> Result<()> {
-        // The manual links to the dashboard and to the ADRs.
-        for name in ["CHANGELOG.md", "README.md", "SECURITY.md", "packaging/grafana-dashboard.json"] {
+        // The manual links to the dashboard, to the alert rules and to the ADRs.
+        for name in [
+            "CHANGELOG.md",
+            "README.md",
+            "SECURITY.md",
+            "packaging/grafana-dashboard.json",
+            "packaging/prometheus-alerts.yml",
+        ] {
             tree.file(&format!("{folder}{name}"), 0o644, self.read_text(name)?);
         }
         tree.file(&format!("{folder}THIRD-PARTY-LICENSES"), 0o644, self.licences.clone());

@@ -1,0 +1,93 @@
+//! Tests the alert rules and the dashboard in `packaging/` against the metrics of running nodes.
+
+use std::collections::BTreeSet;
+use std::process::Command;
+use std::time::Duration;
+
+use klamm_e2e::broker::{self, Broker, Options, reserve_port};
+use klamm_e2e::kafka::CLUSTER_ID;
+use klamm_e2e::{process, skip, wait};
+
+const RULES: &str = include_str!("../../../packaging/prometheus-alerts.yml");
+const DASHBOARD: &str = include_str!("../../../packaging/grafana-dashboard.json");
+const RULE_TESTS: &str = include_str!("monitoring/alerts.yml");
+
+/// Returns the names of the series that a node can export, including those that have no sample yet.
+fn exported_names(node: &Broker) -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    for line in node.http_get("/metrics").lines() {
+        let Some((family, kind)) = line.strip_prefix("# TYPE ").and_then(|rest| rest.split_once(' ')) else {
+            continue;
+        };
+        let suffixes: &[&str] = match kind {
+            "counter" => &["_total"],
+            "summary" => &["_count", "_sum"],
+            "histogram" => &["_bucket", "_count", "_sum"],
+            _ => &[""],
+        };
+        for suffix in suffixes {
+            assert!(names.insert(format!("{family}{suffix}")), "{family} is exported twice");
+        }
+    }
+    names
+}
+
+#[test]
+fn a_broker_exports_every_metric_that_the_rules_and_the_dashboard_use() {
+    let folder = broker::temp_dir();
+    let exported = exported_names(&Options::new(folder.path()).start());
+    for text in [RULES, DASHBOARD] {
+        let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+        let used: BTreeSet<_> = words.filter(|word| word.starts_with("klamm_")).collect();
+        let missing: Vec<_> = used.iter().filter(|name| !exported.contains(**name)).collect();
+        assert!(used.len() > 10 && missing.is_empty(), "{missing:?} of {used:?} are not exported");
+    }
+}
+
+#[test]
+fn a_dedicated_controller_reports_its_disk_and_a_fenced_broker() {
+    let folder = broker::temp_dir();
+    let controller_port = reserve_port();
+    let start = |node: i32, role: &str, listener: String| {
+        let path = folder.path().join(format!("node-{node}.properties"));
+        let text = format!(
+            "node.id={node}\nprocess.roles={role}\nlisteners={listener}\nlog.dirs={}\n\
+             controller.listener.names=CONTROLLER\ncontroller.quorum.voters=9@127.0.0.1:{controller_port}\n\
+             listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT\n",
+            folder.path().join(format!("node-{node}")).display()
+        );
+        std::fs::write(&path, text).expect("write the properties");
+        Options::from_file(&path).argument("--cluster-id").argument(CLUSTER_ID).start()
+    };
+    let controller = start(9, "controller", format!("CONTROLLER://127.0.0.1:{controller_port}"));
+    let broker = start(1, "broker", format!("PLAINTEXT://127.0.0.1:{}", reserve_port()));
+    let wait_for_lines = |lines: &[&str]| {
+        wait::until(lines[0], || {
+            let metrics = controller.http_get("/metrics");
+            lines.iter().all(|line| metrics.contains(&format!("\n{line}"))).then_some(())
+        })
+    };
+    wait_for_lines(&[
+        "klamm_broker_fenced{broker=\"1\"} 0",
+        "klamm_quorum_has_leader 1",
+        "klamm_offline_partitions 0",
+        "klamm_log_directory_free_bytes{",
+    ]);
+    assert!(exported_names(&controller).is_subset(&exported_names(&broker)));
+    broker.kill_9();
+    wait_for_lines(&["klamm_broker_fenced{broker=\"1\"} 1", "klamm_fenced_brokers 1"]);
+}
+
+#[test]
+#[ignore = "interop: needs promtool"]
+fn every_alert_rule_passes_its_promtool_test() {
+    for alert in RULES.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")) {
+        assert!(RULE_TESTS.contains(&format!("- alertname: {alert}\n")), "{alert} has no test");
+    }
+    let Some(promtool) = skip::require("every_alert_rule_passes_its_promtool_test", "promtool") else {
+        return;
+    };
+    let tests = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/monitoring/alerts.yml");
+    process::run(Command::new(promtool).args(["test", "rules", tests]), b"", Duration::from_secs(120))
+        .success();
+}

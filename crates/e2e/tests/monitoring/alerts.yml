@@ -1,0 +1,240 @@
+# Unit tests of the alert rules, for `promtool test rules`. Each test checks one time at which its alert is silent
+# and one at which it fires. The series have one sample per minute.
+rule_files: [../../../../packaging/prometheus-alerts.yml]
+tests:
+  - name: KlammNodeDown fires only for a target that was a Klamm node
+    interval: 1m
+    input_series:
+      - {series: 'up{job="k",instance="a"}', values: 1 0x20}
+      - {series: 'klamm_quorum_has_leader{job="k",instance="a"}', values: 1 stale}
+      - {series: 'up{job="k",instance="other"}', values: 0x20}
+    alert_rule_test:
+      - {alertname: KlammNodeDown, eval_time: 4m}
+      - alertname: KlammNodeDown
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: k, instance: a}
+            exp_annotations:
+              summary: "a does not respond. Check its process and its log."
+
+  - name: KlammNoActiveController fires not for a short election
+    interval: 1m
+    input_series:
+      - {series: 'klamm_quorum_has_leader{job="k",instance="a"}', values: 1 0 1 0x5}
+    alert_rule_test:
+      - {alertname: KlammNoActiveController, eval_time: 2m}
+      - alertname: KlammNoActiveController
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: k, instance: a}
+            exp_annotations:
+              summary: "a knows of no active controller. Start a majority of the controllers."
+
+  - name: KlammBrokerFenced fires once, although every node reports it
+    interval: 1m
+    input_series:
+      - {series: 'klamm_broker_fenced{job="k",instance="a",broker="3"}', values: 1x10}
+      - {series: 'klamm_broker_fenced{job="k",instance="b",broker="3"}', values: 1x10}
+      - {series: 'klamm_broker_fenced{job="k",instance="a",broker="2"}', values: 0x10}
+    alert_rule_test:
+      - {alertname: KlammBrokerFenced, eval_time: 4m}
+      - alertname: KlammBrokerFenced
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: k, broker: "3"}
+            exp_annotations:
+              summary: "Broker 3 is fenced. Start it, or unregister it if it is gone for good."
+
+  - name: KlammOfflinePartitions fires without adding up the nodes
+    interval: 1m
+    input_series:
+      - {series: 'klamm_offline_partitions{job="k",instance="a"}', values: 0 0 2x5}
+      - {series: 'klamm_offline_partitions{job="k",instance="b"}', values: 0 0 2x5}
+    alert_rule_test:
+      - {alertname: KlammOfflinePartitions, eval_time: 2m}
+      - alertname: KlammOfflinePartitions
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: k}
+            exp_annotations:
+              summary: "Partitions without a leader: 2. Start the brokers that hold their replicas."
+
+  - name: KlammUnderMinIsrPartitions fires with the sum over all leaders
+    interval: 1m
+    input_series:
+      - {series: 'klamm_under_min_isr_partitions{job="k",instance="a"}', values: 0 0 2x5}
+      - {series: 'klamm_under_min_isr_partitions{job="k",instance="b"}', values: 0 0 1x5}
+    alert_rule_test:
+      - {alertname: KlammUnderMinIsrPartitions, eval_time: 2m}
+      - alertname: KlammUnderMinIsrPartitions
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: k}
+            exp_annotations:
+              summary: "Partitions that reject acks=all: 3. Bring their replicas back in sync."
+
+  - name: KlammUnderReplicatedPartitions fires not during a restart
+    interval: 1m
+    input_series:
+      - {series: 'klamm_under_replicated_partitions{job="k",instance="a"}', values: 4x5 0 4x15}
+    alert_rule_test:
+      - {alertname: KlammUnderReplicatedPartitions, eval_time: 12m}
+      - alertname: KlammUnderReplicatedPartitions
+        eval_time: 18m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: k}
+            exp_annotations:
+              summary: "Partitions with a replica that is out of sync: 4. Look for a stopped or slow broker."
+
+  - name: KlammFollowerFallingBehind fires not for a follower that is catching up or close
+    interval: 1m
+    input_series:
+      - {series: 'klamm_follower_lag_records{job="k",instance="a",follower="2"}', values: 20000+1000x30}
+      - {series: 'klamm_follower_lag_records{job="k",instance="a",follower="3"}', values: 900000-1000x30}
+      - {series: 'klamm_follower_lag_records{job="k",instance="a",follower="4"}', values: 0+10x30}
+    alert_rule_test:
+      - {alertname: KlammFollowerFallingBehind, eval_time: 10m}
+      - alertname: KlammFollowerFallingBehind
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: k, follower: "2"}
+            exp_annotations:
+              summary: "Broker 2 is falling behind its leaders. Check its disk and its network."
+
+  - name: KlammReassignmentRunningLong fires after half a day
+    interval: 1m
+    input_series:
+      - {series: 'klamm_reassigning_partitions{job="k",instance="a"}', values: 1x730}
+    alert_rule_test:
+      - {alertname: KlammReassignmentRunningLong, eval_time: 11h}
+      - alertname: KlammReassignmentRunningLong
+        eval_time: 12h5m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: k}
+            exp_annotations:
+              summary: "Reassignments have been running for 12 hours. Check their throttle, and their targets' state and space."
+
+  - name: KlammLogDirectoryOffline fires immediately
+    interval: 1m
+    input_series:
+      - {series: 'klamm_log_directory_offline{job="k",instance="a",directory="/d"}', values: 0 1}
+    alert_rule_test:
+      - {alertname: KlammLogDirectoryOffline, eval_time: 0m}
+      - alertname: KlammLogDirectoryOffline
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: k, instance: a, directory: /d}
+            exp_annotations:
+              summary: "/d on a is offline. Check the disk, then restart the node."
+
+  - name: KlammLogDirectoryFull fires immediately
+    interval: 1m
+    input_series:
+      - {series: 'klamm_log_directory_full{job="k",instance="a",directory="/d"}', values: 0 1}
+    alert_rule_test:
+      - {alertname: KlammLogDirectoryFull, eval_time: 0m}
+      - alertname: KlammLogDirectoryFull
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: k, instance: a, directory: /d}
+            exp_annotations:
+              summary: "/d on a is full. Delete topics or records, or move partitions."
+
+  - name: KlammDiskSpaceLow fires below a tenth
+    interval: 1m
+    input_series:
+      - {series: 'klamm_log_directory_free_bytes{job="k",instance="a",directory="/d"}', values: 11x10 9x10}
+      - {series: 'klamm_log_directory_total_bytes{job="k",instance="a",directory="/d"}', values: 100x21}
+    alert_rule_test:
+      - {alertname: KlammDiskSpaceLow, eval_time: 10m}
+      - alertname: KlammDiskSpaceLow
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: k, instance: a, directory: /d}
+            exp_annotations:
+              summary: "/d on a has less than 10% free. Lower retention or add space."
+
+  - name: KlammDiskFillingUp fires unless a cap stops the growth
+    interval: 1m
+    input_series:
+      - {series: 'klamm_log_directory_free_bytes{job="k",instance="a",directory="/d"}', values: 390-2x60}
+      - {series: 'klamm_log_directory_total_bytes{job="k",instance="a",directory="/d"}', values: 1000x60}
+      - {series: 'klamm_log_directory_free_bytes{job="k",instance="a",directory="/capped"}', values: 390-2x60}
+      - {series: 'klamm_log_directory_total_bytes{job="k",instance="a",directory="/capped"}', values: 1000x60}
+      - {series: 'klamm_log_directory_cap_bytes{job="k",instance="a",directory="/capped"}', values: 800x60}
+      - {series: 'klamm_log_directory_cap_used_bytes{job="k",instance="a",directory="/capped"}', values: 610+2x60}
+    alert_rule_test:
+      - {alertname: KlammDiskFillingUp, eval_time: 10m}
+      - alertname: KlammDiskFillingUp
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: k, instance: a, directory: /d}
+            exp_annotations:
+              summary: "/d on a will be full within six hours. Lower retention or add space."
+
+  - name: KlammDiskCapEvicting fires for the topic that loses records
+    interval: 1m
+    input_series:
+      - {series: 'klamm_topic_evicted_bytes_total{job="k",instance="a",topic="clicks"}', values: 0x5 900x5}
+      - {series: 'klamm_topic_evicted_bytes_total{job="k",instance="a",topic="quiet"}', values: 0x10}
+    alert_rule_test:
+      - {alertname: KlammDiskCapEvicting, eval_time: 5m}
+      - alertname: KlammDiskCapEvicting
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: k, topic: clicks}
+            exp_annotations:
+              summary: "The disk cap deletes records of clicks early. Raise the cap or lower the topic's retention."
+
+  - name: KlammDiskCapRejecting fires only while batches are rejected
+    interval: 1m
+    input_series:
+      - {series: 'klamm_log_directory_cap_rejected_batches_total{job="k",instance="a",directory="/d"}', values: 0 0 7x15}
+    alert_rule_test:
+      - {alertname: KlammDiskCapRejecting, eval_time: 15m}
+      - alertname: KlammDiskCapRejecting
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: k, instance: a, directory: /d}
+            exp_annotations:
+              summary: "/d on a is at its cap and rejects producers. The node's log says why."
+
+  - name: KlammCompactionFailed fires not while a retry may succeed
+    interval: 1m
+    input_series:
+      - {series: 'klamm_cleaner_uncleanable_partitions{job="k",instance="a"}', values: 1x20}
+    alert_rule_test:
+      - {alertname: KlammCompactionFailed, eval_time: 10m}
+      - alertname: KlammCompactionFailed
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: k, instance: a}
+            exp_annotations:
+              summary: "a cannot compact some partitions. The node's log names them."
+
+  - name: KlammFileDescriptorsLow fires above four fifths
+    interval: 1m
+    input_series:
+      - {series: 'klamm_process_open_fds{job="k",instance="a"}', values: 79x10 81x10}
+      - {series: 'klamm_process_max_fds{job="k",instance="a"}', values: 100x21}
+    alert_rule_test:
+      - {alertname: KlammFileDescriptorsLow, eval_time: 10m}
+      - alertname: KlammFileDescriptorsLow
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: k, instance: a}
+            exp_annotations:
+              summary: "a uses over 80% of its file descriptors. Raise its limit on open files."
+
+  - name: KlammCertificateExpiring fires two weeks ahead
+    interval: 1m
+    input_series:
+      - {series: 'klamm_certificate_remaining_seconds{job="k",instance="a",listener="SSL"}', values: 1209700-60x5}
+    alert_rule_test:
+      - {alertname: KlammCertificateExpiring, eval_time: 1m}
+      - alertname: KlammCertificateExpiring
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: k, instance: a, listener: SSL}
+            exp_annotations:
+              summary: "The certificate of SSL on a expires within 14 days. Replace it."
