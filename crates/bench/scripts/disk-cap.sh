@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Writes ten times the disk cap, and reports the peak size of the log directory and the throughput with and without
-# the cap. docs/performance.md has the figures.
+# the cap.
 #
 #   disk-cap.sh KLAMM [KEY=VALUE]...
 #

@@ -29,6 +29,7 @@ pub(super) fn add_ballast(disk: &dyn Disk, dir: &str) {
     let file = disk.open(&Path::new(dir).join("ballast"), OpenMode::Create).expect("the directory exists");
     let reserve_bytes = disk.metadata(&Path::new(dir).join("klamm-reserve")).map_or(0, |it| it.len_bytes);
     file.set_len(BALLAST_BYTES - reserve_bytes).expect("the disk has space");
+    file.sync_all().expect("the disk works");
 }
 
 /// Returns a large value that starts with its number.
@@ -137,11 +138,11 @@ fn a_runaway_producer_loses_only_its_own_records_and_stays_within_the_cap() {
 fn records_are_evicted_even_if_all_of_them_are_in_active_segments() {
     sim::run(1, async |host| {
         let mut node = Node::start_nearly_full(host, &["klamm.disk.min.retention.ms=60000"]).await;
-        node.client.create_topic("wide", 16).await;
+        node.client.create_topic("wide", 12).await;
         // Each partition gets a record every 48 seconds, so no active segment ever becomes a minute old.
         for number in 0..60 {
-            assert_eq!(node.produce("wide", number % 16, number.into()).await, 0, "record {number}");
-            sleep_ms(&node.host, 3_000).await;
+            assert_eq!(node.produce("wide", number % 12, number.into()).await, 0, "record {number}");
+            sleep_ms(&node.host, 4_000).await;
         }
         assert!(node.offsets("wide").0 > 0);
     });
@@ -316,6 +317,7 @@ fn a_power_cut_at_any_step_of_an_eviction_loses_nothing_but_the_oldest_records()
             let mut node = Node::start(host, &settings).await;
             let ballast = disk.open(Path::new("/data/ballast"), OpenMode::Create).unwrap();
             ballast.set_len(BALLAST_BYTES + (3 << 20)).unwrap();
+            ballast.sync_all().unwrap();
             sleep_ms(&node.host, 11_000).await;
             alter(&mut node.client, BROKER, "", "klamm.disk.keep.topics", "kept").await;
             let steps_before = disk.steps_done();

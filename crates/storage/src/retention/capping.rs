@@ -34,8 +34,8 @@ const SCAN_INTERVAL_MS: u64 = 10_000;
 const EVICTION_SCAN_AGE_MS_MAX: u64 = 1_000;
 /// Above this percentage of the cap, active segments roll so that they can be evicted later.
 const ROLL_PERCENT: u64 = 80;
-/// The active segments that are too small to be worth rolling hold at most this fraction of the cap together.
-/// Rolling them all would give every quiet partition another segment every few minutes.
+/// The active segments that are too small to be worth rolling hold at most this fraction of the unprotected
+/// logs together. Rolling them all would give every quiet partition another segment every few minutes.
 const SMALL_SEGMENTS_DIVISOR: u64 = 4;
 /// The minimum time between two log messages about the same topic or directory.
 const LOG_INTERVAL_MS: u64 = 60_000;
@@ -146,7 +146,7 @@ impl<H: Host> RetentionTask<H> {
     ) -> bool {
         let Some(measurement) = self.measure(dir, cap, SCAN_INTERVAL_MS).await else { return false };
         if measurement.usage.is_above_percent(ROLL_PERCENT) {
-            self.roll_old_segments(measurement.replicas, cap, measurement.usage.cap_bytes).await;
+            self.roll_old_segments(measurement.replicas, cap).await;
         }
         if !measurement.usage.is_above_percent(100) {
             dir.cap.set_exhausted(false);
@@ -236,9 +236,10 @@ impl<H: Host> RetentionTask<H> {
 
     /// Rolls the active segments that have reached the minimum retention time. A segment that keeps receiving
     /// records would otherwise never become old enough to be evicted.
-    async fn roll_old_segments(&self, mut replicas: Vec<Replica>, cap: &DiskCap, cap_bytes: u64) {
+    async fn roll_old_segments(&self, mut replicas: Vec<Replica>, cap: &DiskCap) {
         replicas.retain(|replica| !replica.is_protected(cap));
-        let size_bytes_min = cap_bytes / SMALL_SEGMENTS_DIVISOR / replicas.len().max(1) as u64;
+        let log_bytes: u64 = replicas.iter().map(|replica| replica.partition.view.size_bytes()).sum();
+        let size_bytes_min = log_bytes / SMALL_SEGMENTS_DIVISOR / replicas.len().max(1) as u64;
         replicas.retain(|it| u64::from(it.partition.view.load().1.active().size_bytes()) >= size_bytes_min);
         if replicas.is_empty() {
             return;
