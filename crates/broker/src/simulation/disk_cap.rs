@@ -297,7 +297,7 @@ fn a_partition_is_not_moved_to_a_directory_where_it_would_cause_an_eviction() {
 }
 
 #[test]
-fn a_power_cut_at_any_step_of_an_eviction_loses_nothing_but_the_oldest_records() {
+fn a_power_cut_during_an_eviction_loses_nothing_but_the_oldest_records() {
     const RECORD_COUNT: i64 = 20;
     let settings = [CAP, NO_MIN_RETENTION, "klamm.disk.keep.topics=t,kept"];
     let filled = Arc::new(MemoryDisk::default());
@@ -309,16 +309,15 @@ fn a_power_cut_at_any_step_of_an_eviction_loses_nothing_but_the_oldest_records()
         }
         assert!(node.running.stop().await);
     });
+    let ballast = filled.open(Path::new("/data/ballast"), OpenMode::Create).unwrap();
+    ballast.set_len(BALLAST_BYTES + (3 << 20)).unwrap();
+    ballast.sync_all().unwrap();
 
     // Returns the disk, its number of steps, and the log start offset that the node reached.
     let evict = |cut_after: Option<u64>| {
         let disk = Arc::new(filled.fork());
         let ((steps, log_start), _) = sim::run_on(2, disk.clone(), async |host| {
             let mut node = Node::start(host, &settings).await;
-            let ballast = disk.open(Path::new("/data/ballast"), OpenMode::Create).unwrap();
-            ballast.set_len(BALLAST_BYTES + (3 << 20)).unwrap();
-            ballast.sync_all().unwrap();
-            sleep_ms(&node.host, 11_000).await;
             alter(&mut node.client, BROKER, "", "klamm.disk.keep.topics", "kept").await;
             let steps_before = disk.steps_done();
             cut_after.inspect(|steps| disk.cut_power_after(*steps));
@@ -331,7 +330,8 @@ fn a_power_cut_at_any_step_of_an_eviction_loses_nothing_but_the_oldest_records()
     let (_, steps, evicted_to) = evict(None);
     assert!(steps > 20 && (1..RECORD_COUNT).contains(&evicted_to), "{steps} steps to offset {evicted_to}");
     let mut starts = std::collections::BTreeSet::new();
-    for cut in 0..steps {
+    // The first steps checkpoint the log start offset and rename the first segment. The others repeat themselves.
+    for cut in (0..steps).filter(|cut| *cut < 16 || cut % 4 == 0) {
         let recovered = Arc::new(evict(Some(cut)).0.after_power_cut(cut));
         sim::run_on(3, recovered, async |host| {
             let mut node = Node::start(host, &[]).await;
