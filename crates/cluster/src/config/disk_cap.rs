@@ -12,7 +12,6 @@ use super::{
     topic::TopicConfig,
     value::{ConfigValue, parse_value, split_list},
 };
-use crate::controller::is_internal;
 
 const MAX_BYTES: &str = "klamm.disk.max.bytes";
 const MAX_PERCENT: &str = "klamm.disk.max.percent";
@@ -73,10 +72,10 @@ impl DiskCap {
         Some(lowest.max(CAP_BYTES_MIN))
     }
 
-    /// Returns true if no record of this topic may be deleted to make room.
+    /// Returns true if the settings forbid deleting this topic's records to make room. The caller must protect
+    /// internal topics too.
     pub fn protects(&self, topic: &str, config: &TopicConfig) -> bool {
-        is_internal(topic)
-            || config.cleanup_policy.compact
+        config.cleanup_policy.compact
             || !config.cleanup_policy.delete
             || config.retention_ms < 0
             || self.kept_topics.iter().any(|pattern| pattern.is_match(topic))
@@ -192,7 +191,7 @@ mod tests {
         let protects = |topic, overrides: &[(&str, &str)]| {
             cap.protects(topic, &TopicConfig::effective(&values(overrides), &ConfigLayers::default()))
         };
-        for topic in ["audit", "orders-eu", "t12", "__consumer_offsets", "__transaction_state"] {
+        for topic in ["audit", "orders-eu", "t12"] {
             assert!(protects(topic, &[]), "{topic}");
         }
         for topic in ["clicks", "audit-2", "old-orders-eu"] {

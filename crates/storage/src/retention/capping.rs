@@ -116,7 +116,7 @@ impl Capping {
 
 impl Replica {
     fn is_protected(&self, cap: &DiskCap) -> bool {
-        cap.protects(&self.topic.name, &self.topic.config.load())
+        self.topic.is_internal || cap.protects(&self.topic.name, &self.topic.config.load())
     }
 }
 
