@@ -220,6 +220,13 @@ impl LogDirs {
             self.revert_rename(future, &live);
             return Err(error);
         }
+        // A failed sync is reported only once, so one on another thread may have lost the copy's directory entry
+        // although every sync of this move succeeded.
+        if target.state.is_offline() {
+            self.revert_rename(future, &live);
+            let reason = "its log directory failed during the move".to_owned();
+            return Err(LogError::Poisoned { path: new, reason });
+        }
         let name = PartitionDirectory::marked_name(
             &partition.topic,
             partition.index,
