@@ -14,6 +14,7 @@ mod configs;
 mod fetch;
 mod groups;
 mod items;
+mod nodes;
 mod operations;
 mod quotas;
 mod replicas;
@@ -34,6 +35,7 @@ pub use self::cluster::{
 pub use self::configs::{ConfigChange, ConfigEntry, ConfigKind, ConfigResource, ConfigSource};
 pub use self::fetch::Fetched;
 pub use self::groups::{GroupDescription, GroupListing, GroupMember};
+pub use self::nodes::{ControllerEndpoint, RegisteredBroker};
 pub use self::quotas::QuotaEntity;
 pub use self::replicas::{LogDir, Reassignment, ReplicaSize};
 pub use self::results::AdminResults;

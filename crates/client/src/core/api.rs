@@ -202,6 +202,13 @@ client_requests! {
     alter_replica_log_dirs::AlterReplicaLogDirsRequest, "1.1";
     update_features::UpdateFeaturesRequest, "2.7";
     unregister_broker::UnregisterBrokerRequest, "3.3";
+    add_raft_voter::AddRaftVoterRequest, "3.9";
+    remove_raft_voter::RemoveRaftVoterRequest, "3.9";
+    describe_cluster::DescribeClusterRequest, "2.8" => {
+        fn versions(&self) -> RangeInclusive<i16> {
+            if self.include_fenced_brokers { 2..=i16::MAX } else { ANY }
+        }
+    };
     elect_leaders::ElectLeadersRequest, "2.2";
     alter_partition_reassignments::AlterPartitionReassignmentsRequest, "2.4";
     list_partition_reassignments::ListPartitionReassignmentsRequest, "2.4";
