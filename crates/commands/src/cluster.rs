@@ -1,17 +1,22 @@
 //! `klamm cluster`.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU64;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
 use klamm_client::admin::{AdminResults, Upgrade};
-use klamm_client::{Admin, ErrorCode, Partitions};
+use klamm_client::{Admin, ErrorCode};
 use klamm_protocol::ordered::CollectOrdered;
 
 use crate::exit::{Interrupted, interruption};
 use crate::moves;
+use crate::operations::controller::{self, ControllerCommand};
+use crate::operations::mover::MoveOptions;
+use crate::operations::throttle::parse_rate;
+use crate::operations::{health, nodes, placement};
 use crate::report::row;
 use crate::session::{Consent, Selection, Session, key_value, partitions_of, read_text};
 use crate::spec::now_ms;
@@ -20,6 +25,52 @@ use crate::spec::now_ms;
 pub enum ClusterCommand {
     /// Show the cluster ID, partition health, and each broker's leader and replica counts.
     Describe,
+    /// Check the quorum, the brokers and the partitions. Exits with 1 if there is a problem.
+    Health {
+        /// Wait until the cluster is healthy.
+        #[arg(long)]
+        wait: bool,
+    },
+    /// Check that the cluster stays available without a node. Exits with 1 if it would not.
+    CanStop {
+        node: i32,
+        /// Wait until the node can stop.
+        #[arg(long)]
+        wait: bool,
+        /// Accept the downtime of partitions and quorums that are too small to ever do without the node.
+        #[arg(long)]
+        allow_downtime: bool,
+    },
+    /// Even out replicas, bytes and leaders, and replicate the internal topics. Run it again to resume.
+    Balance {
+        #[command(flatten)]
+        options: MoveOptions,
+        #[command(flatten)]
+        consent: Consent,
+    },
+    /// Move all replicas off brokers, and keep new ones off them. Run it again to resume.
+    Drain {
+        #[arg(value_name = "NODE", required = true)]
+        nodes: Vec<i32>,
+        /// Let the brokers receive replicas again.
+        #[arg(long, conflicts_with = "MoveOptions")]
+        undo: bool,
+        #[command(flatten)]
+        options: MoveOptions,
+        #[command(flatten)]
+        consent: Consent,
+    },
+    /// Drain a node and remove it from the cluster. Run it again to resume.
+    Decommission {
+        node: i32,
+        #[command(flatten)]
+        options: MoveOptions,
+        #[command(flatten)]
+        consent: Consent,
+    },
+    /// Add or remove a voter of the controller quorum.
+    #[command(subcommand)]
+    Controller(ControllerCommand),
     /// Show or change the levels of features such as metadata.version.
     Features {
         #[command(subcommand)]
@@ -99,8 +150,8 @@ pub struct Reassign {
     topics: Vec<Selection>,
     /// Limit replication to this many bytes per second. Waits for the reassignment to finish and then removes
     /// the throttle.
-    #[arg(long, value_name = "BYTES", requires = "how", conflicts_with = "cancel")]
-    throttle: Option<u64>,
+    #[arg(long, value_name = "RATE", value_parser = parse_rate, requires = "how", conflicts_with = "cancel")]
+    throttle: Option<NonZeroU64>,
     /// Wait until the reassignment has finished.
     #[arg(long, requires = "how")]
     wait: bool,
@@ -112,6 +163,23 @@ pub(crate) async fn run(command: ClusterCommand, session: &mut Session) -> Resul
     let admin = session.admin().await?;
     match command {
         ClusterCommand::Describe => describe(&admin, session).await?,
+        ClusterCommand::Health { wait } => health::health(wait, &admin, session).await?,
+        ClusterCommand::CanStop { node, wait, allow_downtime } => {
+            health::can_stop(node, wait, allow_downtime, &admin, session).await?
+        }
+        ClusterCommand::Balance { options, consent } => {
+            Box::pin(placement::balance(&options, consent, &admin, session)).await?
+        }
+        ClusterCommand::Drain { nodes, undo: true, consent, .. } => {
+            nodes::undo_drain(&nodes, consent, &admin, session).await?
+        }
+        ClusterCommand::Drain { nodes, options, consent, .. } => {
+            Box::pin(nodes::drain(&nodes, &options, consent, &admin, session)).await?
+        }
+        ClusterCommand::Decommission { node, options, consent } => {
+            Box::pin(nodes::decommission(node, &options, consent, &admin, session)).await?
+        }
+        ClusterCommand::Controller(command) => controller::run(command, &admin, session).await?,
         ClusterCommand::Features { set } => features(set, &admin, session).await?,
         ClusterCommand::LogDirs { brokers, topics } => log_dirs(&brokers, &topics, &admin, session).await?,
         ClusterCommand::Quorum => {
@@ -350,7 +418,7 @@ impl Reassign {
                         )
                         .await?,
                 );
-                unthrottle(admin, &partitions).await?;
+                moves::unthrottle(admin, &partitions).await?;
             }
             return Ok(());
         }
@@ -406,7 +474,7 @@ impl Reassign {
         session: &mut Session,
     ) -> Result<()> {
         if let Some(rate) = self.throttle {
-            moves::throttle(admin, current, &plan, rate).await?;
+            moves::throttle(admin, current, &plan, rate.get()).await?;
         }
         session.report.done(
             "moving",
@@ -430,7 +498,7 @@ impl Reassign {
             );
         }
         if self.throttle.is_some() {
-            unthrottle(admin, &current.keys().cloned().collect_ordered()).await
+            moves::unthrottle(admin, &current.keys().cloned().collect_ordered()).await
         } else {
             Ok(())
         }
@@ -457,15 +525,4 @@ async fn wait_for_moves(admin: &Admin, moved: &moves::Plan, session: &Session) -
             );
         }
     }
-}
-
-async fn unthrottle(admin: &Admin, partitions: &Partitions) -> Result<()> {
-    if admin.list_reassignments().await?.is_empty() {
-        return moves::unthrottle(admin, partitions).await;
-    }
-    tracing::warn!(
-        "other partitions are still being reassigned, so the throttles remain; once they finish, use \
-         --cancel to remove the throttles"
-    );
-    Ok(())
 }

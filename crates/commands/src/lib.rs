@@ -20,6 +20,7 @@ mod load;
 mod monitor;
 mod moves;
 mod offsets_file;
+mod operations;
 mod produce;
 mod progress;
 mod quota;
@@ -59,7 +60,7 @@ pub enum Command {
     Schema(schema::SchemaCommand),
     /// Inspect transactions and abort hanging ones.
     Transaction(WithOptions<transaction::TransactionCommand>),
-    /// Inspect the cluster, elect leaders and reassign partitions.
+    /// Inspect the cluster, check its health, balance it, and remove nodes.
     Cluster(WithOptions<cluster::ClusterCommand>),
     /// List, add and remove ACLs.
     Acl(WithOptions<acl::AclCommand>),

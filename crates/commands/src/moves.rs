@@ -5,12 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use anyhow::{Result, bail, ensure};
-use klamm_client::admin::{ConfigChange, ConfigKind, ConfigResource};
+use klamm_balance::{Broker, BrokerState, Move, Options, Partition};
 use klamm_client::{Admin, Partitions, TopicPartition};
 use klamm_protocol::ordered::CollectOrdered;
 use serde_json::Value;
 
 use crate::exit::usage_error;
+use crate::operations::throttle;
 
 /// The replicas of each partition, with the preferred leader first.
 pub(crate) type Plan = BTreeMap<TopicPartition, Vec<i32>>;
@@ -20,7 +21,6 @@ pub(crate) type Dirs = BTreeMap<(i32, String), Partitions>;
 
 /// The fields of one partition's entry in a plan.
 const FIELDS: [&str; 4] = ["topic", "partition", "replicas", "log_dirs"];
-const SIDES: [&str; 2] = ["leader", "follower"];
 
 /// Parses a plan such as `{"partitions": [{"topic": "t", "partition": 0, "replicas": [1, 2]}]}`. Also returns
 /// the target log directories, except those given as `any`.
@@ -121,53 +121,25 @@ pub(crate) async fn current(admin: &Admin, partitions: &Partitions) -> Result<Pl
 /// Spreads the replicas evenly over the brokers in `racks`, with few moves. No move puts more replicas of a
 /// partition in one rack than necessary.
 pub(crate) fn spread(mut plan: Plan, racks: &BTreeMap<i32, Option<String>>) -> Result<Plan> {
-    let mut loads: BTreeMap<_, _> = racks
-        .keys()
-        .map(|id| (*id, plan.values().filter(|replicas| replicas.contains(id)).count()))
-        .collect_ordered();
-    let slot_count = plan.values().map(Vec::len).max().unwrap_or(0);
-    ensure!(
-        slot_count <= racks.len(),
-        "a replication factor of {slot_count} requires at least as many brokers"
-    );
-    // Pass 0 moves replicas off the brokers that are not in `racks`. Later passes make moves that improve the
-    // balance, until there are none left.
-    for pass in 0.. {
-        let mut has_moved = pass == 0;
-        for (index, replicas) in plan.values_mut().enumerate() {
-            for slot in (0..replicas.len()).map(|slot| (slot + index) % replicas.len()).collect::<Vec<_>>() {
-                let current_broker = replicas[slot];
-                let same_rack_count = |id: &i32| {
-                    replicas
-                        .iter()
-                        .filter(|other| {
-                            **other != current_broker
-                                && racks[id].is_some()
-                                && racks.get(other) == racks.get(id)
-                        })
-                        .count()
-                };
-                let best = loads
-                    .iter()
-                    .filter(|(id, _)| !replicas.contains(id))
-                    .map(|(id, load)| ((same_rack_count(id), load + 1), *id))
-                    .min();
-                if let Some((_, id)) = best.filter(|(cost, _)| {
-                    loads
-                        .get(&current_broker)
-                        .is_none_or(|load| pass > 0 && *cost < (same_rack_count(&current_broker), *load))
-                }) {
-                    loads.entry(current_broker).and_modify(|load| *load -= 1);
-                    loads.entry(id).and_modify(|load| *load += 1);
-                    replicas[slot] = id;
-                    has_moved = true;
-                }
-            }
-        }
-        if !has_moved {
-            break;
-        }
-    }
+    let factor = plan.values().map(Vec::len).max().unwrap_or(0);
+    ensure!(factor <= racks.len(), "a replication factor of {factor} requires at least as many brokers");
+    let brokers = racks.iter().map(|(id, rack)| Broker {
+        id: *id,
+        rack: rack.clone(),
+        state: BrokerState::Available,
+        disk: None,
+    });
+    let partitions = plan.iter().map(|(name, replicas)| Partition {
+        topic: name.topic.to_string(),
+        index: name.partition,
+        replicas: replicas.clone(),
+        isr: replicas.clone(),
+        leader: replicas.first().copied(),
+        ..Partition::default()
+    });
+    let planned =
+        klamm_balance::plan(&Vec::from_iter(brokers), &Vec::from_iter(partitions), &Options::default());
+    plan.extend(planned.moves.into_iter().map(|it| (TopicPartition::new(it.topic, it.index), it.to)));
     Ok(plan)
 }
 
@@ -178,55 +150,29 @@ pub(crate) async fn throttle(
     plan: &Plan,
     bytes_per_second: u64,
 ) -> Result<()> {
-    let mut lists = BTreeMap::<_, Vec<_>>::new();
-    let mut brokers = BTreeSet::new();
-    for (topic_partition, sources) in current {
-        let targets: Vec<_> = plan
-            .get(topic_partition)
-            .into_iter()
-            .flatten()
-            .filter(|id| !sources.contains(id))
-            .copied()
-            .collect();
-        for (side, id) in SIDES
-            .into_iter()
-            .zip([sources, &targets])
-            .flat_map(|(side, ids)| ids.iter().map(move |id| (side, *id)))
-        {
-            lists
-                .entry((&topic_partition.topic, side))
-                .or_default()
-                .push(format!("{}:{id}", topic_partition.partition));
-            brokers.insert(id);
-        }
-    }
-    let rates = SIDES.map(|side| {
-        (format!("{side}.replication.throttled.rate"), ConfigChange::Set(bytes_per_second.to_string()))
+    let moves = current.iter().filter_map(|(name, from)| {
+        let to = plan.get(name)?.clone();
+        Some(Move {
+            topic: name.topic.to_string(),
+            index: name.partition,
+            from: from.clone(),
+            to,
+            ..Move::default()
+        })
     });
-    let alive = admin.describe_cluster().await?.brokers.into_iter().filter(|it| brokers.contains(&it.id));
-    let mut changes: BTreeMap<_, BTreeMap<_, _>> = alive
-        .map(|it| (ConfigResource::new(ConfigKind::Broker, it.id), rates.clone().into()))
-        .collect_ordered();
-    for ((topic, side), list) in lists {
-        changes
-            .entry(ConfigResource::new(ConfigKind::Topic, topic))
-            .or_default()
-            .insert(format!("{side}.replication.throttled.replicas"), ConfigChange::Append(list.join(",")));
-    }
-    Ok(admin.alter_configs(changes).await?.all().map(drop)?)
+    throttle::set_rates(admin, bytes_per_second).await?;
+    throttle::update_lists(admin, &Vec::from_iter(moves), &|_, _| true).await.map(drop)
 }
 
-/// Removes the throttles from the topics of `partitions` and from all brokers.
+/// Removes the throttles of those `partitions` that are not moving. The brokers' rates are removed only if no
+/// other throttle needs them.
 pub(crate) async fn unthrottle(admin: &Admin, partitions: &Partitions) -> Result<()> {
-    let keys = |suffix| {
-        SIDES.map(|side| (format!("{side}.replication.throttled.{suffix}"), ConfigChange::Delete)).into()
+    let moving = admin.list_reassignments().await?;
+    let keeps = |topic: &str, index| {
+        let name = TopicPartition::new(topic, index);
+        moving.contains_key(&name) || !partitions.contains(&name)
     };
-    let brokers =
-        admin.list_config_resources(ConfigKind::Broker).await?.into_iter().map(|it| (it, keys("rate")));
-    let topics = partitions.iter().map(|topic_partition| {
-        (ConfigResource::new(ConfigKind::Topic, &topic_partition.topic), keys("replicas"))
-    });
-    Ok(admin.alter_configs(brokers.chain(topics).collect_ordered()).await?.all().map(drop)?)
+    throttle::update_lists(admin, &[], &keeps).await?.remove_unused_rates(admin).await
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 const DELAY: Duration = Duration::from_secs(1);
 const INTERVAL: Duration = Duration::from_millis(200);
+const BAR_WIDTH: usize = 10;
 /// The escape sequence that returns to the start of the line and erases it.
 const ERASE: &str = "\r\x1b[K";
 
@@ -27,6 +28,8 @@ struct Counts {
     done: AtomicU64,
     /// Zero while the total is unknown.
     total: AtomicU64,
+    /// More about the remaining work. A line that has this also has a bar.
+    detail: Mutex<String>,
 }
 
 impl Progress {
@@ -46,6 +49,10 @@ impl Progress {
 
     pub(crate) fn set(&self, done: u64) {
         self.counts.done.store(done, Relaxed);
+    }
+
+    pub(crate) fn set_detail(&self, detail: String) {
+        *self.counts.detail.lock().unwrap_or_else(PoisonError::into_inner) = detail;
     }
 
     pub(crate) fn set_total(&self, total: u64) {
@@ -104,7 +111,12 @@ async fn draw(label: &'static str, counts: Arc<Counts>) {
             // be using the terminal, for example to prompt for a password.
             let total = counts.total.load(Relaxed);
             if (done != last_done || total > 0) && is_in_foreground() {
-                let text = line(label, done, total, started.elapsed());
+                let detail = counts.detail.lock().unwrap_or_else(PoisonError::into_inner).clone();
+                let text = if detail.is_empty() {
+                    line(label, done, total, started.elapsed())
+                } else {
+                    format!("{} {done}/{total}, {detail}", bar(done, total))
+                };
                 *is_drawn = write!(std::io::stderr(), "{ERASE}{text}").is_ok();
                 last_done = done;
             }
@@ -124,6 +136,11 @@ fn is_in_foreground() -> bool {
         }
         _ => true,
     }
+}
+
+fn bar(done: u64, total: u64) -> String {
+    let filled = done.min(total).saturating_mul(BAR_WIDTH as u64) / total.max(1);
+    format!("[{:-<BAR_WIDTH$}]", "#".repeat(filled as usize))
 }
 
 fn line(label: &str, done: u64, total: u64, elapsed: Duration) -> String {
@@ -146,5 +163,6 @@ mod tests {
         let elapsed = Duration::from_millis(2_500);
         assert_eq!(line("records written", 7, 0, elapsed), "7 records written, 2 s");
         assert_eq!(line("partitions moved", 1, 3, elapsed), "1 of 3 partitions moved (33%), 2 s");
+        assert_eq!(bar(1, 3), "[###-------]");
     }
 }

@@ -1,6 +1,7 @@
 //! `klamm topic`.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroUsize;
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
@@ -12,9 +13,14 @@ use klamm_client::{Admin, ErrorCode, NewTopic, Partitions, Position, TopicPartit
 use klamm_protocol::ordered::CollectOrdered;
 use regex::Regex;
 
+use crate::operations::mover::MoveOptions;
+use crate::operations::placement::set_replication_factor;
 use crate::report::row;
 use crate::session::{Consent, Selection, Session, anchored, partitions_of, setting};
 use crate::spec::OffsetSpec;
+
+/// The options of `alter` that cannot be combined with a change of the replication factor.
+const SETTINGS: [&str; 3] = ["partitions", "replica_assignment", "configs"];
 
 #[derive(Subcommand)]
 pub enum TopicCommand {
@@ -35,9 +41,18 @@ pub enum TopicCommand {
         #[arg(long)]
         if_not_exists: bool,
     },
-    /// Add partitions or change the configuration.
+    /// Add partitions, or change the configuration or the replication factor.
+    #[command(mut_group("MoveOptions", |group| group.requires("replication_factor").conflicts_with_all(SETTINGS)))]
     Alter {
         topic: String,
+        /// Add or drop replicas until each partition has this many. Run it again to resume.
+        #[arg(short, long, value_name = "N", conflicts_with_all = SETTINGS)]
+        replication_factor: Option<NonZeroUsize>,
+        #[command(flatten)]
+        moves: MoveOptions,
+        /// Skip the confirmation prompt of --replication-factor.
+        #[arg(short, long, conflicts_with = "dry_run")]
+        yes: bool,
         #[command(flatten)]
         shape: TopicSettings,
         /// Succeed even if the topic does not exist.
@@ -155,7 +170,7 @@ pub(crate) async fn run(command: TopicCommand, session: &mut Session) -> Result<
                 .report
                 .done(verb, ignoring_error(results, if_not_exists, ErrorCode::TOPIC_ALREADY_EXISTS));
         }
-        TopicCommand::Alter { topic, shape, if_exists } => {
+        TopicCommand::Alter { topic, replication_factor, moves, yes, shape, if_exists } => {
             for topic in ignoring_error(
                 admin.describe_topics([topic]).await?,
                 if_exists,
@@ -164,7 +179,21 @@ pub(crate) async fn run(command: TopicCommand, session: &mut Session) -> Result<
             .all()?
             .values()
             {
-                shape.alter(topic, &admin, session).await?;
+                let consent = Consent { yes, dry_run: shape.dry_run };
+                match replication_factor {
+                    Some(factor) => {
+                        Box::pin(set_replication_factor(
+                            &topic.name,
+                            factor,
+                            &moves,
+                            consent,
+                            &admin,
+                            session,
+                        ))
+                        .await?
+                    }
+                    None => shape.alter(topic, &admin, session).await?,
+                }
             }
         }
         TopicCommand::Delete { topics, matching, if_exists, consent } => {
@@ -307,9 +336,9 @@ impl TopicSettings {
             }
         }
         match (count, &self.configs[..]) {
-            (None, []) => {
-                Err(crate::exit::usage_error("specify what to alter with --partitions or --config"))
-            }
+            (None, []) => Err(crate::exit::usage_error(
+                "specify what to alter with --partitions, --config or --replication-factor",
+            )),
             (_, []) => Ok(()),
             (_, configs) => {
                 crate::config::set(

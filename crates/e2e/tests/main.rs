@@ -22,6 +22,7 @@ mod kcat;
 mod limits;
 mod monitoring;
 mod observer;
+mod operations;
 mod package;
 mod partitions;
 mod produce_and_consume;

@@ -1,0 +1,161 @@
+//! `klamm cluster controller`, which changes the voters of a dynamic quorum.
+
+use anyhow::{Context, Result, bail, ensure};
+use clap::Subcommand;
+use klamm_client::Admin;
+use klamm_client::admin::ControllerEndpoint;
+use klamm_protocol::error_code::ErrorCode as Code;
+
+use super::quorum::QuorumState;
+use super::state::{ClusterState, broker_settings};
+use super::verdicts::reason_to_keep_voter;
+use super::waiting::retrying;
+use crate::report::row;
+use crate::session::{Consent, Session};
+
+#[derive(Subcommand)]
+pub enum ControllerCommand {
+    /// Make a running controller a voter.
+    Add {
+        node: i32,
+        /// The controller's listeners. Required for a node that is not also a broker.
+        #[arg(long = "endpoint", value_name = "NAME://HOST:PORT", value_delimiter = ',')]
+        endpoints: Vec<ControllerEndpoint>,
+        #[command(flatten)]
+        consent: Consent,
+    },
+    /// Remove a voter from the quorum. The node keeps running.
+    Remove {
+        node: i32,
+        #[command(flatten)]
+        consent: Consent,
+    },
+}
+
+pub(crate) async fn run(command: ControllerCommand, admin: &Admin, session: &mut Session) -> Result<()> {
+    let cluster = ClusterState::fetch(admin).await?;
+    let quorum = QuorumState::fetch(admin, &cluster).await?;
+    let (ControllerCommand::Add { node, .. } | ControllerCommand::Remove { node, .. }) = command;
+    cluster.require_node(node, &quorum.node_ids())?;
+    match (command, quorum.voter(node)) {
+        (ControllerCommand::Add { .. }, Some(_)) => session.report.done_one("already a voter: node", node),
+        (ControllerCommand::Remove { .. }, None) => session.report.done_one("not a voter: node", node),
+        (ControllerCommand::Add { mut endpoints, consent, .. }, None) => {
+            require_dynamic(&quorum)?;
+            let observer = quorum
+                .running_observer(node)
+                .with_context(|| format!("node {node} is not running; start it first"))?;
+            if endpoints.is_empty() {
+                endpoints = configured_endpoints(admin, &cluster, node).await?;
+            }
+            let addresses: Vec<_> =
+                endpoints.iter().map(|it| format!("{}://{}:{}", it.listener, it.host, it.port)).collect();
+            session.report.table(
+                "plan",
+                "node directory endpoints",
+                [row![node, observer.directory_id, addresses]],
+            );
+            if session.confirm(consent, &format!("make node {node} a voter"))? {
+                retrying(async || {
+                    ignoring(
+                        admin.add_voter(node, &observer.directory_id, &endpoints).await,
+                        &[Code::DuplicateVoter],
+                    )
+                })
+                .await?;
+                session.report.done_one("added voter", node);
+            }
+        }
+        (ControllerCommand::Remove { consent, .. }, Some(voter)) => {
+            check_removal(&quorum, node)?;
+            session.report.table(
+                "plan",
+                "node directory endpoints",
+                [row![node, voter.directory_id, voter.endpoints]],
+            );
+            if session.confirm(consent, &format!("remove node {node} from the quorum"))? {
+                remove_voter(admin, &cluster, node, session).await?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Fails if `node` is a voter that cannot be removed.
+pub(super) fn check_removal(quorum: &QuorumState, node: i32) -> Result<()> {
+    if quorum.voter(node).is_none() {
+        return Ok(());
+    }
+    if let Some(reason) = reason_to_keep_voter(&quorum.voters(), node) {
+        bail!(reason);
+    }
+    require_dynamic(quorum)
+}
+
+/// Removes `node` if it is still a voter. The quorum is checked again, because it may have changed.
+pub(super) async fn remove_voter(
+    admin: &Admin,
+    cluster: &ClusterState,
+    node: i32,
+    session: &mut Session,
+) -> Result<()> {
+    let was_voter = retrying(async || {
+        let quorum = QuorumState::fetch(admin, cluster).await?;
+        check_removal(&quorum, node)?;
+        let Some(voter) = quorum.voter(node) else { return Ok(false) };
+        ignoring(admin.remove_voter(node, &voter.directory_id).await, &[Code::VoterNotFound])?;
+        Ok(true)
+    });
+    if was_voter.await? {
+        session.report.done_one("removed voter", node);
+    }
+    Ok(())
+}
+
+/// Treats these error codes as success, because a retry or another command has already made the change.
+pub(super) fn ignoring(result: Result<(), klamm_client::Error>, codes: &[Code]) -> Result<()> {
+    match result {
+        Err(error) if error.code().is_some_and(|it| codes.contains(&Code::of(it.0))) => Ok(()),
+        result => Ok(result?),
+    }
+}
+
+fn require_dynamic(quorum: &QuorumState) -> Result<()> {
+    ensure!(
+        !quorum.is_static(),
+        "the voters of a static quorum cannot change; run `klamm cluster features set kraft.version=1` first"
+    );
+    Ok(())
+}
+
+/// Reads the controller listeners from the settings of a node that is also a broker.
+async fn configured_endpoints(
+    admin: &Admin,
+    cluster: &ClusterState,
+    node: i32,
+) -> Result<Vec<ControllerEndpoint>> {
+    ensure!(
+        cluster.is_alive(node),
+        "node {node} is not a live broker, so give its listener with --endpoint CONTROLLER://HOST:PORT"
+    );
+    let settings =
+        broker_settings(admin, node, &["controller.listener.names", "advertised.listeners", "listeners"])
+            .await?;
+    let list = |key| settings.get(key).and_then(|it| it.value.as_deref()).unwrap_or_default().split(',');
+    let listeners = || {
+        list("advertised.listeners")
+            .chain(list("listeners"))
+            .filter_map(|it| it.parse::<ControllerEndpoint>().ok())
+    };
+    let mut endpoints: Vec<_> = list("controller.listener.names")
+        .filter_map(|name| listeners().find(|it| it.listener.eq_ignore_ascii_case(name.trim())))
+        .collect();
+    ensure!(
+        !endpoints.is_empty(),
+        "node {node} is not a controller; restart it with the controller role and a controller listener"
+    );
+    for endpoint in endpoints.iter_mut().filter(|it| ["", "0.0.0.0", "::"].contains(&&*it.host)) {
+        endpoint.host.clone_from(&cluster.brokers[&node].host);
+    }
+    Ok(endpoints)
+}

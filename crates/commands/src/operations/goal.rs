@@ -1,0 +1,174 @@
+//! Turns a command's goal and the state of the cluster into a plan, and presents that plan.
+
+use std::collections::BTreeMap;
+use std::num::NonZeroUsize;
+
+use anyhow::{Result, bail};
+use klamm_balance::BrokerState::{Available, Cordoned, Lost, Paused};
+use klamm_balance::{Cause, Obstacle, Plan};
+use klamm_client::TopicPartition;
+
+use super::state::{ClusterState, PartitionState, partition_of};
+use super::throttle::format_bytes;
+use crate::report::row;
+use crate::session::Session;
+
+/// What a command wants to achieve.
+pub(super) enum Goal {
+    /// Balance all partitions, and raise these topics to at least these replication factors.
+    Balance(BTreeMap<&'static str, usize>),
+    /// Move all replicas off these brokers.
+    Empty(Vec<i32>),
+    /// Give a topic this replication factor.
+    Factor(String, NonZeroUsize),
+}
+
+impl Goal {
+    pub(super) fn covers(&self, name: &TopicPartition, partition: &PartitionState) -> bool {
+        match self {
+            Self::Balance(_) => true,
+            Self::Empty(brokers) => partition.replicas.iter().any(|id| brokers.contains(id)),
+            Self::Factor(topic, _) => *name.topic == **topic,
+        }
+    }
+
+    pub(super) fn plan(&self, cluster: &ClusterState, disk_limit: Option<u8>) -> Plan {
+        let brokers = self.brokers(cluster);
+        let available_count = brokers.iter().filter(|it| it.state == Available).count();
+        let partitions = cluster.partitions.iter().map(|(name, it)| {
+            let replicas = it.target();
+            let replication_factor = match self {
+                Self::Balance(factors) => factors
+                    .get(&*name.topic)
+                    .and_then(|it| NonZeroUsize::new(available_count.min(*it).max(replicas.len()))),
+                Self::Factor(topic, factor) if *name.topic == **topic => Some(*factor),
+                Self::Empty(_) | Self::Factor(..) => None,
+            };
+            klamm_balance::Partition {
+                topic: name.topic.to_string(),
+                index: name.partition,
+                replicas,
+                isr: it.isr.clone(),
+                leader: it.leader,
+                size_bytes: cluster.size(name),
+                replication_factor,
+                is_pinned: it.is_moving() || !self.covers(name, it),
+            }
+        });
+        let defaults = klamm_balance::Options::default();
+        let has_sizes = cluster.brokers.values().all(|it| !it.is_alive || it.sizes.is_some());
+        let options = klamm_balance::Options {
+            repair_only: !matches!(self, Self::Balance(_)),
+            bytes: defaults.bytes.filter(|_| has_sizes),
+            disk_percent_max: disk_limit.unwrap_or(defaults.disk_percent_max),
+        };
+        let mut plan = klamm_balance::plan(&brokers, &partitions.collect::<Vec<_>>(), &options);
+        // A moving partition is planned again once it has arrived, and other topics are not this goal's concern.
+        plan.obstacles.retain(|obstacle| match obstacle {
+            Obstacle::Unrepaired { topic, index, cause } => {
+                let name = TopicPartition::new(topic, *index);
+                *cause != Cause::Pinned && self.covers(&name, &cluster.partitions[&name])
+            }
+            Obstacle::DiskFull { .. } | Obstacle::UnevenBytes { .. } => true,
+        });
+        plan
+    }
+
+    fn brokers(&self, cluster: &ClusterState) -> Vec<klamm_balance::Broker> {
+        let brokers = cluster.brokers.iter().map(|(id, it)| {
+            let is_leaving = matches!(self, Self::Empty(leaving) if leaving.contains(id));
+            let state = match (is_leaving, it.is_alive) {
+                _ if it.is_cordoned || it.is_unregistered => Cordoned,
+                (true, true) => Cordoned,
+                (true, false) => Lost,
+                (false, true) => Available,
+                (false, false) => Paused,
+            };
+            klamm_balance::Broker { id: *id, rack: it.rack.clone(), state, disk: it.disk }
+        });
+        brokers.collect()
+    }
+
+    /// Adds the plan to the report. Returns its description, or `None` if nothing moves. Unless the goal is
+    /// balance, this fails if the goal cannot be reached.
+    pub(super) fn propose(
+        &self,
+        cluster: &ClusterState,
+        disk_limit: Option<u8>,
+        session: &mut Session,
+    ) -> Result<Option<String>> {
+        let plan = self.plan(cluster, disk_limit);
+        if !matches!(self, Self::Balance(_)) {
+            require_repaired(&plan)?;
+        }
+        let running = cluster.running_moves().into_iter().filter(|it| {
+            let name = partition_of(it);
+            self.covers(&name, &cluster.partitions[&name])
+        });
+        let moves: Vec<_> = running.chain(plan.moves).collect();
+        session.report.table(
+            "plan",
+            "topic partition replicas new size_bytes",
+            moves.iter().map(|it| row![it.topic, it.index, it.from, it.to, it.size_bytes]),
+        );
+        let mut targets: BTreeMap<_, _> =
+            cluster.partitions.iter().map(|(name, it)| (name, it.original())).collect();
+        let before = loads(cluster, &targets);
+        for it in &moves {
+            if let Some(replicas) = targets.get_mut(&partition_of(it)) {
+                replicas.clone_from(&it.to);
+            }
+        }
+        let rows = before.into_iter().zip(loads(cluster, &targets).into_values()).map(|((id, old), new)| {
+            row![id, old.replicas, new.replicas, old.leaders, new.leaders, old.bytes, new.bytes]
+        });
+        session.report.table(
+            "brokers",
+            "broker replicas new_replicas leaders new_leaders size_bytes new_size_bytes",
+            rows,
+        );
+        for obstacle in &plan.obstacles {
+            tracing::warn!("{obstacle}");
+        }
+        let bytes = format_bytes(moves.iter().map(klamm_balance::Move::copied_bytes).sum());
+        Ok((!moves.is_empty()).then(|| format!("reassign {} partitions and copy {bytes}", moves.len())))
+    }
+}
+
+/// Fails if a partition stays on a broker that must be emptied, or misses its replication factor.
+pub(super) fn require_repaired(plan: &Plan) -> Result<()> {
+    for obstacle in &plan.obstacles {
+        let Obstacle::Unrepaired { cause, .. } = obstacle else { continue };
+        let advice = match cause {
+            Cause::TooFewBrokers => {
+                "add a broker, or lower the factor with `klamm topic alter --replication-factor`"
+            }
+            Cause::NoDiskSpace => "free disk space, or raise --disk-limit",
+            Cause::NoLeader | Cause::Pinned => {
+                "start one of its in-sync replicas, or run `klamm cluster elect --unclean`"
+            }
+        };
+        bail!("{obstacle}; {advice}");
+    }
+    Ok(())
+}
+
+#[derive(Default)]
+struct Load {
+    replicas: usize,
+    leaders: usize,
+    bytes: u64,
+}
+
+fn loads(cluster: &ClusterState, replicas: &BTreeMap<&TopicPartition, Vec<i32>>) -> BTreeMap<i32, Load> {
+    let mut loads: BTreeMap<_, _> = cluster.brokers.keys().map(|id| (*id, Load::default())).collect();
+    for (name, replicas) in replicas {
+        for (slot, id) in replicas.iter().enumerate() {
+            let load = loads.entry(*id).or_default();
+            load.replicas += 1;
+            load.leaders += usize::from(slot == 0);
+            load.bytes += cluster.size(name);
+        }
+    }
+    loads
+}

@@ -1,0 +1,92 @@
+//! `klamm cluster health` and `klamm cluster can-stop`. Neither changes anything.
+
+use anyhow::{Result, bail};
+use klamm_client::Admin;
+use klamm_protocol::ordered::CollectOrdered;
+
+use super::quorum::QuorumState;
+use super::state::{ClusterState, min_isrs};
+use super::waiting::{POLL_INTERVAL, is_transient, pause};
+use super::{throttle, verdicts};
+use crate::exit::format_error;
+use crate::report::row;
+use crate::session::Session;
+
+#[derive(Default)]
+struct Findings {
+    problems: Vec<String>,
+    warnings: Vec<String>,
+}
+
+pub(crate) async fn health(waits: bool, admin: &Admin, session: &mut Session) -> Result<()> {
+    let check = async || {
+        let cluster = ClusterState::fetch(admin).await?;
+        let quorum = QuorumState::fetch(admin, &cluster).await?;
+        let stale_throttles = throttle::stale_topics(admin, &cluster.running_moves()).await?;
+        Ok(Findings {
+            problems: verdicts::problems(&cluster, &quorum.voters()),
+            warnings: verdicts::warnings(&cluster, &stale_throttles),
+        })
+    };
+    if !report(check, waits, session).await? {
+        bail!("the cluster is not healthy");
+    }
+    session.report.done_one("the cluster is", "healthy");
+    Ok(())
+}
+
+pub(crate) async fn can_stop(
+    node: i32,
+    waits: bool,
+    allows_downtime: bool,
+    admin: &Admin,
+    session: &mut Session,
+) -> Result<()> {
+    let check = async || {
+        let cluster = ClusterState::fetch(admin).await?;
+        let quorum = QuorumState::fetch(admin, &cluster).await?;
+        cluster.require_node(node, &quorum.node_ids())?;
+        let min_isrs =
+            min_isrs(admin, cluster.partitions.keys().map(|it| &*it.topic).collect_ordered()).await?;
+        let problems =
+            verdicts::reasons_not_to_stop(&cluster, &quorum.voters(), &min_isrs, node, allows_downtime);
+        Ok(Findings { problems, warnings: Vec::new() })
+    };
+    if !report(check, waits, session).await? {
+        bail!("node {node} cannot stop now");
+    }
+    session.report.done_one("it is safe to stop node", node);
+    Ok(())
+}
+
+/// Runs `check`, until it finds no problem if `waits` is set. Reports the findings and returns whether the
+/// check passed.
+async fn report(
+    check: impl AsyncFn() -> Result<Findings>,
+    waits: bool,
+    session: &mut Session,
+) -> Result<bool> {
+    let mut last_problem = None;
+    let findings = loop {
+        let findings = match check().await {
+            Err(error) if is_transient(&error) => {
+                let problem =
+                    format!("the quorum has no leader, or cannot be reached: {}", format_error(&error));
+                Findings { problems: vec![problem], warnings: Vec::new() }
+            }
+            findings => findings?,
+        };
+        let Some(problem) = findings.problems.first().filter(|_| waits) else { break findings };
+        if last_problem.replace(problem.clone()).as_ref() != Some(problem) {
+            session.hint(format_args!("waiting: {problem}"));
+        }
+        pause(POLL_INTERVAL * 2, "the check has not passed").await?;
+    };
+    let problems = findings.problems.iter().map(|it| row!["problem", it]);
+    session.report.table(
+        "findings",
+        "level finding",
+        problems.chain(findings.warnings.iter().map(|it| row!["warning", it])),
+    );
+    Ok(findings.problems.is_empty())
+}

@@ -1,0 +1,16 @@
+//! The commands that check, grow, shrink and rebalance a cluster. They use only Kafka's admin APIs.
+//!
+//! The cluster is the only state. A command plans from the metadata and the running reassignments, so running
+//! it again resumes it.
+
+pub(crate) mod controller;
+mod goal;
+pub(crate) mod health;
+pub(crate) mod mover;
+pub(crate) mod nodes;
+pub(crate) mod placement;
+mod quorum;
+mod state;
+pub(crate) mod throttle;
+mod verdicts;
+mod waiting;

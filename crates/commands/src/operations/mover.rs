@@ -1,0 +1,250 @@
+//! Runs reassignments until a goal is reached.
+//!
+//! The mover executes a plan a few moves at a time and then plans again, which picks up new topics and
+//! cancelled moves. A move starts only if its partition still has the replicas that the plan saw, so a deleted
+//! topic or a second copy of the command does no harm.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU64;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, anyhow};
+use clap::Args;
+use klamm_balance::Move;
+use klamm_client::{Admin, ErrorCode};
+use klamm_protocol::ordered::CollectOrdered;
+
+use super::goal::{Goal, require_repaired};
+use super::state::{ClusterState, partition_of};
+use super::throttle::{self, format_bytes};
+use super::waiting::{POLL_INTERVAL, pause, retrying};
+use crate::progress::Progress;
+use crate::session::Session;
+
+/// The number of plans after which the mover gives up, because something keeps undoing or refusing its moves.
+const PLANS_MAX: usize = 10;
+/// Long enough for a broker to restart.
+const TARGET_TIMEOUT: Duration = Duration::from_secs(120);
+/// The time over which the growth of partitions is measured.
+const GROWTH_WINDOW: Duration = Duration::from_secs(5);
+const RESUME_ADVICE: &str = "the running moves continue; run the command again to resume";
+
+// This is not a doc comment, because clap would use it as the command's help text.
+#[derive(Args, Clone, Copy)]
+pub struct MoveOptions {
+    /// Limit each broker's copying to this many bytes per second, such as 50MiB.
+    #[arg(long, value_name = "RATE", value_parser = throttle::parse_rate)]
+    throttle: Option<NonZeroU64>,
+    /// Do not fill a broker's disk beyond this percentage [default: 85]
+    #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(1..=100))]
+    pub(super) disk_limit: Option<u8>,
+    /// Cancel a move and choose another broker once its target has been down for this long [default: 2m]
+    #[arg(long, value_name = "DURATION", value_parser = crate::spec::duration)]
+    target_timeout: Option<Duration>,
+}
+
+/// Moves partitions until `goal` is reached, elects their preferred leaders, and returns the final state.
+pub(super) async fn run(
+    goal: &Goal,
+    options: &MoveOptions,
+    admin: &Admin,
+    session: &Session,
+) -> Result<ClusterState> {
+    let mut mover = Mover {
+        goal,
+        options,
+        admin,
+        progress: session.progress("partitions moved"),
+        pending: Vec::new(),
+        touched: BTreeSet::new(),
+        refusal: None,
+        down_since: BTreeMap::new(),
+        growth_sample: None,
+        has_warned_of_stall: false,
+        has_changed_lists: false,
+        first_estimate: None,
+    };
+    for _ in 0..PLANS_MAX {
+        let cluster = retrying(async || ClusterState::fetch(admin).await).await?;
+        let mut plan = goal.plan(&cluster, options.disk_limit);
+        mover.pending = std::mem::take(&mut plan.moves);
+        if mover.pending.is_empty() && mover.covered_moves(&cluster).is_empty() {
+            retrying(async || mover.finish(&cluster).await).await?;
+            require_repaired(&plan)?;
+            return Ok(cluster);
+        }
+        loop {
+            // The pause also lets the brokers' metadata catch up with the controller.
+            pause(POLL_INTERVAL, RESUME_ADVICE).await?;
+            if retrying(async || mover.step().await).await? {
+                break;
+            }
+        }
+    }
+    Err(mover.refusal.map_or_else(
+        || anyhow!("something else keeps reassigning these partitions; run the command again once it has finished"),
+        Into::into,
+    ))
+}
+
+struct Mover<'a> {
+    goal: &'a Goal,
+    options: &'a MoveOptions,
+    admin: &'a Admin,
+    progress: Progress,
+    /// The moves of the current plan that have not started.
+    pending: Vec<Move>,
+    /// The partitions that have been planned or seen moving.
+    touched: BTreeSet<klamm_client::TopicPartition>,
+    /// The latest reason that the controller gave for refusing a move.
+    refusal: Option<klamm_client::Error>,
+    down_since: BTreeMap<i32, Instant>,
+    growth_sample: Option<(Instant, ClusterState)>,
+    has_warned_of_stall: bool,
+    has_changed_lists: bool,
+    /// When the remaining bytes were first counted, and their number.
+    first_estimate: Option<(Instant, u64)>,
+}
+
+impl Mover<'_> {
+    fn covered_moves(&self, cluster: &ClusterState) -> Vec<Move> {
+        let mut moves = cluster.running_moves();
+        moves.retain(|it| self.goal.covers(&partition_of(it), &cluster.partitions[&partition_of(it)]));
+        moves
+    }
+
+    /// Starts the moves that can start. Returns whether the current plan has finished.
+    async fn step(&mut self) -> Result<bool> {
+        let cluster = ClusterState::fetch(self.admin).await?;
+        self.pending.retain(|it| {
+            let is_as_planned = cluster
+                .partitions
+                .get(&partition_of(it))
+                .is_some_and(|now| now.replicas == it.from && !now.is_moving());
+            is_as_planned && it.adding().all(|id| cluster.is_alive(id))
+        });
+        let running = cluster.running_moves();
+        let covered = self.covered_moves(&cluster);
+        let starting: Vec<_> =
+            klamm_balance::startable(&self.pending, &running).into_iter().cloned().collect();
+        self.show_progress(&cluster, &covered);
+        if let Some(rate) = self.options.throttle {
+            if !starting.is_empty() || self.growth_sample.is_none() {
+                throttle::set_rates(self.admin, rate.get()).await?;
+            }
+            self.update_lists(&[&covered[..], &starting[..]].concat(), &running).await?;
+            self.warn_of_stall(&cluster, rate.get());
+        }
+        self.cancel_moves_to_dead_brokers(&cluster, &covered).await?;
+        let is_finished = self.pending.is_empty() && covered.is_empty();
+        self.start(&starting).await?;
+        Ok(is_finished)
+    }
+
+    async fn start(&mut self, moves: &[Move]) -> Result<()> {
+        let targets = moves.iter().map(|it| (partition_of(it), Some(it.to.clone())));
+        let results = self.admin.reassign(targets.collect_ordered()).await?;
+        self.pending.retain(|it| !results.contains_key(&partition_of(it)));
+        for error in results.into_iter().filter_map(|(_, result)| result.err()) {
+            match error.code() {
+                Some(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION) => {}
+                Some(ErrorCode::CLUSTER_AUTHORIZATION_FAILED) => return Err(error.into()),
+                // The cluster may have changed since the plan was made, so the next plan tries again.
+                _ => self.refusal = Some(error),
+            }
+        }
+        Ok(())
+    }
+
+    async fn update_lists(&mut self, throttled: &[Move], running: &[Move]) -> Result<throttle::ListUpdate> {
+        let update = throttle::update_lists(self.admin, throttled, &|topic, index| {
+            throttle::is_among(running, topic, index)
+        })
+        .await?;
+        self.has_changed_lists |= update.has_changed;
+        Ok(update)
+    }
+
+    async fn cancel_moves_to_dead_brokers(&mut self, cluster: &ClusterState, moves: &[Move]) -> Result<()> {
+        let timeout = self.options.target_timeout.unwrap_or(TARGET_TIMEOUT);
+        self.down_since.retain(|id, _| !cluster.is_alive(*id));
+        let mut cancellations = BTreeMap::new();
+        for it in moves {
+            for id in it.adding().filter(|id| !cluster.is_alive(*id)) {
+                let since = self.down_since.entry(id).or_insert_with(|| {
+                    tracing::warn!("broker {id} is down; the moves to it are cancelled unless it returns within {timeout:?}");
+                    Instant::now()
+                });
+                if since.elapsed() >= timeout {
+                    cancellations.insert(partition_of(it), None);
+                }
+            }
+        }
+        for name in self.admin.reassign(cancellations).await?.successes().keys() {
+            tracing::warn!("cancelled the move of {name}, because its target is down");
+        }
+        Ok(())
+    }
+
+    fn warn_of_stall(&mut self, cluster: &ClusterState, rate: u64) {
+        if let Some((time, before)) = &self.growth_sample {
+            if time.elapsed() < GROWTH_WINDOW {
+                return;
+            }
+            let demand = throttle::highest_demand(before, cluster, time.elapsed());
+            if let Some((id, needed)) =
+                demand.filter(|(_, needed)| *needed >= rate && !self.has_warned_of_stall)
+            {
+                tracing::warn!(
+                    "the throttle of {}/s stalls the move, because broker {id} needs {}/s for new records alone; run the command again with a higher --throttle",
+                    format_bytes(rate),
+                    format_bytes(needed)
+                );
+                self.has_warned_of_stall = true;
+            }
+        }
+        self.growth_sample = Some((Instant::now(), cluster.clone()));
+    }
+
+    fn show_progress(&mut self, cluster: &ClusterState, running: &[Move]) {
+        let mut bytes_left = 0;
+        for it in running.iter().chain(&self.pending) {
+            let name = partition_of(it);
+            let missing =
+                |id| cluster.size(&name).saturating_sub(cluster.replica_size(&name, id).unwrap_or(0));
+            bytes_left += it.adding().map(missing).sum::<u64>();
+            self.touched.insert(name);
+        }
+        let (started, first_bytes) = *self.first_estimate.get_or_insert((Instant::now(), bytes_left));
+        let rate = (first_bytes.saturating_sub(bytes_left) as f64 / started.elapsed().as_secs_f64()) as u64;
+        let estimate = bytes_left.checked_div(rate).map_or(String::new(), |seconds| {
+            format!(" at {}/s, about {} min", format_bytes(rate), seconds.div_ceil(60))
+        });
+        self.progress.set_total(self.touched.len() as u64);
+        self.progress.set(self.touched.len().saturating_sub(running.len() + self.pending.len()) as u64);
+        self.progress.set_detail(format!("{} left{estimate}", format_bytes(bytes_left)));
+    }
+
+    /// Removes the throttles of finished moves, including those of an earlier run, and elects leaders.
+    async fn finish(&mut self, cluster: &ClusterState) -> Result<()> {
+        let update = self.update_lists(&[], &cluster.running_moves()).await?;
+        if self.has_changed_lists || self.options.throttle.is_some() {
+            update.remove_unused_rates(self.admin).await?;
+        }
+        let misplaced = cluster.partitions.iter().filter(|(name, it)| {
+            let can_take_over = |id: &i32| it.leader != Some(*id) && it.isr.contains(id);
+            (self.touched.contains(name) || self.goal.covers(name, it))
+                && it.replicas.first().is_some_and(can_take_over)
+        });
+        let results = self
+            .admin
+            .elect_leaders(misplaced.map(|(name, _)| name.clone()).collect_ordered(), false)
+            .await?;
+        for error in results.into_iter().filter_map(|(_, result)| result.err()) {
+            if error.code() != Some(ErrorCode::ELECTION_NOT_NEEDED) {
+                tracing::warn!("cannot elect the preferred leader: {error}");
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,134 @@
+//! `klamm cluster drain` and `klamm cluster decommission`.
+
+use anyhow::{Result, ensure};
+use klamm_client::Admin;
+use klamm_client::admin::{ConfigChange, ConfigKind, ConfigResource};
+use klamm_protocol::error_code::ErrorCode as Code;
+use klamm_protocol::ordered::{CollectOrdered, singleton};
+
+use super::controller::{check_removal, ignoring, remove_voter};
+use super::goal::Goal;
+use super::mover::{self, MoveOptions};
+use super::quorum::QuorumState;
+use super::state::{CORDONED, ClusterState, id_list};
+use super::waiting::{POLL_INTERVAL, pause, retrying};
+use crate::exit::print_stderr;
+use crate::session::{Consent, Session};
+
+/// The `metadata.version` of Kafka 4.3, which introduced cordons (KIP-1066).
+const CORDON_METADATA_VERSION: i16 = 30;
+
+pub(crate) async fn drain(
+    nodes: &[i32],
+    options: &MoveOptions,
+    consent: Consent,
+    admin: &Admin,
+    session: &mut Session,
+) -> Result<()> {
+    let cluster = ClusterState::fetch(admin).await?;
+    nodes.iter().try_for_each(|node| cluster.require_node(*node, &[]))?;
+    let goal = Goal::Empty(nodes.to_vec());
+    let moves =
+        goal.propose(&cluster, options.disk_limit, session)?.map_or(String::new(), |it| format!(", {it}"));
+    if session.confirm(consent, &format!("cordon broker {}{moves}", id_list(nodes.iter().copied())))? {
+        cordon(admin, &cluster, nodes).await?;
+        mover::run(&goal, options, admin, session).await?;
+        nodes.iter().for_each(|node| session.report.done_one("drained broker", node));
+    }
+    Ok(())
+}
+
+pub(crate) async fn undo_drain(
+    nodes: &[i32],
+    consent: Consent,
+    admin: &Admin,
+    session: &mut Session,
+) -> Result<()> {
+    let cluster = ClusterState::fetch(admin).await?;
+    for node in nodes {
+        cluster.require_node(*node, &[])?;
+        ensure!(cluster.is_alive(*node), "broker {node} is down; start it first");
+    }
+    if !consent.dry_run {
+        change_cordons(admin, nodes.to_vec(), ConfigChange::Delete).await?;
+        session.hint("run `klamm cluster balance` to move replicas back");
+    }
+    let verb = if consent.dry_run { "would uncordon broker" } else { "uncordoned broker" };
+    nodes.iter().for_each(|node| session.report.done_one(verb, node));
+    Ok(())
+}
+
+pub(crate) async fn decommission(
+    node: i32,
+    options: &MoveOptions,
+    consent: Consent,
+    admin: &Admin,
+    session: &mut Session,
+) -> Result<()> {
+    let cluster = ClusterState::fetch(admin).await?;
+    let quorum = QuorumState::fetch(admin, &cluster).await?;
+    cluster.require_node(node, &quorum.node_ids())?;
+    check_removal(&quorum, node)?;
+    ensure!(
+        cluster.alive_brokers().any(|id| id != node),
+        "node {node} is the only live broker; add another first"
+    );
+    let goal = Goal::Empty(vec![node]);
+    let moves = goal
+        .propose(&cluster, options.disk_limit, session)?
+        .map_or(String::new(), |it| format!("{it}, and "));
+    if !session.confirm(consent, &format!("{moves}remove node {node} from the cluster"))? {
+        return Ok(());
+    }
+    cordon(admin, &cluster, &[node]).await?;
+    mover::run(&goal, options, admin, session).await?;
+    remove_voter(admin, &cluster, node, session).await?;
+    let _ = session.report.show();
+    wait_until_stopped(admin, node).await?;
+    // Without a cordon, the broker may have received new partitions before it stopped.
+    let cluster = mover::run(&goal, options, admin, session).await?;
+    if cluster.brokers.contains_key(&node) {
+        retrying(async || ignoring(admin.unregister_broker(node).await, &[Code::BrokerIdNotRegistered]))
+            .await?;
+    }
+    session.report.done_one("decommissioned node", node);
+    Ok(())
+}
+
+async fn wait_until_stopped(admin: &Admin, node: i32) -> Result<()> {
+    let is_running = async || {
+        let cluster = ClusterState::fetch(admin).await?;
+        Ok(cluster.is_alive(node)
+            || QuorumState::fetch(admin, &cluster).await?.running_observer(node).is_some())
+    };
+    if retrying(is_running).await? {
+        print_stderr(format_args!("Node {node} is no longer needed. Stop its process now."));
+    }
+    while retrying(is_running).await? {
+        pause(POLL_INTERVAL, "stop the node, and run the command again to unregister it").await?;
+    }
+    Ok(())
+}
+
+/// Keeps new partitions off the live brokers among `nodes`, if the cluster supports that.
+async fn cordon(admin: &Admin, cluster: &ClusterState, nodes: &[i32]) -> Result<()> {
+    let features = admin.describe_features().await?.features;
+    if features.get("metadata.version").is_none_or(|it| it.level < CORDON_METADATA_VERSION) {
+        tracing::warn!(
+            "cordons need metadata.version 4.3-IV0, so new topics can still be placed on a drained broker"
+        );
+        return Ok(());
+    }
+    let alive = nodes.iter().copied().filter(|id| cluster.is_alive(*id));
+    change_cordons(admin, alive.collect(), ConfigChange::Set("*".to_owned())).await
+}
+
+async fn change_cordons(admin: &Admin, brokers: Vec<i32>, change: ConfigChange) -> Result<()> {
+    let to_change = |id: &i32| {
+        (ConfigResource::new(ConfigKind::Broker, id), singleton((CORDONED.to_owned(), change.clone())))
+    };
+    retrying(async || {
+        Ok(admin.alter_configs(brokers.iter().map(to_change).collect_ordered()).await?.all().map(drop)?)
+    })
+    .await
+}

@@ -1,0 +1,103 @@
+//! `klamm cluster balance` and `klamm topic alter --replication-factor`.
+
+use std::num::NonZeroUsize;
+
+use anyhow::{Result, bail, ensure};
+use klamm_client::Admin;
+use klamm_client::admin::{ConfigChange, ConfigKind, ConfigResource, ConfigSource};
+use klamm_protocol::ordered::singleton;
+
+use super::goal::Goal;
+use super::mover::{self, MoveOptions};
+use super::state::{ClusterState, MIN_ISR, broker_settings, min_isrs, number};
+use super::verdicts::{INTERNAL_FACTOR, INTERNAL_TOPICS, TRANSACTION_TOPIC};
+use crate::session::{Consent, Session};
+
+const TRANSACTION_MIN_ISR: &str = "transaction.state.log.min.isr";
+/// Kafka's default for [`TRANSACTION_MIN_ISR`].
+const TRANSACTION_MIN_ISR_DEFAULT: usize = 2;
+
+pub(crate) async fn balance(
+    options: &MoveOptions,
+    consent: Consent,
+    admin: &Admin,
+    session: &mut Session,
+) -> Result<()> {
+    let cluster = ClusterState::fetch(admin).await?;
+    let keys: Vec<_> =
+        INTERNAL_TOPICS.iter().filter_map(|(_, key)| *key).chain([TRANSACTION_MIN_ISR]).collect();
+    let Some(broker) = cluster.alive_brokers().next() else { bail!("no broker is alive") };
+    let settings = broker_settings(admin, broker, &keys).await?;
+    let configured = |key| settings.get(key).filter(|it| it.source != ConfigSource::Default).and_then(number);
+    let factors =
+        INTERNAL_TOPICS.map(|(topic, key)| (topic, key.and_then(configured).unwrap_or(INTERNAL_FACTOR)));
+    let goal = Goal::Balance(factors.into());
+    // Even without moves, an interrupted run may have left throttles to remove and leaders to elect.
+    let is_confirmed = match goal.propose(&cluster, options.disk_limit, session)? {
+        Some(action) => session.confirm(consent, &action)?,
+        None => !consent.dry_run,
+    };
+    if is_confirmed {
+        let cluster = mover::run(&goal, options, admin, session).await?;
+        let min_isr = configured(TRANSACTION_MIN_ISR).unwrap_or(TRANSACTION_MIN_ISR_DEFAULT);
+        raise_transaction_min_isr(&cluster, min_isr, admin, session).await?;
+        session.report.done_one("the cluster is", "balanced");
+    }
+    Ok(())
+}
+
+/// Raises the transaction log's minimum ISR, once every partition could meet it with one broker down.
+async fn raise_transaction_min_isr(
+    cluster: &ClusterState,
+    wanted: usize,
+    admin: &Admin,
+    session: &mut Session,
+) -> Result<()> {
+    let partitions = cluster.partitions.iter().filter(|(name, _)| *name.topic == *TRANSACTION_TOPIC);
+    if partitions.map(|(_, it)| it.isr.len()).min().is_none_or(|smallest| smallest <= wanted) {
+        return Ok(());
+    }
+    if min_isrs(admin, singleton(TRANSACTION_TOPIC)).await?.values().any(|current| *current < wanted) {
+        let change = singleton((MIN_ISR.to_owned(), ConfigChange::Set(wanted.to_string())));
+        let results = admin
+            .alter_configs(singleton((ConfigResource::new(ConfigKind::Topic, TRANSACTION_TOPIC), change)))
+            .await?;
+        session.report.done(&format!("raised {MIN_ISR} to {wanted} for"), results);
+    }
+    Ok(())
+}
+
+pub(crate) async fn set_replication_factor(
+    topic: &str,
+    factor: NonZeroUsize,
+    options: &MoveOptions,
+    consent: Consent,
+    admin: &Admin,
+    session: &mut Session,
+) -> Result<()> {
+    let cluster = ClusterState::fetch(admin).await?;
+    let broker_count = cluster.brokers.len();
+    ensure!(
+        factor.get() <= broker_count,
+        "the cluster has only {broker_count} broker(s); choose a replication factor of at most {broker_count}, or add brokers"
+    );
+    if cluster.partitions.iter().any(|(name, it)| *name.topic == *topic && it.target().len() > factor.get()) {
+        let Some(min_isr) = min_isrs(admin, singleton(topic)).await?.remove(topic) else {
+            bail!("cannot read the {MIN_ISR} of {topic}; check that you may describe its configuration");
+        };
+        ensure!(
+            factor.get() >= min_isr,
+            "{topic} has {MIN_ISR}={min_isr}; lower that first with `klamm config set topic {topic} {MIN_ISR}={factor}`"
+        );
+    }
+    let goal = Goal::Factor(topic.to_owned(), factor);
+    let is_confirmed = match goal.propose(&cluster, options.disk_limit, session)? {
+        Some(action) => session.confirm(consent, &action)?,
+        None => !consent.dry_run,
+    };
+    if is_confirmed {
+        mover::run(&goal, options, admin, session).await?;
+        session.report.done_one(&format!("set the replication factor to {factor} for"), topic);
+    }
+    Ok(())
+}

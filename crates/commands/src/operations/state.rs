@@ -1,0 +1,222 @@
+//! A snapshot of a cluster's brokers and partitions, as plain values.
+//!
+//! It is assembled from several responses, and a broker's metadata can lag behind the controller's list of
+//! reassignments. A caller therefore checks a partition again before it changes it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::{Result, bail};
+use klamm_balance::{Disk, Move};
+use klamm_client::admin::{ConfigEntry, ConfigKind, ConfigResource, LogDir};
+use klamm_client::{Admin, Error, TopicPartition};
+use klamm_protocol::ordered::CollectOrdered;
+
+pub(super) const CORDONED: &str = "cordoned.log.dirs";
+pub(super) const MIN_ISR: &str = "min.insync.replicas";
+
+#[derive(Clone, Default)]
+pub(super) struct ClusterState {
+    /// The registered brokers, and any other broker that hosts a replica.
+    pub(super) brokers: BTreeMap<i32, BrokerState>,
+    pub(super) partitions: BTreeMap<TopicPartition, PartitionState>,
+}
+
+#[derive(Clone, Default)]
+pub(super) struct BrokerState {
+    pub(super) host: String,
+    pub(super) rack: Option<String>,
+    pub(super) is_alive: bool,
+    pub(super) is_unregistered: bool,
+    pub(super) is_cordoned: bool,
+    pub(super) disk: Option<Disk>,
+    pub(super) offline_dirs: Vec<String>,
+    /// The size of each replica, or `None` if the broker did not describe its log directories.
+    pub(super) sizes: Option<BTreeMap<TopicPartition, u64>>,
+}
+
+#[derive(Clone, Default)]
+pub(super) struct PartitionState {
+    /// During a reassignment, this has both the old and the new replicas.
+    pub(super) replicas: Vec<i32>,
+    pub(super) isr: Vec<i32>,
+    pub(super) leader: Option<i32>,
+    pub(super) adding: Vec<i32>,
+    pub(super) removing: Vec<i32>,
+}
+
+impl PartitionState {
+    pub(super) fn is_moving(&self) -> bool {
+        !self.adding.is_empty() || !self.removing.is_empty()
+    }
+
+    /// Returns the replicas without those that a reassignment is adding.
+    pub(super) fn original(&self) -> Vec<i32> {
+        self.replicas.iter().copied().filter(|id| !self.adding.contains(id)).collect()
+    }
+
+    /// Returns the replicas that remain once a running reassignment has finished.
+    pub(super) fn target(&self) -> Vec<i32> {
+        self.replicas.iter().copied().filter(|id| !self.removing.contains(id)).collect()
+    }
+}
+
+impl ClusterState {
+    pub(super) async fn fetch(admin: &Admin) -> Result<Self> {
+        let mut state = Self { brokers: fetch_brokers(admin).await?, partitions: BTreeMap::new() };
+        let lists_fenced = state.add_fenced_brokers(admin).await?;
+        state.add_broker_details(admin).await;
+        let topics = admin.list_topics().await?;
+        let mut reassignments = admin.list_reassignments().await?;
+        for (name, it) in
+            topics.into_values().flat_map(|topic| topic.topic_partitions().zip(topic.partitions))
+        {
+            let mut partition = PartitionState {
+                replicas: it.replicas,
+                isr: it.isr,
+                leader: it.leader,
+                ..Default::default()
+            };
+            if let Some(reassignment) = reassignments.remove(&name) {
+                partition.replicas = reassignment.replicas;
+                partition.adding = reassignment.adding;
+                partition.removing = reassignment.removing;
+            }
+            for id in &partition.replicas {
+                state
+                    .brokers
+                    .entry(*id)
+                    .or_insert_with(|| BrokerState { is_unregistered: lists_fenced, ..Default::default() });
+            }
+            state.partitions.insert(name, partition);
+        }
+        Ok(state)
+    }
+
+    /// Returns `false` if the cluster is too old to list its fenced brokers.
+    async fn add_fenced_brokers(&mut self, admin: &Admin) -> Result<bool> {
+        let registered = match admin.registered_brokers().await {
+            Err(Error::Unsupported { .. }) => return Ok(false),
+            registered => registered?,
+        };
+        for it in registered {
+            let broker = self.brokers.entry(it.broker.id).or_default();
+            broker.rack = it.broker.rack;
+            broker.is_alive &= !it.is_fenced;
+        }
+        Ok(true)
+    }
+
+    /// Adds the disks and cordons of the brokers that respond.
+    async fn add_broker_details(&mut self, admin: &Admin) {
+        let resource = |id| ConfigResource::new(ConfigKind::Broker, id);
+        let resources = self.alive_brokers().map(resource).collect();
+        let (dirs, configs) =
+            tokio::join!(admin.describe_log_dirs(), admin.describe_config_keys(resources, &[CORDONED]));
+        let dirs = dirs.map(|it| it.successes()).unwrap_or_default();
+        let configs = configs.map(|it| it.successes()).unwrap_or_default();
+        for (id, broker) in &mut self.brokers {
+            let cordons = configs.get(&resource(*id)).and_then(|it| it.get(CORDONED)?.value.as_deref());
+            let is_listed =
+                |path: &str| cordons.is_some_and(|list| list.split(',').any(|it| it.trim() == path));
+            broker.is_cordoned = is_listed("*");
+            let Some(dirs) = dirs.get(id) else { continue };
+            broker.is_cordoned |= !dirs.is_empty() && dirs.iter().all(|dir| is_listed(&dir.path));
+            broker.disk = disk(dirs);
+            broker.offline_dirs =
+                dirs.iter().filter(|it| it.error.is_some()).map(|it| it.path.clone()).collect();
+            let replicas = dirs.iter().flat_map(|dir| &dir.replicas).filter(|(_, it)| !it.is_future);
+            let sizes = replicas.map(|(name, it)| (name.clone(), u64::try_from(it.size_bytes).unwrap_or(0)));
+            broker.sizes = Some(sizes.collect_ordered());
+        }
+    }
+
+    pub(super) fn alive_brokers(&self) -> impl Iterator<Item = i32> {
+        self.brokers.iter().filter(|(_, it)| it.is_alive).map(|(id, _)| *id)
+    }
+
+    pub(super) fn is_alive(&self, id: i32) -> bool {
+        self.brokers.get(&id).is_some_and(|it| it.is_alive)
+    }
+
+    /// Fails unless `id` is a broker or one of `controllers`.
+    pub(super) fn require_node(&self, id: i32, controllers: &[i32]) -> Result<()> {
+        let known: BTreeSet<_> = self.brokers.keys().chain(controllers).collect_ordered();
+        if !known.contains(&id) {
+            bail!("node {id} does not exist; choose one of {}", id_list(known.into_iter().copied()));
+        }
+        Ok(())
+    }
+
+    pub(super) fn replica_size(&self, name: &TopicPartition, broker: i32) -> Option<u64> {
+        self.brokers.get(&broker)?.sizes.as_ref()?.get(name).copied()
+    }
+
+    /// Returns the size of the partition on its leader, or 0 if that is unknown.
+    pub(super) fn size(&self, name: &TopicPartition) -> u64 {
+        self.partitions.get(name).and_then(|it| self.replica_size(name, it.leader?)).unwrap_or(0)
+    }
+
+    pub(super) fn running_moves(&self) -> Vec<Move> {
+        let moving = self.partitions.iter().filter(|(_, it)| it.is_moving());
+        let moves = moving.map(|(name, it)| Move {
+            topic: name.topic.to_string(),
+            index: name.partition,
+            from: it.original(),
+            to: it.target(),
+            leader: it.leader,
+            size_bytes: self.size(name),
+        });
+        moves.collect()
+    }
+}
+
+async fn fetch_brokers(admin: &Admin) -> Result<BTreeMap<i32, BrokerState>> {
+    let alive = admin.describe_cluster().await?.brokers.into_iter();
+    Ok(alive
+        .map(|it| (it.id, BrokerState { host: it.host, rack: it.rack, is_alive: true, ..Default::default() }))
+        .collect_ordered())
+}
+
+/// Treats every volume as if it were the fullest one, because the broker chooses the directory of a new
+/// replica. Directories that report the same figures share a volume.
+fn disk(dirs: &[LogDir]) -> Option<Disk> {
+    let figures =
+        |dir: &LogDir| Some((u64::try_from(dir.usable_bytes?).ok()?, u64::try_from(dir.total_bytes?).ok()?));
+    let volumes: BTreeSet<_> = dirs.iter().filter_map(figures).collect_ordered();
+    let (free, total) = *volumes.first()?;
+    let count = volumes.len() as u64;
+    Some(Disk {
+        capacity_bytes: total.saturating_mul(count),
+        used_bytes: total.saturating_sub(free).saturating_mul(count),
+    })
+}
+
+/// Returns these settings of one broker.
+pub(super) async fn broker_settings(
+    admin: &Admin,
+    id: i32,
+    keys: &[&str],
+) -> Result<BTreeMap<String, ConfigEntry>> {
+    Ok(admin.describe_config_keys(vec![ConfigResource::new(ConfigKind::Broker, id)], keys).await?.one()?)
+}
+
+/// Returns the `min.insync.replicas` of the topics for which it can be read.
+pub(super) async fn min_isrs(admin: &Admin, topics: BTreeSet<&str>) -> Result<BTreeMap<String, usize>> {
+    let resources = topics.into_iter().map(|it| ConfigResource::new(ConfigKind::Topic, it)).collect();
+    let configs = admin.describe_config_keys(resources, &[MIN_ISR]).await?.successes().into_iter();
+    Ok(configs
+        .filter_map(|(resource, it)| Some((resource.name, number(it.get(MIN_ISR)?)?)))
+        .collect_ordered())
+}
+
+pub(super) fn number<T: std::str::FromStr>(entry: &ConfigEntry) -> Option<T> {
+    entry.value.as_ref()?.parse().ok()
+}
+
+pub(super) fn partition_of(reassignment: &Move) -> TopicPartition {
+    TopicPartition::new(&reassignment.topic, reassignment.index)
+}
+
+pub(super) fn id_list(ids: impl IntoIterator<Item = i32>) -> String {
+    crate::report::to_strings(ids).join(", ")
+}

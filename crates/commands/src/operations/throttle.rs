@@ -1,0 +1,227 @@
+//! Replication throttles for reassignments.
+//!
+//! A throttle consists of a rate on each broker and, on each topic, lists of the replicas to which the rate
+//! applies. In-sync traffic of a listed replica also uses up the rate, so only moving partitions are listed.
+//! A list that is `*` belongs to the operator and is never changed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU64;
+use std::time::Duration;
+
+use anyhow::Result;
+use klamm_balance::Move;
+use klamm_client::admin::{ConfigChange, ConfigKind, ConfigResource};
+use klamm_client::{Admin, ErrorCode};
+use klamm_protocol::ordered::CollectOrdered;
+
+use super::state::{ClusterState, partition_of};
+
+const LEADER_LIST: &str = "leader.replication.throttled.replicas";
+const FOLLOWER_LIST: &str = "follower.replication.throttled.replicas";
+const RATES: [&str; 2] = ["leader.replication.throttled.rate", "follower.replication.throttled.rate"];
+const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
+
+/// The `partition:broker` entries of each topic and list. Empty lists are left out.
+type Lists = BTreeMap<(String, &'static str), BTreeSet<String>>;
+
+/// Parses bytes per second, such as `50MiB`, `50MB/s` or `1000000`.
+pub(crate) fn parse_rate(text: &str) -> Result<NonZeroU64, &'static str> {
+    let text = text.trim().trim_end_matches("/s").to_lowercase();
+    let (digits, unit) = text.split_at(text.find(|it: char| !it.is_ascii_digit()).unwrap_or(text.len()));
+    let factor = match unit.trim() {
+        "" | "b" => Some(1),
+        "kb" => Some(1_000),
+        "mb" => Some(1_000_000),
+        "gb" => Some(1_000_000_000),
+        "k" | "kib" => Some(1 << 10),
+        "m" | "mib" => Some(1 << 20),
+        "g" | "gib" => Some(1 << 30),
+        _ => None,
+    };
+    let rate = digits.parse::<i64>().ok().zip(factor).and_then(|(number, factor)| number.checked_mul(factor));
+    rate.and_then(|it| NonZeroU64::new(it.unsigned_abs()))
+        .ok_or("expected a positive number of bytes per second, such as 50MiB")
+}
+
+pub(super) fn format_bytes(bytes: u64) -> String {
+    let unit = (bytes.max(1).ilog(1_024) as usize).min(UNITS.len() - 1);
+    format!("{:.*} {}", unit.min(1), bytes as f64 / 1_024_f64.powi(unit as i32), UNITS[unit])
+}
+
+/// Sets the rate on every live broker.
+pub(crate) async fn set_rates(admin: &Admin, bytes_per_second: u64) -> Result<()> {
+    change_rates(admin, ConfigChange::Set(bytes_per_second.to_string())).await
+}
+
+/// Lists the replicas of `throttled`, and removes the entries of partitions for which `keeps` is false.
+/// Returns whether a list has changed, and whether any remains.
+pub(crate) async fn update_lists(
+    admin: &Admin,
+    throttled: &[Move],
+    keeps: &dyn Fn(&str, i32) -> bool,
+) -> Result<ListUpdate> {
+    let current = fetch_lists(admin).await?;
+    let wanted = edited(&current, throttled, keeps);
+    let mut changes = BTreeMap::<_, BTreeMap<_, _>>::new();
+    for key @ (topic, list) in
+        current.keys().chain(wanted.keys()).filter(|it| current.get(it) != wanted.get(it))
+    {
+        let change = wanted
+            .get(key)
+            .map_or(ConfigChange::Delete, |it| ConfigChange::Set(crate::report::to_strings(it).join(",")));
+        changes
+            .entry(ConfigResource::new(ConfigKind::Topic, topic))
+            .or_default()
+            .insert((*list).to_owned(), change);
+    }
+    let mut results = admin.alter_configs(changes).await?;
+    results.0.retain(|_, it| {
+        !it.as_ref().is_err_and(|error| error.code() == Some(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION))
+    });
+    results.all()?;
+    Ok(ListUpdate { has_changed: wanted != current, is_any_left: !wanted.is_empty() })
+}
+
+pub(crate) struct ListUpdate {
+    pub(super) has_changed: bool,
+    is_any_left: bool,
+}
+
+impl ListUpdate {
+    /// Removes the brokers' rates, unless a list still depends on them.
+    pub(crate) async fn remove_unused_rates(self, admin: &Admin) -> Result<()> {
+        if self.is_any_left { Ok(()) } else { change_rates(admin, ConfigChange::Delete).await }
+    }
+}
+
+/// Returns the topics that list a partition which is not moving.
+pub(super) async fn stale_topics(admin: &Admin, running: &[Move]) -> Result<Vec<String>> {
+    let current = fetch_lists(admin).await?;
+    let wanted = edited(&current, &[], &|topic, index| is_among(running, topic, index));
+    let mut topics: Vec<_> = current
+        .keys()
+        .filter(|it| current.get(it) != wanted.get(it))
+        .map(|(topic, _)| topic.clone())
+        .collect();
+    topics.dedup();
+    Ok(topics)
+}
+
+pub(super) fn is_among(moves: &[Move], topic: &str, index: i32) -> bool {
+    moves.iter().any(|it| it.index == index && it.topic == topic)
+}
+
+/// Returns the broker that needs the highest rate merely to keep up with the growth of the moving
+/// partitions, and that rate. A leader sends each new record to all its followers.
+pub(super) fn highest_demand(
+    before: &ClusterState,
+    after: &ClusterState,
+    elapsed: Duration,
+) -> Option<(i32, u64)> {
+    let mut sent = BTreeMap::<i32, u64>::new();
+    let mut received = sent.clone();
+    for running in after.running_moves() {
+        let Some(leader) = running.leader else { continue };
+        let Some(old_size) = before.replica_size(&partition_of(&running), leader) else { continue };
+        let growth = running.size_bytes.saturating_sub(old_size);
+        for id in running.adding() {
+            *received.entry(id).or_default() += growth;
+        }
+        *sent.entry(leader).or_default() +=
+            growth * (running.from.len() + running.adding().count()).saturating_sub(1) as u64;
+    }
+    let (id, bytes) = sent.into_iter().chain(received).max_by_key(|(_, bytes)| *bytes)?;
+    Some((id, (bytes as f64 / elapsed.as_secs_f64()) as u64))
+}
+
+fn edited(current: &Lists, throttled: &[Move], keeps: &dyn Fn(&str, i32) -> bool) -> Lists {
+    let mut lists = current.clone();
+    for ((topic, _), entries) in &mut lists {
+        let partition = |entry: &str| entry.split_once(':').and_then(|(index, _)| index.parse().ok());
+        entries.retain(|entry| partition(entry).is_none_or(|index| keeps(topic, index)));
+    }
+    for it in throttled.iter().filter(|it| it.adding().next().is_some()) {
+        for (list, brokers) in [(LEADER_LIST, it.from.clone()), (FOLLOWER_LIST, it.adding().collect())] {
+            let entries = lists.entry((it.topic.clone(), list)).or_default();
+            if !entries.contains("*") {
+                entries.extend(brokers.iter().map(|id| format!("{}:{id}", it.index)));
+            }
+        }
+    }
+    lists.retain(|_, entries| !entries.is_empty());
+    lists
+}
+
+async fn fetch_lists(admin: &Admin) -> Result<Lists> {
+    let topics = admin.list_config_resources(ConfigKind::Topic).await?;
+    let mut lists = Lists::new();
+    for (topic, configs) in
+        admin.describe_config_keys(topics, &[LEADER_LIST, FOLLOWER_LIST]).await?.successes()
+    {
+        for list in [LEADER_LIST, FOLLOWER_LIST] {
+            let value = configs.get(list).and_then(|it| it.value.as_deref()).unwrap_or_default();
+            for entry in value.split(',').map(str::trim).filter(|it| !it.is_empty()) {
+                lists.entry((topic.name.clone(), list)).or_default().insert(entry.to_owned());
+            }
+        }
+    }
+    Ok(lists)
+}
+
+async fn change_rates(admin: &Admin, change: ConfigChange) -> Result<()> {
+    let changes =
+        |broker| (broker, RATES.iter().map(|key| ((*key).to_owned(), change.clone())).collect_ordered());
+    let brokers = admin.list_config_resources(ConfigKind::Broker).await?;
+    Ok(admin.alter_configs(brokers.into_iter().map(changes).collect_ordered()).await?.all().map(drop)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::state::{BrokerState, PartitionState};
+    use super::*;
+
+    fn lists(leaders: &[&str], followers: &[&str]) -> Lists {
+        let lists =
+            [(LEADER_LIST, leaders), (FOLLOWER_LIST, followers)].into_iter().filter(|(_, it)| !it.is_empty());
+        lists
+            .map(|(list, it)| (("t".to_owned(), list), it.iter().map(ToString::to_string).collect()))
+            .collect()
+    }
+
+    #[test]
+    fn finished_entries_are_replaced_by_starting_ones_and_a_wildcard_stays() {
+        let starting = [Move { topic: "t".into(), index: 2, from: vec![1], to: vec![3], ..Move::default() }];
+        let current = lists(&["0:1", "1:1"], &["0:2", "1:2"]);
+        assert_eq!(
+            edited(&current, &starting, &|_, index| index == 1),
+            lists(&["1:1", "2:1"], &["1:2", "2:3"])
+        );
+        assert_eq!(edited(&current, &[], &|_, _| false), Lists::new());
+        assert_eq!(edited(&lists(&["*"], &["0:2"]), &starting, &|_, _| false), lists(&["*"], &["2:3"]));
+    }
+
+    #[test]
+    fn rates_have_units_and_are_positive() {
+        let rate = |text| parse_rate(text).ok().map(NonZeroU64::get);
+        assert_eq!(["7", "2KiB", "3 MB/s"].map(rate), [Some(7), Some(2_048), Some(3_000_000)]);
+        assert_eq!(["0", "", "-1", "1.5M", "9999999999999GiB"].map(rate), [None; 5]);
+        assert_eq!([0, 1_536].map(format_bytes), ["0 B", "1.5 KiB"]);
+    }
+
+    #[test]
+    fn a_leader_needs_the_growth_once_for_each_follower() {
+        let name = klamm_client::TopicPartition::new("t", 0);
+        let moving = PartitionState {
+            replicas: vec![1, 2, 3],
+            leader: Some(1),
+            adding: vec![3],
+            ..Default::default()
+        };
+        let with_size = |size| ClusterState {
+            brokers: [(1, BrokerState { sizes: Some([(name.clone(), size)].into()), ..Default::default() })]
+                .into(),
+            partitions: [(name.clone(), moving.clone())].into(),
+        };
+        assert_eq!(highest_demand(&with_size(100), &with_size(600), Duration::from_secs(5)), Some((1, 200)));
+    }
+}

@@ -1,0 +1,213 @@
+//! Decides whether a cluster is healthy, and whether a node can stop or leave the quorum. Pure.
+
+use std::collections::BTreeMap;
+
+use super::quorum::Voters;
+use super::state::{ClusterState, id_list};
+
+/// The topics that the cluster creates for itself, with the broker setting for their replication factor.
+pub(super) const INTERNAL_TOPICS: [(&str, Option<&str>); 4] = [
+    ("__consumer_offsets", Some("offsets.topic.replication.factor")),
+    (TRANSACTION_TOPIC, Some("transaction.state.log.replication.factor")),
+    ("__share_group_state", Some("share.coordinator.state.topic.replication.factor")),
+    ("_schemas", None),
+];
+pub(super) const TRANSACTION_TOPIC: &str = "__transaction_state";
+/// Kafka's default replication factor for internal topics.
+pub(super) const INTERNAL_FACTOR: usize = 3;
+
+/// Returns the reasons why the cluster is unhealthy.
+pub(super) fn problems(cluster: &ClusterState, voters: &Voters) -> Vec<String> {
+    let lagging = voters.iter().filter(|(_, has_caught_up)| !**has_caught_up);
+    let mut problems: Vec<_> = lagging.map(|(id, _)| format!("voter {id} is down or lags behind")).collect();
+    for (id, broker) in &cluster.brokers {
+        if !broker.is_alive {
+            problems.push(format!("broker {id} is down or fenced"));
+        } else if broker.sizes.is_none() {
+            problems.push(format!("broker {id} does not describe its log directories"));
+        }
+        problems.extend(broker.offline_dirs.iter().map(|path| format!("{path} on broker {id} is offline")));
+    }
+    for (name, partition) in &cluster.partitions {
+        let lagging: Vec<_> =
+            partition.original().into_iter().filter(|id| !partition.isr.contains(id)).collect();
+        if partition.leader.is_none() {
+            problems.push(format!("{name} has no leader"));
+        } else if !lagging.is_empty() {
+            problems.push(format!("{name} is out of sync on broker {}", id_list(lagging)));
+        }
+    }
+    problems
+}
+
+/// Returns what deserves attention in a cluster that may otherwise be healthy.
+pub(super) fn warnings(cluster: &ClusterState, stale_throttles: &[String]) -> Vec<String> {
+    let percent_max = u128::from(klamm_balance::Options::default().disk_percent_max);
+    let mut warnings = Vec::new();
+    for (id, broker) in &cluster.brokers {
+        let percent = broker
+            .disk
+            .map_or(0, |it| u128::from(it.used_bytes) * 100 / u128::from(it.capacity_bytes.max(1)));
+        if percent >= percent_max {
+            warnings.push(format!("the disk of broker {id} is {percent}% full"));
+        }
+        if broker.is_cordoned {
+            warnings
+                .push(format!("broker {id} is cordoned; `klamm cluster drain {id} --undo` reverses that"));
+        }
+    }
+    let factor = INTERNAL_FACTOR.min(cluster.alive_brokers().count());
+    for (topic, _) in INTERNAL_TOPICS {
+        if cluster.partitions.iter().any(|(name, it)| *name.topic == *topic && it.target().len() < factor) {
+            warnings.push(format!("{topic} has fewer than {factor} replicas; run `klamm cluster balance`"));
+        }
+    }
+    warnings.extend(stale_throttles.iter().map(|topic| {
+        format!("{topic} throttles partitions that are not moving; run `klamm cluster reassign --cancel --topic {topic}`")
+    }));
+    warnings
+}
+
+/// Returns the reasons why `node` cannot stop now. With `allows_downtime`, a partition or quorum that is too
+/// small to ever do without the node only needs all its other members.
+pub(super) fn reasons_not_to_stop(
+    cluster: &ClusterState,
+    voters: &Voters,
+    min_isrs: &BTreeMap<String, usize>,
+    node: i32,
+    allows_downtime: bool,
+) -> Vec<String> {
+    let mut reasons = Vec::new();
+    let mut check = |name: &str, kind: &str, others: Vec<(i32, bool)>, needed: usize| {
+        let lagging: Vec<_> = others.iter().filter(|(_, is_ready)| !is_ready).map(|(id, _)| *id).collect();
+        let ready = others.len() - lagging.len();
+        let shortfall = format!("{name} needs {needed} {kind} and would have {ready}");
+        if others.len() < needed && !allows_downtime {
+            reasons.push(format!("{shortfall}; add more, or accept that with --allow-downtime"));
+        } else if ready < needed.min(others.len()) {
+            reasons.push(format!("{shortfall} (waiting for node {})", id_list(lagging)));
+        }
+    };
+    if voters.contains_key(&node) {
+        check("the quorum", "caught-up voter(s)", other_voters(voters, node), voters.len() / 2 + 1);
+    }
+    let mut unreadable = Vec::new();
+    for (name, partition) in cluster.partitions.iter().filter(|(_, it)| it.replicas.contains(&node)) {
+        let others = partition.replicas.iter().filter(|id| **id != node);
+        let others = others.map(|id| (*id, partition.isr.contains(id) && cluster.is_alive(*id)));
+        match min_isrs.get(&*name.topic) {
+            // A broker never requires more in-sync replicas than the partition has.
+            Some(min_isr) => check(
+                &name.to_string(),
+                "in-sync replica(s)",
+                others.collect(),
+                partition.replicas.len().min(*min_isr).max(1),
+            ),
+            None => unreadable.push(format!("cannot read the min.insync.replicas of {}", name.topic)),
+        }
+    }
+    unreadable.dedup();
+    [reasons, unreadable].concat()
+}
+
+/// Returns why removing this voter would leave the quorum without a live majority.
+pub(super) fn reason_to_keep_voter(voters: &Voters, node: i32) -> Option<String> {
+    let others = other_voters(voters, node);
+    let lagging: Vec<_> =
+        others.iter().filter(|(_, has_caught_up)| !has_caught_up).map(|(id, _)| *id).collect();
+    if others.is_empty() {
+        return Some(format!(
+            "node {node} is the only voter; add another with `klamm cluster controller add` first"
+        ));
+    }
+    (others.len() - lagging.len() <= others.len() / 2).then(|| {
+        format!(
+            "the quorum would have no live majority without node {node}; start node {} first",
+            id_list(lagging)
+        )
+    })
+}
+
+fn other_voters(voters: &Voters, node: i32) -> Vec<(i32, bool)> {
+    voters.iter().filter(|(id, _)| **id != node).map(|(id, has_caught_up)| (*id, *has_caught_up)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use klamm_client::TopicPartition;
+
+    use super::super::state::{BrokerState, PartitionState};
+    use super::*;
+
+    fn cluster(topic: &str, replicas: &[i32], isr: &[i32], adding: &[i32]) -> ClusterState {
+        let broker = BrokerState { is_alive: true, sizes: Some(BTreeMap::new()), ..Default::default() };
+        let leader = isr.first().copied();
+        let partition = PartitionState {
+            replicas: replicas.into(),
+            isr: isr.into(),
+            leader,
+            adding: adding.into(),
+            removing: vec![],
+        };
+        ClusterState {
+            brokers: (1..=3).map(|id| (id, broker.clone())).collect(),
+            partitions: [(TopicPartition::new(topic, 0), partition)].into(),
+        }
+    }
+
+    fn voters(states: &[bool]) -> Voters {
+        (1..).zip(states.iter().copied()).collect()
+    }
+
+    #[test]
+    fn only_replicas_that_are_not_being_added_count_as_out_of_sync() {
+        let found = |isr, adding| problems(&cluster("t", &[1, 2], isr, adding), &voters(&[true]));
+        assert_eq!(found(&[1], &[2]), [""; 0]);
+        assert_eq!(found(&[1], &[]), ["t-0 is out of sync on broker 2"]);
+        assert_eq!(found(&[], &[]), ["t-0 has no leader"]);
+    }
+
+    #[test]
+    fn dead_nodes_and_directories_are_problems_and_thin_internal_topics_are_warnings() {
+        let mut cluster = cluster("_schemas", &[1], &[1], &[]);
+        assert!(warnings(&cluster, &[])[0].starts_with("_schemas has fewer than 3 replicas"));
+        cluster.brokers.get_mut(&1).unwrap().offline_dirs = vec!["/a".into()];
+        cluster.brokers.get_mut(&3).unwrap().is_alive = false;
+        assert_eq!(
+            problems(&cluster, &voters(&[true, false])),
+            ["voter 2 is down or lags behind", "/a on broker 1 is offline", "broker 3 is down or fenced"]
+        );
+    }
+
+    #[test]
+    fn a_node_can_stop_only_if_partitions_and_quorum_do_without_it() {
+        let min_isrs = [("t".to_owned(), 2)].into();
+        let reasons = |topic, replicas, isr, states, allows_downtime| {
+            reasons_not_to_stop(
+                &cluster(topic, replicas, isr, &[]),
+                &voters(states),
+                &min_isrs,
+                1,
+                allows_downtime,
+            )
+            .join("|")
+        };
+        let all = &[1, 2, 3];
+        assert_eq!(reasons("t", all, all, &[true; 3], false), "");
+        assert_eq!(
+            reasons("t", all, &[1, 2], &[true; 3], true),
+            "t-0 needs 2 in-sync replica(s) and would have 1 (waiting for node 3)"
+        );
+        assert!(reasons("t", all, all, &[true, false, true], false).starts_with("the quorum needs 2"));
+        assert!(reasons("t", &[1], &[1], &[true; 3], false).ends_with("--allow-downtime"));
+        assert_eq!(reasons("t", &[1], &[1], &[true], true), "");
+        assert_eq!(reasons("u", all, all, &[true; 3], true), "cannot read the min.insync.replicas of u");
+    }
+
+    #[test]
+    fn a_voter_is_removed_only_if_a_live_majority_remains() {
+        assert!(reason_to_keep_voter(&voters(&[true]), 1).is_some());
+        assert!(reason_to_keep_voter(&voters(&[true, true, false]), 1).is_some());
+        assert!(reason_to_keep_voter(&voters(&[true, true, false]), 3).is_none());
+    }
+}
