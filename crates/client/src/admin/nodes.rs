@@ -1,7 +1,7 @@
 //! The membership of a cluster: registered brokers and the voters of the controller quorum.
 
 use klamm_protocol::ids::Uuid;
-use klamm_protocol::messages::{add_raft_voter, describe_cluster, remove_raft_voter};
+use klamm_protocol::messages::{add_raft_voter, describe_cluster, remove_raft_voter, unregister_controller};
 
 use super::scatter::Route;
 use super::{Admin, Broker, Call};
@@ -132,6 +132,25 @@ impl Admin {
                 Error::check(
                     response.error_code,
                     format_args!("controller {id}"),
+                    response.error_message.as_deref(),
+                )
+            })
+            .await
+        })
+    }
+
+    /// Removes the registration of a controller that has been shut down permanently and is not a voter.
+    pub async fn unregister_controller(&self, controller_id: i32) -> Result<(), Error> {
+        self.unregister_controller_boxed(controller_id).await
+    }
+
+    fn unregister_controller_boxed(&self, controller_id: i32) -> Call<'_, ()> {
+        Box::pin(async move {
+            let request = unregister_controller::UnregisterControllerRequest { controller_id };
+            self.call_one(Route::Any, request, |response| {
+                Error::check(
+                    response.error_code,
+                    format_args!("controller {controller_id}"),
                     response.error_message.as_deref(),
                 )
             })

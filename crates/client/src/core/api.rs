@@ -202,6 +202,7 @@ client_requests! {
     alter_replica_log_dirs::AlterReplicaLogDirsRequest, "1.1";
     update_features::UpdateFeaturesRequest, "2.7";
     unregister_broker::UnregisterBrokerRequest, "3.3";
+    unregister_controller::UnregisterControllerRequest, "4.4";
     add_raft_voter::AddRaftVoterRequest, "3.9";
     remove_raft_voter::RemoveRaftVoterRequest, "3.9";
     describe_cluster::DescribeClusterRequest, "2.8" => {

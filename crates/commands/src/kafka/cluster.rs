@@ -18,11 +18,7 @@ pub(super) const TOOL: Tool = Tool {
             ("-i", "id"),
         ],
         deprecated: &[("config", "command-config")],
-        unsupported: &[
-            NO_CONTROLLERS,
-            ("--include-fenced-brokers", "only live brokers are listed"),
-            ("unregister-controller", "only brokers can be unregistered"),
-        ],
+        unsupported: &[NO_CONTROLLERS, ("--include-fenced-brokers", "only live brokers are listed")],
         ..Syntax::new("klamm cluster", GRAMMAR)
     },
     failure_text: None,
@@ -34,7 +30,8 @@ const GRAMMAR: &str = "
     list-endpoints: list the live brokers
     api-versions: list the APIs that each broker supports
     unregister: unregister a broker that has been removed permanently
-    --id ID: the ID of the broker";
+    unregister-controller: unregister a controller that has been removed permanently
+    --id ID: the ID of the broker or controller";
 
 async fn run(options: &Options) -> Result<()> {
     match options.subcommand {
@@ -44,6 +41,11 @@ async fn run(options: &Options) -> Result<()> {
             let id = options.required("id")?;
             options.admin().await?.unregister_broker(id).await?;
             out!("Broker {id} is no longer registered.");
+        }
+        "unregister-controller" => {
+            let id = options.required("id")?;
+            options.admin().await?.unregister_controller(id).await?;
+            out!("Controller {id} is no longer registered.");
         }
         _ => {
             let brokers = options.admin().await?.describe_cluster().await?.brokers;

@@ -15,8 +15,8 @@ pub(super) const TOOL: Tool = Tool {
         is_argparse: true,
         unsupported: &[
             NO_CONTROLLERS,
-            ("add-controller", "this tool can only describe the quorum"),
-            ("remove-controller", "this tool can only describe the quorum"),
+            ("add-controller", "use `klamm cluster controller add`"),
+            ("remove-controller", "use `klamm cluster controller remove`"),
         ],
         ..Syntax::new("klamm cluster quorum", GRAMMAR)
     },
