@@ -64,6 +64,9 @@ pub(super) async fn run(
         has_changed_lists: false,
         first_estimate: None,
     };
+    if options.throttle.is_none() {
+        retrying(async || mover.lift_earlier_throttle().await).await?;
+    }
     for _ in 0..PLANS_MAX {
         let cluster = retrying(async || ClusterState::fetch(admin).await).await?;
         let mut plan = goal.plan(&cluster, options.disk_limit);
@@ -111,6 +114,18 @@ impl Mover<'_> {
         let mut moves = cluster.running_moves();
         moves.retain(|it| self.goal.covers(&partition_of(it), &cluster.partitions[&partition_of(it)]));
         moves
+    }
+
+    /// Stops throttling the goal's running moves, so that a resumed command follows its own options.
+    async fn lift_earlier_throttle(&mut self) -> Result<()> {
+        let cluster = ClusterState::fetch(self.admin).await?;
+        let covered = self.covered_moves(&cluster);
+        let mut others = cluster.running_moves();
+        others.retain(|it| !covered.contains(it));
+        if self.update_lists(&[], &others).await?.has_changed && !covered.is_empty() {
+            tracing::warn!("the running moves are no longer throttled; add --throttle to limit them again");
+        }
+        Ok(())
     }
 
     /// Starts the moves that can start. Returns whether the current plan has finished.
