@@ -159,7 +159,7 @@ fn a_loaded_cluster_grows_from_one_node_to_four_shrinks_to_three_and_restarts() 
         drop(second_copy);
         assert_eq!(cli.column("cluster balance --dry-run --disk-limit 100", "plan", "topic"), [""; 0]);
         cli.refuses("topic alter shared -r 1 --yes", "min.insync.replicas=2");
-        cli.refuses("cluster drain 1 2 --yes", "add a broker");
+        cli.refuses(&format!("cluster drain 1 2 {MOVE}"), "add a broker");
         // Node 1 is the active controller.
         cli.interrupt("cluster decommission 1");
         cli.run("topic delete idle --yes");
