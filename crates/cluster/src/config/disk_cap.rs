@@ -3,13 +3,12 @@
 //! **Invariant:** an invalid value is an error, and never falls back to its default. Kafka's controllers store
 //! these keys without validating them, and a default could expose a topic that the operator meant to protect.
 
-use regex::Regex;
-
 use super::{
     definition::broker_definitions,
     error::ConfigError,
     layers::ConfigLayers,
     topic::TopicConfig,
+    topic_patterns::TopicPatterns,
     value::{ConfigValue, parse_value, split_list},
 };
 
@@ -26,7 +25,7 @@ const CAP_BYTES_MIN: u64 = 64 << 20;
 pub struct DiskCap {
     bytes_max: Option<u64>,
     percent_max: Option<u64>,
-    kept_topics: Vec<Regex>,
+    kept_topics: TopicPatterns,
     /// A segment that was written within this time is never deleted to make room.
     pub min_retention_ms: u64,
 }
@@ -58,7 +57,11 @@ impl DiskCap {
         let cap = Self {
             bytes_max: u64::try_from(bytes_max).ok(),
             percent_max: u64::try_from(percent_max).ok(),
-            kept_topics: patterns.iter().map(|pattern| compile(pattern)).collect::<Result<_, _>>()?,
+            kept_topics: TopicPatterns::compile(&patterns).map_err(|invalid| InvalidDiskCap {
+                name: KEEP_TOPICS,
+                value: invalid.pattern,
+                problem: invalid.advice.to_owned(),
+            })?,
             min_retention_ms: min_retention_ms.unsigned_abs(),
         };
         Ok((cap.bytes_max.is_some() || cap.percent_max.is_some()).then_some(cap))
@@ -78,7 +81,7 @@ impl DiskCap {
         config.cleanup_policy.compact
             || !config.cleanup_policy.delete
             || config.retention_ms < 0
-            || self.kept_topics.iter().any(|pattern| pattern.is_match(topic))
+            || self.kept_topics.contains(topic)
     }
 }
 
@@ -105,33 +108,6 @@ fn integer(
         Ok(ConfigValue::Integer(number)) if is_allowed(number) => Ok(number),
         _ => Err(InvalidDiskCap { name, value: text.to_owned(), problem: String::new() }),
     }
-}
-
-/// Compiles one item of `klamm.disk.keep.topics`. Patterns that are valid but would not protect the topics that
-/// their author had in mind are rejected too.
-fn compile(pattern: &str) -> Result<Regex, InvalidDiskCap> {
-    let invalid = |problem: &str| InvalidDiskCap {
-        name: KEEP_TOPICS,
-        value: pattern.to_owned(),
-        problem: problem.to_owned(),
-    };
-    let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-');
-    let bytes = pattern.as_bytes();
-    let has_shell_wildcard = (0..bytes.len()).filter(|at| bytes[*at] == b'*').any(|at| match bytes[..at] {
-        [] => true,
-        [.., b'\\', _] => false,
-        [.., previous] => is_name_byte(previous),
-    });
-    if has_shell_wildcard {
-        return Err(invalid("write .* instead of * to match any text, as in orders-.*"));
-    }
-    if pattern.contains(|c: char| c.is_whitespace() || matches!(c, ';' | '"' | '\'')) {
-        return Err(invalid("separate the topics with commas, and do not quote them"));
-    }
-    // The pattern is also compiled alone, because `a)|(b` would escape from the anchors.
-    Regex::new(pattern)
-        .and_then(|_| Regex::new(&format!("^(?:{pattern})$")))
-        .map_err(|_| invalid("use topic names or regular expressions, as in audit,orders-.*"))
 }
 
 #[cfg(test)]
