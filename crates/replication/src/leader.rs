@@ -25,6 +25,19 @@ pub struct Assignment {
     pub isr: Vec<NodeId>,
 }
 
+/// The replicas that a reassignment is adding, while none of them is in the ISR or eligible to lead.
+///
+/// They do not raise the minimum ISR. Otherwise a partition with one replica would reject `acks=all` for as long as it
+/// is being copied. Once one of them has joined, the controller assumes that it has every committed record even after it
+/// drops out again (KIP-966), so the exception holds for one partition epoch only.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct UnjoinedReplicas {
+    /// The partition epoch that this describes.
+    pub partition_epoch: i32,
+    /// The number of such replicas.
+    pub count: usize,
+}
+
 /// A follower's fetch. Its position counts from the moment that the request arrives.
 #[derive(Clone, Copy, Debug)]
 pub struct ReplicaFetch {
@@ -101,6 +114,8 @@ pub struct Leader {
     proposal: Option<Proposal>,
     /// The leader's log end offset, as last reported by the caller.
     end: Offset,
+    /// The new replicas that do not count towards the minimum ISR yet.
+    unjoined: Option<UnjoinedReplicas>,
 }
 
 impl Leader {
@@ -124,6 +139,7 @@ impl Leader {
             followers: BTreeMap::new(),
             proposal: None,
             end: epoch_start,
+            unjoined: None,
         };
         leader.sync_followers(now);
         leader
@@ -171,8 +187,9 @@ impl Leader {
         if previous.leader_epoch() != self.leader_epoch() {
             return;
         }
-        let assignment = std::mem::replace(self, previous).assignment;
+        let Self { assignment, unjoined, .. } = std::mem::replace(self, previous);
         self.update_assignment(assignment, now);
+        self.unjoined = unjoined;
         // The response to an in-flight request would go to the closed partition.
         if let Some(proposal) = &mut self.proposal {
             proposal.is_unsent = true;
@@ -220,7 +237,14 @@ impl Leader {
     /// Whether the ISR is large enough for `acks=all`. `min_isr` is capped at the number of replicas.
     #[must_use]
     pub fn has_enough_in_sync(&self, min_isr: usize) -> bool {
-        self.assignment.isr.len() >= min_isr.min(self.assignment.replicas.len())
+        let unjoined = self.unjoined.filter(|it| it.partition_epoch == self.assignment.partition_epoch);
+        let replica_count = self.assignment.replicas.len().saturating_sub(unjoined.map_or(0, |it| it.count));
+        self.assignment.isr.len() >= min_isr.min(replica_count)
+    }
+
+    /// Sets the replicas that do not count towards the minimum ISR.
+    pub fn set_unjoined(&mut self, unjoined: Option<UnjoinedReplicas>) {
+        self.unjoined = unjoined;
     }
 
     /// Whether the high watermark has reached the start of this leader epoch. Until then, an earlier leader

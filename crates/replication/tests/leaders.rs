@@ -238,3 +238,14 @@ fn leadership_is_confirmed_once_every_in_sync_follower_has_fetched_again() {
     }
     assert_eq!(confirmations, [false, false, false, true]);
 }
+
+#[test]
+fn replicas_that_are_being_added_raise_the_minimum_isr_only_after_the_partition_changes() {
+    let mut leader = Leader::new(NodeId(1), assignment(5, &[1]), Offset(0), Offset(0), MonoMs(0));
+    assert!(!leader.has_enough_in_sync(2));
+    leader.set_unjoined(Some(klamm_replication::leader::UnjoinedReplicas { partition_epoch: 5, count: 2 }));
+    assert!(leader.has_enough_in_sync(2));
+    // A replica may have joined and dropped out again in between.
+    leader.update_assignment(assignment(7, &[1]), MonoMs(0));
+    assert!(!leader.has_enough_in_sync(2));
+}

@@ -134,6 +134,7 @@ struct Fetcher<H: Host> {
     pauses: BTreeMap<Key, (LeaderEpoch, MonoMs)>,
     backoff_ms: u64,
     has_warned: bool,
+    is_waiting_for_space: bool,
     /// Partitions whose failure has already been logged.
     failing_partitions: BTreeSet<Key>,
     /// When the partitions in full directories next request their leader's log start offset.
@@ -160,6 +161,7 @@ impl<H: Host> Fetcher<H> {
             pauses: BTreeMap::new(),
             backoff_ms: u64::try_from(backoff_ms).unwrap_or(0).max(1),
             has_warned: false,
+            is_waiting_for_space: false,
             failing_partitions: BTreeSet::new(),
             next_start_check: MonoMs(0),
         }
@@ -272,9 +274,23 @@ impl<H: Host> Fetcher<H> {
                 .partition(*topic, *index)
                 .is_some_and(|it| it.adding_replicas.contains(&self.broker.config.node_id))
         };
+        // A replica that is being added waits for space, so that it does not cause an eviction.
+        let lacks_space = |key: &Key, partition: &Partition| {
+            !partition.has_spare_space() && !partition.is_in_isr() && is_adding(key)
+        };
+        if self.lane == Lane::CatchUp {
+            let waiting = partitions.iter().find(|(key, partition)| lacks_space(key, partition));
+            let was_waiting = std::mem::replace(&mut self.is_waiting_for_space, waiting.is_some());
+            if let Some((_, partition)) = waiting.filter(|_| !was_waiting) {
+                tracing::warn!(
+                    topic = %partition.topic, partition = %partition.index,
+                    "a new replica is not copied because its log directory is above 90% of the disk cap; raise the cap \
+                     or lower the retention of other topics"
+                );
+            }
+        }
         let is_due = |key: &Key, partition: &Partition| {
-            // A replica that is being added waits for space, so that it does not cause an eviction.
-            if !partition.has_spare_space() && is_adding(key) && !partition.is_in_isr() {
+            if lacks_space(key, partition) {
                 return false;
             }
             // The high watermark waits for a member of the ISR to report its position, even if it cannot write.

@@ -66,11 +66,29 @@ pub fn validate_broker_configs(
     let mut next = layers.clone();
     let layer = if per_broker { &mut next.broker } else { &mut next.cluster };
     *layer = Arc::new(configs.clone());
+    reject_misspelt_keys(configs)?;
     validate_cordons(&next)?;
     DiskCap::from_layers(&next)?;
     validate_cleaner_threads(layers, &next)?;
     validate_log_times(&next)?;
     validate_group_bounds(&next)
+}
+
+/// Rejects unknown keys of the disk cap and the balancer. Other unknown keys are stored, as in Kafka, but a typo in one
+/// of these could leave a topic unprotected.
+fn reject_misspelt_keys(configs: &Values) -> Result<(), ConfigError> {
+    let is_ours = |name: &str| name.starts_with("klamm.disk.") || name.starts_with("klamm.balance.");
+    let Some((name, value)) =
+        configs.iter().find(|(name, _)| is_ours(name) && broker_definition(name).is_none())
+    else {
+        return Ok(());
+    };
+    let known = broker_definitions().iter().map(|definition| definition.name).filter(|name| is_ours(name));
+    let problem = match klamm_protocol::nearest::nearest_key(name, known) {
+        Some(nearest) => format!("this is not a known key; did you mean {nearest}?"),
+        None => "this is not a known key".to_owned(),
+    };
+    Err(ConfigError::invalid_value(name, value, &problem))
 }
 
 /// The key that lists the log directories that accept no new replicas (KIP-1066).

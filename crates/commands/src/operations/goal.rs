@@ -97,6 +97,11 @@ impl Goal {
         disk_limit: Option<u8>,
         session: &mut Session,
     ) -> Result<Option<String>> {
+        if let Self::Empty(nodes) = self
+            && let Some(problem) = nodes.iter().find_map(|node| cluster.hidden_partition(*node))
+        {
+            bail!(problem);
+        }
         let plan = self.plan(cluster, disk_limit);
         if !matches!(self, Self::Balance(_)) {
             require_repaired(&plan)?;
@@ -143,7 +148,7 @@ pub(super) fn require_repaired(plan: &Plan) -> Result<()> {
             Cause::TooFewBrokers => {
                 "add a broker, or lower the factor with `klamm topic alter --replication-factor`"
             }
-            Cause::NoDiskSpace => "free disk space, or raise --disk-limit",
+            Cause::NoDiskSpace => "free disk space, or raise the brokers' disk cap or --disk-limit",
             Cause::NoLeader | Cause::Pinned => {
                 "start one of its in-sync replicas, or run `klamm cluster elect --unclean`"
             }

@@ -59,6 +59,7 @@ pub(super) async fn run(
         touched: BTreeSet::new(),
         refusal: None,
         down_since: BTreeMap::new(),
+        awaited_brokers: BTreeSet::new(),
         growth_sample: None,
         has_warned_of_stall: false,
         has_changed_lists: false,
@@ -102,6 +103,8 @@ struct Mover<'a> {
     /// The latest reason that the controller gave for refusing a move.
     refusal: Option<klamm_client::Error>,
     down_since: BTreeMap<i32, Instant>,
+    /// The dead brokers that a warning has named as holding up a move.
+    awaited_brokers: BTreeSet<i32>,
     growth_sample: Option<(Instant, ClusterState)>,
     has_warned_of_stall: bool,
     has_changed_lists: bool,
@@ -185,6 +188,18 @@ impl Mover<'_> {
         self.down_since.retain(|id, _| !cluster.is_alive(*id));
         let mut cancellations = BTreeMap::new();
         for it in moves {
+            // A move that lowers the factor completes only when all remaining replicas are in sync.
+            let lowers_factor = it.to.len() < it.from.len();
+            let awaited =
+                it.to.iter().filter(|id| lowers_factor && it.from.contains(id) && !cluster.is_alive(**id));
+            for id in awaited {
+                if self.awaited_brokers.insert(*id) {
+                    tracing::warn!(
+                        "{} keeps its replica on broker {id}, so its move waits until that broker is back",
+                        partition_of(it)
+                    );
+                }
+            }
             for id in it.adding().filter(|id| !cluster.is_alive(*id)) {
                 let since = self.down_since.entry(id).or_insert_with(|| {
                     tracing::warn!("broker {id} is down; the moves to it are cancelled unless it returns within {timeout:?}");

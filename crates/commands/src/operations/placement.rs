@@ -32,6 +32,11 @@ pub(crate) async fn balance(
     let factors =
         INTERNAL_TOPICS.map(|(topic, key)| (topic, key.and_then(configured).unwrap_or(INTERNAL_FACTOR)));
     let goal = Goal::Balance(factors.into());
+    for (id, _) in cluster.brokers.iter().filter(|(_, it)| it.is_cordoned) {
+        tracing::warn!(
+            "broker {id} gets no replicas because it is cordoned; `klamm cluster drain {id} --undo` ends that"
+        );
+    }
     // Even without moves, an interrupted run may have left throttles to remove and leaders to elect.
     let is_confirmed = match goal.propose(&cluster, options.disk_limit, session)? {
         Some(action) => session.confirm(consent, &action)?,
@@ -90,13 +95,22 @@ pub(crate) async fn set_replication_factor(
             "{topic} has {MIN_ISR}={min_isr}; lower that first with `klamm config set topic {topic} {MIN_ISR}={factor}`"
         );
     }
+    ensure!(
+        cluster.running_moves().iter().all(|it| it.topic != topic || it.to.len() == factor.get()),
+        "{topic} is being reassigned to another number of replicas; wait for that, or cancel it with \
+         `klamm cluster reassign --cancel --topic {topic}`"
+    );
     let goal = Goal::Factor(topic.to_owned(), factor);
     let is_confirmed = match goal.propose(&cluster, options.disk_limit, session)? {
         Some(action) => session.confirm(consent, &action)?,
         None => !consent.dry_run,
     };
     if is_confirmed {
-        mover::run(&goal, options, admin, session).await?;
+        let cluster = mover::run(&goal, options, admin, session).await?;
+        ensure!(
+            cluster.partitions.keys().any(|name| *name.topic == *topic),
+            "{topic} was deleted in the meantime"
+        );
         session.report.done_one(&format!("set the replication factor to {factor} for"), topic);
     }
     Ok(())

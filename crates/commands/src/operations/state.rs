@@ -147,6 +147,19 @@ impl ClusterState {
         Ok(())
     }
 
+    /// Returns why the partitions of `node` are not all known, if that is so. Metadata omits the topics that the user may
+    /// not describe, but the log directories list them. If the node is down, any such topic may be on it.
+    pub(super) fn hidden_partition(&self, node: i32) -> Option<String> {
+        let is_described = self.brokers.get(&node)?.sizes.is_some();
+        let searched = self.brokers.iter().filter(|(id, _)| **id == node || !is_described);
+        let mut names = searched.flat_map(|(_, broker)| broker.sizes.iter().flat_map(BTreeMap::keys));
+        let name = names.find(|name| !self.partitions.contains_key(name))?;
+        Some(format!(
+            "{name} is on disk but not in the metadata; this command needs Describe on every topic, or must be run again \
+             if that topic was just deleted"
+        ))
+    }
+
     pub(super) fn replica_size(&self, name: &TopicPartition, broker: i32) -> Option<u64> {
         self.brokers.get(&broker)?.sizes.as_ref()?.get(name).copied()
     }

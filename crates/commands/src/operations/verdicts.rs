@@ -91,10 +91,13 @@ pub(super) fn reasons_not_to_stop(
     if voters.contains_key(&node) {
         check("the quorum", "caught-up voter(s)", other_voters(voters, node), voters.len() / 2 + 1);
     }
-    let mut unreadable = Vec::new();
+    // A broker that hangs stays in the ISR until its session expires.
+    let is_responding =
+        |id: &i32| cluster.brokers.get(id).is_some_and(|it| it.is_alive && it.sizes.is_some());
+    let mut unreadable = Vec::from_iter(cluster.hidden_partition(node));
     for (name, partition) in cluster.partitions.iter().filter(|(_, it)| it.replicas.contains(&node)) {
         let others = partition.replicas.iter().filter(|id| **id != node);
-        let others = others.map(|id| (*id, partition.isr.contains(id) && cluster.is_alive(*id)));
+        let others = others.map(|id| (*id, partition.isr.contains(id) && is_responding(id)));
         match min_isrs.get(&*name.topic) {
             // A broker never requires more in-sync replicas than the partition has.
             Some(min_isr) => check(
@@ -157,6 +160,21 @@ mod tests {
 
     fn voters(states: &[bool]) -> Voters {
         (1..).zip(states.iter().copied()).collect()
+    }
+
+    #[test]
+    fn a_node_cannot_stop_while_a_peer_hangs_or_one_of_its_topics_is_hidden() {
+        let reasons = |cluster: &ClusterState| {
+            reasons_not_to_stop(cluster, &Voters::new(), &[("t".to_owned(), 2)].into(), 1, false)
+        };
+        let healthy = cluster("t", &[1, 2, 3], &[1, 2, 3], &[]);
+        assert_eq!(reasons(&healthy), [""; 0]);
+        let mut hanging = healthy.clone();
+        hanging.brokers.get_mut(&3).unwrap().sizes = None;
+        assert!(reasons(&hanging)[0].ends_with("(waiting for node 3)"));
+        let mut hidden = healthy;
+        hidden.brokers.get_mut(&1).unwrap().sizes = Some([(TopicPartition::new("secret", 0), 1)].into());
+        assert!(reasons(&hidden)[0].starts_with("secret-0 is on disk but not in the metadata"));
     }
 
     #[test]

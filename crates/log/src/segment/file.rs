@@ -158,7 +158,8 @@ impl SegmentFile {
         (written_ms > 0).then_some(WallMs(written_ms))
     }
 
-    pub(crate) fn record_write(&self, now: WallMs) {
+    /// Sets the time that [`SegmentFile::written_at`] reports.
+    pub fn record_write(&self, now: WallMs) {
         self.written_ms.store(now.0, Ordering::Release);
     }
 

@@ -142,6 +142,9 @@ impl Partition {
                 ReplicationState::Following(ends)
             }
         };
+        if let ReplicationState::Leading(followers) = &mut *replication {
+            followers.leader.set_unjoined(role.unjoined);
+        }
         if role.is_leader() {
             let is_consecutive = self.is_leader() && epoch.0 <= self.leader_epoch().0.saturating_add(1);
             if !is_consecutive {

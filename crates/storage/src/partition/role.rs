@@ -4,7 +4,7 @@
 use klamm_log::LogPosition;
 use klamm_protocol::ids::{LeaderEpoch, NodeId, Offset};
 use klamm_protocol::time::MonoMs;
-use klamm_replication::leader::{Assignment, Leader};
+use klamm_replication::leader::{Assignment, Leader, UnjoinedReplicas};
 
 use super::append_ends::AppendEnds;
 
@@ -17,6 +17,8 @@ pub struct Role {
     pub leader: NodeId,
     /// The partition's replicas, ISR and epochs.
     pub assignment: Assignment,
+    /// The new replicas that do not count towards the minimum ISR yet.
+    pub unjoined: Option<UnjoinedReplicas>,
     /// `replica.lag.time.max.ms`.
     pub lag_ms_max: u64,
     /// When this node learned about the role.
@@ -40,7 +42,7 @@ impl Role {
         let node = NodeId(1);
         let assignment =
             Assignment { leader_epoch, partition_epoch: 0, replicas: vec![node], isr: vec![node] };
-        Self { node, leader: node, assignment, lag_ms_max: 0, since: MonoMs(0) }
+        Self { node, leader: node, assignment, unjoined: None, lag_ms_max: 0, since: MonoMs(0) }
     }
 
     /// Returns true if this node is the leader.

@@ -7,7 +7,7 @@ use arc_swap::ArcSwap;
 use klamm_cluster::config::TopicConfig;
 use klamm_cluster::image::{MetadataImage, PartitionImage, TopicImage};
 use klamm_protocol::ids::{LeaderEpoch, PartitionIndex, TopicId, Uuid};
-use klamm_replication::leader::Assignment;
+use klamm_replication::leader::{Assignment, UnjoinedReplicas};
 
 use super::Applier;
 use crate::kraft::topic_names::is_internal;
@@ -123,7 +123,12 @@ impl<H: Host> Applier<H> {
         let replicas = state.replicas.clone();
         let isr = state.isr.clone();
         let lag_ms_max = self.published.layers.load().integer("replica.lag.time.max.ms").unwrap_or(0);
+        let has_joined = |node| {
+            state.isr.contains(node) || state.elr.contains(node) || state.last_known_elr.contains(node)
+        };
+        let unjoined = UnjoinedReplicas { partition_epoch, count: state.adding_replicas.len() };
         Role {
+            unjoined: (!state.adding_replicas.iter().any(has_joined)).then_some(unjoined),
             node: self.node,
             leader: state.leader,
             assignment: Assignment { leader_epoch, partition_epoch, replicas, isr },

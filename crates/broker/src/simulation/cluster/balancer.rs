@@ -73,6 +73,8 @@ fn nothing_moves_by_default_or_in_an_excluded_topic() {
             let error =
                 cluster.try_set_config(1, None, "klamm.balance.exclude.topics", Some("t*")).await.unwrap();
             assert!(error.contains("write .* instead of *"), "{error}");
+            let error = cluster.try_set_config(1, None, "klamm.disk.keep.topic", Some("t")).await.unwrap();
+            assert!(error.contains("did you mean klamm.disk.keep.topics?"), "{error}");
         });
     }
 }

@@ -155,3 +155,17 @@ fn a_reassignment_cannot_name_a_cordoned_broker() {
         assert!(error.ends_with("broker 3, but all its log directories are cordoned."), "{error}");
     });
 }
+
+#[test]
+fn a_partition_with_one_replica_accepts_writes_while_it_is_copied() {
+    run(6, &[STATIC_QUORUM, "min.insync.replicas=2"], async |cluster| {
+        cluster.start_and_sync().await;
+        let topic = cluster.create_topic(TOPIC, &[&[1]]).await;
+        cluster.fill(1, topic, 0, 20, 50_000).await;
+        cluster.throttle("follower", "*", RATE).await;
+        cluster.reassign(TOPIC, 0, &[1, 2, 3]).await;
+        cluster.sleep(3_000).await;
+        assert_eq!(cluster.partition_states(1, TOPIC)[0].isr.len(), 1);
+        assert_eq!(cluster.produce(1, topic, "a").await, Some(ErrorCode::None));
+    });
+}
