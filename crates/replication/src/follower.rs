@@ -138,3 +138,29 @@ pub fn out_of_range(follower_end: Offset, leader_start: Offset, leader_end: Offs
         OutOfRange::Continue
     }
 }
+
+/// Whether a follower outside the ISR is so far behind that its leader does not wait for it.
+///
+/// A leader holds the high watermark back once a follower has everything that the leader had at the follower's previous
+/// fetch. From then on the follower must not throttle itself, although it may still be below the high watermark.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct CatchUp {
+    /// The high watermark in the last response.
+    watermark: Option<Offset>,
+    is_awaited: bool,
+}
+
+impl CatchUp {
+    /// Records the follower's log end offset after a response, and the high watermark in that response.
+    pub fn record(&mut self, end: Offset, watermark: Offset) {
+        let previous = self.watermark.replace(watermark).unwrap_or(watermark);
+        let is_held_back = self.is_awaited && watermark == previous;
+        self.is_awaited = is_held_back || end >= previous;
+    }
+
+    /// Returns true if the follower may be throttled.
+    #[must_use]
+    pub fn is_behind(&self) -> bool {
+        !self.is_awaited
+    }
+}

@@ -9,7 +9,7 @@ const FIRST_EPOCH: i32 = 0;
 /// The session-related contents of a fetch request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SessionRequest<K, W> {
-    /// The session id, or 0 to open a new session.
+    /// The session id, or 0 if there has been no session.
     pub session_id: i32,
     /// The session epoch, which increases with each request.
     pub epoch: i32,
@@ -47,16 +47,17 @@ impl<K: Ord + Clone, W: PartialEq + Clone> Session<K, W> {
     /// Handles a response with the given session id, which is 0 if the leader keeps no session.
     pub fn handle_response(&mut self, session_id: i32) {
         if session_id == 0 {
-            self.reset();
+            *self = Self::default();
             return;
         }
         self.id = session_id;
         self.epoch = if self.epoch == i32::MAX { 1 } else { self.epoch + 1 };
     }
 
-    /// Discards the session when the leader's state is unknown. The next request opens a new session.
+    /// Discards the session when the leader's state is unknown. The next request opens a new session, and names the old one so that the
+    /// leader closes it.
     pub fn reset(&mut self) {
-        *self = Self::default();
+        *self = Self { id: self.id, ..Self::default() };
     }
 }
 

@@ -4,7 +4,7 @@
 //! small response whenever there is no debt. That paces it evenly, whereas Kafka lets it use up several seconds' worth
 //! at once. A batch that exceeds the response size still passes, and causes a longer pause.
 //!
-//! The debt is kept in bytes, so a new rate also applies to the current pause.
+//! The debt is kept in bytes, so a higher rate shortens the current pause. A lower rate does not lengthen it.
 
 use std::num::NonZeroU64;
 
@@ -39,6 +39,7 @@ pub struct Budget {
     /// A negative debt is credit.
     debt_bytes: f64,
     updated_at: MonoMs,
+    last_rate: Option<Rate>,
 }
 
 impl Budget {
@@ -63,6 +64,9 @@ impl Budget {
     }
 
     fn pay_off(&mut self, rate: Rate, now: MonoMs) {
+        if let Some(last) = self.last_rate.replace(rate).filter(|last| last.0 > rate.0) {
+            self.debt_bytes *= rate.bytes_in(1) / last.bytes_in(1);
+        }
         let paid = rate.bytes_in(now.since_ms(self.updated_at));
         self.debt_bytes = (self.debt_bytes - paid).max(-rate.bytes_in(CREDIT_MS_MAX));
         self.updated_at = self.updated_at.max(now);
@@ -110,10 +114,11 @@ mod tests {
     }
 
     #[test]
-    fn a_higher_rate_shortens_the_current_pause() {
+    fn a_higher_rate_shortens_the_current_pause_and_a_lower_one_keeps_it() {
         let mut budget = Budget::default();
         budget.record_throttled(1_000_000, rate(1), MonoMs(0));
         assert_eq!(budget.ready_at(rate(1_000_000), MonoMs(0)), MonoMs(1_000));
+        assert_eq!(budget.ready_at(rate(250_000), MonoMs(0)), MonoMs(1_000));
     }
 
     #[test]

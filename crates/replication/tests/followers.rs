@@ -104,3 +104,15 @@ fn a_log_is_reset_when_the_leader_starts_inside_a_batch_at_its_end() {
     let empty = FollowerLog { epochs: &[], start: Offset(10), end: Offset(10) };
     assert_eq!(next_step(POSITION, empty, &starting_at(9)), reset);
 }
+
+#[test]
+fn a_follower_is_not_behind_while_its_leader_may_be_waiting_for_it() {
+    let mut catch_up = klamm_replication::follower::CatchUp::default();
+    assert!(catch_up.is_behind());
+    // A burst arrives just as the follower reaches offset 100, and the leader then holds its high watermark back.
+    let steps = [(10, 100, true), (50, 100, true), (100, 900, false), (300, 900, false), (400, 2_000, true)];
+    for (end, watermark, is_behind) in steps {
+        catch_up.record(Offset(end), Offset(watermark));
+        assert_eq!(catch_up.is_behind(), is_behind, "at offset {end}");
+    }
+}

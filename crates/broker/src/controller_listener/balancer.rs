@@ -83,7 +83,7 @@ impl Balancer {
         if warning != self.warning {
             match &warning {
                 Some(warning) => tracing::warn!("{warning}"),
-                None => tracing::info!("nothing holds the balancer back any more"),
+                None => tracing::warn!("nothing holds the balancer back any more"),
             }
             self.warning = warning;
         }
@@ -112,6 +112,7 @@ async fn start(active: &ActiveController, moves: &[Move]) {
     if moves.is_empty() {
         return;
     }
+    tracing::warn!(count = moves.len(), "the balancer starts reassignments");
     let mut partitions = Vec::new();
     for Move { topic, index, from, to, .. } in moves {
         tracing::info!(topic, partition = index, ?from, ?to, "the balancer reassigns a partition");

@@ -78,7 +78,13 @@ impl Controller {
         let without = |left: &[NodeId], right: &[NodeId]| -> Vec<NodeId> {
             left.iter().filter(|node| !right.contains(node)).copied().collect()
         };
-        let removing = without(&partition.replicas, target);
+        // A new replica that an earlier target named is dropped at once if it has never been in sync. As a replica to be
+        // removed, it would count as an original one, and a cancellation would keep it.
+        let has_data = |node: &NodeId| {
+            original.contains(node) || partition.isr.contains(node) || partition.elr.contains(node)
+        };
+        let mut removing = without(&partition.replicas, target);
+        removing.retain(has_data);
         let replicas = target.iter().chain(&removing).copied().collect();
         change(Assignment { replicas, adding: without(target, &original), removing })
     }

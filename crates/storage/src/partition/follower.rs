@@ -1,13 +1,13 @@
 //! The follower side of a partition, which appends the leader's batches unchanged.
 
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::{Arc, MutexGuard};
 
 use bytes::Bytes;
 use klamm_log::{AppendError, AppendOrigin, Log, LogError, Removal, trusted_batch};
 use klamm_protocol::ids::{LeaderEpoch, Offset};
 use klamm_protocol::records::{ScannedEntry, ValidatedBatch, scan_batches};
 use klamm_protocol::time::WallMs;
+use klamm_replication::follower::CatchUp;
 
 use super::role::ReplicationState;
 use super::{AppendFailure, Partition};
@@ -29,9 +29,13 @@ pub struct LeaderData {
 }
 
 impl Partition {
-    /// Returns true if this follower is outside the ISR and has not reached its leader's high watermark.
+    /// Returns true if this follower is outside the ISR, and so far behind that its leader does not wait for it.
     pub fn is_catching_up(&self) -> bool {
-        !self.is_in_isr() && self.is_behind_leader.load(Ordering::Acquire)
+        !self.is_in_isr() && self.catch_up().is_behind()
+    }
+
+    pub(super) fn catch_up(&self) -> MutexGuard<'_, CatchUp> {
+        self.catch_up.lock().expect("the lock is not poisoned")
     }
 
     /// Appends the leader's batches and adopts its high watermark and log start offset. Returns the segments
@@ -82,7 +86,9 @@ impl Partition {
         }
         self.raise_as_follower(fetched.high_watermark);
         let limits = self.view.limits();
-        self.is_behind_leader.store(limits.end.offset < fetched.high_watermark, Ordering::Release);
+        if !self.is_in_isr() {
+            self.catch_up().record(limits.end.offset, fetched.high_watermark);
+        }
         let log_start = fetched.log_start.min(limits.high_watermark.offset);
         if log_start <= limits.log_start {
             return Ok(None);

@@ -38,6 +38,7 @@ use klamm_log::{AppendError, AppendOrigin, BatchAppendInfo, Log, PartitionView};
 use klamm_protocol::ids::{PartitionIndex, TopicId};
 use klamm_protocol::records::ValidatedBatch;
 use klamm_protocol::time::MonoMs;
+use klamm_replication::follower::CatchUp;
 
 use crate::log_dir::DirState;
 use crate::log_dir::flusher::DirtyFlags;
@@ -187,8 +188,8 @@ pub struct Partition {
     is_sole_replica: AtomicBool,
     /// True if the metadata lists this replica in the ISR.
     is_in_isr: AtomicBool,
-    /// False if this follower had reached the high watermark in the leader's last response.
-    is_behind_leader: AtomicBool,
+    /// This follower's progress since it was last in the ISR.
+    catch_up: Mutex<CatchUp>,
     replication: Mutex<ReplicationState>,
     log: CombiningLock<Box<Log>, Work>,
     /// The log directory, which changes when the partition is moved.
@@ -231,7 +232,7 @@ impl Partition {
             is_leader: AtomicBool::new(false),
             is_sole_replica: AtomicBool::new(true),
             is_in_isr: AtomicBool::new(false),
-            is_behind_leader: AtomicBool::new(true),
+            catch_up: Mutex::default(),
             replication: Mutex::default(),
             log: CombiningLock::new(Box::new(log)),
             dir: ArcSwap::new(dir),

@@ -158,7 +158,9 @@ impl Partition {
         }
         self.leader_epoch.store(epoch.0, Ordering::Release);
         self.is_sole_replica.store(role.is_sole_replica(), Ordering::Release);
-        self.is_in_isr.store(role.assignment.isr.contains(&role.node), Ordering::Release);
+        if self.is_in_isr.swap(role.assignment.isr.contains(&role.node), Ordering::AcqRel) {
+            *self.catch_up() = Default::default();
+        }
         self.is_leader.store(role.is_leader(), Ordering::Release);
     }
 

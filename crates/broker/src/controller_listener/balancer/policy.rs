@@ -28,6 +28,8 @@ const SETTLE_MS: u64 = 120_000;
 /// How far a broker's bytes must be from the mean to cause moves. The planner then goes on to a smaller distance, and
 /// the gap between the two keeps replicas from moving back and forth.
 const TRIGGER_PERCENT: u8 = 20;
+/// How full a disk may get while a broker is down. Above this share of a disk cap, a broker copies no new replica.
+const REPAIR_DISK_PERCENT_MAX: u8 = 90;
 
 /// What the brokers report about their disks.
 #[derive(Default)]
@@ -147,11 +149,15 @@ impl Policy {
         if !self.is_balancing_bytes {
             bytes.trigger_percent = TRIGGER_PERCENT;
         }
-        let options = Options {
-            repair_only: brokers.iter().any(is_settling) || !down_with_replicas(image).is_empty(),
+        let mut options = Options {
+            repair_only: brokers.iter().any(is_settling),
             bytes: Some(bytes),
             ..Options::default()
         };
+        if !down_with_replicas(image).is_empty() {
+            options.repair_only = true;
+            options.disk_percent_max = REPAIR_DISK_PERCENT_MAX;
+        }
         let (partitions, running) = self.planner_partitions(image, sizes, settings);
         let mut plan = klamm_balance::plan(&brokers, &partitions, &options);
         let is_at_rest = plan.moves.is_empty() && running.is_empty();

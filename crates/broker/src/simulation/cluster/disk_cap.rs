@@ -136,3 +136,21 @@ fn the_metrics_show_a_follower_that_falls_behind_and_is_then_fenced() {
         assert_eq!(sample(&cluster.broker(1), r#"topic_fetched_records_total{topic="t"}"#), Some(0));
     });
 }
+
+#[test]
+fn records_that_a_replica_copies_keep_their_age() {
+    run(4, &[STATIC_QUORUM], async |cluster| {
+        let topic = cluster.start_with_topic(&NODES).await;
+        cluster.kill(3);
+        cluster.sleep(60_000).await;
+        // The records' timestamps are those of the start of the simulation.
+        cluster.fill(1, topic, 0, 3, 1_000).await;
+        cluster.settle().await;
+        let written_ms = [2, 3].map(|node| {
+            let topics = cluster.broker(node).topics.load_full();
+            let partition = topics.by_name(TOPIC).unwrap().replica(PartitionIndex(0)).unwrap();
+            partition.view.load().1.active().file().written_at().unwrap().0 - klamm_host::sim::WALL_START_MS
+        });
+        assert!(written_ms[0] > 60_000 && written_ms[1] == 0, "{written_ms:?}");
+    });
+}

@@ -5,6 +5,7 @@ use klamm_protocol::error_code::ErrorCode;
 
 use super::client::TOPIC;
 use super::{Cluster, STATIC_QUORUM, run};
+use crate::simulation::share::message;
 
 const RATE: u64 = 100_000;
 
@@ -167,5 +168,23 @@ fn a_partition_with_one_replica_accepts_writes_while_it_is_copied() {
         cluster.sleep(3_000).await;
         assert_eq!(cluster.partition_states(1, TOPIC)[0].isr.len(), 1);
         assert_eq!(cluster.produce(1, topic, "a").await, Some(ErrorCode::None));
+    });
+}
+
+#[test]
+fn cancelling_a_move_whose_target_was_changed_restores_the_original_replicas() {
+    run(7, &[STATIC_QUORUM], async |cluster| {
+        cluster.start_and_sync().await;
+        let topic = cluster.create_topic(TOPIC, &[&[1]]).await;
+        cluster.fill(1, topic, 0, 5, 50_000).await;
+        cluster.throttle("follower", "*", 0).await;
+        cluster.reassign(TOPIC, 0, &[2]).await;
+        cluster.reassign(TOPIC, 0, &[3]).await;
+        let cancel = message!(alter_partition_reassignments::AlterPartitionReassignmentsRequest {
+            timeout_ms = 4_000, topics [name = TOPIC.into(), partitions [replicas = None]]
+        });
+        cluster.send_request(1, &cancel).await.unwrap();
+        cluster.sleep(100).await;
+        assert_eq!(cluster.partition_states(1, TOPIC)[0].replicas, [klamm_protocol::ids::NodeId(1)]);
     });
 }
