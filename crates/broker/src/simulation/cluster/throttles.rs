@@ -188,3 +188,26 @@ fn cancelling_a_move_whose_target_was_changed_restores_the_original_replicas() {
         assert_eq!(cluster.partition_states(1, TOPIC)[0].replicas, [klamm_protocol::ids::NodeId(1)]);
     });
 }
+
+/// The burst arrives while the leader holds back the fetch that completes the earlier records. From then on the leader
+/// waits for the follower, which is far below the high watermark.
+#[test]
+fn a_burst_at_the_end_of_a_throttled_move_does_not_stall_producers() {
+    run(8, &[STATIC_QUORUM], async |cluster| {
+        cluster.start_and_sync().await;
+        let topic = cluster.create_topic(TOPIC, &[&[1]]).await;
+        cluster.fill(1, topic, 0, 2, 95_000).await;
+        cluster.throttle("leader", "*", RATE / 2).await;
+        cluster.throttle("follower", "*", RATE).await;
+        cluster.reassign(TOPIC, 0, &[1, 2]).await;
+        cluster
+            .wait_until("one batch is copied", async |cluster| cluster.replica_bytes(2, TOPIC, 0) > 0)
+            .await;
+        cluster.sleep(1_300).await;
+        cluster.fill(1, topic, 0, 20, 95_000).await;
+        for _ in 0..80 {
+            assert_eq!(cluster.produce(1, topic, "a").await, Some(ErrorCode::None));
+            cluster.sleep(100).await;
+        }
+    });
+}
