@@ -150,7 +150,7 @@ impl Log {
 
     /// Removes the segments that end at or below `offset`, which were chosen when the log had this `generation`.
     ///
-    /// Nothing is chosen anew. The log start offset stays where it is if the log has been truncated since then,
+    /// The log start offset stays where it is if the log has been truncated since then,
     /// or if `offset` is above the last stable offset. An active segment that has grown since then is kept.
     pub fn evict_below(&mut self, offset: Offset, generation: u64, now: WallMs) -> Result<Removal, LogError> {
         let limits = self.view.limits();

@@ -26,6 +26,8 @@ impl BalancerSettings {
 
 /// Returns the rate in bytes per second for replicas that are being added, or `None` if the balancer is disabled.
 pub(crate) fn balancer_rate(layers: &ConfigLayers) -> Option<u64> {
+    // This runs for every replica fetch, and checking for the key is cheaper than parsing its default.
+    layers.text("klamm.balance.enable")?;
     if layers.value("klamm.balance.enable") != Some(ConfigValue::Boolean(true)) {
         return None;
     }

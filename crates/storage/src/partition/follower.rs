@@ -69,19 +69,23 @@ impl Partition {
         }
         let storage_failure = |error: LogError| AppendFailure::from(AppendError::Storage(Arc::new(error)));
         let batches = complete_batches(&fetched.batches)?;
-        let active_before = self.view.load().1.active().clone();
-        let written_before = active_before.file().written_at().filter(|_| active_before.size_bytes() > 0);
+        // The active segment's base offset and write time, which only a replica that is catching up needs.
+        let active_before = self.is_catching_up().then(|| {
+            let (_, segments) = self.view.load();
+            let active = segments.active();
+            (active.base_offset(), active.file().written_at().filter(|_| active.size_bytes() > 0))
+        });
         let written = self.write(host, log, &batches, AppendOrigin::Replication);
         for result in written {
             result?;
         }
         // Copied records are not new. If they counted as new, a disk cap could not evict them, and would reject producers.
-        let newest_ms = batches.iter().map(|batch| batch.header.max_timestamp).max();
-        if let Some(newest_ms) = newest_ms.filter(|ms| *ms >= 0 && self.is_catching_up()) {
+        if let Some((base_before, written_before)) = active_before
+            && let Some(newest_ms @ 0..) = batches.iter().map(|batch| batch.header.max_timestamp).max()
+        {
             let written_at = WallMs(newest_ms).min(host.wall()).max(written_before.unwrap_or(WallMs(0)));
             let (_, segments) = self.view.load();
-            let touched =
-                segments.iter().rev().take_while(|it| it.base_offset() >= active_before.base_offset());
+            let touched = segments.iter().rev().take_while(|it| it.base_offset() >= base_before);
             touched.for_each(|segment| segment.file().record_write(written_at));
         }
         self.raise_as_follower(fetched.high_watermark);
