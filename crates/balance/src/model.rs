@@ -49,6 +49,27 @@ pub struct Disk {
     pub used_bytes: u64,
 }
 
+impl Disk {
+    /// Combines the figures of a broker's log directories. Returns `None` if there are none.
+    ///
+    /// Directories with the same figures share a volume. Every volume is treated as if it were the one with the least
+    /// free space, because the broker chooses the directory of a new replica.
+    #[must_use]
+    pub fn of_directories(directories: &[Self]) -> Option<Self> {
+        let mut volumes = directories.to_vec();
+        volumes.sort_by_key(|volume| {
+            (volume.capacity_bytes.saturating_sub(volume.used_bytes), volume.capacity_bytes)
+        });
+        volumes.dedup();
+        let fullest = volumes.first()?;
+        let count = volumes.len() as u64;
+        Some(Self {
+            capacity_bytes: fullest.capacity_bytes.saturating_mul(count),
+            used_bytes: fullest.used_bytes.saturating_mul(count),
+        })
+    }
+}
+
 /// A partition and its replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Partition {
@@ -212,5 +233,21 @@ impl fmt::Display for Cause {
             Self::TooFewBrokers => "too few brokers are available for its replication factor",
             Self::NoDiskSpace => "no available broker has enough disk space for it",
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_shared_volume_counts_once_and_the_fullest_volume_decides() {
+        let disk = |capacity_bytes, used_bytes| Disk { capacity_bytes, used_bytes };
+        assert_eq!(Disk::of_directories(&[]), None);
+        assert_eq!(Disk::of_directories(&[disk(100, 10), disk(100, 10)]), Some(disk(100, 10)));
+        assert_eq!(
+            Disk::of_directories(&[disk(100, 10), disk(100, 90), disk(100, 10)]),
+            Some(disk(200, 180))
+        );
     }
 }

@@ -190,18 +190,13 @@ async fn fetch_brokers(admin: &Admin) -> Result<BTreeMap<i32, BrokerState>> {
         .collect_ordered())
 }
 
-/// Treats every volume as if it were the fullest one, because the broker chooses the directory of a new
-/// replica. Directories that report the same figures share a volume.
 fn disk(dirs: &[LogDir]) -> Option<Disk> {
-    let figures =
-        |dir: &LogDir| Some((u64::try_from(dir.usable_bytes?).ok()?, u64::try_from(dir.total_bytes?).ok()?));
-    let volumes: BTreeSet<_> = dirs.iter().filter_map(figures).collect_ordered();
-    let (free, total) = *volumes.first()?;
-    let count = volumes.len() as u64;
-    Some(Disk {
-        capacity_bytes: total.saturating_mul(count),
-        used_bytes: total.saturating_sub(free).saturating_mul(count),
-    })
+    let space = |dir: &LogDir| {
+        let capacity_bytes = u64::try_from(dir.total_bytes?).ok()?;
+        let usable_bytes = u64::try_from(dir.usable_bytes?).ok()?;
+        Some(Disk { capacity_bytes, used_bytes: capacity_bytes.saturating_sub(usable_bytes) })
+    };
+    Disk::of_directories(&dirs.iter().filter_map(space).collect::<Vec<_>>())
 }
 
 /// Returns these settings of one broker.

@@ -1,7 +1,5 @@
 //! Requests the sizes of partitions and disks from the brokers.
 
-use std::collections::BTreeSet;
-
 use futures_util::future::join_all;
 use klamm_balance::Disk;
 use klamm_cluster::image::{BrokerRegistration, Endpoint, MetadataImage};
@@ -30,10 +28,11 @@ pub(super) async fn collect<H: Host>(
     for (broker, response) in brokers.into_iter().zip(responses) {
         let response = response
             .map_err(|reason| format!("broker {} does not report its disk use: {reason}", broker.id))?;
-        // Directories on the same volume report the same figures, which must count only once.
-        let mut volumes = BTreeSet::new();
+        let mut directories = Vec::new();
         for dir in response.results.iter().filter(|dir| dir.error_code == ErrorCode::None.code()) {
-            volumes.insert((dir.total_bytes.max(0).unsigned_abs(), dir.usable_bytes.max(0).unsigned_abs()));
+            let capacity_bytes = dir.total_bytes.max(0).unsigned_abs();
+            let used_bytes = capacity_bytes.saturating_sub(dir.usable_bytes.max(0).unsigned_abs());
+            directories.push(Disk { capacity_bytes, used_bytes });
             for topic in &dir.topics {
                 for partition in &topic.partitions {
                     let size = sizes
@@ -44,11 +43,8 @@ pub(super) async fn collect<H: Host>(
                 }
             }
         }
-        let mut disk = Disk { capacity_bytes: 0, used_bytes: 0 };
-        for (total, usable) in volumes {
-            disk.capacity_bytes = disk.capacity_bytes.saturating_add(total);
-            disk.used_bytes = disk.used_bytes.saturating_add(total.saturating_sub(usable));
-        }
+        // A broker without an online directory has no space.
+        let disk = Disk::of_directories(&directories).unwrap_or(Disk { capacity_bytes: 0, used_bytes: 0 });
         sizes.disks.insert(broker.id, disk);
     }
     Ok(sizes)
