@@ -3,9 +3,6 @@
 use klamm_log::disk::Disk;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{PartitionIndex, Uuid};
-use klamm_protocol::messages::alter_partition_reassignments::{
-    AlterPartitionReassignmentsRequest, ReassignablePartition, ReassignableTopic,
-};
 use klamm_protocol::messages::fetch::FetchRequest;
 
 use super::client::{TOPIC, fetch_by_id_request};
@@ -33,14 +30,6 @@ async fn produce(cluster: &mut Cluster, node: i32, topic: Uuid, numbers: std::op
             assert!(used_bytes <= CAP_BYTES / 100 * 105, "node {node} uses {used_bytes} bytes");
         }
     }
-}
-
-async fn reassign(cluster: &mut Cluster, replicas: &[i32]) {
-    let partitions = vec![ReassignablePartition { partition_index: 0, replicas: Some(replicas.to_vec()) }];
-    let topics = vec![ReassignableTopic { name: TOPIC.into(), partitions }];
-    let request = AlterPartitionReassignmentsRequest { topics, timeout_ms: 5_000, ..Default::default() };
-    let response = cluster.send_request(1, &request).await.expect("the request should get a response");
-    assert_eq!(response.responses[0].partitions[0].error_code, 0);
 }
 
 #[test]
@@ -85,7 +74,7 @@ fn a_replica_that_is_being_added_pauses_instead_of_causing_an_eviction() {
         add_ballast(&*cluster.machine(2).disk, "/data");
         produce(cluster, 1, topic, 0..RECORDS_TO_FILL).await;
         cluster.sleep(11_000).await;
-        reassign(cluster, &[1, 2]).await;
+        cluster.reassign(TOPIC, 0, &[1, 2]).await;
         cluster.sleep(10_000).await;
         let (start, end) = offsets(cluster, 2);
         assert!(start == 0 && (1..RECORDS_TO_FILL).contains(&end), "{start}..{end}");

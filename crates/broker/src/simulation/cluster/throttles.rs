@@ -146,6 +146,30 @@ fn producers_do_not_wait_for_a_replica_that_catches_up_and_joins() {
     }
 }
 
+/// An empty replica joins the ISR with its first fetch, while it still belongs to the fetcher for catching up.
+#[test]
+fn producers_do_not_wait_while_a_replica_in_the_isr_changes_fetchers() {
+    for delay_ms in [0, 150, 300, 450] {
+        run(8, &[STATIC_QUORUM], async |cluster| {
+            cluster.start_and_sync().await;
+            cluster.create_topic("idle", &[&[1, 3]]).await;
+            let topic = cluster.create_topic(TOPIC, &[&[1, 2]]).await;
+            cluster.sleep(1_000 + delay_ms).await;
+            cluster.reassign(TOPIC, 0, &[1, 2, 3]).await;
+            let has_joined =
+                async |cluster: &mut Cluster| cluster.partition_states(1, TOPIC)[0].isr.len() == 3;
+            cluster.wait_until("the replica joins the ISR", has_joined).await;
+            for _ in 0..20 {
+                let sent_at = cluster.client.mono();
+                assert_eq!(cluster.produce(1, topic, "a").await, Some(ErrorCode::None));
+                let latency_ms = cluster.client.mono().since_ms(sent_at);
+                assert!(latency_ms < 100, "after a delay of {delay_ms} ms: {latency_ms} ms");
+                cluster.sleep(40).await;
+            }
+        });
+    }
+}
+
 #[test]
 fn a_reassignment_cannot_name_a_cordoned_broker() {
     run(5, &[STATIC_QUORUM], async |cluster| {
