@@ -32,6 +32,7 @@ mod reclaiming_space;
 mod recreated_topics;
 mod retention;
 mod share;
+mod shutdown;
 mod transaction_versions;
 mod transactional_client;
 mod transactions;

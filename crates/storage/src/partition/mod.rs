@@ -423,17 +423,23 @@ impl Partition {
         job: impl FnOnce(&mut Log) -> T + Send + 'static,
     ) -> Option<T> {
         let mut log = self.take_log(host).await?;
-        let guard = PanicGuard(self);
-        let (log, result) = host
-            .offload(Pool::Flush, move || {
+        let (sender, receiver) = tokio::sync::oneshot::channel();
+        let partition = self.clone();
+        let task_host = host.clone();
+        // A task of its own holds the log. If the caller did, and was cancelled, the log would never be released.
+        host.spawn("blocking job", async move {
+            let guard = PanicGuard(&partition);
+            let work = move || {
                 let result = job(&mut log);
                 (log, result)
-            })
-            .await;
-        self.after_job();
-        drop(guard);
-        self.drain_and_release(host, log);
-        Some(result)
+            };
+            let (log, result) = task_host.offload(Pool::Flush, work).await;
+            partition.after_job();
+            drop(guard);
+            partition.drain_and_release(&task_host, log);
+            let _ = sender.send(result);
+        });
+        receiver.await.ok()
     }
 
     /// Closes the partition and returns its log, or `None` if it was already closed. Pending work fails.
