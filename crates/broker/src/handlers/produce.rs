@@ -26,6 +26,7 @@
 //! | `OUT_OF_ORDER_SEQUENCE_NUMBER`, `INVALID_PRODUCER_EPOCH` | An idempotence check failed (KIP-98). |
 //! | `KAFKA_STORAGE_ERROR` | The log directory failed, is full, or is at its cap. |
 
+mod first_batches;
 mod growth;
 mod transactional;
 
@@ -61,6 +62,7 @@ use klamm_storage::partition::registry::{PartitionUnavailable, Topic};
 use klamm_storage::partition::waker::{Completion, ProduceWaker};
 use klamm_storage::partition::{AppendFailure, AppendGroup, AppendOutcome, AppendResult, Partition, Ticket};
 
+use first_batches::{IdempotentBatch, RejectedFirstBatches};
 use growth::{FREE_GROWTH_BYTES, RecompressionGrowth};
 pub(crate) use transactional::UnverifiedProduce;
 use transactional::may_begin;
@@ -99,6 +101,8 @@ pub(crate) struct ProduceGroup {
     growth_bytes: usize,
     /// Whether part of an acks=0 request was rejected. The connection closes once the rest is in the log.
     has_unacknowledged_failure: bool,
+    /// Unlike the other fields, this outlives the group's append.
+    rejected_first_batches: RejectedFirstBatches,
     /// A log directory whose eviction the connection must wait for before it handles more requests.
     pub(crate) dir_awaiting_eviction: Option<Arc<DirState>>,
 }
@@ -211,7 +215,11 @@ fn try_collect<H: Host>(
         let mut partition_responses = Vec::with_capacity(data.partition_data.len());
         for (partition_position, partition_data) in data.partition_data.into_iter().enumerate() {
             let mut response = failed(partition_data.index, ErrorCode::None);
-            match topic {
+            let idempotent = IdempotentBatch::of((&data.name, data.topic_id), &partition_data, slot);
+            let order = idempotent
+                .as_ref()
+                .map_or(Ok(()), |it| group.rejected_first_batches.check(it, || broker.host.mono()));
+            match topic.and_then(|topic| order.map(|()| topic)) {
                 Err(error) => response.error_code = error.code(),
                 Ok(_) if !is_offloaded && group.growth_bytes > FREE_GROWTH_BYTES => {
                     group.entries.truncate(first_entry);
@@ -251,7 +259,14 @@ fn try_collect<H: Host>(
                     }
                 }
             }
-            has_failed |= response.error_code != ErrorCode::None.code();
+            if response.error_code != ErrorCode::None.code() {
+                has_failed = true;
+                if let Some(batch) = &idempotent {
+                    group
+                        .rejected_first_batches
+                        .record(batch, ErrorCode::of(response.error_code), || broker.host.mono());
+                }
+            }
             partition_responses.push(response);
         }
         responses.push(TopicProduceResponse {

@@ -19,6 +19,7 @@ mod disk_cap;
 mod durability;
 mod exactly_once;
 mod failed_flushes;
+mod first_batches;
 mod full_disk;
 mod group_versions;
 mod groups;
