@@ -5,7 +5,7 @@
 //! needs the slot (see [`crate::connections`]).
 
 use std::io::ErrorKind;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -108,7 +108,7 @@ impl HttpPort {
         }
         let socket = socket.map_err(listen_error)?;
         Ok(Self {
-            address: socket.local_addr().map_err(listen_error)?,
+            address: shown_address(host, socket.local_addr().map_err(listen_error)?),
             socket: Some(socket),
             settings: settings.clone(),
             routes: watch::Sender::default(),
@@ -139,7 +139,7 @@ impl HttpPort {
             listening => listening,
         };
         let listener = listener.map_err(listen_error)?;
-        self.address = listener.local_addr().map_err(listen_error)?;
+        self.address = shown_address(&self.host, listener.local_addr().map_err(listen_error)?);
         tokio::spawn(accept(listener, self.routes.subscribe(), self.settings.clone(), self.limits));
         Ok(self.address)
     }
@@ -233,6 +233,13 @@ async fn serve_http(stream: impl AsyncRead + AsyncWrite + Unpin, client: Client)
 }
 
 async fn bind(host: &str, port: u16) -> std::io::Result<TcpSocket> {
+    if host.is_empty() {
+        match bind_dual_stack(port) {
+            // The machine has no IPv6.
+            Err(error) if !is_address_in_use(&error) => {}
+            result => return result,
+        }
+    }
     let host = if host.is_empty() { "0.0.0.0" } else { host };
     let mut failure = ErrorKind::NotFound.into();
     for address in tokio::net::lookup_host((host, port)).await? {
@@ -244,6 +251,19 @@ async fn bind(host: &str, port: u16) -> std::io::Result<TcpSocket> {
         }
     }
     Err(failure)
+}
+
+fn bind_dual_stack(port: u16) -> std::io::Result<TcpSocket> {
+    let socket = TcpSocket::new_v6()?;
+    rustix::net::sockopt::set_ipv6_v6only(&socket, false)?;
+    socket.set_reuseaddr(true)?;
+    socket.bind((Ipv6Addr::UNSPECIFIED, port).into())?;
+    Ok(socket)
+}
+
+/// Returns the address to show for a socket. A port on all interfaces has the same one with and without IPv6.
+fn shown_address(host: &str, bound: SocketAddr) -> SocketAddr {
+    if host.is_empty() { (Ipv4Addr::UNSPECIFIED, bound.port()).into() } else { bound }
 }
 
 fn is_address_in_use(error: &std::io::Error) -> bool {
