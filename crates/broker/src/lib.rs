@@ -24,12 +24,14 @@ mod transactions;
 
 pub use klamm_host as host;
 pub use kraft::observed::ObservedCluster;
-pub use node::boot::{QuorumRecovery, RecoveryError, StartError, StartupProgress, new_cluster_id};
+pub use node::boot::{
+    Formatting, QuorumRecovery, RecoveryError, StartError, StartupProgress, new_cluster_id,
+};
 pub use node::http;
 pub use node::in_process::{MonitorConnector, RegistryConnector, UserConnector};
 pub use node::server::{
-    BrokerServer, BrokerStatus, ControllerServer, check_security, debug_bundle_from_files, observe,
-    plan_quorum_recovery,
+    BrokerServer, BrokerStatus, ControllerServer, Health, check_security, debug_bundle_from_files,
+    format_directories, observe, plan_quorum_recovery,
 };
 #[cfg(feature = "sim")]
 pub use node::simulated_server::SimulatedBroker;

@@ -12,11 +12,13 @@ mod logging;
 mod manual;
 mod memory;
 mod notify;
+mod probe;
 mod process;
 mod quorum;
 mod registry;
 mod secure;
 mod serve;
+mod storage_tool;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -52,6 +54,8 @@ enum Command {
     /// Collect diagnostics for a support request.
     #[command(subcommand)]
     Debug(debug::DebugCommand),
+    /// Check the health of the node in this container. Exits with 0 if it is ready.
+    Probe(probe::ProbeArgs),
     /// Install kafka-topics.sh and Kafka's other tools in a directory, as symlinks to this binary.
     Links { directory: PathBuf },
     /// Print a shell completion script, for example: source <(klamm completion bash)
@@ -94,27 +98,30 @@ fn main() -> ExitCode {
     if let Some(code) = klamm_commands::kafka::run(std::env::args_os().collect()) {
         return code;
     }
-    let cli = Cli::parse_from(move_leading_options(std::env::args_os().collect()));
-    let outcome = match cli.command {
+    let is_storage_tool =
+        std::env::args_os().next().is_some_and(|program| storage_tool::is_invoked_as(&program));
+    let outcome = if is_storage_tool { storage_tool::run() } else { run_command() };
+    outcome.unwrap_or_else(|error| {
+        eprintln!("klamm: {}", klamm_commands::format_error(&error));
+        ExitCode::FAILURE
+    })
+}
+
+fn run_command() -> anyhow::Result<ExitCode> {
+    match Cli::parse_from(move_leading_options(std::env::args_os().collect())).command {
         Command::Serve(args) => serve::run(args),
         Command::Config(command) => configuration::run(command),
         Command::Console(args) => console::run(args),
         Command::Registry(args) => registry::run(args),
         Command::Quorum(command) => quorum::run(command),
         Command::Debug(command) => debug::run(command),
+        Command::Probe(args) => probe::run(&args),
         Command::Links { directory } => {
             klamm_commands::kafka::create_links(&directory).map(|()| ExitCode::SUCCESS)
         }
         Command::Client(command) => Ok(command.run()),
         Command::Completion { shell } => Ok(manual::completion(Cli::command(), shell)),
         Command::Man { directory } => manual::pages(Cli::command(), &directory),
-    };
-    match outcome {
-        Ok(code) => code,
-        Err(error) => {
-            eprintln!("klamm: {}", klamm_commands::format_error(&error));
-            ExitCode::FAILURE
-        }
     }
 }
 

@@ -10,7 +10,9 @@ use std::time::Instant;
 
 use anyhow::Context as _;
 use clap::Args;
-use klamm_broker::config::{self, BrokerConfig, HostPort, KeyFetcher, Listener, SecurityProtocol};
+use klamm_broker::config::{
+    self, BrokerConfig, HostPort, Image, KeyFetcher, Listener, SecurityProtocol, Sources,
+};
 use klamm_broker::host::{Host as _, RealHost};
 use klamm_broker::{BrokerServer, ControllerServer, StartError, StartupProgress, http};
 use klamm_client::Properties;
@@ -22,10 +24,14 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use crate::banner::Banner;
 use crate::http_auth::HttpAuth;
 use crate::logging::{self, LogFormat};
+use crate::probe::{self, ProbeSocket};
 use crate::process::{is_hangup_ignored, raise_open_files_limit, shutdown_signal};
 use crate::secure::SecureSetup;
 use crate::{configuration, console, debug, dev_cluster, notify, registry};
 use klamm_http::HttpPort;
+
+/// Testcontainers and similar tools wait for one of these two phrases from Kafka's log.
+const STARTED_LINE: &str = "Transitioning from RECOVERY to RUNNING. Kafka Server started.\n";
 
 /// Options of `klamm serve`.
 #[derive(Args)]
@@ -66,7 +72,9 @@ pub fn run(args: ServeArgs) -> anyhow::Result<ExitCode> {
     if args.dev_cluster.is_some() {
         dev_cluster::check(&configuration::sources(None, &args.set)?.merge()?.0)?;
     }
-    let (mut config, mut secure) = load_config(&args)?;
+    let sources = configuration::sources(args.config.as_deref(), &args.set)?;
+    let image = sources.image();
+    let (mut config, mut secure) = load_config(&args, sources)?;
     if let Some(secure) = &mut secure {
         secure.prepare(&mut config)?;
     }
@@ -81,12 +89,13 @@ pub fn run(args: ServeArgs) -> anyhow::Result<ExitCode> {
         .thread_name("klamm")
         .build()
         .context("cannot start the worker threads")?;
-    runtime.block_on(serve(config, secure, started))
+    runtime.block_on(serve(config, secure, image, started))
 }
 
 async fn serve(
     config: BrokerConfig,
     secure: Option<SecureSetup>,
+    image: Option<Image>,
     started: Instant,
 ) -> anyhow::Result<ExitCode> {
     // The handlers are installed first, so that signals received during startup are not lost.
@@ -106,25 +115,27 @@ async fn serve(
         ),
         None => None,
     };
-    let is_multi_node = config.controller_quorum.is_some();
+    let may_wait_at_startup = config.controller_quorum.is_some() || config.awaits_own_address;
     let progress = StartupProgress::default();
-    if is_multi_node && let Some(port) = &mut http_port {
+    if may_wait_at_startup && let Some(port) = &mut http_port {
         let progress = progress.clone();
         port.serve(http::starting_router(move || progress.text())).await?;
     }
     if !config.is_broker {
-        return serve_controller(&config, http_port, &progress, [terminate, interrupt], started).await;
+        return serve_controller(&config, http_port, &progress, image, [terminate, interrupt], started).await;
     }
+    let probes = ProbeSocket::bind_in(image);
     let registry = registry::PreparedRegistry::from_config(&config, &http_auth.port_settings).await?;
     let log_dirs = config.log_dirs.iter().map(|dir| absolute(dir)).collect::<Vec<_>>();
     let is_plaintext = config.protocols[&config.listeners[0].name] == SecurityProtocol::Plaintext;
     let listeners = config.listeners.clone();
+    let start = BrokerServer::start(RealHost::new(), config, &progress);
     let server = tokio::select! { biased;
-        server = BrokerServer::start(RealHost::new(), config, &progress) => {
+        server = probes.respond_during(start, || probe::starting(&progress.text())) => {
             server.map_err(|error| suggest_free_port(error, &listeners))?
         }
         // Abandoning startup here is safe: it leaves the same state as a killed process.
-        () = shutdown_signal(&mut terminate, &mut interrupt), if is_multi_node => {
+        () = shutdown_signal(&mut terminate, &mut interrupt), if may_wait_at_startup => {
             anyhow::bail!("stopped before joining the cluster")
         }
     };
@@ -170,10 +181,7 @@ async fn serve(
         durability: server.durability(),
         start_ms: started.elapsed().as_millis(),
     };
-    // Standard output may be closed. The broker keeps running regardless.
-    let _ = std::io::stdout().write_all(banner.render().as_bytes());
-    let _ = std::io::stdout().flush();
-    notify::report(notify::State::Ready);
+    announce(&banner.render(), image);
     loop {
         tokio::select! {
             _ = terminate.recv() => tracing::info!("SIGTERM: stopping"),
@@ -193,7 +201,9 @@ async fn serve(
                 tracing::warn!("SIGQUIT: thread dumps are not supported; ignoring the signal");
                 continue;
             }
-            reason = server.fatal_error() => anyhow::bail!("{reason}; check the disk, then restart the node"),
+            reason = probes.respond_during(server.fatal_error(), || server.status().health()) => {
+                anyhow::bail!("{reason}; check the disk, then restart the node")
+            }
         }
         break;
     }
@@ -207,11 +217,14 @@ async fn serve_controller(
     config: &BrokerConfig,
     http_port: Option<HttpPort>,
     progress: &StartupProgress,
+    image: Option<Image>,
     [mut terminate, mut interrupt]: [Signal; 2],
     started: Instant,
 ) -> anyhow::Result<ExitCode> {
+    let probes = ProbeSocket::bind_in(image);
+    let start = ControllerServer::start(config, progress);
     let server = tokio::select! { biased;
-        server = ControllerServer::start(config, progress) => server?,
+        server = probes.respond_during(start, || probe::starting(&progress.text())) => server?,
         () = shutdown_signal(&mut terminate, &mut interrupt) => anyhow::bail!("stopped before joining the cluster"),
     };
     let http = match http_port {
@@ -231,20 +244,28 @@ async fn serve_controller(
         started.elapsed().as_millis(),
         absolute(&config.metadata_log_dir),
     );
-    // Standard output may be closed. The controller keeps running regardless.
-    let _ = std::io::stdout().write_all(text.as_bytes());
-    let _ = std::io::stdout().flush();
-    notify::report(notify::State::Ready);
+    announce(&text, image);
     tokio::select! {
         () = shutdown_signal(&mut terminate, &mut interrupt) => {}
-        reason = server.fatal_error() => anyhow::bail!("{reason}"),
+        reason = probes.respond_during(server.fatal_error(), || server.health()) => anyhow::bail!("{reason}"),
     }
     notify::report(notify::State::Stopping);
     Ok(if server.stop().await { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn load_config(args: &ServeArgs) -> anyhow::Result<(BrokerConfig, Option<SecureSetup>)> {
-    let mut sources = configuration::sources(args.config.as_deref(), &args.set)?;
+/// Reports that the node serves, on standard output and to systemd.
+fn announce(banner: &str, image: Option<Image>) {
+    let started_line = if image == Some(Image::DropIn) { STARTED_LINE } else { "" };
+    // Standard output may be closed. The node keeps running regardless.
+    let _ = std::io::stdout().write_all(format!("{banner}{started_line}").as_bytes());
+    let _ = std::io::stdout().flush();
+    notify::report(notify::State::Ready);
+}
+
+fn load_config(
+    args: &ServeArgs,
+    mut sources: Sources,
+) -> anyhow::Result<(BrokerConfig, Option<SecureSetup>)> {
     let secure = args.secure.as_deref().map(|dir| SecureSetup::configure(dir, &mut sources)).transpose()?;
     let config::LoadedConfig { mut config, warnings } = configuration::load(&sources)?;
     for warning in &warnings {

@@ -7,7 +7,6 @@
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
 use klamm_cluster::config::{ConfigLayers, validate_log_times};
-use klamm_cluster::controller::ScramChange;
 use klamm_protocol::ids::NodeId;
 use klamm_protocol::ordered::CollectOrdered;
 
@@ -25,6 +24,7 @@ use super::{
     },
     reader::ConfigReader,
     sources::RawSetting,
+    users::BootstrapUsers,
 };
 
 /// The configuration with which the broker started.
@@ -67,6 +67,8 @@ pub struct BrokerConfig {
     pub bootstrap_users: BootstrapUsers,
     /// `inter.broker.listener.name`, or the listener that is used if it is not set.
     pub inter_broker_listener_name: String,
+    /// `klamm.await.own.address`.
+    pub awaits_own_address: bool,
     /// `klamm.http.listener`, or `None` if HTTP is disabled.
     pub http_listener: Option<HostPort>,
     /// True if the HTTP address was not configured. Another port may then be used if the default one is
@@ -120,17 +122,6 @@ pub struct BrokerConfig {
     pub share_coordinator_state_topic: InternalTopicConfig,
     /// The static configuration as text. Dynamic layers are added at run time.
     pub layers: ConfigLayers,
-}
-
-/// SCRAM users that are created at startup, because until they exist no client can authenticate to create
-/// them.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct BootstrapUsers {
-    /// Written together with the records that bootstrap a new cluster.
-    pub for_new_cluster: Vec<ScramChange>,
-    /// Written by a standalone node that does not have this user yet. If the flag is true, it also overwrites
-    /// an existing user.
-    pub admin: Option<(ScramChange, bool)>,
 }
 
 /// When the CRCs of already verified batches are checked again before the batches are sent.
@@ -240,6 +231,7 @@ impl BrokerConfig {
             is_broker: role != NodeRole::Controller,
             listeners,
             controller_listeners,
+            awaits_own_address: reader.flag("klamm.await.own.address"),
             http_listener: http_listener(&reader)?,
             is_http_listener_default: !reader.is_set("klamm.http.listener"),
             broker_session_timeout_ms: u64::try_from(reader.long("broker.session.timeout.ms")).unwrap_or(0),

@@ -5,7 +5,7 @@
 //! Kafka key that has no effect in Klamm also causes a warning, unless ignoring it would weaken safety. In
 //! that case startup fails.
 
-use std::{collections::BTreeMap, fmt, path::PathBuf};
+use std::{collections::BTreeMap, fmt};
 
 use klamm_cluster::config::{
     ConfigError, Definition, Support, broker_definition, broker_definitions, is_listener_security_override,
@@ -14,10 +14,11 @@ use klamm_cluster::config::{
 
 use super::{
     broker::BrokerConfig,
+    image,
     listeners::SecurityProtocol,
     providers,
     secrets::{is_stray_continuation, redact_embedded},
-    sources::{Origin, RawSetting, SourceError, Sources},
+    sources::{Origin, RawSetting, SourceError, Sources, env_var_to_key, key_to_env_var},
 };
 
 const UNKNOWN_KEY_WARNING: &str = "is not a known key and has no effect";
@@ -67,9 +68,21 @@ pub enum ConfigProblems {
 /// listeners that bind all interfaces.
 pub fn load(sources: &Sources, host_name: Option<&str>) -> Result<LoadedConfig, ConfigProblems> {
     let (mut settings, mut warnings) = sources.merge()?;
+    if sources.image().is_some() {
+        image::remove_variables(&mut settings);
+    }
     let mut problems = providers::resolve(&mut settings, sources);
+    let mut extras = image::Extras::default();
+    if let Some(image) = sources.image()
+        && problems.is_empty()
+    {
+        match image::adapt(image, sources, &mut settings, &mut warnings) {
+            Ok(adapted) => extras = adapted,
+            Err(problem) => problems.push(problem),
+        }
+    }
     if problems.is_empty() {
-        problems = validate_keys(&settings, &mut warnings);
+        problems = validate_keys(&settings, sources.image().is_some(), &mut warnings);
     }
     if problems.is_empty() {
         match BrokerConfig::build(&settings, host_name) {
@@ -77,9 +90,10 @@ pub fn load(sources: &Sources, host_name: Option<&str>) -> Result<LoadedConfig, 
                 warnings.extend(build_warnings);
                 problems = check_security_settings(&config, &settings, &mut warnings);
                 config.java_properties = sources.java_properties();
-                config.jaas_file = jaas_file(&config.java_properties);
+                config.jaas_file = sources.jaas_file().or(extras.jaas_file);
+                config.bootstrap_users.from_variables = extras.scram_users;
                 match sources.cluster_id() {
-                    Ok(id) => config.cluster_id = id,
+                    Ok(id) => config.cluster_id = id.or(extras.cluster_id),
                     Err(warning) => warnings.push(warning),
                 }
                 if problems.is_empty() {
@@ -97,20 +111,25 @@ pub fn load(sources: &Sources, host_name: Option<&str>) -> Result<LoadedConfig, 
     Err(ConfigProblems::Values(problems.into_iter().map(to_problem).collect()))
 }
 
-/// Returns the JAAS file that a JVM would read.
-fn jaas_file(java_properties: &BTreeMap<String, String>) -> Option<PathBuf> {
-    let path = java_properties.get("java.security.auth.login.config")?.trim_start_matches('=');
-    Some(path.strip_prefix("file:").unwrap_or(path).into())
-}
-
 /// Validates each key individually. Returns (key, problem) pairs.
 fn validate_keys(
     settings: &BTreeMap<String, RawSetting>,
+    is_in_image: bool,
     warnings: &mut Vec<String>,
 ) -> Vec<(String, String)> {
     let mut problems = Vec::new();
     for (key, setting) in settings {
         let origin = &setting.origin;
+        if let Origin::Environment(variable) = origin
+            && is_in_image
+            && broker_definition(key).is_none()
+            && let Some(nearest) = nearest_image_variable(variable, key)
+        {
+            warnings.push(format!(
+                "{variable} is not a known variable and has no effect; did you mean {nearest}?"
+            ));
+            continue;
+        }
         match validate_key(key, setting) {
             Ok(None) => {}
             Ok(Some(warning))
@@ -239,7 +258,7 @@ fn origin_label(settings: &BTreeMap<String, RawSetting>, key: &str) -> String {
 fn validate_key(key: &str, setting: &RawSetting) -> Result<Option<String>, String> {
     let Some(definition) = broker_definition(key) else {
         // Keys with this prefix are client properties for other clusters. The console validates them.
-        return Ok((!key.starts_with("klamm.cluster.")).then(|| unknown_key_warning(key)));
+        return Ok((!key.starts_with("klamm.cluster.")).then(|| unknown_key_warning(key, &setting.origin)));
     };
     parse_value(definition, &setting.value)
         .map_err(|error| invalid_value_message(definition, &setting.value, &error))?;
@@ -274,7 +293,16 @@ fn is_empty_or_default(definition: &Definition, text: &str) -> bool {
     text.is_empty() || definition.default.is_some_and(|default| default.eq_ignore_ascii_case(text))
 }
 
-fn unknown_key_warning(key: &str) -> String {
+/// Returns the variable of a container image that `variable` resembles, unless a setting is more similar.
+fn nearest_image_variable(variable: &str, key: &str) -> Option<&'static str> {
+    let keys: Vec<String> = image::VARIABLE_NAMES.iter().filter_map(|name| env_var_to_key(name)).collect();
+    let known =
+        broker_definitions().iter().map(|definition| definition.name).chain(keys.iter().map(String::as_str));
+    let nearest = key_to_env_var(nearest_key(key, known)?, "KAFKA_");
+    image::VARIABLE_NAMES.into_iter().find(|name| *name == nearest && *name != variable)
+}
+
+fn unknown_key_warning(key: &str, origin: &Origin) -> String {
     if let Some(topic) = topic_definitions().get(key) {
         return match topic.synonyms.first() {
             Some(broker) => {
@@ -288,10 +316,12 @@ fn unknown_key_warning(key: &str) -> String {
         };
     }
     let known = broker_definitions().iter().map(|definition| definition.name);
-    match nearest_key(key, known) {
-        Some(nearest) => format!("is not a known key and has no effect; did you mean {nearest}?"),
-        None => UNKNOWN_KEY_WARNING.to_owned(),
-    }
+    let Some(nearest) = nearest_key(key, known) else { return UNKNOWN_KEY_WARNING.to_owned() };
+    let nearest = match origin {
+        Origin::Environment(variable) => key_to_env_var(nearest, variable),
+        _ => nearest.to_owned(),
+    };
+    format!("{UNKNOWN_KEY_WARNING}; did you mean {nearest}?")
 }
 
 fn invalid_value_message(definition: &Definition, text: &str, error: &ConfigError) -> String {

@@ -10,6 +10,7 @@
 mod balancer;
 mod broker;
 mod consistency;
+mod image;
 mod key_fetcher;
 mod listeners;
 mod load;
@@ -20,6 +21,7 @@ mod quorum;
 mod reader;
 pub(crate) mod secrets;
 mod sources;
+mod users;
 
 #[cfg(test)]
 mod page;
@@ -30,12 +32,16 @@ pub use klamm_protocol::properties::{MalformedEscape, Property, decode_text, par
 pub(crate) use providers::placeholders;
 
 pub use self::{
-    broker::{BootstrapUsers, BrokerConfig, FetchCheckCrcs, InternalTopicConfig},
+    broker::{BrokerConfig, FetchCheckCrcs, InternalTopicConfig},
     key_fetcher::KeyFetcher,
     listeners::{HostPort, Listener, SecurityProtocol},
     load::{ConfigProblem, ConfigProblems, LoadedConfig, load},
     metadata_log::MetadataLogLimits,
     quorum::{ControllerQuorum, VoterConfig},
     secrets::is_secret,
-    sources::{FileReader, Origin, RawSetting, SourceError, Sources, env_var_to_key, is_cluster_id},
+    sources::{
+        FileReader, Image, Origin, RawSetting, SourceError, Sources, env_var_to_key, is_cluster_id,
+        is_free_form_cluster_id,
+    },
+    users::{BootstrapUsers, PasswordUser},
 };

@@ -96,20 +96,21 @@ pub(super) enum NodeRole {
     Standalone,
     /// A broker whose controllers are other nodes.
     Broker,
-    /// A broker that is also one of several controllers.
+    /// A broker that is also a controller to which other nodes connect.
     Combined,
     /// A dedicated controller.
     Controller,
 }
 
-/// Determines the role from `process.roles` and from whether the configuration lists several controllers.
+/// Determines the role from `process.roles`, from whether the configuration lists several controllers, and from
+/// `klamm.standalone`.
 pub(super) fn node_role(reader: &ConfigReader<'_>) -> Result<NodeRole, Problem> {
     let roles = reader.list("process.roles").unwrap_or_default();
     let has_role = |role: &str| roles.iter().any(|given| given == role);
     let has_others = [VOTERS, SERVERS].iter().any(|key| reader.list(key).unwrap_or_default().len() > 1);
     match (has_role("broker"), has_role("controller")) {
         (true, false) => Ok(NodeRole::Broker),
-        (true, true) if has_others => Ok(NodeRole::Combined),
+        (true, true) if has_others || !reader.flag("klamm.standalone") => Ok(NodeRole::Combined),
         (true, true) => Ok(NodeRole::Standalone),
         (false, true) => Ok(NodeRole::Controller),
         (false, false) => Err((

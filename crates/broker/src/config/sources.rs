@@ -3,15 +3,35 @@
 //!
 //! This module treats keys as plain names. `load` checks whether a key exists and whether its value is valid.
 
-use std::{collections::BTreeMap, fmt};
+use std::{collections::BTreeMap, fmt, path::PathBuf};
 
-use klamm_cluster::config::broker_synonyms;
+use klamm_cluster::config::{broker_definition, broker_synonyms};
 use klamm_protocol::ids::Uuid;
 
 use klamm_protocol::properties::{MalformedEscape, parse_properties};
 
 /// The prefix of the environment variables from which Bitnami's image takes settings.
 const BITNAMI_PREFIX: &str = "KAFKA_CFG_";
+
+/// The settings for which Bitnami's image also reads the plain `KAFKA_` variable, and prefers it.
+const BITNAMI_ALIASED_KEYS: [&str; 7] = [
+    "advertised.listeners",
+    "inter.broker.listener.name",
+    "listener.security.protocol.map",
+    "listeners",
+    "log.dirs",
+    "node.id",
+    "process.roles",
+];
+
+/// One of Klamm's container images, which name themselves in the variable `KLAMM_IMAGE`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Image {
+    /// `klamm`, which contains only the binary and has its defaults in a file.
+    Slim,
+    /// `klamm-kafka`, which has the defaults and the entry points of Apache's, Confluent's and Bitnami's images.
+    DropIn,
+}
 
 /// Where a value was set.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,6 +47,8 @@ pub enum Origin {
     Environment(String),
     /// With `--set`.
     CommandLine,
+    /// It is a default of the container image.
+    Image,
 }
 
 impl fmt::Display for Origin {
@@ -35,6 +57,7 @@ impl fmt::Display for Origin {
             Self::File { name, line } => write!(f, "{name}:{line}"),
             Self::Environment(variable) => f.write_str(variable),
             Self::CommandLine => f.write_str("--set"),
+            Self::Image => f.write_str("the image's default"),
         }
     }
 }
@@ -86,7 +109,33 @@ pub fn is_cluster_id(text: &str) -> bool {
     Uuid::parse(text).is_ok()
 }
 
+/// Returns true if `text` can serve as a cluster id, although it may not have the usual format. Kafka's tools accept any text.
+pub fn is_free_form_cluster_id(text: &str) -> bool {
+    (1..=128).contains(&text.len()) && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.+/=".contains(c))
+}
+
 impl Sources {
+    /// Returns the container image in which this process runs, if any.
+    #[must_use]
+    pub fn image(&self) -> Option<Image> {
+        match self.variable("KLAMM_IMAGE")? {
+            "klamm" => Some(Image::Slim),
+            "klamm-kafka" => Some(Image::DropIn),
+            _ => None,
+        }
+    }
+
+    pub(super) fn has_bitnami_variables(&self) -> bool {
+        self.environment.iter().any(|(name, _)| name.starts_with(BITNAMI_PREFIX))
+    }
+
+    /// Returns the JAAS file that a JVM would read.
+    pub(super) fn jaas_file(&self) -> Option<PathBuf> {
+        let properties = self.java_properties();
+        let path = properties.get("java.security.auth.login.config")?.trim_start_matches('=');
+        Some(path.strip_prefix("file:").unwrap_or(path).into())
+    }
+
     pub(super) fn variable(&self, name: &str) -> Option<&str> {
         self.environment.iter().find(|(variable, _)| variable == name).map(|(_, value)| value.as_str())
     }
@@ -109,21 +158,25 @@ impl Sources {
     /// Returns the cluster id with which Kafka's or Bitnami's container images would format a directory. An
     /// invalid id is only a warning, because other software uses `CLUSTER_ID` for its own purposes.
     pub(super) fn cluster_id(&self) -> Result<Option<String>, String> {
-        let is_bitnami = self.environment.iter().any(|(name, _)| name.starts_with(BITNAMI_PREFIX));
-        let bitnami_variables =
-            ["KAFKA_CLUSTER_ID", "KAFKA_KRAFT_CLUSTER_ID"].into_iter().filter(|_| is_bitnami);
+        let bitnami_variables = ["KAFKA_CLUSTER_ID", "KAFKA_KRAFT_CLUSTER_ID"]
+            .into_iter()
+            .filter(|_| self.has_bitnami_variables());
         let configured = ["CLUSTER_ID"]
             .into_iter()
             .chain(bitnami_variables)
             .find_map(|name| self.variable(name))
             .map(str::trim);
         match configured.filter(|id| !id.is_empty()) {
-            Some(id) if !is_cluster_id(id) => Err(format!(
+            Some(id) if !self.accepts_cluster_id(id) => Err(format!(
                 "CLUSTER_ID: {id:?} is not a valid cluster id and has no effect; a cluster id has 22 \
                  characters, like the output of kafka-storage.sh random-uuid"
             )),
             id => Ok(id.map(str::to_owned)),
         }
+    }
+
+    pub(super) fn accepts_cluster_id(&self, id: &str) -> bool {
+        is_cluster_id(id) || self.image() == Some(Image::DropIn) && is_free_form_cluster_id(id)
     }
 
     /// Merges the sources into one value per key. Also returns a warning for each key that is set more than
@@ -134,7 +187,20 @@ impl Sources {
     pub fn merge(&self) -> Result<(BTreeMap<String, RawSetting>, Vec<String>), SourceError> {
         let mut merged: BTreeMap<String, RawSetting> = BTreeMap::new();
         let mut warnings = Vec::new();
-        for layer in [self.file_values()?, self.environment_values(), self.argument_values()?] {
+        let file = self.file_values()?;
+        let mut environment = self.environment_values();
+        if let Some(name) = self.file_that_replaces_variables(&file) {
+            let ignored: Vec<_> = environment
+                .extract_if(.., |(key, _)| broker_definition(key).is_some() && !key.starts_with("klamm."))
+                .collect();
+            warnings.extend(ignored.iter().map(|(_, setting)| {
+                format!(
+                    "{} has no effect, because {name} replaces the variables, as in Bitnami's image",
+                    setting.origin
+                )
+            }));
+        }
+        for layer in [file, environment, self.argument_values()?] {
             let mut layer_values: BTreeMap<String, RawSetting> = BTreeMap::new();
             for (key, setting) in layer {
                 let key = with_lowercase_listener(key);
@@ -156,6 +222,14 @@ impl Sources {
         Ok((merged, warnings))
     }
 
+    /// Returns the file's name if it is a whole configuration that was mounted for Bitnami's image. Variables that had no effect
+    /// there must not change its listeners here.
+    fn file_that_replaces_variables(&self, values: &[(String, RawSetting)]) -> Option<&str> {
+        let (name, _) = self.file.as_ref()?;
+        let is_whole = values.iter().any(|(key, _)| key == "listeners");
+        (self.image() == Some(Image::DropIn) && name.contains("/bitnami/") && is_whole).then_some(name)
+    }
+
     fn file_values(&self) -> Result<Vec<(String, RawSetting)>, SourceError> {
         let Some((name, content)) = &self.file else { return Ok(Vec::new()) };
         let entries =
@@ -165,19 +239,19 @@ impl Sources {
     }
 
     fn environment_values(&self) -> Vec<(String, RawSetting)> {
+        let is_drop_in = self.image() == Some(Image::DropIn);
         let mut settings = Vec::new();
         for (variable, value) in &self.environment {
             if let Some(key) = env_var_to_key(variable) {
-                settings.push((
-                    key,
-                    RawSetting { value: value.clone(), origin: Origin::Environment(variable.clone()) },
-                ));
+                let value = if is_drop_in { as_if_in_a_file(value) } else { value.clone() };
+                settings.push((key, RawSetting { value, origin: Origin::Environment(variable.clone()) }));
             }
         }
-        // If two variables set the same key, the one that sorts last wins. That is Bitnami's, unless it is
-        // empty.
+        // If two variables set the same key, the one that sorts last wins. That is usually Bitnami's, unless it is empty.
         settings.sort_by_key(|(key, setting)| {
-            (key.clone(), !setting.value.is_empty(), setting.origin.to_string().starts_with(BITNAMI_PREFIX))
+            let is_bitnami = setting.origin.to_string().starts_with(BITNAMI_PREFIX);
+            let prefers_plain = is_drop_in && BITNAMI_ALIASED_KEYS.contains(&key.as_str());
+            (key.clone(), !setting.value.is_empty(), is_bitnami != prefers_plain)
         });
         settings
     }
@@ -239,6 +313,24 @@ pub fn env_var_to_key(variable: &str) -> Option<String> {
             .replace("name.sasl.plaintext.", "name.sasl_plaintext."),
         None => key,
     })
+}
+
+/// Resolves the escapes and continuation lines in a variable. The other images paste its value into a properties file.
+fn as_if_in_a_file(value: &str) -> String {
+    let lines = value.trim_end_matches(['\r', '\n']).lines();
+    let text: String = lines
+        .map(|line| if line.ends_with('\\') { format!("{line}\n") } else { format!("{line}\\n") })
+        .collect();
+    let entry = parse_properties(&format!("key={}", text.strip_suffix("\\n").unwrap_or(&text)))
+        .ok()
+        .and_then(|mut all| all.pop());
+    entry.filter(|entry| entry.key == "key").map_or_else(|| value.to_owned(), |entry| entry.value)
+}
+
+/// Returns the variable that sets `key`, with the same prefix as the variable `like`.
+pub(super) fn key_to_env_var(key: &str, like: &str) -> String {
+    let prefix = if like.starts_with(BITNAMI_PREFIX) { BITNAMI_PREFIX } else { "KAFKA_" };
+    format!("{prefix}{}", key.replace('_', "__").replace('-', "___").replace('.', "_").to_uppercase())
 }
 
 /// Converts a per-listener key to lower case. Kafka ignores such a key if the listener name is in upper case,

@@ -175,6 +175,6 @@ impl MetadataError {
     }
 }
 
-pub(super) fn io_error(action: &'static str, path: &Path, source: std::io::Error) -> LogError {
+pub(crate) fn io_error(action: &'static str, path: &Path, source: std::io::Error) -> LogError {
     LogError::Io { action, path: path.to_owned(), source }
 }

@@ -209,6 +209,13 @@ impl<H: Host> Broker<H> {
                 reason = membership.wait_for_fatal_error() => return Err(StartError::Fatal(reason)),
             }
         }
+        if let Some(user) = broker.config.bootstrap_users.first_missing(&broker.image.load()) {
+            tracing::warn!(
+                user,
+                "this SCRAM user does not exist, because variables create users only in a new cluster; create it \
+                 with `klamm user set`"
+            );
+        }
         // Connections wait in the backlog until here, because a fenced broker's Metadata response may list no broker.
         for (name, socket, _) in sockets {
             broker.host.spawn("listener", accept_loop(broker.clone(), socket, name, stopping.clone()));

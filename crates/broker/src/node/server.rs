@@ -21,12 +21,22 @@ use crate::config::BrokerConfig;
 use crate::kraft::error::MetadataError;
 use crate::kraft::member;
 use crate::kraft::observed::ObservedCluster;
-use crate::node::boot::{QuorumRecovery, RecoveryError, RunningController, StartError, StartupProgress};
+use crate::node::boot::{
+    self, Formatting, QuorumRecovery, RecoveryError, RunningController, StartError, StartupProgress,
+};
 use crate::node::bundle;
 use crate::node::http;
 use crate::node::in_process::{MonitorConnector, RegistryConnector, UserConnector};
 use crate::node::running::RunningBroker;
 use crate::security::{self, SecurityError};
+
+/// The results of a node's health checks.
+pub struct Health {
+    /// The reason why clients should not be routed to the node, if any.
+    pub not_ready: Option<String>,
+    /// The reason why it is not safe to restart another node, if any.
+    pub not_synced: Option<String>,
+}
 
 /// A running broker. [`BrokerServer::stop`] shuts it down.
 pub struct BrokerServer(RunningBroker<RealHost>);
@@ -116,6 +126,15 @@ impl BrokerServer {
 pub struct BrokerStatus(Arc<Broker<RealHost>>);
 
 impl BrokerStatus {
+    /// Returns what `/readyz` and `/syncedz` report.
+    #[must_use]
+    pub fn health(&self) -> Health {
+        Health {
+            not_ready: self.0.not_ready_reason().map(str::to_owned),
+            not_synced: self.0.not_synced_reason(),
+        }
+    }
+
     /// The routes `/`, `/metrics`, `/livez`, `/readyz` and `/syncedz`.
     pub fn router(self) -> Router {
         http::router(self.0)
@@ -170,6 +189,17 @@ impl ControllerServer {
         self.0.listener()
     }
 
+    /// Returns what `/readyz` and `/syncedz` report.
+    #[must_use]
+    pub fn health(&self) -> Health {
+        let observed = self.0.observed();
+        let observed = observed.borrow();
+        Health {
+            not_ready: observed.not_ready_reason().map(str::to_owned),
+            not_synced: observed.not_synced_reason(Some(self.0.replica_key())).map(str::to_owned),
+        }
+    }
+
     /// The routes `/metrics`, `/livez`, `/readyz` and `/syncedz`.
     pub fn router(&self) -> Router {
         http::controller_router(self.0.host.clone(), &self.0.dirs, self.0.observed(), self.0.replica_key())
@@ -184,6 +214,14 @@ impl ControllerServer {
     pub fn stop(self) -> LocalBoxFuture<'static, bool> {
         Box::pin(self.0.stop())
     }
+}
+
+/// Formats the node's directories for the cluster `cluster_id`, unless one of them is formatted already.
+///
+/// # Errors
+/// Fails if a directory is locked or cannot be written.
+pub fn format_directories(config: &BrokerConfig, cluster_id: &str) -> Result<Formatting, StartError> {
+    boot::format(&RealHost::new(), config, cluster_id)
 }
 
 /// Opens the key stores and checks the listeners as startup would, and returns the warnings. This may block.

@@ -12,6 +12,7 @@ mod controller_port;
 mod disk_cap;
 mod histories;
 mod metadata_upkeep;
+mod names;
 mod read_replicas;
 mod replicas;
 mod share_histories;

@@ -27,7 +27,14 @@ impl Options {
         let defaults =
             defaults.iter().fold(Properties::new(), |properties, (key, value)| properties.set(key, value));
         let properties = defaults.and(&self.properties("command-config", "command-property")?);
-        Ok(self.with_overrides(properties, &[("bootstrap-server", "bootstrap.servers")]))
+        // Java resolves an empty host to the loopback address, and health checks rely on that.
+        let with_host = |server: &str| {
+            if server.starts_with(':') { format!("localhost{server}") } else { server.to_owned() }
+        };
+        let servers = self
+            .get("bootstrap-server")
+            .map(|list| list.split(',').map(with_host).collect::<Vec<_>>().join(","));
+        Ok(crate::session::with_flags(properties, [("bootstrap.servers", servers.as_deref())]))
     }
 
     /// For each option in `keys_by_option` that was given, sets the corresponding property.

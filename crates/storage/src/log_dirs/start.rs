@@ -31,6 +31,21 @@ use super::{Dir, LogDirs, LogDirsError, MetadataDir, Move, PartitionKey, io_erro
 use crate::log_dir::flusher::DirFlusher;
 use crate::log_dir::{CapState, DirState};
 
+/// The entries that a new log directory may already have.
+const IGNORABLE_NAMES: [&str; 9] = [
+    // The root of a file system, or a directory in a repository that is mounted into a container.
+    "lost+found",
+    ".DS_Store",
+    ".gitignore",
+    ".gitkeep",
+    ".keep",
+    // The remains of a startup or a formatting that failed or was killed.
+    ".lock",
+    "bootstrap.checkpoint",
+    "bootstrap.checkpoint.tmp",
+    "meta.properties.tmp",
+];
+
 impl LogDirs {
     /// Locks and reads the log directories, and the metadata log directory if it is not one of them.
     /// `new_uuid` generates the ids of a new cluster and of new directories.
@@ -413,12 +428,7 @@ fn check_metadata_exists<'a>(
 
 fn is_absent_or_empty(disk: &dyn Disk, path: &Path) -> Result<bool, LogDirsError> {
     match disk.list_dir(path) {
-        // `lost+found` exists at the root of a file system. The other names are left by an earlier startup
-        // that failed or was killed.
-        Ok(entries) => {
-            let is_ignorable = |name: &str| matches!(name, "lost+found" | ".lock" | "meta.properties.tmp");
-            Ok(entries.iter().all(|entry| is_ignorable(&entry.name)))
-        }
+        Ok(entries) => Ok(entries.iter().all(|entry| IGNORABLE_NAMES.contains(&entry.name.as_str()))),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
         Err(error) => Err(io_error("read", path)(error).into()),
     }

@@ -8,6 +8,7 @@ use klamm_quorum::member::ReplicaKey;
 use tokio::sync::watch;
 
 use super::error::StartError;
+use super::own_address::await_own_names;
 use super::progress::StartupProgress;
 use super::serving::config_layers_from_image;
 use super::voting::{StartedController, start_controller};
@@ -46,6 +47,7 @@ impl<H: Host> RunningController<H> {
         let quorum = config.controller_quorum.as_ref().expect("a controller's configuration has a quorum");
         let voter = quorum.voter.as_ref().expect("a controller's configuration has voter settings");
         let security = NodeSecurity::open(&host, config).await?;
+        progress.log_during(&host, await_own_names(&host, config, progress)).await;
         // Only brokers use the other log directories.
         let paths = [config.metadata_log_dir.clone()];
         let startup = progress

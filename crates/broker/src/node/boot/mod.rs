@@ -5,6 +5,7 @@
 mod cluster;
 mod dedicated;
 mod error;
+mod format;
 mod joining;
 mod own_address;
 mod progress;
@@ -23,6 +24,8 @@ use klamm_host::Host;
 
 pub use dedicated::RunningController;
 pub use error::StartError;
+pub use format::Formatting;
+pub(crate) use format::format;
 pub use progress::StartupProgress;
 pub use recovery::{QuorumRecovery, RecoveryError};
 pub use registration::new_cluster_id;
@@ -36,6 +39,7 @@ pub(crate) async fn boot<H: Host>(
     bound: &[(String, SocketAddr)],
     progress: &StartupProgress,
 ) -> Result<BootedNode<H>, StartError> {
+    progress.log_during(host, own_address::await_own_names(host, config, progress)).await;
     match &config.controller_quorum {
         None => standalone::start(host, config, bound).await,
         Some(quorum) => {

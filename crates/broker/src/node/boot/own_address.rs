@@ -1,11 +1,56 @@
-//! Finds this node in the configured list of controllers, and thus the address at which the others reach it.
+//! Determines whether a host name refers to this node. A controller uses that to find itself in the configured list of
+//! controllers, and thus the address at which the others reach it.
 
 use std::net::IpAddr;
 
 use klamm_host::Host;
 
 use super::error::StartError;
+use super::progress::StartupProgress;
 use crate::config::{BrokerConfig, ControllerQuorum, HostPort, Listener, VoterConfig};
+
+/// The delay between two lookups of a name that does not refer to this node yet.
+const LOOKUP_INTERVAL_MS: u64 = 500;
+
+/// Implements `klamm.await.own.address`: waits until the names that other nodes use for this one resolve to this machine.
+///
+/// A node only needs outbound connections to win an election or to join an ISR. While its name still points to the address of
+/// its previous pod, it could therefore become a leader that nobody can reach.
+pub(super) async fn await_own_names<H: Host>(host: &H, config: &BrokerConfig, progress: &StartupProgress) {
+    if !config.awaits_own_address {
+        return;
+    }
+    let step = progress.text();
+    for address in addresses_for_other_nodes(config) {
+        loop {
+            let finding = match resolve(host, &address, None).await {
+                Resolution::ThisNode => break,
+                Resolution::Unknown => "does not resolve",
+                Resolution::Shared => "also resolves to another machine",
+                Resolution::Elsewhere => "resolves to another machine",
+            };
+            progress.set(format!(
+                "waiting for this node's name {}, which {finding}; if the node is behind NAT or a proxy, set \
+                 klamm.await.own.address=false",
+                address.host
+            ));
+            host.sleep_until(host.mono().plus_ms(LOOKUP_INTERVAL_MS)).await;
+        }
+    }
+    progress.set(step);
+}
+
+/// Returns the addresses of the inter-broker listener and of the controller listener, if this node opens them.
+fn addresses_for_other_nodes(config: &BrokerConfig) -> Vec<HostPort> {
+    let inter_broker =
+        config.listeners.iter().find(|listener| listener.name == config.inter_broker_listener_name);
+    let voter = config.controller_quorum.as_ref().and_then(|quorum| quorum.voter.as_ref());
+    let controller = voter.and_then(|voter| {
+        let listed = voter.voters.iter().find(|(node, _)| *node == config.node_id);
+        listed.map(|(_, address)| address.clone()).or_else(|| advertised_address(config))
+    });
+    inter_broker.and_then(|listener| listener.advertised.clone()).into_iter().chain(controller).collect()
+}
 
 /// This controller's position in the configured list of controllers.
 pub(super) struct QuorumPosition {

@@ -184,7 +184,7 @@ async fn start_quorum<H: Host>(
     let controller = ControllerOptions {
         voters: vec![voter],
         settings: controller_settings(config),
-        initial_users: config.bootstrap_users.for_new_cluster.clone(),
+        initial_users: config.bootstrap_users.initial(&|| host.random()),
         standalone: Some(standalone),
     };
     MemberHandle::start(host, settings, log, Some(controller)).await

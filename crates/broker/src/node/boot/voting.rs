@@ -108,7 +108,7 @@ pub(super) async fn start_controller<H: Host>(
     let options = ControllerOptions {
         voters,
         settings: controller_settings(config),
-        initial_users: config.bootstrap_users.for_new_cluster.clone(),
+        initial_users: config.bootstrap_users.initial(&|| host.random()),
         standalone: None,
     };
     let (member, observed) =
