@@ -37,7 +37,10 @@ fn every_package_contains_a_working_broker() {
 
     check_archive(&find_by_suffix(&packages, "-linux.tar.gz"), &new_folder(folder.path(), "archive"));
     check_debian_package(&find_by_suffix(&packages, ".deb"), &new_folder(folder.path(), "deb"));
-    check_container_image(&find_by_suffix(&packages, "-oci.tar"), &new_folder(folder.path(), "image"));
+    check_container_image(
+        &packages.join(concat!("klamm-", env!("CARGO_PKG_VERSION"), "-oci.tar")),
+        &new_folder(folder.path(), "image"),
+    );
 }
 
 fn check_archive(package: &Path, folder: &Path) {

@@ -28,7 +28,7 @@ enum Command {
         #[arg(long)]
         check: bool,
     },
-    /// Build the release packages: a .tar.gz, a .deb and a container image
+    /// Build the release packages: a .tar.gz, a .deb and the container images
     Package {
         /// Package this binary instead of building a static one
         #[arg(long, value_name = "FILE")]

@@ -1,124 +1,158 @@
-//! Builds the container image as a single-layer archive in the Open Container Initiative's layout (image-spec
-//! 1.1).
+//! The contents of the two container images.
 //!
-//! For engines that read Docker's older archive format, the archive also has a `manifest.json` that refers to
-//! the same blobs.
+//! `klamm` contains only the binary. Its defaults are in a file rather than in the image's environment, so that any `KAFKA_*`
+//! variable that a user sets overrides them.
 //!
-//! The defaults are in a file rather than in the image's environment, so that any `KAFKA_*` variable that a
-//! user sets overrides them.
+//! `klamm-kafka` adds a layer with a shell, and with the paths at which the images of Apache Kafka, Confluent and Bitnami keep
+//! their tools and start scripts. The scripts mostly choose the configuration file. The binary interprets the variables.
 
 use super::Release;
-use super::date::Date;
-use super::tree::{Tree, gzip};
-use anyhow::{Context, Result};
+use super::oci::{self, Layer};
+use super::shell::Shell;
+use super::tree::{Owner, Tree};
+use anyhow::Result;
 use serde_json::{Value, json};
-use sha2::{Digest as _, Sha256};
 
 const CONFIGURATION: &str = "etc/klamm/server.properties";
+const BITNAMI_CONFIGURATION: &str = "opt/bitnami/kafka/config/server.properties";
 const DATA: &str = "var/lib/klamm";
+const BINARY: &str = "/usr/bin/klamm";
 /// The same user id as in Kafka's images, so that Klamm can use an existing Kafka volume unchanged.
 const USER: u64 = 1000;
+/// A container that runs as any other user, such as Bitnami's 1001, is in the root group.
+const ANY_USER: Owner = Owner { user: USER, group: 0 };
+const SECOND_NS: u64 = 1_000_000_000;
 
-/// Builds the image archive.
-pub fn write(release: &Release) -> Result<Vec<u8>> {
-    let layer = layer(release)?.tar("", release.epoch)?;
-    let created = Date::from_epoch(release.epoch).rfc3339();
-    let config = json!({
-        "created": created,
-        "architecture": release.arch.debian,
-        "os": "linux",
-        "config": {
-            "User": format!("{USER}:{USER}"),
-            "ExposedPorts": { "9092/tcp": {}, "8080/tcp": {} },
-            "Env": ["PATH=/usr/bin"],
-            "Entrypoint": ["/usr/bin/klamm", "serve", "--config", format!("/{CONFIGURATION}")],
-            "Volumes": { format!("/{DATA}"): {} },
-            "WorkingDir": format!("/{DATA}"),
-            "StopSignal": "SIGTERM",
-            "Labels": {
-                "org.opencontainers.image.title": "klamm",
-                "org.opencontainers.image.version": release.version,
-                "org.opencontainers.image.licenses": "Apache-2.0",
-            },
-        },
-        "rootfs": { "type": "layers", "diff_ids": [digest(&layer)] },
-        "history": [{ "created": created, "created_by": "cargo xtask package" }],
-    });
+/// The scripts in `packaging/container`, and their paths in the drop-in image.
+const SCRIPTS: [(&str, &[&str]); 11] = [
+    ("bash-config", &["etc/confluent/docker/bash-config", "etc/kafka/docker/bash-config"]),
+    ("configure", &["etc/confluent/docker/configure", "etc/kafka/docker/configure"]),
+    ("ensure", &["etc/confluent/docker/ensure"]),
+    ("launch", &["etc/confluent/docker/launch", "etc/kafka/docker/launch"]),
+    (
+        "run",
+        &["etc/confluent/docker/run", "etc/kafka/docker/run", "opt/bitnami/scripts/kafka/run.sh", "run.sh"],
+    ),
+    ("setup", &["opt/bitnami/scripts/kafka/setup.sh"]),
+    ("entrypoint", &["opt/bitnami/scripts/kafka/entrypoint.sh", "entrypoint.sh", "__cacert_entrypoint.sh"]),
+    ("nc", &["usr/bin/nc"]),
+    ("timeout", &["usr/bin/timeout"]),
+    ("kafka-ready", &["usr/bin/cub", "usr/bin/ub"]),
+    ("kafka-server-start", &["usr/bin/kafka-server-start", "usr/bin/kafka-server-start.sh"]),
+];
 
-    let mut archive = Tree::default();
-    let layer = add_blob(&mut archive, "application/vnd.oci.image.layer.v1.tar+gzip", gzip(&layer)?);
-    let config = add_json(&mut archive, "application/vnd.oci.image.config.v1+json", &config)?;
-    let docker = json!([{
-        "Config": blob_path(&config),
-        "RepoTags": [format!("klamm:{}", release.version)],
-        "Layers": [blob_path(&layer)],
-    }]);
-    let manifest_type = "application/vnd.oci.image.manifest.v1+json";
-    let manifest =
-        json!({ "schemaVersion": 2, "mediaType": manifest_type, "config": config, "layers": [layer] });
-    let mut manifest = add_json(&mut archive, manifest_type, &manifest)?;
-    manifest["platform"] = json!({ "architecture": release.arch.debian, "os": "linux" });
-    manifest["annotations"] = json!({
-        "org.opencontainers.image.ref.name": release.version,
-        // Podman and containerd read the full image name from this annotation.
-        "io.containerd.image.name": format!("docker.io/library/klamm:{}", release.version),
-    });
-    let index = json!({
-        "schemaVersion": 2,
-        "mediaType": "application/vnd.oci.image.index.v1+json",
-        "manifests": [manifest],
-    });
-    archive.file("oci-layout", 0o644, r#"{"imageLayoutVersion":"1.0.0"}"#);
-    archive.file("index.json", 0o644, index.to_string());
-    archive.file("manifest.json", 0o644, docker.to_string());
-    archive.tar("", release.epoch)
-}
+/// The directories of the drop-in image to which a node, a start script or Testcontainers writes.
+const WRITABLE: [&str; 13] = [
+    "bitnami",
+    "bitnami/kafka",
+    "bitnami/kafka/data",
+    "etc/confluent/docker",
+    "etc/kafka",
+    "etc/kafka/docker",
+    "etc/kafka/secrets",
+    "mnt/shared/config",
+    "opt/bitnami/kafka/config",
+    "opt/kafka",
+    "opt/kafka/config",
+    "var/lib/kafka",
+    "var/lib/kafka/data",
+];
 
-/// The container's file system, which has no shell and no libraries.
-fn layer(release: &Release) -> Result<Tree> {
+/// Returns the layer that both images have, which contains no shell and no libraries. `tools` are the names of Kafka's tools.
+pub fn base_layer(release: &Release, tools: &[String]) -> Result<Layer> {
     let mut tree = Tree::default();
-    tree.file("usr/bin/klamm", 0o755, release.binary.clone());
+    tree.file(&BINARY[1..], 0o755, release.binary.clone());
+    for tool in tools {
+        tree.link(&format!("usr/bin/{tool}"), BINARY);
+    }
     tree.file(CONFIGURATION, 0o644, release.read_text("packaging/container/server.properties")?);
     tree.file("etc/passwd", 0o644, format!("root:x:0:0::/:\nklamm:x:{USER}:{USER}::/{DATA}:\n"));
     tree.file("etc/group", 0o644, format!("root:x:0:\nklamm:x:{USER}:\n"));
     tree.file("usr/share/doc/klamm/LICENSE", 0o644, release.read_text("LICENSE")?);
     tree.file("usr/share/doc/klamm/THIRD-PARTY-LICENSES", 0o644, release.licences.clone());
-    tree.folder("tmp", 0o1777, 0);
+    tree.folder("tmp", 0o1777, Owner::ROOT);
     // A new volume inherits its owner from this directory.
-    tree.folder(DATA, 0o755, USER);
-    Ok(tree)
+    tree.folder(DATA, 0o755, Owner { user: USER, group: USER });
+    Layer::new(&tree, release.epoch)
 }
 
-/// Stores a blob and returns its OCI descriptor.
-fn add_blob(archive: &mut Tree, media_type: &str, bytes: Vec<u8>) -> Value {
-    let descriptor = json!({ "mediaType": media_type, "digest": digest(&bytes), "size": bytes.len() });
-    archive.file(&blob_path(&descriptor), 0o644, bytes);
-    descriptor
+/// Builds the archive of the image `klamm`.
+pub fn slim(release: &Release, base: &Layer) -> Result<Vec<u8>> {
+    let settings = json!({
+        "User": format!("{USER}:{USER}"),
+        "ExposedPorts": { "9092/tcp": {}, "8080/tcp": {} },
+        "Env": ["PATH=/usr/bin", "KLAMM_IMAGE=klamm"],
+        "Entrypoint": [BINARY, "serve", "--config", format!("/{CONFIGURATION}")],
+        "Volumes": { format!("/{DATA}"): {} },
+        "WorkingDir": format!("/{DATA}"),
+        "StopSignal": "SIGTERM",
+        "Healthcheck": health_check(),
+    });
+    oci::write(release, "klamm", settings, &[base])
 }
 
-fn add_json(archive: &mut Tree, media_type: &str, value: &Value) -> Result<Value> {
-    let bytes = serde_json::to_vec(value).context("cannot write JSON")?;
-    Ok(add_blob(archive, media_type, bytes))
+/// Builds the archive of the image `klamm-kafka`.
+pub fn drop_in(release: &Release, base: &Layer, tools: &[String], shell: &Shell) -> Result<Vec<u8>> {
+    let settings = json!({
+        "User": format!("{USER}:{USER}"),
+        "ExposedPorts": { "9092/tcp": {} },
+        "Env": ["PATH=/usr/local/bin:/usr/sbin:/usr/bin", "KLAMM_IMAGE=klamm-kafka", format!("KAFKA_CONF_FILE=/{BITNAMI_CONFIGURATION}")],
+        // There is no entry point, so that a command replaces the node, as it does in the other images.
+        "Cmd": ["/etc/confluent/docker/run"],
+        "Volumes": { "/var/lib/kafka/data": {} },
+        "WorkingDir": "/opt/kafka",
+        "StopSignal": "SIGTERM",
+        "Healthcheck": health_check(),
+    });
+    oci::write(release, "klamm-kafka", settings, &[base, &drop_in_layer(release, tools, shell)?])
 }
 
-fn blob_path(descriptor: &Value) -> String {
-    format!("blobs/{}", descriptor["digest"].as_str().unwrap_or_default().replace(':', "/"))
+fn health_check() -> Value {
+    json!({
+        "Test": ["CMD", BINARY, "probe"],
+        "Interval": 5 * SECOND_NS,
+        "Timeout": 5 * SECOND_NS,
+        "StartPeriod": 300 * SECOND_NS,
+        "StartInterval": SECOND_NS / 2,
+        "Retries": 6,
+    })
 }
 
-fn digest(bytes: &[u8]) -> String {
-    format!("sha256:{:x}", Sha256::digest(bytes))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn blob_is_stored_under_its_digest() {
-        let mut archive = Tree::default();
-        let descriptor = add_blob(&mut archive, "text/plain", b"abc".to_vec());
-        let digest = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
-        assert_eq!(blob_path(&descriptor), format!("blobs/sha256/{digest}"));
-        assert_eq!(descriptor["size"], 3);
+fn drop_in_layer(release: &Release, tools: &[String], shell: &Shell) -> Result<Layer> {
+    let mut tree = Tree::default();
+    shell.add_to(&mut tree);
+    for folder in WRITABLE {
+        tree.folder(folder, 0o775, ANY_USER);
     }
+    // Each path gets its own copy, because Testcontainers and users' start commands edit these scripts.
+    for (name, paths) in SCRIPTS {
+        let script = release.read_text(&format!("packaging/container/{name}"))?;
+        for path in paths {
+            tree.owned_file(path, 0o775, ANY_USER, script.clone().into_bytes());
+        }
+    }
+    // Start commands pass these files to Kafka's scripts, or append to them.
+    for path in [BITNAMI_CONFIGURATION, "opt/kafka/config/server.properties"] {
+        tree.owned_file(path, 0o664, ANY_USER, Vec::new());
+    }
+    for name in ["kafka-storage", "kafka-storage.sh"] {
+        tree.link(&format!("usr/bin/{name}"), BINARY);
+    }
+    let own_tools = ["kafka-storage.sh", "kafka-server-start.sh"];
+    for tool in tools.iter().map(String::as_str).filter(|tool| tool.ends_with(".sh")).chain(own_tools) {
+        for folder in ["opt/kafka/bin", "opt/bitnami/kafka/bin"] {
+            tree.link(&format!("{folder}/{tool}"), &format!("/usr/bin/{tool}"));
+        }
+    }
+    for folder in ["usr/local/bin", "usr/sbin"] {
+        tree.folder(folder, 0o755, Owner::ROOT);
+    }
+    tree.file(
+        "etc/passwd",
+        0o644,
+        format!("root:x:0:0::/:/bin/bash\nappuser:x:{USER}:{USER}::/opt/kafka:/bin/bash\n"),
+    );
+    tree.file("etc/group", 0o644, format!("root:x:0:\nappuser:x:{USER}:\n"));
+    tree.file("etc/nsswitch.conf", 0o644, "passwd: files\ngroup: files\nhosts: files dns\n");
+    Layer::new(&tree, release.epoch)
 }

@@ -1,20 +1,23 @@
 //! `cargo xtask package`: builds the release packages in `target/package`.
 //!
-//! It produces a `.tar.gz` for any Linux, a `.deb` and a container image, all with the same static binary.
+//! It produces a `.tar.gz` for any Linux, a `.deb` and two container images, all with the same static binary.
 //! This module writes each format itself, so neither Debian's tools nor a container engine is needed. The
 //! other files that go into the packages are in `packaging/`.
 //!
 //! Invariant: the same binary and commit give byte-identical packages, regardless of who builds them and
-//! when.
+//! when. The drop-in image also depends on the versions of the shell's Debian packages.
 
 mod container;
 mod date;
 mod deb;
 mod licences;
+mod oci;
+mod shell;
 mod static_binary;
 mod tree;
 
 use anyhow::{Context, Result, bail, ensure};
+use shell::Shell;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use tree::Tree;
@@ -59,16 +62,42 @@ pub fn run(root: &Path, binary: Option<&Path>, folder: Option<&Path>) -> Result<
     std::fs::create_dir_all(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
     let version = release.version;
     let arch = &release.arch;
-    for (name, bytes) in [
+    let tools = tool_names(&binary)?;
+    let base = container::base_layer(&release, &tools)?;
+    let mut packages = vec![
         (format!("klamm-{version}-{}-linux.tar.gz", arch.rust), archive(&release)?),
         (format!("klamm_{version}_{}.deb", arch.debian), deb::write(&release)?),
-        (format!("klamm-{version}-oci.tar"), container::write(&release)?),
-    ] {
+        (format!("klamm-{version}-oci.tar"), container::slim(&release, &base)?),
+    ];
+    match Shell::find()? {
+        Some(shell) => {
+            packages.push((
+                format!("klamm-kafka-{version}-oci.tar"),
+                container::drop_in(&release, &base, &tools, &shell)?,
+            ));
+        }
+        None => eprintln!(
+            "skipping the image klamm-kafka; it needs the Debian packages bash-static and busybox-static"
+        ),
+    }
+    for (name, bytes) in packages {
         let path = folder.join(name);
         std::fs::write(&path, &bytes).with_context(|| format!("cannot write {}", path.display()))?;
         println!("{} ({:.1} MiB)", path.display(), bytes.len() as f64 / f64::from(1 << 20));
     }
     Ok(())
+}
+
+/// Returns the names of the Kafka tools that `binary` implements.
+fn tool_names(binary: &Path) -> Result<Vec<String>> {
+    let folder = tempfile::tempdir().context("cannot create a temporary directory")?;
+    let binary = std::path::absolute(binary)?;
+    let output = Command::new(&binary).arg("links").arg(folder.path()).output();
+    let output = output.with_context(|| format!("cannot run {}", binary.display()))?;
+    ensure!(output.status.success(), "klamm links failed: {}", String::from_utf8_lossy(&output.stderr));
+    let names =
+        std::fs::read_dir(folder.path())?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
+    names.collect()
 }
 
 /// Builds the `.tar.gz`, which contains one directory that can be unpacked anywhere and run in place.
