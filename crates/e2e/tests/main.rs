@@ -9,6 +9,7 @@ mod client;
 mod cluster;
 mod compaction;
 mod console;
+mod containers;
 mod corruption;
 mod cut_connections;
 mod exactly_once;

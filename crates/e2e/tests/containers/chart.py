@@ -1,0 +1,280 @@
+"""Renders the Helm chart, and runs its pods. api_server.py does that with Kubernetes' own controllers."""
+
+import copy
+import json
+import re
+import subprocess
+import time
+
+import yaml
+from clients import (
+    assert_rejected,
+    certificates,
+    no_failed_write,
+    round_trip,
+    sasl,
+    tls,
+)
+from engine import ROOT, enter, sh, wait_until
+from pods import Kubelet, passes, secret
+
+CHART = ROOT / "packaging/helm/klamm"
+NAMESPACE = "shop"
+FEW_PARTITIONS = {
+    "offsets.topic.num.partitions": 3,
+    "group.initial.rebalance.delay.ms": 0,
+}
+
+
+def helm_template(values):
+    command = [
+        "helm",
+        "template",
+        "bus",
+        CHART,
+        "--namespace",
+        NAMESPACE,
+        "--values",
+        "-",
+    ]
+    return subprocess.run(
+        command, input=json.dumps(values), capture_output=True, text=True, check=False
+    )
+
+
+def render(values):
+    done = helm_template(values)
+    assert done.returncode == 0, done.stderr
+    objects = filter(None, yaml.safe_load_all(done.stdout))
+    return {(it["kind"], it["metadata"]["name"]): it for it in objects}
+
+
+def pods_of(stateful_set):
+    spec = stateful_set["spec"]
+    first = spec.get("ordinals", {}).get("start", 0)
+    for index in range(first, first + spec["replicas"]):
+        pod = copy.deepcopy(spec["template"])
+        pod["metadata"] |= {
+            "name": f"{stateful_set['metadata']['name']}-{index}",
+            "namespace": NAMESPACE,
+        }
+        pod["metadata"]["labels"]["apps.kubernetes.io/pod-index"] = str(index)
+        pod["spec"]["subdomain"] = spec["serviceName"]
+        for claim in spec["volumeClaimTemplates"]:
+            pod["spec"]["volumes"].append(
+                {"name": claim["metadata"]["name"], "persistentVolumeClaim": {}}
+            )
+        yield pod
+
+
+class Release:
+    def __init__(self, *secrets):
+        self.secrets = {("Secret", it["metadata"]["name"]): it for it in secrets}
+        self.kubelet = Kubelet(lambda kind, name: self.objects[kind, name])
+        self.containers = {}
+
+    def apply(self, values):
+        """Starts the pods that are not running yet."""
+        self.objects = render(values) | self.secrets
+        sets = [it for (kind, _), it in self.objects.items() if kind == "StatefulSet"]
+        self.pods = {pod["metadata"]["name"]: pod for it in sets for pod in pods_of(it)}
+        new = [name for name in self.pods if name not in self.containers]
+        for name in new:
+            self.start(name)
+        for name in new:
+            self.kubelet.publish(self.pods[name], self.containers[name])
+
+    def wait_until_ready(self):
+        for name in self.pods:
+            self.wait_for(name, "readinessProbe")
+
+    def start(self, name):
+        service = self.objects.get(("Service", f"{name}-external"))
+        ports = service and {
+            port["nodePort"]: port["port"] for port in service["spec"]["ports"]
+        }
+        self.containers[name] = self.kubelet.start(self.pods[name], ports)
+
+    def wait_for(self, name, probe):
+        pod, container = self.pods[name], self.containers[name]
+        wait_until(
+            f"{name} passes its {probe}",
+            lambda: passes(pod, container, probe) or not container.is_running(),
+        )
+        assert container.is_running()
+
+    def restart(self, name):
+        """Replaces a pod. For a moment, its name still points to the old address."""
+        self.containers[name].stop()
+        self.start(name)
+        self.wait_for(name, "livenessProbe")
+        time.sleep(1)
+        assert (
+            "resolves to another machine"
+            in self.containers[name].try_exec("klamm", "probe").stdout
+        )
+        assert not passes(self.pods[name], self.containers[name], "readinessProbe")
+        self.kubelet.publish(self.pods[name], self.containers[name])
+        self.wait_for(name, "readinessProbe")
+
+    def send_first_message(self):
+        self.wait_until_ready()
+        container = self.containers["bus-klamm-0"]
+        notes = (CHART / "templates/NOTES.txt").read_text()
+        config = re.search(r'"(--command-config \S+)"', notes)[1].split()
+        container.exec("klamm", "produce", "greetings", *config, stdin="hello\n")
+        assert (
+            container.exec(
+                "klamm", "consume", "greetings", "--from-beginning", "--exit", *config
+            )
+            == "hello\n"
+        )
+
+
+def generated_files_are_current():
+    sh(f"""cd '{ROOT}'
+        helm lint --strict '{CHART}'
+        packaging/kubernetes/render | diff - packaging/kubernetes/klamm.yaml""")
+    version = re.search(
+        r'^version = "(.+)"', (ROOT / "Cargo.toml").read_text(), re.MULTILINE
+    )[1]
+    chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
+    assert chart["version"] == chart["appVersion"] == version
+    for file in (ROOT / "packaging/compose").iterdir():
+        assert f"klamm:{version}" in file.read_text(), file
+
+
+def bad_values_name_the_fix():
+    for values, advice in [
+        ({"nodes": 2}, "a quorum needs 1, 3 or 5 voters"),
+        ({"node": 3}, "'node' not allowed"),
+        ({"clusterId": "mine"}, "clusterId"),
+        ({"external": {"type": "NodePort"}}, "set tls.secretName and auth.secretName"),
+        (
+            {"external": {"type": "LoadBalancer", "insecure": True}},
+            "needs external.domain",
+        ),
+        ({"config": {"listeners": "A://:1"}}, "the chart sets listeners itself"),
+        (
+            {"config": {"log": {"retention": {"hours": 1}}}},
+            "write each key in one piece",
+        ),
+    ]:
+        done = helm_template(values)
+        assert done.returncode == 1 and advice in done.stderr, done.stderr
+
+
+def values_reach_the_manifests():
+    config = {
+        "log.retention.bytes": 10**10,
+        "log.cleanup.policy": ["compact", "delete"],
+        "super.users": ["User:a\\,b", "User:c"],
+    }
+    objects = render(
+        {
+            "config": config,
+            "auth": {"secretName": "users"},
+            "external": {
+                "type": "LoadBalancer",
+                "domain": "example.org",
+                "insecure": True,
+            },
+            "monitoring": {
+                "serviceMonitor": True,
+                "alertRules": True,
+                "labels": {"release": "prometheus"},
+            },
+        }
+    )
+    lines = objects["ConfigMap", "bus-klamm"]["data"]["server.properties"].splitlines()
+    assert "log.retention.bytes=10000000000" in lines
+    assert "log.cleanup.policy=compact,delete" in lines
+    assert r"super.users=User:admin;User:node;User:a\\,b;User:c" in lines
+    assert (
+        "bus-klamm-2.example.org"
+        in objects["Service", "bus-klamm-2-external"]["metadata"][
+            "annotations"
+        ].values()
+    )
+    rules = yaml.safe_load((ROOT / "packaging/prometheus-alerts.yml").read_text())
+    assert objects["PrometheusRule", "bus-klamm"]["spec"] == rules
+    selector = objects["ServiceMonitor", "bus-klamm"]["spec"]["selector"]["matchLabels"]
+    assert selector == objects["Service", "bus-klamm"]["metadata"]["labels"]
+
+
+def values_as_people_write_them():
+    empty = {
+        "config": None,
+        "affinity": None,
+        "external": {"type": None},
+        "monitoring": {"labels": None},
+    }
+    assert render(empty) == render({})
+    objects = render(
+        {"podAnnotations": {"scrape": True}, "affinity": {"nodeAffinity": {}}}
+    )
+    pod = objects["StatefulSet", "bus-klamm"]["spec"]["template"]
+    assert pod["metadata"]["annotations"]["scrape"] == "true"
+    assert set(pod["spec"]["affinity"]) == {"nodeAffinity", "podAntiAffinity"}
+    for release in ["1bus", "a" * 53]:
+        options = "--set brokers=1,external.type=NodePort,external.insecure=true"
+        for it in yaml.safe_load_all(
+            sh(f"helm template {release} '{CHART}' {options}")
+        ):
+            assert re.fullmatch("[a-z][a-z0-9-]{0,62}", it["metadata"]["name"])
+
+
+def one_node_grows_to_three():
+    release = Release()
+    release.apply({"nodes": 1, "config": FEW_PARTITIONS})
+    release.send_first_message()
+    enter_network = f"nsenter --net --target {release.containers['bus-klamm-0'].pid}"
+    if "::1" in sh(f"{enter_network} ip address show lo"):
+        sh(f"{enter_network} bash -c '</dev/tcp/::1/8080'")
+    release.apply({"config": FEW_PARTITIONS})
+    release.restart("bus-klamm-0")
+    release.wait_until_ready()
+    round_trip(f"bus-klamm.{NAMESPACE}.svc:9092", replicas=3)
+
+
+def secured_cluster_restarts_without_a_failed_write():
+    folder = certificates(f"*.bus-klamm.{NAMESPACE}.svc", f"bus-klamm.{NAMESPACE}.svc")
+    password = 'p, "w" \\ $(X) ${y}'
+    release = Release(
+        secret(
+            "tls",
+            **{
+                name: (folder / name).read_text()
+                for name in ["ca.crt", "tls.crt", "tls.key"]
+            },
+        ),
+        secret(
+            "users", **{"admin-password": password, "node-password": password[::-1]}
+        ),
+    )
+    release.apply(
+        {
+            "brokers": 1,
+            "config": FEW_PARTITIONS,
+            "tls": {"secretName": "tls"},
+            "auth": {"secretName": "users"},
+            "external": {"type": "NodePort", "host": "localhost"},
+        }
+    )
+    release.send_first_message()
+    admin = tls(folder, "SASL_SSL") | sasl("SCRAM-SHA-512", "admin", password)
+    round_trip("localhost:31100", admin, replicas=4)
+    assert_rejected("localhost:31000", admin | {"sasl.password": "guess"})
+    with no_failed_write(f"bus-klamm.{NAMESPACE}.svc:9092", admin):
+        for name in reversed(release.pods):
+            release.restart(name)
+
+
+enter(
+    generated_files_are_current,
+    bad_values_name_the_fix,
+    values_reach_the_manifests,
+    values_as_people_write_them,
+    one_node_grows_to_three,
+    secured_cluster_restarts_without_a_failed_write,
+)

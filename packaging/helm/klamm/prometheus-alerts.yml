@@ -1,0 +1,129 @@
+# Prometheus alert rules for Klamm. List this file under rule_files, and scrape /metrics on every node.
+# The rules assume that each cluster has its own scrape job. docs/operations.md explains each alert.
+groups:
+  - name: klamm-cluster
+    rules:
+      - alert: KlammNodeDown
+        # A target counts as a Klamm node if it has reported a Klamm metric within the last day.
+        expr: up == 0 and on (job, instance) last_over_time(klamm_quorum_has_leader[1d])
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} does not respond. Check its process and its log."
+
+      - alert: KlammNoActiveController
+        expr: klamm_quorum_has_leader == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} knows of no active controller. Start a majority of the controllers."
+
+      - alert: KlammBrokerFenced
+        expr: max by (job, broker) (klamm_broker_fenced) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Broker {{ $labels.broker }} is fenced. Start it, or unregister it if it is gone for good."
+
+      - alert: KlammOfflinePartitions
+        expr: max by (job) (klamm_offline_partitions) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Partitions without a leader: {{ $value }}. Start the brokers that hold their replicas."
+
+      - alert: KlammUnderMinIsrPartitions
+        expr: sum by (job) (klamm_under_min_isr_partitions) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Partitions that reject acks=all: {{ $value }}. Bring their replicas back in sync."
+
+      - alert: KlammUnderReplicatedPartitions
+        expr: sum by (job) (klamm_under_replicated_partitions) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Partitions with a replica that is out of sync: {{ $value }}. Look for a stopped or slow broker."
+
+      - alert: KlammFollowerFallingBehind
+        expr: >-
+          max by (job, follower) (klamm_follower_lag_records) > 10000
+          and max by (job, follower) (deriv(klamm_follower_lag_records[10m])) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Broker {{ $labels.follower }} is falling behind its leaders. Check its disk and its network."
+
+      - alert: KlammReassignmentRunningLong
+        expr: max by (job) (klamm_reassigning_partitions) > 0
+        for: 12h
+        labels: {severity: warning}
+        annotations:
+          summary: "Reassignments have been running for 12 hours. Check their throttle, and their targets' state and space."
+
+  - name: klamm-disks
+    rules:
+      - alert: KlammLogDirectoryOffline
+        expr: klamm_log_directory_offline > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.directory }} on {{ $labels.instance }} is offline. Check the disk, then restart the node."
+
+      - alert: KlammLogDirectoryFull
+        expr: klamm_log_directory_full > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.directory }} on {{ $labels.instance }} is full. Delete topics or records, or move partitions."
+
+      - alert: KlammDiskSpaceLow
+        expr: klamm_log_directory_free_bytes / klamm_log_directory_total_bytes < 0.1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.directory }} on {{ $labels.instance }} has less than 10% free. Lower retention or add space."
+
+      - alert: KlammDiskFillingUp
+        # A directory is left out if it will reach its cap before its disk is full.
+        expr: >-
+          predict_linear(klamm_log_directory_free_bytes[1h], 6 * 3600) < 0
+          and klamm_log_directory_free_bytes / klamm_log_directory_total_bytes < 0.4
+          unless klamm_log_directory_cap_bytes - klamm_log_directory_cap_used_bytes < klamm_log_directory_free_bytes
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.directory }} on {{ $labels.instance }} will be full within six hours. Lower retention or add space."
+
+      - alert: KlammDiskCapEvicting
+        expr: sum by (job, topic) (increase(klamm_topic_evicted_bytes_total[1h])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk cap deletes records of {{ $labels.topic }} early. Raise the cap or lower the topic's retention."
+
+      - alert: KlammDiskCapRejecting
+        expr: increase(klamm_log_directory_cap_rejected_batches_total[5m]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.directory }} on {{ $labels.instance }} is at its cap and rejects producers. The node's log says why."
+
+      - alert: KlammCompactionFailed
+        expr: klamm_cleaner_uncleanable_partitions > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot compact some partitions. The node's log names them."
+
+  - name: klamm-process
+    rules:
+      - alert: KlammFileDescriptorsLow
+        expr: klamm_process_open_fds / klamm_process_max_fds > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} uses over 80% of its file descriptors. Raise its limit on open files."
+
+      - alert: KlammCertificateExpiring
+        expr: klamm_certificate_remaining_seconds < 14 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate of {{ $labels.listener }} on {{ $labels.instance }} expires within 14 days. Replace it."

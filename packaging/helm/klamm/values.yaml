@@ -1,0 +1,85 @@
+# docs/kubernetes.md explains how to use these values.
+
+# The number of nodes that are both brokers and controllers: 1, 3 or 5. Their ids start at 0.
+nodes: 3
+# The number of further nodes that are only brokers. Their ids start at 100.
+brokers: 0
+# The chart refuses an upgrade that removes pods, or that starts while a pod is not ready. Its message gives the value for this
+# key, which confirms that one upgrade only.
+confirmRevision: 0
+
+# The cluster id. By default it is derived from the namespace and the name of the release.
+clusterId: ""
+
+image:
+  repository: klamm
+  # By default, the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+imagePullSecrets: []
+
+# Settings for server.properties, such as `log.retention.hours: 72`.
+config: {}
+# Further environment variables, in the format of a pod's `env`.
+env: []
+
+# The persistent volume of each pod. Kubernetes does not allow an upgrade to change these.
+storage:
+  size: 20Gi
+  # By default, the Kubernetes cluster's default storage class.
+  className: ""
+
+tls:
+  # A Secret with the keys tls.crt, tls.key and ca.crt. If it is set, all listeners use TLS.
+  secretName: ""
+  # A key of that Secret that holds the private key and the certificates in one file, such as cert-manager's
+  # tls-combined.pem. Nodes reload this file when it changes, whereas tls.crt and tls.key need a restart.
+  keyStoreKey: ""
+
+auth:
+  # A Secret with the keys admin-password and node-password. If it is set, all listeners require SCRAM-SHA-512, and ACLs apply.
+  secretName: ""
+
+# A Service for each pod, for clients outside Kubernetes.
+external:
+  # LoadBalancer, NodePort, or empty for no access from outside.
+  type: ""
+  # For LoadBalancer: each pod is advertised as POD_NAME.DOMAIN:9094.
+  domain: ""
+  # For NodePort: the host that is advertised. By default, the IP address of the pod's Kubernetes node.
+  host: ""
+  # For NodePort: each pod's port is this number plus its node id. It must be a multiple of 1000.
+  nodePortBase: 31000
+  annotations: {}
+  # Allows access from outside without TLS and authentication.
+  insecure: false
+
+# Resources for the Prometheus Operator.
+monitoring:
+  serviceMonitor: false
+  alertRules: false
+  # The labels by which your Prometheus selects them.
+  labels: {}
+
+resources:
+  requests:
+    cpu: 250m
+    memory: 512Mi
+
+# On OpenShift, set runAsUser, runAsGroup and fsGroup to null.
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 1000
+  runAsGroup: 1000
+  fsGroup: 1000
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile:
+    type: RuntimeDefault
+
+podAnnotations: {}
+podLabels: {}
+priorityClassName: ""
+nodeSelector: {}
+tolerations: []
+# Unless this has a podAntiAffinity, the pods prefer different hosts and zones.
+affinity: {}
