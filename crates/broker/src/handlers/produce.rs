@@ -215,7 +215,8 @@ fn try_collect<H: Host>(
         let mut partition_responses = Vec::with_capacity(data.partition_data.len());
         for (partition_position, partition_data) in data.partition_data.into_iter().enumerate() {
             let mut response = failed(partition_data.index, ErrorCode::None);
-            let idempotent = IdempotentBatch::of((&data.name, data.topic_id), &partition_data, slot);
+            let idempotent = IdempotentBatch::of((&data.name, data.topic_id), &partition_data, slot)
+                .filter(|_| expects_response);
             let order = idempotent
                 .as_ref()
                 .map_or(Ok(()), |it| group.rejected_first_batches.check(it, || broker.host.mono()));

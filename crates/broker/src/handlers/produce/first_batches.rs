@@ -5,6 +5,7 @@
 //! would store the second batch. librdkafka would then report both as delivered, although the first one is lost.
 //!
 //! After a retriable rejection of a first batch, a connection therefore also rejects the batches that were sent behind it.
+//! This covers the checks that precede the append. It does not cover an append that fails, or a producer that the log has forgotten.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -39,16 +40,11 @@ pub(super) struct IdempotentBatch<'a> {
 }
 
 impl<'a> IdempotentBatch<'a> {
-    /// Returns `None` for other batches. The verification of a transaction already keeps its batches in order.
+    /// Returns `None` for a batch without a producer id.
     pub(super) fn of(topic: (&'a str, Uuid), data: &PartitionProduceData, slot: u64) -> Option<Self> {
         let Some(Records::Inline(records)) = &data.records else { return None };
         let header = BatchHeader::parse(records).ok()?;
-        (header.producer_id.0 >= 0 && !header.attributes.is_transactional()).then_some(Self {
-            topic,
-            partition: data.index,
-            header,
-            slot,
-        })
+        (header.producer_id.0 >= 0).then_some(Self { topic, partition: data.index, header, slot })
     }
 
     /// Identifies the producer and the partition. A collision only costs a retry.
@@ -68,6 +64,8 @@ struct Rejection {
     error: ErrorCode,
     expires_at: MonoMs,
     followers: u8,
+    /// The base sequence number of the last batch that was rejected.
+    sequence: i32,
     /// A request may be examined twice, but must count only once.
     last_slot: u64,
 }
@@ -84,16 +82,18 @@ impl RejectedFirstBatches {
         }
         let key = batch.key();
         let Some(rejection) = self.0.get_mut(&key) else { return Ok(()) };
-        rejection.followers +=
-            u8::from(std::mem::replace(&mut rejection.last_slot, batch.slot) != batch.slot);
-        // Another broker may have stored the first batch meanwhile, so the rejections must end by themselves.
-        if batch.header.base_sequence == 0
-            || rejection.followers > FOLLOWERS_MAX
-            || now() >= rejection.expires_at
-        {
+        if rejection.last_slot == batch.slot {
+            return Err(rejection.error);
+        }
+        // A producer repeats its batches in order. If it repeats a later one, another connection has stored the first.
+        let is_repeated = batch.header.base_sequence <= rejection.sequence;
+        if is_repeated || rejection.followers == FOLLOWERS_MAX || now() >= rejection.expires_at {
             self.0.remove(&key);
             return Ok(());
         }
+        rejection.followers += 1;
+        rejection.sequence = batch.header.base_sequence;
+        rejection.last_slot = batch.slot;
         Err(rejection.error)
     }
 
@@ -115,7 +115,13 @@ impl RejectedFirstBatches {
         if self.0.len() < PARTITIONS_MAX {
             self.0.insert(
                 batch.key(),
-                Rejection { error, expires_at: now.plus_ms(MEMORY_MS), followers: 0, last_slot: batch.slot },
+                Rejection {
+                    error,
+                    expires_at: now.plus_ms(MEMORY_MS),
+                    followers: 0,
+                    sequence: 0,
+                    last_slot: batch.slot,
+                },
             );
         }
     }
