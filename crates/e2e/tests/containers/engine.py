@@ -263,7 +263,8 @@ class Container:
 
     def _mount_script(self, mounts, is_read_only):
         devices = {
-            f"/dev/{name}": f"/dev/{name}" for name in ["null", "zero", "urandom"]
+            f"/dev/{name}": f"/dev/{name}"
+            for name in ["null", "zero", "random", "urandom"]
         }
         system = {
             "/etc/hosts": scratch() / "hosts",

@@ -93,6 +93,7 @@ def usual_health_checks_and_a_second_broker():
         "/bin/kafka-cluster cluster-id --bootstrap-server :9092 | grep -q 'Cluster ID: '",
         "nc -z localhost 9092 && nc -vz -w 1 broker 29093 && ! nc -z localhost 1",
         "timeout 5s nc localhost 9092 -vz && { timeout 0.1 sleep 9; [ $? = 124 ]; }",
+        "timeout --foreground -sKILL 5 nc -zw0 -q 1 localhost 9092",
         "timeout 5 bash -c 'echo >/dev/tcp/localhost/9092'",
         "cat /proc/net/tcp* | awk '{print $2}' | grep -i :2384",
         "cub kafka-ready -b broker:29092 1 20 && ! ub kafka-ready 2 0 -b broker:29092",
@@ -224,6 +225,19 @@ def mounted_configuration_and_jaas_file():
             {"security.protocol": "SASL_PLAINTEXT"} | sasl("PLAIN", "ann", "a"),
         )
         node.stop()
+
+
+def a_mounted_file_is_never_overlooked():
+    folder = new_folder()
+    (folder / "server.properties").write_text("listeners=SASL_PLAINTEXT://:9092\n")
+    mounts = {"/bitnami/kafka/config": folder}
+    command = ["sh", "-c", "echo num.partitions=3 >>$KAFKA_CONF_FILE; exec /run.sh"]
+    node = Container(DROP_IN, "kafka", {}, mounts=mounts, command=command)
+    assert node.wait() == 1 and "put them all into one" in node.log()
+    folder.chmod(0)
+    node = Container(DROP_IN, "kafka", {}, mounts=mounts)
+    assert node.wait() == 1 and "cannot read /bitnami/kafka/config" in node.log()
+    folder.chmod(0o700)
 
 
 def bitnami_cluster():
@@ -413,6 +427,7 @@ enter(
     dedicated_controllers_without_a_cluster_id,
     key_stores_in_the_secrets_directory,
     mounted_configuration_and_jaas_file,
+    a_mounted_file_is_never_overlooked,
     bitnami_cluster,
     bitnami_users_and_key_stores,
     testcontainers,
