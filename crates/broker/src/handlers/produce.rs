@@ -101,7 +101,7 @@ pub(crate) struct ProduceGroup {
     growth_bytes: usize,
     /// Whether part of an acks=0 request was rejected. The connection closes once the rest is in the log.
     has_unacknowledged_failure: bool,
-    /// Unlike the other fields, this outlives the group's append.
+    /// This belongs to the connection, and is kept from one group to the next.
     rejected_first_batches: RejectedFirstBatches,
     /// A log directory whose eviction the connection must wait for before it handles more requests.
     pub(crate) dir_awaiting_eviction: Option<Arc<DirState>>,

@@ -18,9 +18,9 @@ use klamm_protocol::time::MonoMs;
 use klamm_protocol::wire::Records;
 
 /// An idempotent producer has at most five batches of a partition in flight.
-const FOLLOWERS_MAX: u8 = 4;
+const LATER_BATCHES_MAX: u8 = 4;
 /// The clients' default request timeout. By then, a producer has seen the rejection.
-const MEMORY_MS: u64 = 30_000;
+const EXPIRY_MS: u64 = 30_000;
 /// Limits the memory of one connection to about 100 KiB.
 const PARTITIONS_MAX: usize = 2_048;
 const RETRIABLE: [ErrorCode; 5] = [
@@ -63,7 +63,7 @@ pub(super) struct RejectedFirstBatches(BTreeMap<u64, Rejection>);
 struct Rejection {
     error: ErrorCode,
     expires_at: MonoMs,
-    followers: u8,
+    later_batch_count: u8,
     /// The base sequence number of the last batch that was rejected.
     sequence: i32,
     /// A request may be examined twice, but must count only once.
@@ -87,11 +87,11 @@ impl RejectedFirstBatches {
         }
         // A producer repeats its batches in order. If it repeats a later one, another connection has stored the first.
         let is_repeated = batch.header.base_sequence <= rejection.sequence;
-        if is_repeated || rejection.followers == FOLLOWERS_MAX || now() >= rejection.expires_at {
+        if is_repeated || rejection.later_batch_count == LATER_BATCHES_MAX || now() >= rejection.expires_at {
             self.0.remove(&key);
             return Ok(());
         }
-        rejection.followers += 1;
+        rejection.later_batch_count += 1;
         rejection.sequence = batch.header.base_sequence;
         rejection.last_slot = batch.slot;
         Err(rejection.error)
@@ -117,8 +117,8 @@ impl RejectedFirstBatches {
                 batch.key(),
                 Rejection {
                     error,
-                    expires_at: now.plus_ms(MEMORY_MS),
-                    followers: 0,
+                    expires_at: now.plus_ms(EXPIRY_MS),
+                    later_batch_count: 0,
                     sequence: 0,
                     last_slot: batch.slot,
                 },
