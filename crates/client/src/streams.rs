@@ -7,19 +7,23 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
+use klamm_protocol::messages::streams_group_heartbeat::{StreamsGroupHeartbeatRequest, TaskOffset};
 
 use crate::bootstrap::Bootstrap;
 use crate::config::{ConfigValues, Properties, Role};
 use crate::consumer::Consumer;
 pub use crate::core::consumer::custom_assignor::CustomAssignor;
+pub use crate::core::consumer::member::streams::{TaskAssignment, TaskSet};
 use crate::core::consumer::positions::{EARLIEST, LATEST};
 use crate::core::consumer::state::Event;
 use crate::core::producer::transaction::TransactionManager;
 use crate::driver::resolve_config_provider;
 use crate::driver::runtime::Runtime;
 use crate::error::Error;
+use crate::parallel::Retry;
 use crate::partition::{CommittedOffset, Offsets, TopicPartition};
 use crate::producer::Producer;
 use crate::transaction::TransactionalProducer;
@@ -86,6 +90,12 @@ pub fn property_error(properties: &Properties, key: &str, problem: String) -> Er
     properties.error(key, problem)
 }
 
+/// Returns the pause before the next attempt, or `None` if `retry` allows no more.
+#[must_use]
+pub fn pause_after(retry: &Retry, failure_count: u32) -> Option<Duration> {
+    retry.pause_after(failure_count)
+}
+
 /// How far a consumer has read in one partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Progress {
@@ -118,6 +128,46 @@ impl StreamsConsumer {
             settings.static_member_leaves = static_member_leaves;
         }));
         connecting.await.map(Self)
+    }
+
+    /// Connects a consumer that joins a streams group, with the topology, process id, endpoint and tags of `identity`.
+    ///
+    /// Each change of its [`task_assignment`](Self::task_assignment) causes an `Assigned` event.
+    ///
+    /// # Errors
+    ///
+    /// Fails in the same cases as [`connect`](Self::connect).
+    pub async fn connect_to_streams_group(
+        bootstrap: Bootstrap,
+        identity: StreamsGroupHeartbeatRequest,
+    ) -> Result<Self, Error> {
+        let connecting = Consumer::builder(bootstrap).connect_with(Box::new(move |settings| {
+            settings.is_classic = false;
+            settings.streams_identity = Some(Box::new(identity));
+        }));
+        connecting.await.map(Self)
+    }
+
+    /// Returns what the coordinator of a streams group has last told this member.
+    #[must_use]
+    pub fn task_assignment(&self) -> TaskAssignment {
+        self.0.0.with_core(|core| core.task_assignment())
+    }
+
+    /// Lets the coordinator reassign the tasks that are not in `assignment`. It does nothing if that is outdated.
+    pub fn release_tasks(&self, assignment: &TaskAssignment) {
+        self.change(|core, _| core.release_tasks(assignment));
+    }
+
+    /// Tells the coordinator of a streams group how much state of each task this member has.
+    pub fn set_task_offsets(&self, offsets: Vec<TaskOffset>) {
+        self.change(|core, _| core.set_task_offsets(offsets));
+    }
+
+    /// Returns when a fetch last confirmed the end of a partition, on the runtime's monotonic clock.
+    #[must_use]
+    pub fn fetched_at_ms(&self, partition: &TopicPartition) -> Option<u64> {
+        self.0.0.with_core(|core| Some(core.positions().cursors.get(partition)?.fetched_at?.0))
     }
 
     /// Returns the next event, or `None` if there is none at the moment.

@@ -27,6 +27,8 @@ impl<T: Clone + Send + 'static> Payload for T {}
 /// | `i16`, `i32`, `i64`, `u16`, `u32`, `u64`, `f32`, `f64` | Big-endian |
 /// | [`Json<T>`] | JSON, using serde |
 /// | [`Windowed<K>`] | The key, and then the start of the window |
+/// | [`Session<K>`] | The key, and then the end and the start of the session |
+/// | `Registered<T>` | Avro, JSON Schema or Protobuf, with the feature `schema-registry` |
 /// | `Option<T>` | Null for `None`. No other type accepts null. |
 /// | `()` | Null. It decodes from anything, so use it for keys that you ignore. |
 ///
@@ -92,17 +94,31 @@ pub struct DataContext<'a> {
     pub is_key: bool,
     /// The headers of the record, or `None` for data in a store.
     pub headers: Option<&'a Headers>,
+    #[cfg_attr(
+        not(feature = "schema-registry"),
+        allow(dead_code, reason = "only a registry is such a service")
+    )]
+    pub(crate) services: &'a Services,
 }
 
-impl<'a> DataContext<'a> {
-    pub(crate) fn key(topic: &'a str, headers: Option<&'a Headers>) -> Self {
-        Self { topic, is_key: true, headers }
+/// The services that encodings can use.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Services {
+    #[cfg(feature = "schema-registry")]
+    pub(crate) registry: Option<std::sync::Arc<crate::registry::Registry>>,
+}
+
+impl Services {
+    pub(crate) fn keys<'a>(&'a self, topic: &'a str, headers: Option<&'a Headers>) -> DataContext<'a> {
+        DataContext { topic, is_key: true, headers, services: self }
     }
 
-    pub(crate) fn value(topic: &'a str, headers: Option<&'a Headers>) -> Self {
-        Self { topic, is_key: false, headers }
+    pub(crate) fn values<'a>(&'a self, topic: &'a str, headers: Option<&'a Headers>) -> DataContext<'a> {
+        DataContext { is_key: false, ..self.keys(topic, headers) }
     }
+}
 
+impl DataContext<'_> {
     /// Returns the encoded data, or `None` for null.
     pub(crate) fn encode<T: Data>(&self, data: &T) -> Result<Option<Vec<u8>>, BoxError> {
         /// Enough for most keys and aggregates, so that the buffer rarely has to grow.
@@ -166,6 +182,51 @@ impl<K: Data> Data for Windowed<K> {
     fn decode(bytes: &[u8], context: &DataContext<'_>) -> Result<Self, BoxError> {
         let (key, start) = bytes.split_last_chunk().ok_or("a windowed key must have at least 8 bytes")?;
         Ok(Self { key: K::decode(key, context)?, start: i64::from_be_bytes(*start) })
+    }
+}
+
+/// The key of a session aggregate: the original key, and the times of the session's first and last records.
+///
+/// In an output topic, all sessions of a key go to the same partition.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Session<K> {
+    /// The key of the aggregated records.
+    pub key: K,
+    /// The lowest timestamp in the session.
+    pub start: i64,
+    /// The highest timestamp in the session.
+    pub end: i64,
+}
+
+impl<K> Session<K> {
+    /// Creates the key of the session from `start` to `end`, both included.
+    pub fn new(key: impl Into<K>, start: i64, end: i64) -> Self {
+        Self { key: key.into(), start, end }
+    }
+}
+
+impl<K: Data> Data for Session<K> {
+    const UNPARTITIONED_BYTES: usize = 2 * size_of::<i64>();
+
+    fn encode(&self, out: &mut Vec<u8>, context: &DataContext<'_>) -> Result<(), BoxError> {
+        if self.key.is_null() {
+            return Err("the key inside a session key must not be null".into());
+        }
+        self.key.encode(out, context)?;
+        out.extend(self.end.to_be_bytes());
+        out.extend(self.start.to_be_bytes());
+        Ok(())
+    }
+
+    fn decode(bytes: &[u8], context: &DataContext<'_>) -> Result<Self, BoxError> {
+        const TOO_SHORT: &str = "a session key must have at least 16 bytes";
+        let (rest, start) = bytes.split_last_chunk().ok_or(TOO_SHORT)?;
+        let (key, end) = rest.split_last_chunk().ok_or(TOO_SHORT)?;
+        Ok(Self {
+            key: K::decode(key, context)?,
+            start: i64::from_be_bytes(*start),
+            end: i64::from_be_bytes(*end),
+        })
     }
 }
 

@@ -1,5 +1,6 @@
 //! The errors of building a topology, running it, and querying its stores.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -7,6 +8,7 @@ use klamm_client::TopicPartition;
 
 use crate::data::BoxError;
 use crate::handler::Stage;
+use crate::location::Endpoint;
 use crate::record::{RecordOrigin, TaskId};
 
 /// A mistake in a topology. [`StreamsBuilder::build`](crate::StreamsBuilder::build) returns it.
@@ -44,7 +46,7 @@ pub enum TopologyError {
         node: String,
         /// The name of the store.
         store: String,
-        /// `key-value` or `window`.
+        /// The kind of store, such as `key-value` or `window`.
         kind: &'static str,
     },
     /// An operator has settings that cannot work, such as a window of size zero.
@@ -105,12 +107,15 @@ pub enum Error {
         /// The id of the broker.
         broker_id: i32,
     },
-    /// The application's group has members that are not `klamm-streams` instances.
+    /// The application's group has members with which this instance cannot share it.
     #[error(
-        "group {0} has members that are not klamm-streams instances, such as Java instances of this application; \
+        "group {0} has members that use another protocol or assignor, such as Java instances in a classic group; \
          stop them first, or use another application id"
     )]
     ForeignMembers(String),
+    /// Another member of the streams group has asked all members to stop.
+    #[error("another instance has asked the application to shut down: {0}")]
+    ShutdownRequested(String),
     /// A record failed, and its handler did not skip it.
     #[error("{stage} failed in {node} of task {task}{}: {cause}", describe_origin(origin))]
     Record {
@@ -188,19 +193,25 @@ pub enum QueryError {
     UnknownStore {
         /// The name that was requested.
         store: String,
-        /// `key-value` or `window`.
+        /// The kind of store, such as `key-value` or `window`.
         kind: &'static str,
     },
     /// This instance is joining its group or restoring a part of the store. Try again later.
     #[error("store {0} is not ready, because this instance is rebalancing or restoring it; try again later")]
     Restoring(String),
     /// The key belongs to a partition that another instance processes.
-    #[error("the key belongs to partition {partition} of store {store}, which is on another instance")]
+    #[error(
+        "the key belongs to partition {partition} of store {store}, which is on {}",
+        describe_instance(endpoint)
+    )]
+    #[non_exhaustive]
     Elsewhere {
         /// The name of the store.
         store: String,
         /// The partition of the key.
         partition: i32,
+        /// The instance that has the partition, if it has set `application.server`.
+        endpoint: Option<Endpoint>,
     },
     /// A worker was too busy to respond within `default.api.timeout.ms`.
     #[error("a worker did not respond within {0} ms (default.api.timeout.ms)")]
@@ -211,6 +222,18 @@ pub enum QueryError {
     /// A key or value could not be encoded or decoded, or the store could not be read.
     #[error("the query failed: {0}")]
     Failed(#[source] BoxError),
+}
+
+/// A failure of a service that encoding depends on. It says nothing about the record, so no handler may skip it.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+#[cfg_attr(not(feature = "schema-registry"), expect(dead_code, reason = "only a registry is such a service"))]
+pub(crate) struct Unavailable(pub(crate) String);
+
+/// Runs application code, and converts a panic into an error.
+pub(crate) fn catch_panic<T>(work: impl FnOnce() -> Result<T, BoxError>) -> Result<T, BoxError> {
+    let result = catch_unwind(AssertUnwindSafe(work));
+    result.unwrap_or_else(|panic| Err(format!("panicked: {}", panic_message(&*panic)).into()))
 }
 
 /// Returns the message of a caught panic.
@@ -225,4 +248,8 @@ fn list_counts(counts: &[(String, i32)]) -> String {
 
 fn describe_origin(origin: &Option<RecordOrigin>) -> String {
     origin.as_ref().map_or(String::new(), |origin| format!(", for the record at {origin}"))
+}
+
+fn describe_instance(endpoint: &Option<Endpoint>) -> String {
+    endpoint.as_ref().map_or("another instance".to_owned(), Endpoint::to_string)
 }

@@ -2,8 +2,9 @@
 
 use crate::formats::buffered::Buffered;
 use crate::formats::commit_metadata::CommitMetadata;
+use crate::formats::joins::{self, DelayedKey, Side, UnmatchedKey};
 use crate::formats::membership::{Assignment, Subscription};
-use crate::formats::regrouped;
+use crate::formats::{foreign_key, regrouped};
 use crate::state::Checkpoint;
 
 /// Decodes `bytes` in every format, and returns how many formats accept them.
@@ -20,6 +21,13 @@ pub fn decode_all_formats(bytes: &[u8]) -> usize {
         Assignment::decode(bytes).map(|it| assert_eq!(Assignment::decode(&it.encode()), Some(it))),
         Checkpoint::decode(bytes).map(|it| assert_eq!(Checkpoint::decode(&it.encode()), Some(it))),
         Buffered::decode(bytes).map(|it| assert_eq!(Buffered::decode(&it.encode()), Some(it))),
+        foreign_key::Subscription::decode(bytes).map(|it| assert_eq!(it.encode(), bytes)),
+        foreign_key::Response::decode(bytes).map(|it| assert_eq!(it.encode(), bytes)),
+        UnmatchedKey::decode(bytes).map(|it| assert_eq!(it.encode(), bytes)),
+        DelayedKey::decode(bytes).map(|it| assert_eq!(it.encode(), bytes)),
+        joins::decode_unmatched(bytes).map(|it| {
+            assert_eq!(joins::decode_unmatched(&joins::encode_unmatched(Side::Left, &it)), Some(it))
+        }),
         regrouped::decode(bytes).map(|it| {
             assert_eq!(regrouped::encode(it.clone()).as_deref().and_then(regrouped::decode), Some(it))
         }),

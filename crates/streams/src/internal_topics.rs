@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use klamm_assignment::java_order::sort_as_hash_table;
 use klamm_assignment::partitioning::{self, Problem};
 use klamm_protocol::messages::streams_group_records::{
     CopartitionGroup, Subtopology, TopicConfig, TopicInfo,
@@ -33,9 +34,11 @@ pub(crate) fn partition_counts(
 /// Returns a hash of the topics that each subtopology uses. Instances with equal hashes can exchange tasks.
 pub(crate) fn topology_hash(app: &Application) -> u64 {
     let mut text = String::new();
-    for subtopology in &app.graph.subtopologies {
+    for (id, subtopology) in app.graph.partitioned_subtopologies() {
         let sources = subtopology.sources.iter().map(|(topic, _)| &app.topics[*topic]);
         let changelogs = logged_stores(app, subtopology).map(|store| &app.changelogs[store]);
+        // A global store has a number too, and so moves the numbers of the tasks after it.
+        text.extend(std::iter::repeat_n(';', id as usize - text.matches(';').count()));
         let mut names: Vec<&Arc<str>> = sources.chain(changelogs).collect();
         names.sort_unstable();
         text.extend(names.into_iter().flat_map(|name| [&**name, ","]).chain([";"]));
@@ -63,45 +66,71 @@ fn logged_stores(app: &Application, subtopology: &graph::Subtopology) -> impl It
 }
 
 /// Describes the subtopologies in the form that Kafka's protocol has for them.
+///
+/// A broker compares this with the description of a streams group's other members, which may be Java's. Every list
+/// is therefore in the order that Java gives it.
 pub(crate) fn describe(app: &Application, settings: &Settings) -> Vec<Subtopology> {
     let graph = &app.graph;
-    let describe_one = |(id, subtopology): (usize, &Arc<graph::Subtopology>)| {
-        let (external, internal): (Vec<TopicId>, Vec<TopicId>) = subtopology
-            .sources
-            .iter()
-            .map(|(topic, _)| *topic)
-            .partition(|topic| graph.topics[*topic].kind == TopicKind::External);
+    let describe_one = |(id, subtopology): (u32, &Arc<graph::Subtopology>)| {
+        let sorted = |mut topics: Vec<TopicId>| {
+            topics.sort_by_key(|topic| &app.topics[*topic]);
+            topics
+        };
+        let sources = sorted(subtopology.sources.iter().map(|(topic, _)| *topic).collect());
+        let (external, internal): (Vec<TopicId>, Vec<TopicId>) =
+            sources.into_iter().partition(|topic| graph.topics[*topic].kind == TopicKind::External);
         let sinks = subtopology.nodes.iter().filter_map(|node| match graph.nodes[*node].role {
             Role::Sink(topic) => topic.filter(|topic| graph.topics[*topic].kind != TopicKind::External),
             Role::Source(_) | Role::Processor => None,
         });
-        let groups = graph.copartition_groups.iter().map(|group| {
-            let indexes = |topics: &[TopicId]| {
-                (0..).zip(topics).filter(|(_, topic)| group.contains(topic)).map(|(index, _)| index).collect()
-            };
-            CopartitionGroup {
-                source_topics: indexes(&external),
-                repartition_source_topics: indexes(&internal),
-                ..Default::default()
-            }
-        });
+        let mut stores: Vec<usize> = logged_stores(app, subtopology).collect();
+        stores.sort_by_key(|store| &app.changelogs[*store]);
         let name = |topic: TopicId| app.topics[topic].to_string().into();
         Subtopology {
             subtopology_id: id.to_string().into(),
             source_topics: external.iter().copied().map(name).collect(),
-            repartition_sink_topics: sinks.map(name).collect(),
+            repartition_sink_topics: sorted(sinks.collect()).into_iter().map(name).collect(),
             repartition_source_topics: internal
                 .iter()
                 .map(|topic| repartition_topic(app, settings, *topic))
                 .collect(),
-            state_changelog_topics: logged_stores(app, subtopology)
+            state_changelog_topics: stores
+                .into_iter()
                 .map(|store| changelog_topic(app, settings, store))
                 .collect(),
-            copartition_groups: groups.collect(),
+            copartition_groups: copartition_groups(app, &external, &internal),
             ..Default::default()
         }
     };
-    graph.subtopologies.iter().enumerate().map(describe_one).collect()
+    let mut subtopologies: Vec<Subtopology> = graph.partitioned_subtopologies().map(describe_one).collect();
+    subtopologies.sort_by(|one, other| one.subtopology_id.cmp(&other.subtopology_id));
+    subtopologies
+}
+
+/// Returns the copartition groups of a subtopology, as indexes into its external and its internal source topics.
+fn copartition_groups(
+    app: &Application,
+    external: &[TopicId],
+    internal: &[TopicId],
+) -> Vec<CopartitionGroup> {
+    let groups = app.graph.copartition_groups.iter().map(|group| {
+        let mut topics: Vec<(&TopicId, &str)> =
+            group.iter().map(|topic| (topic, &*app.topics[*topic])).collect();
+        sort_as_hash_table(&mut topics, |(_, name)| name);
+        let indexes = |sources: &[TopicId]| {
+            let positions =
+                topics.iter().filter_map(|(topic, _)| sources.iter().position(|source| source == *topic));
+            positions.map(|index| index as i16).collect()
+        };
+        CopartitionGroup {
+            source_topics: indexes(external),
+            repartition_source_topics: indexes(internal),
+            ..Default::default()
+        }
+    });
+    groups
+        .filter(|group| !(group.source_topics.is_empty() && group.repartition_source_topics.is_empty()))
+        .collect()
 }
 
 fn repartition_topic(app: &Application, settings: &Settings, topic: TopicId) -> TopicInfo {
@@ -113,7 +142,7 @@ fn repartition_topic(app: &Application, settings: &Settings, topic: TopicId) -> 
         TopicKind::Repartition(Some(count)) => count,
         TopicKind::Repartition(None) | TopicKind::External => 0,
     };
-    TopicInfo { partitions, ..topic_info(&app.topics[topic], [&defaults, &settings.topic_configs]) }
+    TopicInfo { partitions, ..topic_info(&app.topics[topic], settings, [&defaults, &settings.topic_configs]) }
 }
 
 fn changelog_topic(app: &Application, settings: &Settings, store: usize) -> TopicInfo {
@@ -123,15 +152,25 @@ fn changelog_topic(app: &Application, settings: &Settings, store: usize) -> Topi
     let retention = defaults.remove_entry("retention.ms").into_iter().collect_ordered();
     topic_info(
         &app.changelogs[store],
+        settings,
         [&defaults, &settings.topic_configs, &retention, &definition.topic_configs],
     )
 }
 
 /// Describes an internal topic. Later layers of settings take precedence.
-fn topic_info<const N: usize>(name: &str, layers: [&BTreeMap<String, String>; N]) -> TopicInfo {
+fn topic_info<const N: usize>(
+    name: &str,
+    settings: &Settings,
+    layers: [&BTreeMap<String, String>; N],
+) -> TopicInfo {
     let mut configs = BTreeMap::from([("message.timestamp.type".to_owned(), "CreateTime".to_owned())]);
     configs.extend(layers.into_iter().flat_map(Clone::clone));
     let configs =
         configs.into_iter().map(|(key, value)| TopicConfig { key: key.into(), value: value.into() });
-    TopicInfo { name: name.to_owned().into(), topic_configs: configs.collect(), ..Default::default() }
+    TopicInfo {
+        name: name.to_owned().into(),
+        replication_factor: settings.replication_factor.unwrap_or(-1),
+        topic_configs: configs.collect(),
+        ..Default::default()
+    }
 }

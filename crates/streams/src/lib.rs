@@ -3,6 +3,8 @@
 #![doc = include_str!("../README.md")]
 #![deny(missing_docs, missing_debug_implementations)]
 
+mod background;
+mod calls;
 mod config;
 mod data;
 mod dsl;
@@ -13,10 +15,16 @@ pub mod fuzzing;
 mod graph;
 mod handler;
 mod internal_topics;
+mod location;
+mod metrics;
 mod operators;
 mod processor;
 mod query;
 mod record;
+#[cfg(feature = "schema-registry")]
+mod registered;
+#[cfg(feature = "schema-registry")]
+mod registry;
 mod state;
 mod streams;
 mod task;
@@ -31,20 +39,26 @@ pub mod properties {}
 pub use bytes::Bytes;
 pub use klamm_client::{self as client, Bootstrap, Json, Properties, TopicPartition};
 
-pub use crate::data::{BoxError, Data, DataContext, Payload, Windowed};
+pub use crate::calls::Calls;
+pub use crate::data::{BoxError, Data, DataContext, Payload, Session, Windowed};
 pub use crate::dsl::{
-    GroupedStream, GroupedTable, Sink, Source, Split, Stored, Stream, StreamsBuilder, Suppressed, Table,
-    WindowedStream,
+    CogroupedStream, GlobalTable, GroupedStream, GroupedTable, JoinedStream, SessionStream, Sink, Source,
+    Split, Stored, Stream, StreamsBuilder, Suppressed, Table, WindowedStream,
 };
 pub use crate::error::{Error, QueryError, TopologyError};
 pub use crate::graph::{Clock, Schedule};
 pub use crate::handler::{Decision, Failure, Stage};
+pub use crate::location::{Endpoint, KeyLocation};
+pub use crate::metrics::{RestoreProgress, StoreMetrics, TaskMetrics, TaskStatus};
 pub use crate::processor::{
-    Context, KeyValueAccess, KeyValueStore, Processor, Rows, StoreHandle, WindowAccess, WindowStore,
+    Context, KeyValueAccess, KeyValueStore, Processor, Rows, SessionAccess, SessionStore, StoreHandle,
+    Stores, WindowAccess, WindowStore,
 };
-pub use crate::query::{KeyValueQuery, WindowQuery};
+pub use crate::query::{KeyValueQuery, SessionQuery, WindowQuery};
 pub use crate::record::{Headers, Record, RecordOrigin, SourceRecord, TaskId};
+#[cfg(feature = "schema-registry")]
+pub use crate::registered::{HasSchema, Registered};
 pub use crate::streams::{Streams, StreamsConnector};
 pub use crate::topology::Topology;
-pub use crate::windows::TimeWindows;
+pub use crate::windows::{FixedWindows, JoinWindows, SessionWindows, SlidingWindows, TimeWindows};
 pub use crate::worker::State;

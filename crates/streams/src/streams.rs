@@ -12,7 +12,8 @@ use crate::config::Settings;
 use crate::data::Data;
 use crate::error::{Error, QueryError};
 use crate::handler::{Decision, Failure, Handler};
-use crate::query::{KeyValueQuery, StoreQuery, WindowQuery};
+use crate::metrics::{RestoreListener, RestoreProgress, TaskMetrics};
+use crate::query::{self, KeyValueQuery, SessionQuery, StoreQuery, WindowQuery};
 use crate::topology::Topology;
 use crate::worker::{self, Control, Started, State};
 
@@ -23,6 +24,7 @@ pub struct StreamsConnector {
     application_id: String,
     topology: Topology,
     handler: Option<Handler>,
+    restore_listener: Option<RestoreListener>,
 }
 
 impl StreamsConnector {
@@ -36,6 +38,13 @@ impl StreamsConnector {
     /// properties, and runs on a worker's thread.
     pub fn on_failure(mut self, handler: impl Fn(&Failure<'_>) -> Decision + Send + Sync + 'static) -> Self {
         self.handler = Some(Arc::new(handler));
+        self
+    }
+
+    /// Sets a function that follows the restores of active tasks and global stores. It is called when a partition's
+    /// restore begins, after each batch of records, and when it ends. It runs on a worker's thread.
+    pub fn on_restore(mut self, listener: impl Fn(&RestoreProgress<'_>) + Send + Sync + 'static) -> Self {
+        self.restore_listener = Some(Arc::new(listener));
         self
     }
 
@@ -54,9 +63,10 @@ impl StreamsConnector {
 
     fn start_boxed(self) -> BoxFuture<'static, Result<Streams, Error>> {
         Box::pin(async move {
-            let mut settings = Settings::parse(&self.application_id, self.bootstrap.properties())?;
+            let mut settings =
+                Settings::parse(&self.application_id, self.bootstrap.properties(), &self.topology.0)?;
             settings.failures.handler = self.handler;
-            worker::start(self.bootstrap, settings, self.topology.0).await.map(Streams)
+            worker::start(self.bootstrap, settings, self.topology.0, self.restore_listener).await.map(Streams)
         })
     }
 }
@@ -93,6 +103,7 @@ impl Streams {
             application_id: application_id.to_owned(),
             topology,
             handler: None,
+            restore_listener: None,
         }
     }
 
@@ -137,7 +148,7 @@ impl Streams {
             .await
     }
 
-    /// Waits until all of the instance's tasks are restored and processing, so that its stores can be queried.
+    /// Waits until all of the instance's active tasks are restored and processing, so that its stores can be queried.
     ///
     /// # Errors
     ///
@@ -175,6 +186,24 @@ impl Streams {
     /// Fails if the topology has no window store with this name.
     pub fn window_store<K: Data, V: Data>(&self, name: &str) -> Result<WindowQuery<K, V>, QueryError> {
         StoreQuery::new(&self.0, name, "window").map(WindowQuery::new)
+    }
+
+    /// Returns a handle for reading this instance's part of a session store. `K` is the key without its session.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the topology has no session store with this name.
+    pub fn session_store<K: Data, V: Data>(&self, name: &str) -> Result<SessionQuery<K, V>, QueryError> {
+        StoreQuery::new(&self.0, name, "session").map(SessionQuery::new)
+    }
+
+    /// Returns the metrics of the instance's tasks and of their stores, sorted by task.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the instance has stopped, or if a worker is too busy to respond.
+    pub async fn task_metrics(&self) -> Result<Vec<TaskMetrics>, QueryError> {
+        query::task_metrics(&self.0).await
     }
 
     /// Returns the instance's counters.

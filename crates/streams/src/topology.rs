@@ -23,14 +23,17 @@ impl Topology {
     pub fn describe(&self) -> String {
         let mut text = "Topologies:\n ".to_owned();
         for (id, subtopology) in self.0.subtopologies.iter().enumerate() {
-            _ = writeln!(text, "  Sub-topology: {id}");
+            let note = if subtopology.is_global { " for global store (will not generate tasks)" } else { "" };
+            _ = writeln!(text, "  Sub-topology: {id}{note}");
             let order = DisplayOrder::new(&self.0, subtopology);
             let mut nodes = subtopology.nodes.clone();
             nodes.sort_by(|one, other| order.compare(*one, *other));
             for node in nodes {
                 self.describe_node(&mut text, node, &order);
             }
-            text.push('\n');
+            if !subtopology.is_global {
+                text.push('\n');
+            }
         }
         text
     }

@@ -1,4 +1,4 @@
-//! Tumbling and hopping windows.
+//! The windows of aggregations and joins.
 
 use std::time::Duration;
 
@@ -82,6 +82,170 @@ impl TimeWindows {
 
     fn first_start(self, timestamp: i64) -> i64 {
         (timestamp - (self.size_ms - self.advance_ms)).max(0) / self.advance_ms * self.advance_ms
+    }
+}
+
+/// Windows that end at each record, and begin just after each record.
+///
+/// There is one window for each distinct set of a key's records that lie within the time difference of each other.
+/// A window includes both its start and its end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[must_use]
+pub struct SlidingWindows {
+    pub(crate) difference_ms: i64,
+    pub(crate) grace_ms: i64,
+}
+
+impl SlidingWindows {
+    /// Returns windows whose records are at most `difference` apart, without a grace period.
+    pub const fn of(difference: Duration) -> Self {
+        Self { difference_ms: millis(difference), grace_ms: 0 }
+    }
+
+    /// Keeps each window open for `grace` after its end, for records that arrive out of order.
+    pub const fn grace(self, grace: Duration) -> Self {
+        Self { grace_ms: millis(grace), ..self }
+    }
+
+    /// Returns the end of the window that begins at `start`.
+    #[must_use]
+    pub const fn end_of(&self, start: i64) -> i64 {
+        start.saturating_add(self.difference_ms)
+    }
+}
+
+/// Sessions, which are runs of a key's records with no gap longer than a limit.
+///
+/// A record that falls between two sessions can merge them. A session closes when the operator has seen a timestamp
+/// beyond its end plus the gap and the grace period.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[must_use]
+pub struct SessionWindows {
+    pub(crate) gap_ms: i64,
+    pub(crate) grace_ms: i64,
+}
+
+impl SessionWindows {
+    /// Returns sessions that end after `gap` without a record, and have no grace period.
+    pub const fn with_gap(gap: Duration) -> Self {
+        Self { gap_ms: millis(gap), grace_ms: 0 }
+    }
+
+    /// Keeps each session open for `grace` after its gap, for records that arrive out of order.
+    pub const fn grace(self, grace: Duration) -> Self {
+        Self { grace_ms: millis(grace), ..self }
+    }
+}
+
+/// [`TimeWindows`] or [`SlidingWindows`]. Both have a fixed size, so a start identifies a window.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FixedWindows(pub(crate) Windowing);
+
+impl From<TimeWindows> for FixedWindows {
+    fn from(windows: TimeWindows) -> Self {
+        Self(Windowing::Time(windows))
+    }
+}
+
+impl From<SlidingWindows> for FixedWindows {
+    fn from(windows: SlidingWindows) -> Self {
+        Self(Windowing::Sliding(windows))
+    }
+}
+
+/// The windows of an aggregation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Windowing {
+    Time(TimeWindows),
+    Sliding(SlidingWindows),
+    Session(SessionWindows),
+}
+
+impl Windowing {
+    pub(crate) fn validate(self) -> Result<(), String> {
+        match self {
+            Self::Time(windows) => windows.validate(),
+            Self::Session(windows) if windows.gap_ms == 0 => {
+                Err("the session gap must be at least 1 ms".to_owned())
+            }
+            Self::Session(_) | Self::Sliding(_) => Ok(()),
+        }
+    }
+
+    /// Returns how long a window stays open after its end.
+    pub(crate) fn closing_delay_ms(self) -> i64 {
+        match self {
+            Self::Time(windows) => windows.grace_ms,
+            Self::Sliding(windows) => windows.grace_ms,
+            Self::Session(windows) => windows.gap_ms.saturating_add(windows.grace_ms),
+        }
+    }
+
+    /// Returns how long a store must keep a window, and what that time consists of.
+    pub(crate) fn retention_ms_min(self) -> (i64, &'static str) {
+        let (size_ms, description) = match self {
+            Self::Time(windows) => (windows.size_ms, "the window size"),
+            Self::Sliding(windows) => (windows.difference_ms.saturating_mul(2), "twice the time difference"),
+            Self::Session(_) => (0, "the session gap"),
+        };
+        (size_ms.saturating_add(self.closing_delay_ms()), description)
+    }
+
+    /// Returns the end of the window in an encoded key.
+    pub(crate) fn end_in(self, key: &[u8]) -> Option<i64> {
+        let (rest, start) = key.split_last_chunk()?;
+        let start = i64::from_be_bytes(*start);
+        Some(match self {
+            Self::Time(windows) => windows.end_of(start),
+            Self::Sliding(windows) => windows.end_of(start),
+            Self::Session(_) => i64::from_be_bytes(*rest.last_chunk()?),
+        })
+    }
+}
+
+/// How far apart the timestamps of two streams' records may be for them to be joined.
+///
+/// # Examples
+///
+/// ```
+/// use std::time::Duration;
+///
+/// use klamm_streams::JoinWindows;
+///
+/// // A record matches the other stream's records from its own time until ten minutes later.
+/// let following = JoinWindows::within(Duration::from_secs(600)).before(Duration::ZERO);
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[must_use]
+pub struct JoinWindows {
+    pub(crate) before_ms: i64,
+    pub(crate) after_ms: i64,
+    pub(crate) grace_ms: i64,
+}
+
+impl JoinWindows {
+    /// Joins records that are at most `difference` apart, without a grace period.
+    pub const fn within(difference: Duration) -> Self {
+        Self { before_ms: millis(difference), after_ms: millis(difference), grace_ms: 0 }
+    }
+
+    /// Sets how much earlier than the left record the right one may be.
+    pub const fn before(self, difference: Duration) -> Self {
+        Self { before_ms: millis(difference), ..self }
+    }
+
+    /// Sets how much later than the left record the right one may be.
+    pub const fn after(self, difference: Duration) -> Self {
+        Self { after_ms: millis(difference), ..self }
+    }
+
+    /// Keeps each record for `grace` longer, for records that arrive out of order.
+    pub const fn grace(self, grace: Duration) -> Self {
+        Self { grace_ms: millis(grace), ..self }
+    }
+
+    pub(crate) fn retention_ms(self) -> i64 {
+        self.before_ms.saturating_add(self.after_ms).saturating_add(self.grace_ms)
     }
 }
 

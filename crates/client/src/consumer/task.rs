@@ -187,6 +187,9 @@ impl Task {
                 Member::Consumer(request) => {
                     self.send_as_member(group, request_id, request, MemberResponse::Consumer)
                 }
+                Member::Streams(request) => {
+                    self.send_as_member(group, request_id, *request, MemberResponse::Streams)
+                }
             },
             Action::Commit(request) => {
                 let generation = request.generation_id_or_member_epoch;

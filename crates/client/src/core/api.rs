@@ -141,6 +141,7 @@ client_requests! {
         }
     };
     consumer_group_heartbeat::ConsumerGroupHeartbeatRequest, "4.0", |it| it.error_code;
+    streams_group_heartbeat::StreamsGroupHeartbeatRequest, "4.2", |it| it.error_code;
     share_group_heartbeat::ShareGroupHeartbeatRequest, "4.2", |it| it.error_code;
     share_fetch::ShareFetchRequest, "4.2" => {
         /// Version 1, from the preview in Kafka 4.1, supports neither a strict record limit nor lock renewal.

@@ -68,7 +68,7 @@ impl Retry {
     }
 
     /// Returns the pause before the next attempt, or `None` if no attempts are left.
-    pub(super) fn pause_after(&self, failures: u32) -> Option<Duration> {
+    pub(crate) fn pause_after(&self, failures: u32) -> Option<Duration> {
         (failures < self.attempts)
             .then(|| self.first.saturating_mul(1 << (failures - 1).min(31)).min(self.longest))
     }

@@ -7,23 +7,29 @@ use klamm_client::Properties;
 use klamm_client::streams::{check_properties, select_properties};
 
 use super::budget::Budget;
+use super::group::TAG_PREFIX;
 use super::reader::Reader;
 use super::{KEYS, topic_key};
 use crate::error::Error;
 
-const PREFIXES: [&str; 5] = ["consumer.", "main.consumer.", "restore.consumer.", "producer.", "admin."];
+const PREFIXES: [&str; 7] = [
+    "consumer.",
+    "main.consumer.",
+    "restore.consumer.",
+    "global.consumer.",
+    "producer.",
+    "admin.",
+    TAG_PREFIX,
+];
 /// The client properties that the library sets itself. As in Java, the application's values are ignored.
 const RESERVED_KEYS: [&str; 5] =
     ["enable.auto.commit", "group.id", "group.protocol", "partition.assignment.strategy", "transactional.id"];
 
 /// The beginnings of the names of Java's properties that configure features which this library does not have.
-const JAVA_ONLY_PREFIXES: [&str; 12] = [
-    "acceptable.recovery.lag",
-    "application.server",
+const JAVA_ONLY_PREFIXES: [&str; 9] = [
     "built.in.metrics.",
     "default.dsl.store",
     "dsl.store.",
-    "max.warmup.replicas",
     "metric.",
     "metrics.",
     "poll.ms",
@@ -35,6 +41,7 @@ const JAVA_ONLY_PREFIXES: [&str; 12] = [
 pub(crate) struct Clients {
     pub(crate) consumer: Properties,
     pub(crate) restore_consumer: Properties,
+    pub(crate) global_consumer: Properties,
     pub(crate) producer: Properties,
     pub(crate) admin: Properties,
     /// The `group.instance.id` that the application has set.
@@ -44,10 +51,17 @@ pub(crate) struct Clients {
     pub(crate) transaction_timeout_ms: u64,
     pub(crate) session_timeout_ms: u64,
     pub(crate) api_timeout_ms: u64,
+    pub(crate) fetch_wait_ms: u64,
 }
 
 impl Clients {
-    pub(super) fn new(properties: &Properties, is_exactly_once: bool, budget: Budget) -> Result<Self, Error> {
+    /// `calls_ms` is how long a commit may have to wait for asynchronous calls.
+    pub(super) fn new(
+        properties: &Properties,
+        is_exactly_once: bool,
+        budget: Budget,
+        calls_ms: u64,
+    ) -> Result<Self, Error> {
         let common = without_unusable(select_properties(properties, &|key| {
             let is_taken = KEYS.contains(&key) || topic_key(key).is_some();
             (!is_taken && !PREFIXES.iter().any(|prefix| key.starts_with(prefix))).then_some(key)
@@ -65,13 +79,17 @@ impl Clients {
             consumer = consumer.set("isolation.level", "read_committed");
         }
         // A changelog may have aborted records from an earlier run under exactly-once, whatever the guarantee is now.
-        let restore_consumer = consumers
-            .and(&prefixed("restore.consumer.")?)
-            .set("isolation.level", "read_committed")
-            .set("auto.offset.reset", "none");
+        let state_consumer = |prefix: &str| {
+            let properties = consumers.clone().and(&prefixed(prefix)?);
+            let properties =
+                select_properties(&properties, &|key| (key != "group.instance.id").then_some(key));
+            Ok::<_, Error>(
+                properties.set("isolation.level", "read_committed").set("auto.offset.reset", "none"),
+            )
+        };
         let producer = Properties::new()
             .set("linger.ms", 100)
-            .set("transaction.timeout.ms", 10_000)
+            .set("transaction.timeout.ms", calls_ms.saturating_add(10_000).min(i32::MAX as u64))
             .set("topic.metadata.propagation.max.ms", 3_000);
         let producer = producer.and(&common).and(&prefixed("producer.")?);
         let request_key = Reader(&producer).first_set(["max.request.size", "message.max.bytes"]);
@@ -88,10 +106,10 @@ impl Clients {
             transaction_timeout_ms: Reader(&producer).count("transaction.timeout.ms", 0)?,
             session_timeout_ms: Reader(&consumer).count("session.timeout.ms", 45_000)?,
             api_timeout_ms: Reader(&common).count("default.api.timeout.ms", 60_000)?,
+            fetch_wait_ms: Reader(&consumer).count("fetch.max.wait.ms", 500)?,
             consumer: fixed(consumer),
-            restore_consumer: fixed(select_properties(&restore_consumer, &|key| {
-                (key != "group.instance.id").then_some(key)
-            })),
+            restore_consumer: fixed(state_consumer("restore.consumer.")?),
+            global_consumer: fixed(state_consumer("global.consumer.")?),
             producer: producer.set("buffer.memory", buffer_bytes),
             admin: common.and(&prefixed("admin.")?),
         })

@@ -2,24 +2,30 @@
 
 mod budget;
 mod clients;
+mod group;
 mod reader;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use klamm_client::Properties;
 use klamm_client::streams::select_properties;
 
 pub(crate) use self::budget::Budget;
 pub(crate) use self::clients::Clients;
+pub(crate) use self::group::GroupSettings;
 use self::reader::Reader;
+use crate::data::Services;
 use crate::error::Error;
-use crate::graph::{Limits, check_name};
+use crate::graph::{Application, Graph, KEY_CALLS_MAX, Limits, Optimizations, check_name};
 use crate::handler::{Decision, FailurePolicy};
 
 /// Every property that this library reads itself. All others belong to the clients.
 const KEYS: &[&str] = &[
+    "acceptable.recovery.lag",
     "application.id",
+    "application.server",
     "buffered.records.per.partition",
     "cache.max.bytes.buffering",
     "commit.interval.ms",
@@ -33,13 +39,16 @@ const KEYS: &[&str] = &[
     "dsl.store.format",
     "errors.dead.letter.queue.topic.name",
     "group.protocol",
+    "klamm.idle.advance.ms",
     "klamm.memory.bytes",
     "max.task.idle.ms",
+    "max.warmup.replicas",
     "num.standby.replicas",
     "num.stream.threads",
     "processing.exception.handler",
     "processing.guarantee",
     "production.exception.handler",
+    "rack.aware.assignment.tags",
     "repartition.purge.interval.ms",
     "replication.factor",
     "state.cleanup.delay.ms",
@@ -51,10 +60,7 @@ const KEYS: &[&str] = &[
 ];
 
 /// Properties of Java's library of which only one value is supported, with the reason why.
-const SINGLE_VALUED: [(&str, &str, &str); 5] = [
-    ("group.protocol", "classic", "the streams group protocol is not supported"),
-    ("num.standby.replicas", "0", "standby tasks are not supported"),
-    ("topology.optimization", "none", "topology optimizations are not supported"),
+const SINGLE_VALUED: [(&str, &str, &str); 2] = [
     ("dsl.store.format", "default", "stores with headers are not supported"),
     (
         "default.timestamp.extractor",
@@ -88,10 +94,12 @@ pub(crate) struct Settings {
     pub(crate) failures: FailurePolicy,
     pub(crate) limits: Limits,
     pub(crate) clients: Clients,
+    pub(crate) group: GroupSettings,
+    services: Services,
 }
 
 impl Settings {
-    pub(crate) fn parse(application_id: &str, properties: &Properties) -> Result<Self, Error> {
+    pub(crate) fn parse(application_id: &str, properties: &Properties, graph: &Graph) -> Result<Self, Error> {
         let reader = Reader(properties);
         check_name("application", application_id)?;
         if reader.text("application.id")?.is_some_and(|id| id != application_id) {
@@ -100,6 +108,7 @@ impl Settings {
             return Err(reader.error("application.id", problem));
         }
         check_unsupported(&reader)?;
+        check_optimizations(&reader, graph)?;
         let guarantee = reader.one_of("processing.guarantee", &["at_least_once", "exactly_once_v2"])?;
         let is_exactly_once = guarantee == "exactly_once_v2";
         let worker_count = reader.number("num.stream.threads", 1..=WORKERS_MAX, 1)? as usize;
@@ -108,7 +117,15 @@ impl Settings {
         let cache_bytes = reader.count(cache_key, 10 << 20)? as usize;
         let commit_interval_ms =
             reader.count("commit.interval.ms", if is_exactly_once { 100 } else { 30_000 })?;
-        let clients = Clients::new(properties, is_exactly_once, budget)?;
+        // A commit waits for the calls of one key in turn, each of which may time out.
+        let calls_ms = graph.call_timeout_ms();
+        let clients =
+            Clients::new(properties, is_exactly_once, budget, calls_ms.saturating_mul(KEY_CALLS_MAX as u64))?;
+        if is_exactly_once && calls_ms >= clients.transaction_timeout_ms {
+            let problem =
+                format!("must be more than the {calls_ms} ms for which a record may wait for its calls");
+            return Err(reader.error("transaction.timeout.ms", problem));
+        }
         if is_exactly_once && commit_interval_ms >= clients.transaction_timeout_ms {
             let problem = format!(
                 "must be less than transaction.timeout.ms, which is {}",
@@ -134,7 +151,7 @@ impl Settings {
             additional_retention_ms: reader
                 .count("windowstore.changelog.additional.retention.ms", 86_400_000)?
                 as i64,
-            topic_configs: topic_configs(properties)?,
+            topic_configs: Reader(&select_properties(properties, &topic_key)).all()?,
             cleanup_delay_ms: reader.count("state.cleanup.delay.ms", 600_000)?,
             purge_interval_ms: reader.count("repartition.purge.interval.ms", 30_000)?,
             task_timeout_ms: reader.count("task.timeout.ms", 300_000)?,
@@ -144,9 +161,19 @@ impl Settings {
                 record_bytes_max: clients.record_bytes_max,
                 is_cache_enabled: cache_bytes > 0,
                 idle_ms_max: u64::try_from(reader.number("max.task.idle.ms", -1..=i64::MAX, 0)?).ok(),
+                idle_advance_ms: u64::try_from(reader.number("klamm.idle.advance.ms", -1..=i64::MAX, -1)?)
+                    .ok(),
+                paces_joins_as_java: false,
             },
             clients,
+            group: GroupSettings::read(properties)?,
+            services: services(properties)?,
         })
+    }
+
+    /// Returns the application that runs `graph` under `limits`.
+    pub(crate) fn application(&self, graph: Arc<Graph>, limits: Limits) -> Application {
+        Application::new(graph, &self.application_id, self.failures.clone(), limits, self.services.clone())
     }
 }
 
@@ -185,13 +212,30 @@ fn topic_key(key: &str) -> Option<&str> {
     key.strip_prefix(TOPIC_PREFIX).filter(|_| key != CLIENT_KEY_WITH_TOPIC_PREFIX)
 }
 
-fn topic_configs(properties: &Properties) -> Result<BTreeMap<String, String>, Error> {
-    let selected = select_properties(properties, &topic_key);
-    let mut configs = BTreeMap::new();
-    for (key, _) in selected.iter() {
-        configs.extend(Reader(&selected).text(key)?.map(|value| (key.to_owned(), value)));
+#[cfg(feature = "schema-registry")]
+fn services(properties: &Properties) -> Result<Services, Error> {
+    use crate::registry::{Registry, URL_KEY};
+    let reader = Reader(properties);
+    let connect = |url: String| Registry::new(&url, properties).map_err(|error| reader.error(URL_KEY, error));
+    Ok(Services { registry: reader.text(URL_KEY)?.map(connect).transpose()?.map(Arc::new) })
+}
+
+#[cfg(not(feature = "schema-registry"))]
+fn services(_: &Properties) -> Result<Services, Error> {
+    Ok(Services::default())
+}
+
+/// Fails if the property names other optimizations than the topology was built with.
+fn check_optimizations(reader: &Reader<'_>, graph: &Graph) -> Result<(), Error> {
+    let Some(text) = reader.text(Optimizations::KEY)? else { return Ok(()) };
+    if Optimizations::parse(&text).map_err(|problem| reader.error(Optimizations::KEY, problem))?
+        == graph.optimizations
+    {
+        return Ok(());
     }
-    Ok(configs)
+    let problem =
+        "the topology was not built with this value; pass the properties to `build_with`, or remove this one";
+    Err(reader.error(Optimizations::KEY, problem))
 }
 
 fn failure_policy(reader: &Reader<'_>) -> Result<FailurePolicy, Error> {
@@ -237,7 +281,11 @@ mod tests {
     use super::*;
 
     fn parse_file(text: &str) -> Result<Settings, Error> {
-        Settings::parse("app", &Properties::parse("app.properties", text.as_bytes()).unwrap())
+        Settings::parse(
+            "app",
+            &Properties::parse("app.properties", text.as_bytes()).unwrap(),
+            &Graph::default(),
+        )
     }
 
     fn error_of(text: &str) -> String {
@@ -269,7 +317,9 @@ mod tests {
                 "app.properties:2: processing.guarantee: \"exactly_once\" is not allowed; allowed: at_least_once, exactly_once_v2",
             ),
             ("num.stream.threads=0", "allowed: integers from 1 to 1024"),
-            ("num.standby.replicas=1", "standby tasks are not supported"),
+            ("application.server=localhost", "allowed: host:port"),
+            ("rack.aware.assignment.tags=zone", "set client.tag.zone"),
+            ("topology.optimization=all", "pass the properties to `build_with`"),
             ("klamm.memory.bytes=1000", "must be at least 16777216"),
             ("application.id=other", "differs from the id app"),
             (
@@ -285,7 +335,10 @@ mod tests {
 
     #[test]
     fn a_misspelled_key_in_code_is_an_error_with_a_suggestion() {
-        let error = Settings::parse("app", &Properties::new().set("procesing.guarantee", "x")).err().unwrap();
+        let error =
+            Settings::parse("app", &Properties::new().set("procesing.guarantee", "x"), &Graph::default())
+                .err()
+                .unwrap();
         assert!(error.to_string().ends_with("did you mean processing.guarantee?"), "{error}");
     }
 

@@ -1,5 +1,6 @@
 //! Reads and validates single properties.
 
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use klamm_client::Properties;
@@ -13,6 +14,15 @@ impl Reader<'_> {
     /// Returns a property's value, or `None` if it is not set or is empty.
     pub(super) fn text(&self, key: &str) -> Result<Option<String>, Error> {
         Ok(resolve_property(self.0, key)?.filter(|value| !value.is_empty()))
+    }
+
+    /// Returns all properties that have a value.
+    pub(super) fn all(&self) -> Result<BTreeMap<String, String>, Error> {
+        let mut values = BTreeMap::new();
+        for (key, _) in self.0.iter() {
+            values.extend(self.text(key)?.map(|value| (key.to_owned(), value)));
+        }
+        Ok(values)
     }
 
     pub(super) fn number(&self, key: &str, range: RangeInclusive<i64>, default: i64) -> Result<i64, Error> {

@@ -2,6 +2,9 @@
 
 use std::sync::Arc;
 
+use klamm_client::Properties;
+use klamm_client::streams::resolve_property;
+
 use super::options::{Source, Stored};
 use super::planner::{Planned, Planner, SOURCE_PREFIX};
 use super::steps::Steps;
@@ -9,15 +12,12 @@ use super::stream::Stream;
 use super::table::{Table, plan_source_table, source_table_operator};
 use crate::data::Data;
 use crate::error::TopologyError;
-use crate::graph::{Operator, SourceSettings, TimestampExtractor};
+use crate::graph::{Operator, Optimizations, SourceSettings, TimestampExtractor};
 use crate::operators::{tables, topics};
-use crate::processor::{KeyValueStore, WindowStore};
+use crate::processor::{KeyValueStore, SessionStore, WindowStore};
 use crate::record::Record;
-use crate::state::StoreKind;
+use crate::state::{StoreDefinition, StoreKind};
 use crate::topology::Topology;
-
-/// The shortest segment of a processor's window store. Java uses the same value, and drops late rows by it.
-const SEGMENT_MS_MIN: i64 = 60_000;
 
 /// Builds a [`Topology`].
 ///
@@ -32,7 +32,7 @@ const SEGMENT_MS_MIN: i64 = 60_000;
 /// [`stored`](Table::stored) before you run a topology in production.
 #[derive(Default)]
 pub struct StreamsBuilder {
-    steps: Steps,
+    pub(super) steps: Steps,
 }
 
 impl StreamsBuilder {
@@ -47,11 +47,7 @@ impl StreamsBuilder {
     /// `source` is a topic name, an array of names, or a [`Source`]. A record with a null key or value is an error,
     /// unless `K` or `V` is an `Option`.
     pub fn stream<K: Data, V: Data>(&self, source: impl Into<Source<K, V>>) -> Stream<'_, K, V> {
-        let Source { topics, timestamps, resets_to_latest } = source.into();
-        let timestamps = timestamps.map(|extract| -> TimestampExtractor {
-            Box::new(move |record, topic, time| Ok(extract(&topics::decode(record, topic)?, time)))
-        });
-        let settings = SourceSettings { topics: Vec::new(), timestamps, resets_to_latest };
+        let (topics, settings) = source.into().into_stream_settings();
         let operator = topics::source::<K, V>();
         Stream::new(self.steps.add(Box::new(move |planner, qualifiers| {
             let name = planner.name(qualifiers.name, SOURCE_PREFIX);
@@ -64,11 +60,19 @@ impl StreamsBuilder {
     /// A null value deletes the row, and a record with a null key is dropped. The table has a store only if you call
     /// [`stored`](Table::stored), or if a later operator needs one.
     pub fn table<K: Data, V: Data>(&self, source: impl Into<Source<K, V>>) -> Table<'_, K, V> {
-        let Source { topics, timestamps, resets_to_latest } = source.into();
+        self.add_table(source.into(), false)
+    }
+
+    pub(super) fn add_table<K: Data, V: Data>(
+        &self,
+        source: Source<K, V>,
+        is_global: bool,
+    ) -> Table<'_, K, V> {
+        let Source { topics, timestamps, resets_to_latest } = source;
         let timestamps = timestamps.map(|extract| -> TimestampExtractor {
-            Box::new(move |record, topic, time| {
+            Box::new(move |record, topic, services, time| {
                 let Record { key, value, timestamp, headers } =
-                    topics::decode::<Option<K>, Option<V>>(record, topic)?;
+                    topics::decode::<Option<K>, Option<V>>(record, topic, services)?;
                 let row = key.zip(value).map(|(key, value)| Record { key, value, timestamp, headers });
                 Ok(row.map_or(Some(timestamp), |row| extract(&row, time)))
             })
@@ -77,7 +81,7 @@ impl StreamsBuilder {
         let source_operator = topics::source::<Option<K>, Option<V>>();
         let table_operator = source_table_operator::<Option<K>, Option<V>, K, V>(|key| key, |value| value);
         Table::with_store(self.steps.add(Box::new(move |planner, mut qualifiers| {
-            let is_stored = qualifiers.stored.is_some();
+            let is_stored = qualifiers.stored.is_some() || is_global;
             let stored = qualifiers.take_stored();
             let store_name =
                 planner.store_name(&stored, &format!("{}-", topics.first().map_or("", String::as_str)));
@@ -87,8 +91,18 @@ impl StreamsBuilder {
             if topics.len() > 1 {
                 planner.reject_name(name.clone(), "a table reads exactly one topic");
             }
+            let mut store = planner.define_store(stored, store_name, StoreKind::KeyValue, true);
+            let reuses_topic = planner.graph.optimizations.reuses_source_topics && !is_global;
+            if is_global {
+                store = planner.make_global(store, &topics, &settings);
+            } else if reuses_topic {
+                store =
+                    StoreDefinition { has_changelog: true, source_topic: topics.first().cloned(), ..store };
+            }
             let source = plan_source(planner, source_name, topics, settings, source_operator);
-            let store = planner.define_store(stored, store_name, StoreKind::KeyValue, true);
+            if reuses_topic {
+                planner.row_readers.insert(source.node + 1, tables::read_row::<K, V>);
+            }
             plan_source_table(
                 planner,
                 source,
@@ -100,6 +114,8 @@ impl StreamsBuilder {
     }
 
     /// Adds a key-value store for processors. Pass the result to [`Stream::process`].
+    ///
+    /// For a versioned store, use [`Stored::versioned`].
     pub fn key_value_store<K: Data, V: Data>(&self, stored: impl Into<Stored>) -> KeyValueStore<K, V> {
         KeyValueStore::named(&self.add_store(stored.into(), StoreKind::KeyValue))
     }
@@ -108,11 +124,14 @@ impl StreamsBuilder {
     ///
     /// `stored` must have a name and a [`retention`](Stored::retention).
     pub fn window_store<K: Data, V: Data>(&self, stored: Stored) -> WindowStore<K, V> {
-        let retention_ms = stored.retention_ms.unwrap_or(0);
-        let segment_ms = SEGMENT_MS_MIN.max(retention_ms / 2);
-        let kind =
-            StoreKind::Window { retention_ms, segment_ms, retains_duplicates: stored.retains_duplicates };
+        let kind = StoreKind::window(stored.retention_ms.unwrap_or(0), stored.retains_duplicates);
         WindowStore::named(&self.add_store(stored, kind))
+    }
+
+    /// Adds a session store for processors. `stored` must have a name and a [`retention`](Stored::retention).
+    pub fn session_store<K: Data, V: Data>(&self, stored: Stored) -> SessionStore<K, V> {
+        let kind = StoreKind::Session { retention_ms: stored.retention_ms.unwrap_or(0) };
+        SessionStore::named(&self.add_store(stored, kind))
     }
 
     /// Advances the number in generated names by `count`.
@@ -132,15 +151,32 @@ impl StreamsBuilder {
     ///
     /// Returns the first mistake that it finds, such as a name that is used twice or a window of size zero.
     pub fn build(self) -> Result<Topology, TopologyError> {
-        self.steps.plan().map(|graph| Topology(Arc::new(graph)))
+        self.build_with(&Properties::new())
+    }
+
+    /// Like [`build`](Self::build), but applies the optimizations that the property `topology.optimization` names.
+    ///
+    /// The optimizations change the internal topics, so do not switch them on or off for an existing application.
+    ///
+    /// # Errors
+    ///
+    /// Also fails if the property has an unknown value.
+    pub fn build_with(self, properties: &Properties) -> Result<Topology, TopologyError> {
+        let invalid =
+            |problem: String| TopologyError::InvalidOperator { node: Optimizations::KEY.to_owned(), problem };
+        let text =
+            resolve_property(properties, Optimizations::KEY).map_err(|error| invalid(error.to_string()))?;
+        let optimizations = Optimizations::parse(&text.unwrap_or_default()).map_err(invalid)?;
+        self.steps.plan(optimizations).map(|graph| Topology(Arc::new(graph)))
     }
 
     fn add_store(&self, stored: Stored, kind: StoreKind) -> String {
         let name = stored.name.clone().unwrap_or_default();
         let store_name = name.clone();
         self.steps.add(Box::new(move |planner, _| {
-            if let StoreKind::Window { retention_ms: 0, .. } = kind {
-                planner.reject_name(store_name.clone(), "a window store needs a retention of at least 1 ms");
+            if let StoreKind::Window { retention_ms: 0, .. } | StoreKind::Session { retention_ms: 0 } = kind {
+                let problem = format!("a {} store needs a retention of at least 1 ms", kind.name());
+                planner.reject_name(store_name.clone(), problem);
             }
             let definition = planner.define_store(stored, store_name, kind, false);
             planner.add_store(definition);
@@ -156,7 +192,7 @@ impl std::fmt::Debug for StreamsBuilder {
     }
 }
 
-fn plan_source(
+pub(super) fn plan_source(
     planner: &mut Planner,
     name: String,
     topics: Vec<String>,

@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use super::merge_repartitions::merge_repartitions;
 use super::planner::Planner;
+use super::stages::assign_stages;
 use crate::error::TopologyError;
 use crate::graph::{Graph, NodeId, TopicKind, check_name};
 use crate::task::check_entries;
@@ -14,13 +16,17 @@ pub(super) fn finish(mut planner: Planner) -> Result<Graph, TopologyError> {
     }
     connect_declared_stores(&mut planner)?;
     keep_null_keys_for_left_joins(&mut planner);
-    let Planner { mut graph, planned, .. } = planner;
+    let windowed = planner.planned.iter().filter(|planned| planned.windows.is_some());
+    planner.graph.windowed_tables = windowed.filter_map(|planned| planner.store_of(planned.node)).collect();
+    planner.graph.table_stores =
+        planner.planned.iter().map(|planned| planner.store_of(planned.node)).collect();
+    if planner.graph.optimizations.merges_repartitions {
+        merge_repartitions(&mut planner);
+    }
+    let mut graph = planner.graph;
     check_names(&graph)?;
     check_sources(&graph)?;
-    let own_store = |node: NodeId| graph.nodes.get(node)?.own_store.map(|(store, _)| store);
-    let windowed = planned.iter().filter(|planned| planned.windows.is_some());
-    graph.windowed_tables = windowed.filter_map(|planned| own_store(planned.node)).collect();
-    graph.table_stores = planned.iter().map(|planned| own_store(planned.node)).collect();
+    assign_stages(&mut graph)?;
     for nodes in connected_nodes(&graph) {
         let subtopology = graph.subtopology_of(nodes);
         check_entries(&graph, &subtopology)?;
@@ -35,7 +41,8 @@ fn connect_declared_stores(planner: &mut Planner) -> Result<(), TopologyError> {
         let found = graph.find_store(&store, kind);
         let node = &mut graph.nodes[node];
         let id = found.ok_or_else(|| TopologyError::UnknownStore { node: node.name.clone(), store, kind })?;
-        if !node.stores.contains(&id) {
+        // A global store belongs to no task, and every processor can read it.
+        if !node.stores.contains(&id) && !graph.stores[id].is_global {
             node.stores.push(id);
         }
     }

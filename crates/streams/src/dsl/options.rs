@@ -4,6 +4,9 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
+use crate::data::Data;
+use crate::graph::{SourceSettings, TimestampExtractor};
+use crate::operators::topics;
 use crate::record::Record;
 use crate::state::{StoreDefinition, StoreKind};
 use crate::windows::millis;
@@ -69,6 +72,21 @@ impl<K, V> Source<K, V> {
     }
 }
 
+impl<K: Data, V: Data> Source<K, V> {
+    /// Returns the names of the topics, and the other settings of a source that reads them as a stream.
+    pub(super) fn into_stream_settings(self) -> (Vec<String>, SourceSettings) {
+        let timestamps = self.timestamps.map(|extract| -> TimestampExtractor {
+            Box::new(move |record, topic, services, time| {
+                Ok(extract(&topics::decode(record, topic, services)?, time))
+            })
+        });
+        (
+            self.topics,
+            SourceSettings { topics: Vec::new(), timestamps, resets_to_latest: self.resets_to_latest },
+        )
+    }
+}
+
 impl<K, V> From<&str> for Source<K, V> {
     fn from(topic: &str) -> Self {
         Self::topic(topic)
@@ -111,6 +129,7 @@ pub struct Stored {
     pub(super) name: Option<String>,
     pub(super) retention_ms: Option<i64>,
     pub(super) retains_duplicates: bool,
+    pub(super) history_ms: Option<i64>,
     is_in_memory: bool,
     is_uncached: bool,
     is_unlogged: bool,
@@ -142,9 +161,19 @@ impl Stored {
 
     /// Sets how long a window store keeps a window, counted from the window's start to the latest start in the store.
     ///
-    /// For a windowed aggregate, the default and the minimum is the window size plus the grace period.
+    /// For a windowed aggregate, the default and the minimum is the grace period plus the window size, twice the time
+    /// difference of sliding windows, or the gap of sessions. A session counts from its end.
     pub fn retention(self, retention: Duration) -> Self {
         Self { retention_ms: Some(millis(retention)), ..self }
+    }
+
+    /// Makes a key-value store keep the values that each key had within the last `history` of stream time (KIP-889).
+    ///
+    /// A table with such a store orders a key's updates by their timestamps, and drops those that are older than the
+    /// history. A stream that is joined with it sees the row that was valid at each record's time. An update that is
+    /// not its key's latest reaches no join or aggregation. The table does not use the record cache.
+    pub fn versioned(self, history: Duration) -> Self {
+        Self { history_ms: Some(millis(history)), ..self }
     }
 
     /// Makes a processor's window store keep every row that is put, even for the same key and time.
@@ -160,27 +189,33 @@ impl Stored {
 
     /// Returns the problem if an option does not apply to a store of this kind.
     pub(super) fn check(&self, kind: StoreKind) -> Result<(), String> {
-        match kind {
-            StoreKind::KeyValue | StoreKind::Buffer if self.retention_ms.is_some() => {
-                Err("only a window store has a retention".to_owned())
+        let problem = match kind {
+            StoreKind::Window { .. } | StoreKind::Session { .. } | StoreKind::Buffer | StoreKind::Join(_)
+                if self.history_ms.is_some() =>
+            {
+                "only a key-value store can be versioned"
             }
-            StoreKind::Window { retains_duplicates: true, .. } => Ok(()),
-            _ if self.retains_duplicates => {
-                Err("only a processor's window store can retain duplicates".to_owned())
+            StoreKind::KeyValue | StoreKind::Versioned { .. } | StoreKind::Buffer
+                if self.retention_ms.is_some() =>
+            {
+                "only a window store or a session store has a retention"
             }
-            _ => Ok(()),
-        }
+            StoreKind::Window { retains_duplicates: true, .. } => return Ok(()),
+            _ if self.retains_duplicates => "only a processor's window store can retain duplicates",
+            _ => return Ok(()),
+        };
+        Err(problem.to_owned())
     }
 
     pub(super) fn into_definition(self, name: String, kind: StoreKind, is_table: bool) -> StoreDefinition {
+        let can_cache = !matches!(kind, StoreKind::Buffer | StoreKind::Versioned { .. });
         StoreDefinition {
-            name,
-            kind,
             is_table,
             is_in_memory: self.is_in_memory,
-            is_cached: is_table && !self.is_uncached && kind != StoreKind::Buffer,
+            is_cached: is_table && !self.is_uncached && can_cache,
             has_changelog: !self.is_unlogged,
             topic_configs: self.topic_configs,
+            ..StoreDefinition::new(name, kind)
         }
     }
 }

@@ -8,10 +8,12 @@ use std::sync::Arc;
 
 use super::options::Stored;
 use crate::error::TopologyError;
-use crate::graph::{Emitter, Graph, Node, NodeId, Operator, Role, SourceSettings, Topic, TopicId, TopicKind};
+use crate::graph::{
+    Emitter, Graph, Node, NodeId, Operator, Role, RowReader, SourceSettings, Topic, TopicId, TopicKind,
+};
 use crate::operators::topics::Repartition;
 use crate::state::{StoreDefinition, StoreId, StoreKind};
-use crate::windows::TimeWindows;
+use crate::windows::Windowing;
 
 pub(super) const SOURCE_PREFIX: &str = "KSTREAM-SOURCE-";
 pub(super) const SINK_PREFIX: &str = "KSTREAM-SINK-";
@@ -31,7 +33,7 @@ pub(super) struct Planned {
     /// Whether the key may have changed since the records were read.
     pub(super) needs_repartition: bool,
     /// The windows, if the step is a table whose keys they are.
-    pub(super) windows: Option<TimeWindows>,
+    pub(super) windows: Option<Windowing>,
     /// The name that was given to a grouping. It names the repartition topic.
     pub(super) group_name: Option<String>,
 }
@@ -40,6 +42,14 @@ impl Planned {
     pub(super) fn followed_by(self, node: NodeId) -> Self {
         Self { node, sources: self.sources, needs_repartition: self.needs_repartition, ..Self::default() }
     }
+}
+
+/// What an operator of a stream does to each record that it passes on.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Effect {
+    Nothing,
+    ChangesValue,
+    ChangesKey,
 }
 
 /// How a table's rows come about, which decides how they can be looked up.
@@ -54,6 +64,8 @@ pub(super) enum TableKind {
         sides: [NodeId; 2],
     },
     Suppressed(NodeId),
+    /// The table merges its parents, which are aggregates that share this store.
+    Cogroup(StoreId),
 }
 
 #[derive(Default)]
@@ -66,8 +78,14 @@ pub(super) struct Planner {
     /// The sink and the source of each repartition topic.
     pub(super) repartition_edges: Vec<(NodeId, NodeId)>,
     pub(super) left_joins: Vec<NodeId>,
+    /// The effects of the nodes that have one stream as their input and their output, and of merges.
+    pub(super) effects: BTreeMap<NodeId, Effect>,
+    /// The filter and the source of each repartition that an operator has added by itself.
+    pub(super) implicit_repartitions: Vec<(NodeId, NodeId)>,
     /// The stores that each processor has declared, by name and kind. They are resolved when all are known.
     pub(super) declared_stores: Vec<(NodeId, String, &'static str)>,
+    /// How to restore each source table that may get a store whose changelog is the table's topic.
+    pub(super) row_readers: BTreeMap<NodeId, RowReader>,
     pub(super) error: Option<TopologyError>,
     name_count: u64,
 }
@@ -120,6 +138,19 @@ impl Planner {
         self.add_node(name, Role::Processor, operator, parents)
     }
 
+    pub(super) fn add_stream_node(
+        &mut self,
+        name: String,
+        effect: Effect,
+        operator: Operator,
+        parent: Planned,
+    ) -> Planned {
+        let node = self.add_processor(name, operator, &[parent.node]);
+        self.effects.insert(node, effect);
+        let needs_repartition = parent.needs_repartition || effect == Effect::ChangesKey;
+        Planned { needs_repartition, ..parent.followed_by(node) }
+    }
+
     pub(super) fn add_source(
         &mut self,
         name: String,
@@ -149,10 +180,40 @@ impl Planner {
         kind: StoreKind,
         is_table: bool,
     ) -> StoreDefinition {
+        let kind = match (kind, stored.history_ms) {
+            (StoreKind::KeyValue, Some(history_ms)) => StoreKind::Versioned { history_ms },
+            _ => kind,
+        };
         if let Err(problem) = stored.check(kind) {
             self.reject_name(name.clone(), problem);
         }
         stored.into_definition(name, kind, is_table)
+    }
+
+    pub(super) fn make_global(
+        &mut self,
+        definition: StoreDefinition,
+        topics: &[String],
+        settings: &SourceSettings,
+    ) -> StoreDefinition {
+        if topics.len() > 1 {
+            self.reject_name(definition.name.clone(), "a global store reads exactly one topic");
+        } else if definition.kind != StoreKind::KeyValue {
+            self.reject_name(definition.name.clone(), "a global store cannot be versioned");
+        } else if settings.resets_to_latest == Some(true) {
+            self.reject_name(
+                definition.name.clone(),
+                "a global store always reads its topic from the beginning",
+            );
+        }
+        let source_topic = topics.first().cloned();
+        StoreDefinition {
+            is_global: true,
+            is_cached: false,
+            has_changelog: false,
+            source_topic,
+            ..definition
+        }
     }
 
     pub(super) fn add_store(&mut self, definition: StoreDefinition) -> StoreId {
@@ -167,10 +228,25 @@ impl Planner {
         self.node(node).stores.push(store);
     }
 
-    /// Sends the records of `parent` through the topic `<prefix>-repartition`.
+    /// Sends the records of `parent` through the topic `<prefix>-repartition`, for an operator that needs that.
     ///
     /// The steps after `shared_by` get the same topic. Java generates the names again for each of them.
     pub(super) fn repartition(
+        &mut self,
+        parent: &Planned,
+        prefix: &str,
+        shared_by: Option<StepId>,
+        operators: Repartition,
+    ) -> Planned {
+        let filter = self.graph.nodes.len();
+        let planned = self.add_repartition(parent, prefix, None, shared_by, operators);
+        if planned.node > filter {
+            self.implicit_repartitions.push((filter, planned.node));
+        }
+        planned
+    }
+
+    pub(super) fn add_repartition(
         &mut self,
         parent: &Planned,
         prefix: &str,
@@ -203,9 +279,24 @@ impl Planner {
         sink: (String, Operator),
         source: (String, Operator),
     ) -> Planned {
-        let id = self.graph.topics.len();
+        let id = self.add_topic(topic);
+        self.connect_through(&[parent], id, sink, source)
+    }
+
+    pub(super) fn add_topic(&mut self, topic: Topic) -> TopicId {
         self.graph.topics.push(topic);
-        let sink = self.add_node(sink.0, Role::Sink(Some(id)), sink.1, &[parent]);
+        self.graph.topics.len() - 1
+    }
+
+    /// Adds the sink and the source of an internal topic that already has an id.
+    pub(super) fn connect_through(
+        &mut self,
+        parents: &[NodeId],
+        id: TopicId,
+        sink: (String, Operator),
+        source: (String, Operator),
+    ) -> Planned {
+        let sink = self.add_node(sink.0, Role::Sink(Some(id)), sink.1, parents);
         let settings = SourceSettings { topics: vec![id], timestamps: None, resets_to_latest: Some(false) };
         let planned = self.add_source(source.0, settings, source.1);
         self.repartition_edges.push((sink, planned.node));
@@ -247,6 +338,12 @@ impl Planner {
                 TableKind::Source(_) | TableKind::Aggregate => has_store,
                 TableKind::Derived(parent) => has_store || self.enable_old_values(parent, may_add_store),
                 TableKind::Suppressed(parent) => self.enable_old_values(parent, may_add_store),
+                TableKind::Cogroup(_) => {
+                    for aggregate in self.node(table).parents.clone() {
+                        self.node(aggregate).sends_old_values = true;
+                    }
+                    true
+                }
                 TableKind::Join { tables, sides } => {
                     if self.node(sides[0]).shares_input && !has_store {
                         let problem = "both sides of this join come from the same table, and a later operator needs \
@@ -262,6 +359,23 @@ impl Planner {
             };
         self.node(table).sends_old_values = is_enabled;
         is_enabled
+    }
+
+    /// Returns the store that holds the rows of a table, if it has one.
+    pub(super) fn store_of(&self, table: NodeId) -> Option<StoreId> {
+        match self.tables.get(&table)? {
+            TableKind::Cogroup(store) => Some(*store),
+            _ => self.graph.nodes[table].own_store.map(|(store, _)| store),
+        }
+    }
+
+    /// Returns whether a lookup in a table reads a versioned store.
+    pub(super) fn is_versioned(&self, table: NodeId) -> bool {
+        match (self.store_of(table), self.tables.get(&table)) {
+            (Some(store), _) => matches!(self.graph.stores[store].kind, StoreKind::Versioned { .. }),
+            (None, Some(TableKind::Derived(parent))) => self.is_versioned(*parent),
+            (None, _) => false,
+        }
     }
 
     /// Returns whether one of `stores` belongs to `node` or to a node before it.
@@ -282,8 +396,10 @@ impl Planner {
             && let Some((definition, emitter)) = pending.take()
         {
             self.attach_store(table, definition, emitter);
+            let store = self.graph.stores.len() - 1;
+            self.graph.row_readers.extend(self.row_readers.remove(&table).map(|reader| (store, reader)));
         }
-        let mut stores = Vec::from_iter(self.node(table).own_store.map(|(store, _)| store));
+        let mut stores = Vec::from_iter(self.store_of(table));
         let parents = match self.tables[&table] {
             TableKind::Suppressed(parent) => vec![parent],
             TableKind::Derived(parent) if stores.is_empty() => vec![parent],

@@ -3,6 +3,7 @@
 use std::any::Any;
 use std::marker::PhantomData;
 
+use super::planner::Effect;
 use super::steps::{Handle, debug_as_name};
 use super::stream::{Stream, pass_through};
 use crate::data::Payload;
@@ -33,7 +34,7 @@ debug_as_name!(Split);
 
 impl<'b, K: Payload, V: Payload> Split<'b, K, V> {
     pub(super) fn new(parent: Handle<'b>) -> Self {
-        Self { handle: parent.then_node("KSTREAM-BRANCH-", false, splitter()), types: PhantomData }
+        Self { handle: parent.then_node("KSTREAM-BRANCH-", Effect::Nothing, splitter()), types: PhantomData }
     }
 
     /// Names the operator. The name is also the prefix of its branches' names.
@@ -65,9 +66,9 @@ impl<'b, K: Payload, V: Payload> Split<'b, K, V> {
             let number = if condition.is_some() { splitter.children.len() + 1 } else { 0 };
             let name = format!("{}{}", splitter.name, qualifiers.name.unwrap_or_else(|| number.to_string()));
             planner.skip_names(1);
-            let node = planner.add_processor(name, operator, &[split.node]);
-            planner.node(node).condition = condition;
-            split.followed_by(node)
+            let branch = planner.add_stream_node(name, Effect::Nothing, operator, split);
+            planner.node(branch.node).condition = condition;
+            branch
         }))
     }
 }

@@ -3,9 +3,9 @@
 use std::cell::RefCell;
 
 use super::options::Stored;
-use super::planner::{Planned, Planner, StepId};
+use super::planner::{Effect, Planned, Planner, StepId};
 use crate::error::TopologyError;
-use crate::graph::{Emitter, Graph, Operator};
+use crate::graph::{Emitter, Graph, Operator, Optimizations};
 
 /// What the qualifiers after a call have set.
 #[derive(Default)]
@@ -13,6 +13,8 @@ pub(super) struct Qualifiers {
     pub(super) name: Option<String>,
     /// The options of a table's store, and the function that forwards its updates.
     pub(super) stored: Option<(Stored, Emitter)>,
+    /// The options of a join's stores.
+    pub(super) join_stores: Option<Stored>,
 }
 
 impl Qualifiers {
@@ -34,8 +36,9 @@ impl Steps {
         Handle { steps: self, step: steps.len() - 1 }
     }
 
-    pub(super) fn plan(self) -> Result<Graph, TopologyError> {
+    pub(super) fn plan(self, optimizations: Optimizations) -> Result<Graph, TopologyError> {
         let mut planner = Planner::default();
+        planner.graph.optimizations = optimizations;
         for (plan, qualifiers) in self.0.into_inner() {
             let planned = plan(&mut planner, qualifiers);
             planner.planned.push(planned);
@@ -69,23 +72,39 @@ impl<'b> Handle<'b> {
         other: Handle<'_>,
         plan: impl FnOnce(&mut Planner, Planned, Planned, Qualifiers) -> Planned + 'static,
     ) -> Self {
-        let other = std::ptr::eq(self.steps, other.steps).then_some(other.step);
-        self.then(move |planner, this, qualifiers| match other {
-            Some(other) => plan(planner, this, planner.planned[other].clone(), qualifiers),
-            None => {
-                planner.reject(this.node, "it is combined with a stream or table of another StreamsBuilder");
-                this
+        Handle::then_all(&[self, other], move |planner, parents, qualifiers| {
+            plan(planner, parents[0].clone(), parents[1].clone(), qualifiers)
+        })
+        .within(self)
+    }
+
+    /// Adds a step that follows all of `handles`.
+    pub(super) fn then_all(
+        handles: &[Self],
+        plan: impl FnOnce(&mut Planner, Vec<Planned>, Qualifiers) -> Planned + 'static,
+    ) -> Self {
+        let is_one_builder = handles.iter().all(|handle| std::ptr::eq(handle.steps, handles[0].steps));
+        let steps: Vec<StepId> = handles.iter().map(|handle| handle.step).collect();
+        handles[0].then(move |planner, first, qualifiers| {
+            if !is_one_builder {
+                planner.reject(first.node, "it is combined with a stream or table of another StreamsBuilder");
+                return first;
             }
+            let parents = steps.into_iter().map(|step| planner.planned[step].clone()).collect();
+            plan(planner, parents, qualifiers)
         })
     }
 
+    /// Returns this handle with the lifetime of `other`, which belongs to the same builder.
+    fn within<'o>(self, other: Handle<'o>) -> Handle<'o> {
+        Handle { steps: other.steps, step: self.step }
+    }
+
     /// Adds a step that is a single node with one parent.
-    pub(super) fn then_node(self, prefix: &'static str, changes_key: bool, operator: Operator) -> Self {
+    pub(super) fn then_node(self, prefix: &'static str, effect: Effect, operator: Operator) -> Self {
         self.then(move |planner, parent, qualifiers| {
             let name = planner.name(qualifiers.name, prefix);
-            let node = planner.add_processor(name, operator, &[parent.node]);
-            let needs_repartition = parent.needs_repartition || changes_key;
-            Planned { needs_repartition, ..parent.followed_by(node) }
+            planner.add_stream_node(name, effect, operator, parent)
         })
     }
 

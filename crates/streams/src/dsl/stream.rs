@@ -3,7 +3,7 @@
 use std::marker::PhantomData;
 
 use super::grouped::GroupedStream;
-use super::planner::{FILTER_PREFIX, Planned, SINK_PREFIX};
+use super::planner::{Effect, FILTER_PREFIX, Planned, SINK_PREFIX};
 use super::split::Split;
 use super::steps::{Handle, debug_as_name};
 use super::table::{Table, plan_source_table, source_table_operator};
@@ -13,7 +13,7 @@ use crate::operators::tables;
 use crate::operators::topics::{self, Repartition};
 use crate::processor::{self, Processor, StoreHandle};
 use crate::record::{Record, RecordOrigin};
-use crate::state::{StoreKind, Visibility};
+use crate::state::StoreKind;
 
 const KEY_SELECT_PREFIX: &str = "KSTREAM-KEY-SELECT-";
 
@@ -40,7 +40,7 @@ impl<K, V> Clone for Stream<'_, K, V> {
 impl<K, V> Copy for Stream<'_, K, V> {}
 
 /// The end of a stream. It only serves to name the sink.
-pub struct Sink<'b, K, V>(Stream<'b, K, V>);
+pub struct Sink<'b, K, V>(pub(super) Stream<'b, K, V>);
 
 impl<K, V> Sink<'_, K, V> {
     /// Names the node in the topology's description and in error messages.
@@ -83,7 +83,7 @@ impl<'b, K: Payload, V: Payload> Stream<'b, K, V> {
         &self,
         predicate: impl Fn(&K, &V) -> Result<bool, BoxError> + Send + Sync + 'static,
     ) -> Self {
-        self.then(FILTER_PREFIX, false, move |record, cx| {
+        self.then(FILTER_PREFIX, Effect::Nothing, move |record, cx| {
             if predicate(&record.key, &record.value)? {
                 cx.forward(record);
             }
@@ -106,7 +106,7 @@ impl<'b, K: Payload, V: Payload> Stream<'b, K, V> {
         &self,
         mapper: impl Fn(K, V) -> Result<(K2, V2), BoxError> + Send + Sync + 'static,
     ) -> Stream<'b, K2, V2> {
-        self.then("KSTREAM-MAP-", true, move |Record { key, value, timestamp, headers }, cx| {
+        self.then("KSTREAM-MAP-", Effect::ChangesKey, move |Record { key, value, timestamp, headers }, cx| {
             let (key, value) = mapper(key, value)?;
             cx.forward(Record { key, value, timestamp, headers });
             Ok(())
@@ -146,11 +146,15 @@ impl<'b, K: Payload, V: Payload> Stream<'b, K, V> {
         &self,
         mapper: impl Fn(&K, V) -> Result<V2, BoxError> + Send + Sync + 'static,
     ) -> Stream<'b, K, V2> {
-        self.then("KSTREAM-MAPVALUES-", false, move |Record { key, value, timestamp, headers }, cx| {
-            let value = mapper(&key, value)?;
-            cx.forward(Record { key, value, timestamp, headers });
-            Ok(())
-        })
+        self.then(
+            "KSTREAM-MAPVALUES-",
+            Effect::ChangesValue,
+            move |Record { key, value, timestamp, headers }, cx| {
+                let value = mapper(&key, value)?;
+                cx.forward(Record { key, value, timestamp, headers });
+                Ok(())
+            },
+        )
     }
 
     /// Replaces the key of each record.
@@ -159,7 +163,7 @@ impl<'b, K: Payload, V: Payload> Stream<'b, K, V> {
         &self,
         selector: impl Fn(&K, &V) -> K2 + Send + Sync + 'static,
     ) -> Stream<'b, K2, V> {
-        Stream::new(self.handle.then_node(KEY_SELECT_PREFIX, true, select_key(selector)))
+        Stream::new(self.handle.then_node(KEY_SELECT_PREFIX, Effect::ChangesKey, select_key(selector)))
     }
 
     /// Replaces each record with any number of records.
@@ -177,12 +181,16 @@ impl<'b, K: Payload, V: Payload> Stream<'b, K, V> {
         &self,
         mapper: impl Fn(K, V) -> Result<I, BoxError> + Send + Sync + 'static,
     ) -> Stream<'b, K2, V2> {
-        self.then("KSTREAM-FLATMAP-", true, move |Record { key, value, timestamp, headers }, cx| {
-            for (key, value) in mapper(key, value)? {
-                cx.forward(Record { key, value, timestamp, headers: headers.clone() });
-            }
-            Ok(())
-        })
+        self.then(
+            "KSTREAM-FLATMAP-",
+            Effect::ChangesKey,
+            move |Record { key, value, timestamp, headers }, cx| {
+                for (key, value) in mapper(key, value)? {
+                    cx.forward(Record { key, value, timestamp, headers: headers.clone() });
+                }
+                Ok(())
+            },
+        )
     }
 
     /// Replaces each record with one record for each value that `mapper` returns. They all have the original key.
@@ -200,19 +208,23 @@ impl<'b, K: Payload, V: Payload> Stream<'b, K, V> {
         &self,
         mapper: impl Fn(V) -> Result<I, BoxError> + Send + Sync + 'static,
     ) -> Stream<'b, K, I::Item> {
-        self.then("KSTREAM-FLATMAPVALUES-", false, move |Record { key, value, timestamp, headers }, cx| {
-            for value in mapper(value)? {
-                cx.forward(Record { key: key.clone(), value, timestamp, headers: headers.clone() });
-            }
-            Ok(())
-        })
+        self.then(
+            "KSTREAM-FLATMAPVALUES-",
+            Effect::ChangesValue,
+            move |Record { key, value, timestamp, headers }, cx| {
+                for value in mapper(value)? {
+                    cx.forward(Record { key: key.clone(), value, timestamp, headers: headers.clone() });
+                }
+                Ok(())
+            },
+        )
     }
 
     /// Calls `action` for each record, and passes the record on.
     ///
     /// A record may be processed again after a crash. Exactly-once does not undo what `action` did the first time.
     pub fn peek(&self, action: impl Fn(&K, &V) + Send + Sync + 'static) -> Self {
-        self.then("KSTREAM-PEEK-", false, move |record, cx| {
+        self.then("KSTREAM-PEEK-", Effect::Nothing, move |record, cx| {
             action(&record.key, &record.value);
             cx.forward(record);
             Ok(())
@@ -232,7 +244,9 @@ impl<'b, K: Payload, V: Payload> Stream<'b, K, V> {
         &self,
         action: impl Fn(K, V) -> Result<(), BoxError> + Send + Sync + 'static,
     ) -> Sink<'b, K, V> {
-        Sink(self.then("KSTREAM-FOREACH-", false, move |record, _| action(record.key, record.value)))
+        Sink(
+            self.then("KSTREAM-FOREACH-", Effect::Nothing, move |record, _| action(record.key, record.value)),
+        )
     }
 
     /// Divides the stream into branches. Each record goes to at most one of them.
@@ -246,8 +260,10 @@ impl<'b, K: Payload, V: Payload> Stream<'b, K, V> {
         let operator = pass_through::<K, V>();
         Self::new(self.handle.then_with(other.handle, move |planner, this, other, qualifiers| {
             let name = planner.name(qualifiers.name, "KSTREAM-MERGE-");
+            let node = planner.add_processor(name, operator, &[this.node, other.node]);
+            planner.effects.insert(node, Effect::Nothing);
             Planned {
-                node: planner.add_processor(name, operator, &[this.node, other.node]),
+                node,
                 sources: &this.sources | &other.sources,
                 needs_repartition: this.needs_repartition || other.needs_repartition,
                 ..Planned::default()
@@ -263,7 +279,7 @@ impl<'b, K: Payload, V: Payload> Stream<'b, K, V> {
         create: impl Fn() -> P + Send + Sync + 'static,
         stores: &[&dyn StoreHandle],
     ) -> Stream<'b, P::Key, P::Value> {
-        Stream::new(self.add_processor("KSTREAM-PROCESSOR-", true, create, stores))
+        Stream::new(self.add_processor("KSTREAM-PROCESSOR-", Effect::ChangesKey, create, stores))
     }
 
     /// Like [`process`](Self::process), for a processor that does not change keys, so that no repartition topic is
@@ -273,13 +289,13 @@ impl<'b, K: Payload, V: Payload> Stream<'b, K, V> {
         create: impl Fn() -> P + Send + Sync + 'static,
         stores: &[&dyn StoreHandle],
     ) -> Stream<'b, K, P::Value> {
-        Stream::new(self.add_processor("KSTREAM-PROCESSVALUES-", false, create, stores))
+        Stream::new(self.add_processor("KSTREAM-PROCESSVALUES-", Effect::ChangesValue, create, stores))
     }
 
     fn add_processor<P: Processor<K, V>>(
         &self,
         prefix: &'static str,
-        changes_key: bool,
+        effect: Effect,
         create: impl Fn() -> P + Send + Sync + 'static,
         stores: &[&dyn StoreHandle],
     ) -> Handle<'b> {
@@ -291,17 +307,18 @@ impl<'b, K: Payload, V: Payload> Stream<'b, K, V> {
             planner.node(node).processor_factory =
                 Some(Box::new(move || processor::erase::<K, V, P>(create())));
             planner.declared_stores.extend(stores.into_iter().map(|(store, kind)| (node, store, kind)));
-            Planned { needs_repartition: parent.needs_repartition || changes_key, ..parent.followed_by(node) }
+            let needs_repartition = parent.needs_repartition || effect == Effect::ChangesKey;
+            Planned { needs_repartition, ..parent.followed_by(node) }
         })
     }
 
     fn then<K2: Payload, V2: Payload>(
         &self,
         prefix: &'static str,
-        changes_key: bool,
+        effect: Effect,
         process: impl Fn(Record<K, V>, &mut NodeContext<'_>) -> Result<(), BoxError> + Send + Sync + 'static,
     ) -> Stream<'b, K2, V2> {
-        Stream::new(self.handle.then_node(prefix, changes_key, operator(process)))
+        Stream::new(self.handle.then_node(prefix, effect, operator(process)))
     }
 }
 
@@ -314,8 +331,10 @@ impl<'b, K: Payload, V: Data> Stream<'b, K, V> {
         let operator = select_key(selector);
         GroupedStream::new(self.handle.then(move |planner, parent, qualifiers| {
             let name = planner.name(qualifiers.name.clone(), KEY_SELECT_PREFIX);
-            let node = planner.add_processor(name, operator, &[parent.node]);
-            Planned { needs_repartition: true, group_name: qualifiers.name, ..parent.followed_by(node) }
+            Planned {
+                group_name: qualifiers.name,
+                ..planner.add_stream_node(name, Effect::ChangesKey, operator, parent)
+            }
         }))
     }
 }
@@ -386,55 +405,11 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
             let name = planner.name(qualifiers.name, PREFIX);
             let store_name = planner.store_name(&stored, PREFIX);
             if parent.needs_repartition {
-                parent = planner.repartition(&parent, &name, None, None, repartition);
+                parent = planner.repartition(&parent, &name, None, repartition);
             }
             let store = planner.define_store(stored, store_name, StoreKind::KeyValue, true);
             plan_source_table(planner, parent, (name, operator), (store, tables::emit::<K, V>), is_stored)
         }))
-    }
-
-    /// Combines each record with the table's current row for its key. Records without a row, and those with a null
-    /// key or value, are dropped.
-    ///
-    /// The topics of both sides must have the same number of partitions, and must be partitioned in the same way.
-    #[must_use]
-    pub fn join<T: Payload, R: Payload>(
-        &self,
-        table: &Table<'_, K, T>,
-        joiner: impl Fn(&V, &T) -> R + Send + Sync + 'static,
-    ) -> Stream<'b, K, R> {
-        self.join_table(table, false, move |value, row| Some(joiner(value, row?)))
-    }
-
-    /// Like [`join`](Self::join), but keeps the records that have no row or a null key. They are joined with `None`.
-    #[must_use]
-    pub fn left_join<T: Payload, R: Payload>(
-        &self,
-        table: &Table<'_, K, T>,
-        joiner: impl Fn(&V, Option<&T>) -> R + Send + Sync + 'static,
-    ) -> Stream<'b, K, R> {
-        self.join_table(table, true, move |value, row| Some(joiner(value, row)))
-    }
-
-    fn join_table<T: Payload, R: Payload>(
-        &self,
-        table: &Table<'_, K, T>,
-        is_left: bool,
-        joiner: impl Fn(&V, Option<&T>) -> Option<R> + Send + Sync + 'static,
-    ) -> Stream<'b, K, R> {
-        let getter = table.getter.clone();
-        let operator = operator(move |record: Record<K, V>, cx| {
-            if record.value.is_null() || record.key.is_null() && !is_left {
-                cx.count_dropped("its key or value is null");
-                return Ok(());
-            }
-            let row = if record.key.is_null() { None } else { getter(&record.key, Visibility::Latest, cx)? };
-            if let Some(joined) = joiner(&record.value, row.as_ref().map(|(value, _)| value)) {
-                cx.forward(record.with_value(joined));
-            }
-            Ok(())
-        });
-        Stream::new(plan_join(self.handle, table.handle, is_left, operator, Repartition::of::<K, V>()))
     }
 
     fn add_repartition(&self, partition_count: Option<i32>) -> Self {
@@ -444,7 +419,7 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
             if partition_count.is_some_and(|count| count < 1) {
                 planner.reject_name(prefix.clone(), "a repartition topic needs at least one partition");
             }
-            planner.repartition(&parent, &prefix, partition_count, None, operators)
+            planner.add_repartition(&parent, &prefix, partition_count, None, operators)
         }))
     }
 
@@ -472,27 +447,5 @@ fn select_key<K: Payload, V: Payload, K2: Payload>(
         let key = selector(&record.key, &record.value);
         cx.forward(record.with_key(key));
         Ok(())
-    })
-}
-
-fn plan_join<'b>(
-    stream: Handle<'b>,
-    table: Handle<'_>,
-    is_left: bool,
-    operator: Operator,
-    repartition: Repartition,
-) -> Handle<'b> {
-    let stream_step = stream.step;
-    stream.then_with(table, move |planner, mut stream, table, qualifiers| {
-        if stream.needs_repartition {
-            let shared_by = qualifiers.name.is_none().then_some(stream_step);
-            let prefix = qualifiers.name.clone().unwrap_or_else(|| planner.node(stream.node).name.clone());
-            stream = planner.repartition(&stream, &prefix, None, shared_by, repartition);
-        }
-        let name = planner.name(qualifiers.name, if is_left { "KSTREAM-LEFTJOIN-" } else { "KSTREAM-JOIN-" });
-        let node = planner.add_processor(name, operator, &[stream.node]);
-        planner.node(node).stores = planner.lookup_stores(table.node);
-        planner.left_joins.extend(is_left.then_some(node));
-        Planned { node, sources: planner.copartition(&stream, &table), ..Planned::default() }
     })
 }

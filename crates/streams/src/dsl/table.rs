@@ -2,18 +2,20 @@
 
 use std::sync::{Arc, OnceLock};
 
-use super::grouped::GroupedTable;
+use super::grouped_table::GroupedTable;
 use super::options::{Stored, Suppressed};
-use super::planner::{Planned, Planner, TableKind};
+use super::planner::{Effect, Planned, Planner, TableKind};
 use super::steps::{Handle, Qualifiers, debug_as_name};
 use super::stream::Stream;
-use crate::data::{BoxError, Data, DataContext, Payload};
+use crate::data::{BoxError, Data, Payload};
 use crate::graph::{Emitter, NodeContext, NodeId, Operator, Role, operator};
 use crate::operators::suppress::{self, Suppression};
 use crate::operators::tables::{self, Codec, Getter, SharedCodec, Timestamped};
 use crate::operators::topics::Regrouped;
+use crate::processor::{StoreHandle, Stores};
 use crate::record::{Change, Record};
 use crate::state::{StoreDefinition, StoreKind, Visibility};
+use crate::windows::Windowing;
 
 /// A table with keys of type `K` and values of type `V`. It corresponds to Java's `KTable`.
 ///
@@ -68,7 +70,7 @@ impl<'b, K: Data, V: Payload> Table<'b, K, V> {
 
     /// Keeps the rows for which `predicate` returns true. A row that no longer matches is deleted.
     pub fn filter(&self, predicate: impl Fn(&K, &V) -> bool + Send + Sync + 'static) -> Self {
-        self.derive(true, move |key, value| Ok(predicate(key, &value).then_some(value)))
+        self.derive(Derivation::Filter, move |key, value, _| Ok(predicate(key, &value).then_some(value)))
     }
 
     /// Keeps the rows for which `predicate` returns false.
@@ -84,7 +86,7 @@ impl<'b, K: Data, V: Payload> Table<'b, K, V> {
         &self,
         mapper: impl Fn(V) -> V2 + Send + Sync + 'static,
     ) -> Table<'b, K, V2> {
-        self.derive(false, move |_, value| Ok(Some(mapper(value))))
+        self.derive(Derivation::Map, move |_, value, _| Ok(Some(mapper(value))))
     }
 
     /// Like [`map_values`](Self::map_values), with a mapper that can fail.
@@ -92,7 +94,7 @@ impl<'b, K: Data, V: Payload> Table<'b, K, V> {
         &self,
         mapper: impl Fn(V) -> Result<V2, BoxError> + Send + Sync + 'static,
     ) -> Table<'b, K, V2> {
-        self.derive(false, move |_, value| mapper(value).map(Some))
+        self.derive(Derivation::Map, move |_, value, _| mapper(value).map(Some))
     }
 
     /// Like [`map_values`](Self::map_values), with a mapper that also sees the key, and that deletes the row by
@@ -101,17 +103,32 @@ impl<'b, K: Data, V: Payload> Table<'b, K, V> {
         &self,
         mapper: impl Fn(&K, V) -> Option<V2> + Send + Sync + 'static,
     ) -> Table<'b, K, V2> {
-        self.derive(false, move |key, value| Ok(mapper(key, value)))
+        self.derive(Derivation::Map, move |key, value, _| Ok(mapper(key, value)))
+    }
+
+    /// Like [`filter_map_values`](Self::filter_map_values), with a mapper that can fail, and that can use `stores` and
+    /// all global stores. It is not called for a deletion.
+    ///
+    /// Unless the result is [`stored`](Self::stored), `mapper` runs again whenever a row is looked up or replaced.
+    pub fn transform_values<V2: Payload>(
+        &self,
+        mapper: impl Fn(&K, V, &mut Stores<'_, '_>) -> Result<Option<V2>, BoxError> + Send + Sync + 'static,
+        stores: &[&dyn StoreHandle],
+    ) -> Table<'b, K, V2> {
+        let stores = stores.iter().map(|store| (store.name().to_owned(), store.kind_name())).collect();
+        self.derive(Derivation::Transform(stores), move |key, value, cx| {
+            mapper(key, value, &mut Stores::new(cx))
+        })
     }
 
     /// Returns the table's updates as a stream. A value of `None` means that the row was deleted.
     #[must_use]
     pub fn to_stream(&self) -> Stream<'b, K, Option<V>> {
         let operator = operator(|Record { key, value, timestamp, headers }: Record<K, Change<V>>, cx| {
-            cx.forward(Record { key, value: value.new, timestamp, headers });
+            cx.with_outdated(false, |cx| cx.forward(Record { key, value: value.new, timestamp, headers }));
             Ok(())
         });
-        Stream::new(self.handle.then_node("KTABLE-TOSTREAM-", false, operator))
+        Stream::new(self.handle.then_node("KTABLE-TOSTREAM-", Effect::ChangesValue, operator))
     }
 
     /// Groups the rows by a new key, in order to aggregate them. `selector` returns the group's key and the value to
@@ -122,6 +139,9 @@ impl<'b, K: Data, V: Payload> Table<'b, K, V> {
     ) -> GroupedTable<'b, K2, V2> {
         let operator =
             operator(move |Record { key, value, timestamp, headers }: Record<K, Change<V>>, cx| {
+                if cx.is_outdated {
+                    return Ok(());
+                }
                 let select = |value: Option<V>| {
                     value
                         .map(|value| selector(&key, &value))
@@ -129,7 +149,7 @@ impl<'b, K: Data, V: Payload> Table<'b, K, V> {
                 };
                 let new = select(value.new);
                 let old = select(value.old);
-                let keys = DataContext::key(regrouping_topic(cx), None);
+                let keys = cx.app.services.keys(regrouping_topic(cx), None);
                 let mut forward = |key: K2, new: Option<V2>, old: Option<V2>| {
                     cx.forward(Record {
                         key,
@@ -159,31 +179,33 @@ impl<'b, K: Data, V: Payload> Table<'b, K, V> {
 
     fn derive<V2: Payload>(
         &self,
-        is_filter: bool,
-        compute: impl Fn(&K, V) -> Result<Option<V2>, BoxError> + Send + Sync + 'static,
+        derivation: Derivation,
+        compute: impl Fn(&K, V, &mut NodeContext<'_>) -> Result<Option<V2>, BoxError> + Send + Sync + 'static,
     ) -> Table<'b, K, V2> {
-        let compute =
-            Arc::new(move |key: &K, value: Option<V>| value.map_or(Ok(None), |value| compute(key, value)));
+        let is_filter = matches!(derivation, Derivation::Filter);
+        let compute = Arc::new(move |key: &K, value: Option<V>, cx: &mut NodeContext<'_>| {
+            value.map_or(Ok(None), |value| compute(key, value, cx))
+        });
         let codec = SharedCodec::<V2>::default();
         let operator = {
             let compute = compute.clone();
             let codec = codec.clone();
             operator(move |Record { key, value, timestamp, headers }: Record<K, Change<V>>, cx| {
                 let needs_old = cx.node().sends_old_values && cx.node().own_store.is_none();
-                let new = compute(&key, value.new)?;
-                let old = compute(&key, value.old.filter(|_| needs_old))?;
+                let new = compute(&key, value.new, cx)?;
+                let old = compute(&key, value.old.filter(|_| needs_old), cx)?;
                 tables::update(
                     cx,
                     &codec,
                     Record { key, value: Change { new, old }, timestamp, headers },
-                    is_filter,
+                    is_filter && !cx.node().follows_versions,
                 )
             })
         };
         let parent = self.getter.clone();
-        Table::new(add_derived(self.handle, is_filter, operator), codec, move |key, visibility, cx| {
+        Table::new(add_derived(self.handle, derivation, operator), codec, move |key, visibility, cx| {
             let Some((value, timestamp)) = parent(key, visibility, cx)? else { return Ok(None) };
-            Ok(compute(key, Some(value))?.map(|value| (value, timestamp)))
+            Ok(compute(key, Some(value), cx)?.map(|value| (value, timestamp)))
         })
     }
 }
@@ -288,15 +310,32 @@ fn regrouping_topic<'a>(cx: &NodeContext<'a>) -> &'a str {
     cx.node().children.iter().find_map(topic).map_or("", |topic| &cx.app.topics[topic])
 }
 
-fn add_derived(parent: Handle<'_>, is_filter: bool, operator: Operator) -> Handle<'_> {
+/// How a table follows from the rows of its parent.
+enum Derivation {
+    Filter,
+    Map,
+    /// A mapper that uses the stores with these names and kinds.
+    Transform(Vec<(String, &'static str)>),
+}
+
+fn add_derived(parent: Handle<'_>, derivation: Derivation, operator: Operator) -> Handle<'_> {
     parent.then(move |planner, parent, mut qualifiers| {
-        let prefix = if is_filter { "KTABLE-FILTER-" } else { "KTABLE-MAPVALUES-" };
+        let is_filter = matches!(derivation, Derivation::Filter);
+        let prefix = match derivation {
+            Derivation::Filter => "KTABLE-FILTER-",
+            Derivation::Map => "KTABLE-MAPVALUES-",
+            Derivation::Transform(_) => "KTABLE-TRANSFORMVALUES-",
+        };
         let store = optional_store(planner, &mut qualifiers, prefix);
         let name = planner.name(qualifiers.name, prefix);
         let node = planner.add_processor(name, operator, &[parent.node]);
         if let Some((store, emitter)) = store {
             planner.attach_store(node, store, emitter);
         }
+        if let Derivation::Transform(stores) = derivation {
+            planner.declared_stores.extend(stores.into_iter().map(|(store, kind)| (node, store, kind)));
+        }
+        planner.node(node).follows_versions = is_filter && planner.is_versioned(parent.node);
         // A filter uses old values if they are free, to omit the tombstones of rows that it never passed.
         planner.node(node).sends_old_values = is_filter && planner.enable_old_values(parent.node, false);
         planner.tables.insert(node, TableKind::Derived(parent.node));
@@ -319,7 +358,7 @@ fn add_suppression(
         let windows = parent.windows.filter(|_| suppressed.limit_ms.is_none());
         let suppression = Suppression {
             windows,
-            delay_ms: suppressed.limit_ms.or(windows.map(|windows| windows.grace_ms)).unwrap_or(0),
+            delay_ms: suppressed.limit_ms.or(windows.map(Windowing::closing_delay_ms)).unwrap_or(0),
             records_max: suppressed.records_max,
             bytes_max: suppressed.bytes_max,
             emits_when_full: suppressed.emits_when_full,
@@ -329,9 +368,13 @@ fn add_suppression(
             planner
                 .reject(node, "until_window_closes needs a table that comes from one windowed aggregation");
         }
-        let store = planner.define_store(stored, store_name, StoreKind::Buffer, true);
+        if planner.is_versioned(parent.node) {
+            planner.reject(node, "a versioned table cannot be suppressed, because its history would be lost");
+        }
+        let store = planner.define_store(stored, store_name.clone(), StoreKind::Buffer, true);
         planner.attach_store(node, store, emitter);
-        planner.node(node).keeps_time = true;
+        planner.node(node).time_name = Some(store_name);
+        planner.node(node).on_time = Some(Box::new(move |cx| suppression.emit_due(cx)));
         planner.enable_old_values(parent.node, true);
         planner.tables.insert(node, TableKind::Suppressed(parent.node));
         Planned { windows: parent.windows, ..parent.followed_by(node) }

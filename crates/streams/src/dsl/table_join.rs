@@ -79,6 +79,9 @@ impl<'b, K: Data, V: Payload> Table<'b, K, V> {
         let left = self.getter.clone();
         let right = other.getter.clone();
         Table::new(handle, codec, move |key, visibility, cx| {
+            // The result of a join has no history, even if both tables have one.
+            let visibility =
+                if let Visibility::AsOf(_) = visibility { Visibility::Latest } else { visibility };
             let (left, left_timestamp) = left(key, visibility, cx)?.unzip();
             let (right, right_timestamp) = right(key, visibility, cx)?.unzip();
             Ok(joiner(left.as_ref(), right.as_ref()).zip(left_timestamp.max(right_timestamp)))
@@ -94,6 +97,10 @@ fn side<K: Data, This: Payload, Other: Payload, R: Payload>(
 ) -> Operator {
     operator(
         move |Record { key, value: Change { new, old }, timestamp, headers }: Record<K, Change<This>>, cx| {
+            if cx.is_outdated {
+                cx.count_dropped("it is not the latest version of its key");
+                return Ok(());
+            }
             // An update that the other table's cache is holding back will be joined when it is flushed. Seeing it here
             // would produce an old value that was never emitted, and a downstream aggregate would subtract it.
             let (other, other_timestamp) = other(&key, Visibility::Forwarded, cx)?.unzip();

@@ -8,9 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use klamm_protocol::ordered::CollectOrdered;
 
 use super::primitives::{Reader, put_count, put_text};
+use crate::location::{Endpoint, Host};
 use crate::record::TaskId;
 
-const VERSION: u8 = 1;
+/// Version 2 adds standby tasks and endpoints.
+const VERSION: u8 = 2;
 
 /// What a member tells the leader when it joins.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -22,12 +24,22 @@ pub(crate) struct Subscription {
     pub(crate) layout_hash: u64,
     /// The tasks that the member has open.
     pub(crate) tasks: BTreeSet<TaskId>,
-    /// For each task whose state is on the member's disk, the sum of its changelog offsets.
+    /// For each task whose state the member has open or on disk, the sum of its changelog offsets.
     pub(crate) offset_sums: BTreeMap<TaskId, i64>,
+    /// What a member of version 1 does not send.
+    pub(crate) details: Option<Details>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Details {
+    pub(crate) standbys: BTreeSet<TaskId>,
+    pub(crate) warm_ups: BTreeSet<TaskId>,
+    pub(crate) endpoint: Option<Endpoint>,
+    pub(crate) tags: BTreeMap<String, String>,
 }
 
 /// What the leader tells a member in addition to its partitions.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Assignment {
     /// The layout hash that the member joined with. A static member that restarts may receive its previous assignment,
     /// and recognizes by this that it was computed for another topology or other partitions.
@@ -35,39 +47,63 @@ pub(crate) struct Assignment {
     pub(crate) leader_topology_hash: u64,
     /// Whether the member must start another rebalance, because the leader has left some tasks unassigned.
     pub(crate) must_rejoin: bool,
+    pub(crate) standbys: BTreeSet<TaskId>,
+    /// The standby tasks for which the member starts a rebalance when it has caught up.
+    pub(crate) warm_ups: BTreeSet<TaskId>,
+    pub(crate) hosts: Vec<Host>,
 }
 
 impl Subscription {
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut out = vec![VERSION];
+        let mut out = vec![if self.details.is_some() { VERSION } else { 1 }];
         put_text(&mut out, &self.process_id);
         out.extend(self.topology_hash.to_be_bytes());
         out.extend(self.layout_hash.to_be_bytes());
-        put_count(&mut out, self.tasks.len());
-        for task in &self.tasks {
-            put_task(&mut out, *task);
-        }
+        put_tasks(&mut out, &self.tasks);
         put_count(&mut out, self.offset_sums.len());
         for (task, sum) in &self.offset_sums {
             put_task(&mut out, *task);
             out.extend(sum.to_be_bytes());
+        }
+        if let Some(details) = &self.details {
+            put_tasks(&mut out, &details.standbys);
+            put_tasks(&mut out, &details.warm_ups);
+            put_text(&mut out, &details.endpoint.as_ref().map_or(String::new(), Endpoint::to_string));
+            put_count(&mut out, details.tags.len());
+            details
+                .tags
+                .iter()
+                .flat_map(|(name, value)| [name, value])
+                .for_each(|text| put_text(&mut out, text));
         }
         out
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let mut reader = Reader(bytes);
-        reader.u8().filter(|version| *version >= VERSION)?;
-        Some(Self {
+        let version = reader.u8().filter(|version| *version >= 1)?;
+        let mut subscription = Self {
             process_id: reader.text()?.to_owned(),
             topology_hash: u64::from_be_bytes(reader.array()?),
             layout_hash: u64::from_be_bytes(reader.array()?),
-            tasks: reader.list(read_task)?.into_iter().collect_ordered(),
+            tasks: read_tasks(&mut reader)?,
             offset_sums: reader
                 .list(|reader| Some((read_task(reader)?, reader.i64()?)))?
                 .into_iter()
                 .collect_ordered(),
-        })
+            details: None,
+        };
+        if version >= 2 {
+            let read_tag =
+                |reader: &mut Reader<'_>| Some((reader.text()?.to_owned(), reader.text()?.to_owned()));
+            subscription.details = Some(Details {
+                standbys: read_tasks(&mut reader)?,
+                warm_ups: read_tasks(&mut reader)?,
+                endpoint: Endpoint::parse(reader.text()?),
+                tags: reader.list(read_tag)?.into_iter().collect_ordered(),
+            });
+        }
+        Some(subscription)
     }
 }
 
@@ -77,18 +113,45 @@ impl Assignment {
         out.extend(self.member_layout_hash.to_be_bytes());
         out.extend(self.leader_topology_hash.to_be_bytes());
         out.push(self.must_rejoin.into());
+        put_tasks(&mut out, &self.standbys);
+        put_tasks(&mut out, &self.warm_ups);
+        put_count(&mut out, self.hosts.len());
+        for host in &self.hosts {
+            put_text(&mut out, &host.endpoint.to_string());
+            put_tasks(&mut out, &host.active);
+            put_tasks(&mut out, &host.standbys);
+        }
         out
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let mut reader = Reader(bytes);
-        reader.u8().filter(|version| *version >= VERSION)?;
-        Some(Self {
+        let version = reader.u8().filter(|version| *version >= 1)?;
+        let mut assignment = Self {
             member_layout_hash: u64::from_be_bytes(reader.array()?),
             leader_topology_hash: u64::from_be_bytes(reader.array()?),
             must_rejoin: reader.u8()? != 0,
-        })
+            ..Self::default()
+        };
+        if version >= 2 {
+            assignment.standbys = read_tasks(&mut reader)?;
+            assignment.warm_ups = read_tasks(&mut reader)?;
+            assignment.hosts = reader.list(|reader| {
+                let endpoint = Endpoint::parse(reader.text()?)?;
+                Some(Host { endpoint, active: read_tasks(reader)?, standbys: read_tasks(reader)? })
+            })?;
+        }
+        Some(assignment)
     }
+}
+
+fn put_tasks(out: &mut Vec<u8>, tasks: &BTreeSet<TaskId>) {
+    put_count(out, tasks.len());
+    tasks.iter().for_each(|task| put_task(out, *task));
+}
+
+fn read_tasks(reader: &mut Reader<'_>) -> Option<BTreeSet<TaskId>> {
+    Some(reader.list(read_task)?.into_iter().collect_ordered())
 }
 
 fn put_task(out: &mut Vec<u8>, task: TaskId) {
@@ -105,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn version_1_keeps_its_bytes_and_later_versions_are_read() {
+    fn version_1_is_still_read_and_later_versions_only_append_to_it() {
         let task = TaskId { subtopology: 1, partition: 2 };
         let subscription = Subscription {
             process_id: "p".into(),
@@ -113,15 +176,29 @@ mod tests {
             layout_hash: 6,
             tasks: [task].into(),
             offset_sums: [(task, 9)].into(),
+            details: None,
         };
         let bytes = b"\x01\0\0\0\x01p\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\x06\0\0\0\x01\0\0\0\x01\0\0\0\x02\
                       \0\0\0\x01\0\0\0\x01\0\0\0\x02\0\0\0\0\0\0\0\x09";
-        assert_eq!(subscription.encode(), bytes);
-        assert_eq!(Subscription::decode(&[b"\x02", &bytes[1..], b"more"].concat()), Some(subscription));
+        assert_eq!(Subscription::decode(bytes).as_ref(), Some(&subscription));
+        let details =
+            Details { warm_ups: [task].into(), endpoint: Endpoint::parse("a:1"), ..Details::default() };
+        let subscription = Subscription { details: Some(details), ..subscription };
+        let encoded = subscription.encode();
+        assert!(encoded[1..].starts_with(&bytes[1..]));
+        assert_eq!(Subscription::decode(&[b"\x03", &encoded[1..], b"more"].concat()), Some(subscription));
 
-        let assignment = Assignment { member_layout_hash: 7, leader_topology_hash: 8, must_rejoin: true };
+        let assignment = Assignment {
+            member_layout_hash: 7,
+            leader_topology_hash: 8,
+            must_rejoin: true,
+            ..Assignment::default()
+        };
         let bytes = b"\x01\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\x08\x01";
-        assert_eq!(assignment.encode(), bytes);
-        assert_eq!(Assignment::decode(&[b"\x02", &bytes[1..], b"more"].concat()), Some(assignment));
+        assert_eq!(Assignment::decode(bytes).as_ref(), Some(&assignment));
+        let assignment = Assignment { standbys: [task].into(), ..assignment };
+        let encoded = assignment.encode();
+        assert!(encoded[1..].starts_with(&bytes[1..]));
+        assert_eq!(Assignment::decode(&[b"\x03", &encoded[1..], b"more"].concat()), Some(assignment));
     }
 }

@@ -5,6 +5,9 @@
 
 pub(crate) mod buffered;
 pub(crate) mod commit_metadata;
+pub(crate) mod foreign_key;
+pub(crate) mod joins;
 pub(crate) mod membership;
+pub(crate) mod murmur3;
 pub(crate) mod primitives;
 pub(crate) mod regrouped;

@@ -2,10 +2,15 @@
 
 use std::sync::Arc;
 
-use super::node::{Graph, Subtopology, TopicKind};
+use bytes::Bytes;
+use klamm_client::TopicPartition;
+
+use super::node::{Graph, Node, Subtopology, TopicKind};
+use crate::data::Services;
+use crate::error::{Error, Unavailable, catch_panic};
 use crate::handler::FailurePolicy;
-use crate::record::TaskId;
-use crate::state::{StoreDefinition, StoreId};
+use crate::record::{Record, SourceRecord, TaskId};
+use crate::state::{StoreDefinition, StoreId, TaskState};
 
 /// The limits that apply to each task.
 #[derive(Clone, Copy, Debug)]
@@ -15,9 +20,14 @@ pub(crate) struct Limits {
     pub(crate) is_cache_enabled: bool,
     /// The value of `max.task.idle.ms`, or `None` if a task never waits for an empty input.
     pub(crate) idle_ms_max: Option<u64>,
+    /// The value of `klamm.idle.advance.ms`.
+    pub(crate) idle_advance_ms: Option<u64>,
+    /// Whether a join delays its unmatched records as Java's does. Only the test driver sets this.
+    pub(crate) paces_joins_as_java: bool,
 }
 
 pub(crate) struct Application {
+    pub(crate) id: String,
     pub(crate) graph: Arc<Graph>,
     /// The full name of each topic of the graph.
     pub(crate) topics: Vec<Arc<str>>,
@@ -25,16 +35,34 @@ pub(crate) struct Application {
     pub(crate) changelogs: Vec<Arc<str>>,
     pub(crate) failures: FailurePolicy,
     pub(crate) limits: Limits,
+    pub(crate) services: Services,
 }
 
 impl Application {
-    pub(crate) fn new(graph: Arc<Graph>, id: &str, failures: FailurePolicy, limits: Limits) -> Self {
+    pub(crate) fn new(
+        graph: Arc<Graph>,
+        id: &str,
+        failures: FailurePolicy,
+        limits: Limits,
+        services: Services,
+    ) -> Self {
         let topics = graph.topics.iter().map(|topic| match topic.kind {
             TopicKind::External => topic.name.as_str().into(),
             TopicKind::Repartition(_) => format!("{id}-{}", topic.name).into(),
         });
-        let changelogs = graph.stores.iter().map(|store| format!("{id}-{}-changelog", store.name).into());
-        Self { topics: topics.collect(), changelogs: changelogs.collect(), graph, failures, limits }
+        let changelogs = graph.stores.iter().map(|store| match &store.source_topic {
+            Some(topic) => topic.as_str().into(),
+            None => format!("{id}-{}-changelog", store.name).into(),
+        });
+        Self {
+            id: id.to_owned(),
+            topics: topics.collect(),
+            changelogs: changelogs.collect(),
+            graph,
+            failures,
+            limits,
+            services,
+        }
     }
 
     pub(crate) fn is_repartition_topic(&self, name: &str) -> bool {
@@ -43,7 +71,52 @@ impl Application {
     }
 
     pub(crate) fn is_internal(&self, name: &str) -> bool {
-        self.is_repartition_topic(name) || self.changelogs.iter().any(|changelog| **changelog == *name)
+        let mut changelogs = self.changelogs.iter().zip(&self.graph.stores);
+        self.is_repartition_topic(name)
+            || changelogs.any(|(changelog, store)| **changelog == *name && store.source_topic.is_none())
+    }
+
+    /// Writes a record of a store's changelog to that store.
+    ///
+    /// A record of a table's own topic is converted as it was when it was processed. One that cannot be converted
+    /// was dropped or skipped then, because its offset has been committed.
+    pub(crate) fn restore(
+        &self,
+        state: &mut TaskState,
+        store: StoreId,
+        place: (&TopicPartition, i64),
+        record: &Record<Option<&[u8]>, Option<&[u8]>>,
+    ) -> Result<(), Error> {
+        let Some(read_row) = self.graph.row_readers.get(&store) else {
+            return state.restore(store, place, record);
+        };
+        let topic = &*place.0.topic;
+        let source = SourceRecord {
+            key: record.key.map(Bytes::copy_from_slice),
+            value: record.value.map(Bytes::copy_from_slice),
+            timestamp: record.timestamp,
+            headers: record.headers.clone(),
+        };
+        let mut sources = self.graph.nodes.iter().filter_map(Node::source);
+        let settings = sources.find(|settings| settings.topics.iter().any(|id| *self.topics[*id] == *topic));
+        let converted = catch_panic(|| {
+            let timestamp = match settings.and_then(|settings| settings.timestamps.as_ref()) {
+                Some(extract) => extract(&source, topic, &self.services, None)?,
+                None => Some(source.timestamp),
+            };
+            Ok(read_row(&source, topic, &self.services)?.zip(timestamp.filter(|timestamp| *timestamp >= 0)))
+        });
+        match converted {
+            Ok(Some((row, timestamp))) if state.store(store).keys.of_table(&row.key).is_ok() => {
+                state.restore(store, place, &Record::new(Some(&row.key[..]), row.value.as_deref(), timestamp))
+            }
+            Err(cause) if cause.is::<Unavailable>() => Err(Error::Changelog {
+                partition: place.0.clone(),
+                offset: place.1,
+                problem: cause.to_string(),
+            }),
+            _ => Ok(()),
+        }
     }
 
     pub(crate) fn subtopology(&self, task: TaskId) -> &Arc<Subtopology> {

@@ -6,17 +6,19 @@
 //! **Invariant:** After a fatal error, no further operator runs, and the task is never committed.
 
 use std::any::Any;
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use super::application::Application;
+use super::deferred::{Attempt, Backlog, Cause, Deferred};
 use super::node::{Node, NodeId, Role};
 use super::output::{Output, OutputRecord, Route};
 use super::schedules::{Schedule, Schedules};
 use crate::data::{BoxError, Payload};
-use crate::error::{Error, panic_message};
+use crate::error::{Error, Unavailable, catch_panic};
 use crate::handler::{Decision, Failure, Stage};
 use crate::record::{Record, RecordOrigin, SourceRecord, TaskId};
-use crate::state::TaskState;
+use crate::state::{StoreId, TaskState};
 
 /// The time that stands for "no record yet". Java uses the same value.
 const NO_TIME: i64 = -1;
@@ -33,23 +35,50 @@ pub(crate) trait ProcessorInstance: Send {
     fn call(&mut self, call: Call<'_>, cx: &mut NodeContext<'_>) -> Result<(), BoxError>;
 }
 
-/// The times of one node in one task. They are committed with the task's offsets.
+/// Something that a node does once the asynchronous calls before it have finished.
+pub(crate) struct Work(Box<dyn FnOnce(&mut NodeContext<'_>) -> Result<(), BoxError> + Send>);
+
+impl Work {
+    pub(crate) fn new(
+        work: impl FnOnce(&mut NodeContext<'_>) -> Result<(), BoxError> + Send + 'static,
+    ) -> Self {
+        Self(Box::new(work))
+    }
+}
+
+/// How often a task has used one of its stores.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct StoreCounts {
+    pub(crate) reads: u64,
+    pub(crate) writes: u64,
+}
+
+/// The times of one node in one task. All but `earliest` are committed with the task's offsets.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct NodeTimes {
     /// The highest timestamp that has reached the node.
     pub(crate) observed: i64,
     /// The closing time up to which a windowed aggregate has emitted its windows.
     pub(crate) emitted_until: i64,
+    /// A number whose meaning depends on the operator, or -1.
+    pub(crate) counter: i64,
+    /// A lower bound for the times of the rows that wait to be emitted. It saves scans that would find nothing.
+    pub(crate) earliest: i64,
 }
 
 impl NodeTimes {
-    pub(crate) const NONE: Self = Self { observed: NO_TIME, emitted_until: NO_TIME };
+    pub(crate) const NONE: Self =
+        Self { observed: NO_TIME, emitted_until: NO_TIME, counter: -1, earliest: 0 };
 }
 
 /// Everything of a task that operators change.
 pub(crate) struct TaskData {
     pub(crate) id: TaskId,
     pub(crate) state: TaskState,
+    /// Views of the instance's global stores. They are empty in the task that maintains one of those.
+    pub(crate) global_stores: Arc<TaskState>,
+    pub(crate) backlog: Backlog<Work>,
+    pub(crate) store_counts: BTreeMap<StoreId, StoreCounts>,
     pub(crate) stream_time: i64,
     /// The times of each node of the graph.
     pub(crate) times: Vec<NodeTimes>,
@@ -68,10 +97,18 @@ pub(crate) struct TaskData {
 }
 
 impl TaskData {
-    pub(crate) fn new(id: TaskId, state: TaskState, node_count: usize) -> Self {
+    pub(crate) fn new(
+        id: TaskId,
+        state: TaskState,
+        global_stores: Arc<TaskState>,
+        node_count: usize,
+    ) -> Self {
         Self {
             id,
             state,
+            global_stores,
+            backlog: Backlog::new(),
+            store_counts: BTreeMap::new(),
             stream_time: NO_TIME,
             times: vec![NodeTimes::NONE; node_count],
             schedules: Schedules::default(),
@@ -101,6 +138,12 @@ pub(crate) struct NodeContext<'a> {
     pub(crate) source: Option<&'a SourceRecord>,
     /// Whether the source node has decoded its record, so that the record's timestamp counts.
     pub(crate) is_source_decoded: bool,
+    /// The task's stream time as of the input record. In a later stage, the task itself may be further.
+    pub(crate) stream_time: i64,
+    /// Whether the current update of a versioned table is not the latest version of its key.
+    pub(crate) is_outdated: bool,
+    /// The stage whose nodes may run.
+    pub(crate) stage: usize,
 }
 
 impl<'a> NodeContext<'a> {
@@ -111,6 +154,9 @@ impl<'a> NodeContext<'a> {
         wall_ms: i64,
     ) -> Self {
         Self {
+            stream_time: task.stream_time,
+            is_outdated: false,
+            stage: 0,
             app,
             task,
             output,
@@ -135,9 +181,73 @@ impl<'a> NodeContext<'a> {
     pub(crate) fn forward<K: Payload, V: Payload>(&mut self, record: Record<K, V>) {
         let Some((last, others)) = self.node().children.split_last() else { return };
         for child in others {
-            self.deliver(*child, record.timestamp, &mut Some(record.clone()));
+            self.forward_to(*child, record.clone());
         }
-        self.deliver(*last, record.timestamp, &mut Some(record));
+        self.forward_to(*last, record);
+    }
+
+    fn forward_to<K: Payload, V: Payload>(&mut self, child: NodeId, record: Record<K, V>) {
+        let timestamp = record.timestamp;
+        let mut input = Some(record);
+        if self.app.graph.nodes[child].stage <= self.stage {
+            return self.deliver(child, timestamp, &mut input);
+        }
+        self.run_in_turn(child, timestamp, Work::new(move |cx| (cx.node().operator)(&mut input, cx)));
+    }
+
+    /// Runs `work` as part of a node: at once, or in a later stage after the calls that precede it.
+    pub(crate) fn run_in_turn(&mut self, node: NodeId, timestamp: i64, work: Work) {
+        let stage = self.app.graph.nodes[node].stage;
+        if stage > self.stage {
+            let cause = Cause { timestamp, ..self.cause() };
+            self.task.backlog.push(self.stage, Deferred { node, stage, cause, work: Some(work) });
+        } else {
+            let outer_timestamp = std::mem::replace(&mut self.timestamp, timestamp);
+            self.run_work(node, work);
+            self.timestamp = outer_timestamp;
+        }
+    }
+
+    pub(crate) fn run_work(&mut self, node: NodeId, work: Work) {
+        let mut work = Some(work.0);
+        self.run_as(node, &mut |cx| work.take().map_or(Ok(()), |work| work(cx)));
+    }
+
+    /// Adds a call of the current node, which must be asynchronous. It waits for the earlier calls with the same `key`.
+    pub(crate) fn add_call(&mut self, key: Option<&[u8]>, attempt: Attempt<Work>) {
+        let settings = self.node().calls.expect("the builder gave this operator its limits");
+        let place = Deferred { node: self.node_id, stage: self.stage + 1, cause: self.cause(), work: None };
+        let id = self.task.backlog.push(self.stage, place);
+        self.task.backlog.add_call(self.node_id, id, settings, key.map(xxhash_rust::xxh3::xxh3_64), attempt);
+    }
+
+    fn cause(&self) -> Cause {
+        Cause {
+            timestamp: self.timestamp,
+            stream_time: self.stream_time,
+            origin: self.origin.clone(),
+            source: self.source.cloned(),
+            is_outdated: self.is_outdated,
+        }
+    }
+
+    /// Raises the time of a node to `timestamp`, and returns that time.
+    pub(crate) fn observe(&mut self, node: NodeId, timestamp: i64) -> i64 {
+        let times = &mut self.task.times[node];
+        times.observed = times.observed.max(timestamp);
+        for id in &self.app.graph.nodes[node].expiring_stores {
+            let store = self.task.state.store_mut(*id);
+            store.time_max = store.time_max.max(times.observed);
+        }
+        times.observed
+    }
+
+    /// Runs `work`, during which the current update does or does not count as outdated.
+    pub(crate) fn with_outdated<T>(&mut self, is_outdated: bool, work: impl FnOnce(&mut Self) -> T) -> T {
+        let outer = std::mem::replace(&mut self.is_outdated, is_outdated);
+        let result = work(self);
+        self.is_outdated = outer;
+        result
     }
 
     /// Passes an operator's input to one node.
@@ -162,6 +272,7 @@ impl<'a> NodeContext<'a> {
     /// Creates and initializes the processor of a node. No handler can skip a failure here.
     pub(crate) fn start_processor(&mut self, node: NodeId) {
         self.node_id = node;
+        self.stage = self.node().stage;
         let Some(factory) = &self.node().processor_factory else { return };
         let started = catch_panic(|| {
             self.task.processors[node] = Some(factory());
@@ -239,7 +350,7 @@ impl<'a> NodeContext<'a> {
             origin: self.origin.as_ref(),
             source: self.source,
         };
-        if self.app.failures.decide(&failure) == Decision::Fail {
+        if cause.is::<Unavailable>() || self.app.failures.decide(&failure) == Decision::Fail {
             return self.fail_record(stage, cause);
         }
         tracing::warn!(
@@ -278,10 +389,4 @@ impl<'a> NodeContext<'a> {
         };
         self.task.fatal_error.get_or_insert(error);
     }
-}
-
-/// Runs application code, and converts a panic into an error.
-pub(crate) fn catch_panic<T>(work: impl FnOnce() -> Result<T, BoxError>) -> Result<T, BoxError> {
-    let result = catch_unwind(AssertUnwindSafe(work));
-    result.unwrap_or_else(|panic| Err(format!("panicked: {}", panic_message(&*panic)).into()))
 }

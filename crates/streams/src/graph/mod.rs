@@ -6,16 +6,20 @@
 
 mod application;
 mod context;
+mod deferred;
 mod node;
 mod output;
 mod schedules;
 mod tables;
 
 pub(crate) use self::application::{Application, Limits};
-pub(crate) use self::context::{Call, NodeContext, NodeTimes, ProcessorInstance, TaskData, catch_panic};
+pub(crate) use self::context::{
+    Call, NodeContext, NodeTimes, ProcessorInstance, StoreCounts, TaskData, Work,
+};
+pub(crate) use self::deferred::{CallId, Deferred, KEY_CALLS_MAX, PendingCall};
 pub(crate) use self::node::{
-    BranchCondition, Emitter, Graph, Node, NodeId, Operator, Role, SourceSettings, Subtopology,
-    TimestampExtractor, Topic, TopicId, TopicKind, check_name, operator, take_record,
+    BranchCondition, Emitter, Graph, Node, NodeId, Operator, Optimizations, Role, RowReader, SourceSettings,
+    Subtopology, TimestampExtractor, Topic, TopicId, TopicKind, check_name, operator, take_record,
 };
 pub(crate) use self::output::{Output, OutputRecord, Route};
 pub use self::schedules::{Clock, Schedule};

@@ -1,11 +1,12 @@
 //! The nodes of a topology, and the stores and topics that they use.
 
 use std::any::Any;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::context::{NodeContext, ProcessorInstance};
-use crate::data::{BoxError, Payload};
+use crate::calls::Calls;
+use crate::data::{BoxError, Payload, Services};
 use crate::error::TopologyError;
 use crate::record::{Change, Record, SourceRecord};
 use crate::state::{StoreDefinition, StoreId};
@@ -24,7 +25,14 @@ pub(crate) type Emitter = fn(Record<&[u8], Change<&[u8]>>, &mut NodeContext<'_>)
 
 /// Returns the timestamp of a record, or `None` to drop it. It also receives the topic and the partition time.
 pub(crate) type TimestampExtractor =
-    Box<dyn Fn(&SourceRecord, &str, Option<i64>) -> Result<Option<i64>, BoxError> + Send + Sync>;
+    Box<dyn Fn(&SourceRecord, &str, &Services, Option<i64>) -> Result<Option<i64>, BoxError> + Send + Sync>;
+
+/// Emits what has become due because a node's time has advanced without a record.
+pub(crate) type TimeHook = Box<dyn Fn(&mut NodeContext<'_>) -> Result<(), BoxError> + Send + Sync>;
+
+/// Converts a record of a table's topic to the bytes of its row, or returns `None` if the record has no key.
+pub(crate) type RowReader =
+    fn(&SourceRecord, &str, &Services) -> Result<Option<Record<Vec<u8>, Option<Vec<u8>>>>, BoxError>;
 
 pub(crate) type BranchCondition = Box<dyn Fn(&dyn Any) -> bool + Send + Sync>;
 type ProcessorFactory = Box<dyn Fn() -> Box<dyn ProcessorInstance> + Send + Sync>;
@@ -69,10 +77,21 @@ pub(crate) struct Node {
     pub(crate) own_store: Option<(StoreId, Emitter)>,
     /// Whether the table's updates must carry the previous value.
     pub(crate) sends_old_values: bool,
+    /// Whether the node filters a versioned table, in which even a repeated deletion matters.
+    pub(crate) follows_versions: bool,
     /// Whether a left join follows, so that the filter before a repartition topic must pass null keys.
     pub(crate) keeps_null_keys: bool,
-    /// Whether the operator decides by the highest timestamp that it has seen, which must survive a restart.
-    pub(crate) keeps_time: bool,
+    /// Set if the operator decides by the highest timestamp that it has seen. That time is committed under this name.
+    pub(crate) time_name: Option<String>,
+    pub(crate) on_time: Option<TimeHook>,
+    /// The stores whose windows do not expire ahead of the node's time.
+    pub(crate) expiring_stores: Vec<StoreId>,
+    /// Whether the operator's [counter](super::NodeTimes::counter) is committed too.
+    pub(crate) keeps_counter: bool,
+    /// Set if the operator is asynchronous.
+    pub(crate) calls: Option<Calls>,
+    /// The number of asynchronous operators whose results the node must wait for, one after another.
+    pub(crate) stage: usize,
     /// Whether a windowed aggregate forwards only closed windows.
     pub(crate) emits_on_close: bool,
     /// In one side of a table join, whether the other side may already have seen the update that is being joined.
@@ -94,8 +113,14 @@ impl Node {
             stores: Vec::new(),
             own_store: None,
             sends_old_values: false,
+            follows_versions: false,
             keeps_null_keys: false,
-            keeps_time: false,
+            time_name: None,
+            on_time: None,
+            expiring_stores: Vec::new(),
+            keeps_counter: false,
+            calls: None,
+            stage: 0,
             emits_on_close: false,
             shares_input: false,
             condition: None,
@@ -150,10 +175,47 @@ pub(crate) struct Subtopology {
     pub(crate) sources: Vec<(TopicId, NodeId)>,
     /// The stores, sorted by id.
     pub(crate) stores: Vec<StoreId>,
+    /// Whether it maintains a global store. It then has no tasks in the group, and runs on every instance.
+    pub(crate) is_global: bool,
+}
+
+/// The values of `topology.optimization` that a graph was built with.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Optimizations {
+    pub(crate) reuses_source_topics: bool,
+    pub(crate) merges_repartitions: bool,
+    pub(crate) self_joins_share_store: bool,
+}
+
+impl Optimizations {
+    pub(crate) const KEY: &str = "topology.optimization";
+
+    pub(crate) fn parse(text: &str) -> Result<Self, String> {
+        const NAMES: [&str; 3] =
+            ["reuse.ktable.source.topics", "merge.repartition.topics", "single.store.self.join"];
+        let text = text.to_ascii_lowercase();
+        let names: Vec<&str> = match text.trim() {
+            "all" => NAMES.into(),
+            "none" | "" => Vec::new(),
+            list => list.split(',').map(str::trim).filter(|name| !name.is_empty()).collect(),
+        };
+        if let Some(name) = names.iter().find(|name| !NAMES.contains(name)) {
+            return Err(format!(
+                "{name:?} is not allowed; allowed: all, none, or a list of {}",
+                NAMES.join(", ")
+            ));
+        }
+        let [reuses_source_topics, merges_repartitions, self_joins_share_store] =
+            NAMES.map(|name| names.contains(&name));
+        Ok(Self { reuses_source_topics, merges_repartitions, self_joins_share_store })
+    }
 }
 
 #[derive(Default)]
 pub(crate) struct Graph {
+    pub(crate) optimizations: Optimizations,
+    /// How to restore each store whose changelog is the topic of its table.
+    pub(crate) row_readers: BTreeMap<StoreId, RowReader>,
     pub(crate) nodes: Vec<Node>,
     pub(crate) stores: Vec<Arc<StoreDefinition>>,
     pub(crate) topics: Vec<Topic>,
@@ -178,7 +240,27 @@ impl Graph {
         }
         subtopology.stores.sort_unstable();
         subtopology.stores.dedup();
+        subtopology.is_global = subtopology.stores.iter().any(|store| self.stores[*store].is_global);
         Subtopology { nodes, ..subtopology }
+    }
+
+    /// Returns the subtopologies that have tasks, with their ids.
+    pub(crate) fn partitioned_subtopologies(&self) -> impl Iterator<Item = (u32, &Arc<Subtopology>)> {
+        (0..).zip(&self.subtopologies).filter(|(_, subtopology)| !subtopology.is_global)
+    }
+
+    pub(crate) fn global_subtopologies(&self) -> impl Iterator<Item = (u32, &Arc<Subtopology>)> {
+        (0..).zip(&self.subtopologies).filter(|(_, subtopology)| subtopology.is_global)
+    }
+
+    /// Returns the longest total of the timeouts of calls that a record passes one after another.
+    pub(crate) fn call_timeout_ms(&self) -> u64 {
+        let mut longest = BTreeMap::<usize, u64>::new();
+        for (stage, calls) in self.nodes.iter().filter_map(|node| Some((node.stage, node.calls?))) {
+            let timeout_ms = longest.entry(stage).or_default();
+            *timeout_ms = calls.timeout_ms.max(*timeout_ms);
+        }
+        longest.into_values().fold(0, u64::saturating_add)
     }
 
     /// Returns whether the window in a store's keys, if they have one, is ignored when their partition is chosen.
@@ -189,6 +271,6 @@ impl Graph {
     }
 
     pub(crate) fn find_store(&self, name: &str, kind_name: &str) -> Option<StoreId> {
-        self.stores.iter().position(|store| store.name == name && store.kind.name() == kind_name)
+        self.stores.iter().position(|store| store.name == name && store.kind.serves_as(kind_name))
     }
 }

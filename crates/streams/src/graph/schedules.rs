@@ -58,6 +58,10 @@ impl Schedules {
         self.entries.retain(|entry| entry.id != id);
     }
 
+    pub(crate) fn contains(&self, id: Schedule) -> bool {
+        self.entries.iter().any(|entry| entry.id == id)
+    }
+
     pub(crate) fn next_due(&self, clock: Clock) -> Option<i64> {
         self.entries.iter().filter(|entry| entry.clock == clock).filter_map(|entry| entry.due_at).min()
     }

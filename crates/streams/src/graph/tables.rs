@@ -11,14 +11,14 @@ use crate::data::{BoxError, DataContext};
 use crate::formats::buffered::VERSION_HEADER;
 use crate::record::{Change, Headers, Record};
 use crate::state::{
-    Cursor, PendingUpdate, Row, Store, StoreId, StoreKey, StoreKind, UpdateContext, Visibility,
+    Cursor, PendingUpdate, Placement, Row, Store, StoreId, StoreKey, StoreKind, UpdateContext, Visibility,
 };
 
 /// An upper bound for the size of the header that a buffer's changelog records have.
 const VERSION_HEADER_BYTES: usize = 12;
 
-/// Computes an aggregate's new value from its current one. `None` means that the row does not exist.
-pub(crate) type Fold<'f> = &'f mut dyn FnMut(Option<&[u8]>) -> Result<Option<Vec<u8>>, BoxError>;
+/// Computes an aggregate's new value from its current one, or from the sessions that it merges. `None` deletes the row.
+pub(crate) type Fold<'f> = &'f mut dyn FnMut(&[&[u8]]) -> Result<Option<Vec<u8>>, BoxError>;
 
 impl<'a> NodeContext<'a> {
     /// Returns the store of the current node, which must have one.
@@ -27,13 +27,14 @@ impl<'a> NodeContext<'a> {
     }
 
     pub(crate) fn store(&self, id: StoreId) -> &Store {
-        self.task.state.store(id)
+        let is_shared = self.app.graph.stores[id].is_global && !self.task.global_stores.is_empty();
+        if is_shared { self.task.global_stores.store(id) } else { self.task.state.store(id) }
     }
 
     /// Returns the contexts in which the keys and the values of a store are encoded.
     pub(crate) fn data_contexts(&self, id: StoreId) -> (DataContext<'a>, DataContext<'a>) {
         let topic = &*self.app.changelogs[id];
-        (DataContext::key(topic, None), DataContext::value(topic, None))
+        (self.app.services.keys(topic, None), self.app.services.values(topic, None))
     }
 
     /// Reads a row. A failure of the engine is fatal for the task.
@@ -43,6 +44,7 @@ impl<'a> NodeContext<'a> {
         key: &StoreKey,
         visibility: Visibility,
     ) -> Result<Option<Row>, BoxError> {
+        self.task.store_counts.entry(id).or_default().reads += 1;
         self.store(id).get(key, visibility).map_err(|error| self.fail(error))
     }
 
@@ -52,6 +54,7 @@ impl<'a> NodeContext<'a> {
         id: StoreId,
         cursor: &mut Cursor,
     ) -> Result<Option<(StoreKey, Row)>, BoxError> {
+        self.task.store_counts.entry(id).or_default().reads += 1;
         cursor.next(self.store(id)).map_err(|error| self.fail(error))
     }
 
@@ -82,7 +85,7 @@ impl<'a> NodeContext<'a> {
     ) -> Result<(), BoxError> {
         let old = self.get_row(self.own_store(), &key, Visibility::Latest)?;
         let timestamp = old.as_ref().map_or(self.timestamp, |old| old.timestamp().max(self.timestamp));
-        let value = fold(old.as_ref().map(Row::value))?;
+        let value = fold(old.as_ref().map(Row::value).as_slice())?;
         self.write_own_row(key, old, value.as_deref(), timestamp, headers)
     }
 
@@ -94,18 +97,57 @@ impl<'a> NodeContext<'a> {
         value: Option<&[u8]>,
     ) -> Result<(), BoxError> {
         let definition = &self.store(id).definition;
-        if definition.is_table {
-            return Err(format!(
-                "store {} belongs to a table, so processors can only read it",
-                definition.name
-            )
-            .into());
+        let is_maintained_here = !definition.is_global || self.node().stores.contains(&id);
+        if definition.is_table || !is_maintained_here {
+            let owner = if definition.is_global { "is global" } else { "belongs to a table" };
+            return Err(format!("store {} {owner}, so processors can only read it", definition.name).into());
+        }
+        self.write_row(id, key, value)
+    }
+
+    /// Sets or deletes a row of a store that has no cache and forwards nothing.
+    pub(crate) fn write_row(
+        &mut self,
+        id: StoreId,
+        key: StoreKey,
+        value: Option<&[u8]>,
+    ) -> Result<(), BoxError> {
+        if let StoreKind::Versioned { .. } = self.store(id).definition.kind {
+            return self.write_version(id, key, value, self.timestamp).map(drop);
         }
         self.check_row_size(id, &key, value)?;
+        self.count_if_expired(id, &key);
         let row = value.map(|value| Row::new(self.timestamp, value));
         self.log(id, &key, row.as_ref());
         self.task.state.store_mut(id).put(key, row);
         Ok(())
+    }
+
+    /// Java writes such a row to the changelog too, although no read will return it.
+    fn count_if_expired(&mut self, id: StoreId, key: &StoreKey) {
+        if self.store(id).is_segment_expired(key) {
+            self.count_dropped("its time is older than the retention of its store");
+        }
+    }
+
+    fn write_version(
+        &mut self,
+        id: StoreId,
+        key: StoreKey,
+        value: Option<&[u8]>,
+        timestamp: i64,
+    ) -> Result<Placement, BoxError> {
+        let keys = self.store(id).keys;
+        let entry = keys.of_window(&keys.to_changelog(&key), timestamp, 0)?;
+        self.check_row_size(id, &key, value)?;
+        let placement = self.task.state.store_mut(id).put_version(key.clone(), (timestamp, entry), value);
+        let placement = placement.map_err(|error| self.fail(error))?;
+        if placement == Placement::Expired {
+            self.count_dropped("it is older than the history of its versioned store");
+        } else {
+            self.send_to_changelog(id, &key, value, Some(timestamp), &Headers::default());
+        }
+        Ok(placement)
     }
 
     /// Marks the task as having written, and fails if the row is too large for its changelog.
@@ -116,7 +158,8 @@ impl<'a> NodeContext<'a> {
         value: Option<&[u8]>,
     ) -> Result<(), BoxError> {
         self.task.has_written = true;
-        if !self.store(id).definition.has_changelog {
+        self.task.store_counts.entry(id).or_default().writes += 1;
+        if !self.store(id).definition.writes_changelog() {
             return Ok(());
         }
         let content_bytes = key.size_bytes() + value.map_or(0, <[u8]>::len) + VERSION_HEADER_BYTES;
@@ -127,6 +170,7 @@ impl<'a> NodeContext<'a> {
     pub(crate) fn flush_cache(&mut self, node: NodeId) {
         let Some((id, _)) = self.app.graph.nodes[node].own_store else { return };
         self.node_id = node;
+        self.stage = self.node().stage;
         for PendingUpdate { key, old, new, context, .. } in self.task.state.store_mut(id).take_pending() {
             if self.store(id).definition.kind == StoreKind::Buffer {
                 self.log_buffered(id, &key, new.as_ref());
@@ -148,6 +192,10 @@ impl<'a> NodeContext<'a> {
 
     /// Decodes an update of the current node's table, and forwards it.
     pub(crate) fn emit(&mut self, record: Record<&[u8], Change<&[u8]>>) {
+        self.with_outdated(false, |cx| cx.run_emitter(record));
+    }
+
+    fn run_emitter(&mut self, record: Record<&[u8], Change<&[u8]>>) {
         let node = self.node();
         let Some((_, emitter)) = node.own_store.filter(|_| !node.children.is_empty()) else { return };
         let old = record.value.old.filter(|_| node.sends_old_values);
@@ -159,7 +207,8 @@ impl<'a> NodeContext<'a> {
         self.app.limits.is_cache_enabled && self.store(id).definition.is_cached
     }
 
-    fn write_own_row(
+    /// Replaces `old` in the current node's table, and passes the update on.
+    pub(crate) fn write_own_row(
         &mut self,
         key: StoreKey,
         old: Option<Row>,
@@ -168,7 +217,18 @@ impl<'a> NodeContext<'a> {
         headers: Headers,
     ) -> Result<(), BoxError> {
         let id = self.own_store();
+        if let StoreKind::Versioned { .. } = self.store(id).definition.kind {
+            let placement = self.write_version(id, key.clone(), value, timestamp)?;
+            if placement != Placement::Expired {
+                let key = self.store(id).keys.to_changelog(&key);
+                let value = Change { new: value, old: old.as_ref().map(Row::value) };
+                let record = Record { key: &*key, value, timestamp, headers };
+                self.with_outdated(placement == Placement::Outdated, |cx| cx.run_emitter(record));
+            }
+            return Ok(());
+        }
         self.check_row_size(id, &key, value)?;
+        self.count_if_expired(id, &key);
         let new = value.map(|value| Row::new(timestamp, value));
         if self.is_cached(id) {
             let context = UpdateContext { timestamp: self.timestamp, origin: self.origin.clone(), headers };
@@ -185,7 +245,9 @@ impl<'a> NodeContext<'a> {
         if self.node().emits_on_close {
             return;
         }
-        let keys = self.store(self.own_store()).keys;
+        let store = self.store(self.own_store());
+        let timestamp = store.timestamp_of(key, timestamp);
+        let keys = store.keys;
         let key = keys.to_changelog(key);
         let value = Change { new: change.new.map(Row::value), old: change.old.map(Row::value) };
         self.emit(Record { key: keys.changelog_to_table(&key), value, timestamp, headers });
@@ -213,7 +275,7 @@ impl<'a> NodeContext<'a> {
         headers: &Headers,
     ) {
         let store = self.store(id);
-        if store.definition.has_changelog {
+        if store.definition.writes_changelog() {
             let key = store.keys.to_changelog(key);
             let topic = &self.app.changelogs[id];
             let route = Route::Partition(self.task.id.partition);

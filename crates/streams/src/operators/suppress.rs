@@ -6,7 +6,7 @@ use crate::formats::buffered::Buffered;
 use crate::graph::NodeContext;
 use crate::record::{Change, Record};
 use crate::state::{Row, StoreKey, Visibility};
-use crate::windows::TimeWindows;
+use crate::windows::Windowing;
 
 /// The number of due rows that are looked up at a time.
 const DUE_COUNT_MAX: usize = 256;
@@ -14,7 +14,7 @@ const DUE_COUNT_MAX: usize = 256;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Suppression {
     /// The windows if a row is held until its window has closed. Otherwise, it is held from its first update.
-    pub(crate) windows: Option<TimeWindows>,
+    pub(crate) windows: Option<Windowing>,
     /// How much stream time must pass after a row's buffer time.
     pub(crate) delay_ms: i64,
     pub(crate) records_max: u64,
@@ -29,11 +29,9 @@ impl Suppression {
         cx: &mut NodeContext<'_>,
         record: Record<&[u8], Change<&[u8]>>,
     ) -> Result<(), BoxError> {
-        let times = cx.times();
-        times.observed = times.observed.max(record.timestamp);
-        let time_max = times.observed - self.delay_ms;
+        cx.observe(cx.node_id, record.timestamp);
         let buffered = self.buffer(cx, record);
-        self.emit_due(cx, time_max)?;
+        self.emit_due(cx)?;
         self.enforce_limits(cx)?;
         buffered
     }
@@ -43,8 +41,7 @@ impl Suppression {
         let key = cx.store(id).keys.of_table(record.key)?;
         let stored = cx.get_row(id, &key, Visibility::Latest)?;
         let earlier = stored.as_ref().map(decode).transpose()?;
-        let window_end = self.windows.zip(record.key.last_chunk());
-        let window_end = window_end.map(|(windows, start)| windows.end_of(i64::from_be_bytes(*start)));
+        let window_end = self.windows.and_then(|windows| windows.end_in(record.key));
         let value = Buffered {
             timestamp: record.timestamp,
             origin: cx.origin.clone(),
@@ -61,7 +58,8 @@ impl Suppression {
         Ok(())
     }
 
-    fn emit_due(&self, cx: &mut NodeContext<'_>, time_max: i64) -> Result<(), BoxError> {
+    pub(crate) fn emit_due(&self, cx: &mut NodeContext<'_>) -> Result<(), BoxError> {
+        let time_max = cx.times().observed - self.delay_ms;
         while self.emit_first(cx, time_max, DUE_COUNT_MAX)? == DUE_COUNT_MAX {}
         Ok(())
     }
@@ -98,6 +96,7 @@ impl Suppression {
 
     fn emit(&self, cx: &mut NodeContext<'_>, key: StoreKey) -> Result<(), BoxError> {
         let id = cx.own_store();
+        cx.task.has_written = true;
         let stored = cx.get_row(id, &key, Visibility::Latest)?.expect("every index entry has its row");
         cx.task.state.store_mut(id).put_buffered(key.clone(), Some(stored.clone()), None);
         let Buffered { timestamp, origin, headers, prior, new, .. } = decode(&stored)?;

@@ -2,9 +2,9 @@
 
 use std::sync::{Arc, OnceLock};
 
-use crate::data::{BoxError, Data, DataContext, Payload};
+use crate::data::{BoxError, Data, DataContext, Payload, Services};
 use crate::graph::NodeContext;
-use crate::record::{Change, Record};
+use crate::record::{Change, Record, SourceRecord};
 use crate::state::{StoreId, Visibility};
 
 /// The encoding of a table's values. It is set only if the table can have a store, so other tables may hold any type.
@@ -51,7 +51,8 @@ pub(crate) fn read<K: Data, V>(
     let key = encode_key(cx, store, key)?.and_then(|key| cx.store(store).keys.of_table(&key).ok());
     let Some(key) = key else { return Ok(None) };
     let Some(row) = cx.get_row(store, &key, visibility)? else { return Ok(None) };
-    Ok(Some(((codec.decode)(row.value(), &cx.data_contexts(store).1)?, row.timestamp())))
+    let timestamp = cx.store(store).timestamp_of(&key, row.timestamp());
+    Ok(Some(((codec.decode)(row.value(), &cx.data_contexts(store).1)?, timestamp)))
 }
 
 /// Applies an update to the current node's table: it is stored if the table has a store, and forwarded.
@@ -88,11 +89,14 @@ pub(crate) fn emit<K: Data, V: Data>(
     Ok(())
 }
 
-/// Runs a typed aggregation step on the bytes of a row. A null result deletes the row.
-pub(crate) fn fold_bytes<A: Data>(
-    context: &DataContext<'_>,
-    stored: Option<&[u8]>,
-    fold: impl FnOnce(Option<A>) -> Result<Option<A>, BoxError>,
-) -> Result<Option<Vec<u8>>, BoxError> {
-    context.encode(&fold(context.decode(stored)?)?)
+/// Converts a record of a table's topic to the bytes of its row. This is the table's `RowReader`.
+pub(crate) fn read_row<K: Data, V: Data>(
+    record: &SourceRecord,
+    topic: &str,
+    services: &Services,
+) -> Result<Option<Record<Vec<u8>, Option<Vec<u8>>>>, BoxError> {
+    let record = super::topics::decode::<Option<K>, Option<V>>(record, topic, services)?;
+    let key = services.keys(topic, None).encode(&record.key)?;
+    let value = services.values(topic, None).encode(&record.value)?;
+    Ok(key.map(|key| Record::new(key, value, record.timestamp)))
 }

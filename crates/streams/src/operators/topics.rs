@@ -2,7 +2,7 @@
 
 use std::any::Any;
 
-use crate::data::{BoxError, Data, DataContext};
+use crate::data::{BoxError, Data, DataContext, Services};
 use crate::formats::regrouped;
 use crate::graph::{NodeContext, Operator, OutputRecord, Role, Route, TopicKind, operator};
 use crate::record::{Change, Record, SourceRecord};
@@ -11,11 +11,15 @@ use crate::record::{Change, Record, SourceRecord};
 const SCRATCH_BYTES_MAX: usize = 64 << 10;
 
 /// Decodes an input record.
-pub(crate) fn decode<K: Data, V: Data>(record: &SourceRecord, topic: &str) -> Result<Record<K, V>, BoxError> {
+pub(crate) fn decode<K: Data, V: Data>(
+    record: &SourceRecord,
+    topic: &str,
+    services: &Services,
+) -> Result<Record<K, V>, BoxError> {
     let headers = Some(&record.headers);
     Ok(Record {
-        key: DataContext::key(topic, headers).decode(record.key.as_deref())?,
-        value: DataContext::value(topic, headers).decode(record.value.as_deref())?,
+        key: services.keys(topic, headers).decode(record.key.as_deref())?,
+        value: services.values(topic, headers).decode(record.value.as_deref())?,
         timestamp: record.timestamp,
         headers: record.headers.clone(),
     })
@@ -25,7 +29,7 @@ pub(crate) fn decode<K: Data, V: Data>(record: &SourceRecord, topic: &str) -> Re
 pub(crate) fn source<K: Data, V: Data>() -> Operator {
     Box::new(|_: &mut dyn Any, cx| {
         let (source, origin) = cx.source.zip(cx.origin.as_ref()).expect("a source node has an input record");
-        let record = decode::<K, V>(source, &origin.partition.topic)?;
+        let record = decode::<K, V>(source, &origin.partition.topic, &cx.app.services)?;
         accept_source(cx);
         cx.forward(Record { timestamp: cx.timestamp, ..record });
         Ok(())
@@ -36,6 +40,7 @@ pub(crate) fn source<K: Data, V: Data>() -> Operator {
 fn accept_source(cx: &mut NodeContext<'_>) {
     cx.is_source_decoded = true;
     cx.task.stream_time = cx.task.stream_time.max(cx.timestamp);
+    cx.stream_time = cx.task.stream_time;
 }
 
 /// Returns the operator of a sink node that has a fixed topic.
@@ -61,12 +66,12 @@ pub(crate) fn send<K: Data, V: Data>(
     let mut scratch = std::mem::take(&mut cx.task.scratch);
     let has_key = !record.key.is_null();
     if has_key {
-        record.key.encode(&mut scratch, &DataContext::key(topic, Some(headers)))?;
+        record.key.encode(&mut scratch, &cx.app.services.keys(topic, Some(headers)))?;
     }
     let key_bytes = scratch.len();
     let has_value = !record.value.is_null();
     if has_value {
-        record.value.encode(&mut scratch, &DataContext::value(topic, Some(headers)))?;
+        record.value.encode(&mut scratch, &cx.app.services.values(topic, Some(headers)))?;
     }
     let (key, value) = scratch.split_at(key_bytes);
     let route = match partition {

@@ -3,7 +3,7 @@
 use std::marker::PhantomData;
 use std::time::Duration;
 
-use super::stores::{KeyValueAccess, KeyValueStore, WindowAccess, WindowStore};
+use super::stores::{KeyValueAccess, KeyValueStore, SessionAccess, SessionStore, WindowAccess, WindowStore};
 use crate::data::{BoxError, Data, Payload};
 use crate::graph::{Clock, NodeContext, Schedule};
 use crate::record::{Record, RecordOrigin, TaskId};
@@ -54,6 +54,18 @@ impl<'c, 't, K: Payload, V: Payload> Context<'c, 't, K, V> {
         WindowAccess::open(self.cx, store)
     }
 
+    /// Returns this task's part of a session store.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store was not passed to [`Stream::process`](crate::Stream::process).
+    pub fn session_store<SK: Data, SV: Data>(
+        &mut self,
+        store: &SessionStore<SK, SV>,
+    ) -> Result<SessionAccess<'_, 't, SK, SV>, BoxError> {
+        SessionAccess::open(self.cx, store)
+    }
+
     /// Schedules [`Processor::punctuate`](crate::Processor::punctuate) every `interval`, but at most every
     /// millisecond. Calls that were missed are skipped.
     ///
@@ -72,7 +84,7 @@ impl<'c, 't, K: Payload, V: Payload> Context<'c, 't, K, V> {
     pub fn schedule_from(&mut self, start: i64, interval: Duration, clock: Clock) -> Schedule {
         // The calls up to the current stream time were made before the last commit, so a restart does not repeat them.
         let after = match clock {
-            Clock::Stream => self.cx.task.stream_time,
+            Clock::Stream => self.cx.stream_time,
             Clock::Wall => self.cx.wall_ms,
         };
         self.cx.task.schedules.add(self.cx.node_id, clock, millis(interval).max(1), start.max(0), after)
@@ -97,7 +109,7 @@ impl<'c, 't, K: Payload, V: Payload> Context<'c, 't, K, V> {
     /// Returns the highest timestamp of the task's input records so far, or `None` before the first one.
     #[must_use]
     pub fn stream_time(&self) -> Option<i64> {
-        Some(self.cx.task.stream_time).filter(|time| *time >= 0)
+        Some(self.cx.stream_time).filter(|time| *time >= 0)
     }
 
     /// Returns the wall-clock time in milliseconds since the Unix epoch. In a test, the driver controls it.
@@ -116,5 +128,40 @@ impl<'c, 't, K: Payload, V: Payload> Context<'c, 't, K, V> {
 impl<K, V> std::fmt::Debug for Context<'_, '_, K, V> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Context").field("task", &self.cx.task.id).finish_non_exhaustive()
+    }
+}
+
+/// The stores that the mapper of [`Table::transform_values`](crate::Table::transform_values) can use. Each method fails
+/// if the task has no such store.
+#[derive(Debug)]
+pub struct Stores<'c, 't>(Context<'c, 't, (), ()>);
+
+impl<'c, 't> Stores<'c, 't> {
+    pub(crate) fn new(cx: &'c mut NodeContext<'t>) -> Self {
+        Self(Context::new(cx))
+    }
+
+    /// Returns this task's part of a key-value store, or a global store.
+    pub fn key_value_store<K: Data, V: Data>(
+        &mut self,
+        store: &KeyValueStore<K, V>,
+    ) -> Result<KeyValueAccess<'_, 't, K, V>, BoxError> {
+        self.0.key_value_store(store)
+    }
+
+    /// Returns this task's part of a window store.
+    pub fn window_store<K: Data, V: Data>(
+        &mut self,
+        store: &WindowStore<K, V>,
+    ) -> Result<WindowAccess<'_, 't, K, V>, BoxError> {
+        self.0.window_store(store)
+    }
+
+    /// Returns this task's part of a session store.
+    pub fn session_store<K: Data, V: Data>(
+        &mut self,
+        store: &SessionStore<K, V>,
+    ) -> Result<SessionAccess<'_, 't, K, V>, BoxError> {
+        self.0.session_store(store)
     }
 }

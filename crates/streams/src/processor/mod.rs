@@ -5,9 +5,11 @@ mod stores;
 
 use std::marker::PhantomData;
 
-pub use self::context::Context;
+pub use self::context::{Context, Stores};
 pub(crate) use self::stores::key_bounds;
-pub use self::stores::{KeyValueAccess, KeyValueStore, Rows, StoreHandle, WindowAccess, WindowStore};
+pub use self::stores::{
+    KeyValueAccess, KeyValueStore, Rows, SessionAccess, SessionStore, StoreHandle, WindowAccess, WindowStore,
+};
 use crate::data::{BoxError, Payload};
 use crate::graph::{Call, NodeContext, Operator, ProcessorInstance, Schedule, take_record};
 use crate::record::Record;

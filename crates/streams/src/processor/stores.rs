@@ -5,11 +5,11 @@ use std::marker::PhantomData;
 use std::ops::{Bound, RangeBounds, RangeInclusive};
 use std::sync::Arc;
 
-use crate::data::{BoxError, Data, DataContext, Windowed};
+use crate::data::{BoxError, Data, DataContext, Session, Windowed};
 use crate::graph::NodeContext;
 use crate::state::{Cursor, Row, StoreId, StoreKey, StoreKind, Visibility};
 
-/// A [`KeyValueStore`] or a [`WindowStore`], for the list that [`Stream::process`](crate::Stream::process) takes.
+/// A [`KeyValueStore`], [`WindowStore`] or [`SessionStore`], for the list that [`Stream::process`](crate::Stream::process) takes.
 pub trait StoreHandle {
     /// Returns the name of the store.
     fn name(&self) -> &str;
@@ -71,6 +71,14 @@ store_handle! {
     WindowStore, "window"
 }
 
+store_handle! {
+    /// Refers to a store that maps a key and a session to a value, and forgets old sessions.
+    ///
+    /// Create it with [`StreamsBuilder::session_store`](crate::StreamsBuilder::session_store), and open it with
+    /// [`Context::session_store`](crate::Context::session_store).
+    SessionStore, "session"
+}
+
 /// One task's part of a [`KeyValueStore`].
 ///
 /// Rows are sorted by the bytes of their keys. The methods fail if a key is null or longer than 65,000 bytes, if a row
@@ -86,6 +94,28 @@ impl<'c, 't, K: Data, V: Data> KeyValueAccess<'c, 't, K, V> {
     pub fn get(&mut self, key: &K) -> Result<Option<V>, BoxError> {
         let key = self.key(key)?;
         self.0.get(&key)
+    }
+
+    /// Returns the value that a key had at `time`, and the timestamp from which it had that value. Before the store's
+    /// history, only a key's latest value is found. It fails unless the store is [versioned](crate::Stored::versioned).
+    pub fn get_as_of(&mut self, key: &K, time: i64) -> Result<Option<(V, i64)>, BoxError> {
+        self.0.check_versioned()?;
+        let row = self.0.cx.get_row(self.0.id, &self.key(key)?, Visibility::AsOf(time))?;
+        row.map(|row| Ok((V::decode(row.value(), &self.0.values())?, row.timestamp()))).transpose()
+    }
+
+    /// Sets the value that a key has from `time` on, or deletes it with `None`. A time before the store's history is
+    /// ignored, and counted as a dropped record. It fails unless the store is [versioned](crate::Stored::versioned).
+    ///
+    /// In such a store, [`put`](Self::put) and [`delete`](Self::delete) use the timestamp of the current record.
+    pub fn put_at(&mut self, key: &K, time: i64, value: Option<&V>) -> Result<(), BoxError> {
+        self.0.check_versioned()?;
+        let key = self.key(key)?;
+        let value = value.map(|value| self.0.values().encode(value)).transpose()?.flatten();
+        let record_timestamp = std::mem::replace(&mut self.0.cx.timestamp, time);
+        let result = self.0.cx.put_row(self.0.id, key, value.as_deref());
+        self.0.cx.timestamp = record_timestamp;
+        result
     }
 
     /// Sets the value of a key. A value that [is null](Data::is_null) deletes the row.
@@ -113,12 +143,8 @@ impl<'c, 't, K: Data, V: Data> KeyValueAccess<'c, 't, K, V> {
 
     /// Returns the rows whose encoded keys begin with `prefix`, in ascending order.
     pub fn prefix(&mut self, prefix: impl AsRef<[u8]>) -> Rows<'_, 't, K, V> {
-        let prefix = prefix.as_ref();
-        let until = prefix
-            .iter()
-            .rposition(|byte| *byte != u8::MAX)
-            .map(|last| [&prefix[..last], &[prefix[last] + 1]].concat());
-        self.0.key_range(prefix, until.as_deref(), false)
+        let range = self.0.cx.store(self.0.id).keys.prefix_range(prefix.as_ref());
+        self.0.rows(Cursor::new(range, false, Visibility::Latest))
     }
 
     fn key(&self, key: &K) -> Result<StoreKey, BoxError> {
@@ -173,6 +199,45 @@ impl<'c, 't, K: Data, V: Data> WindowAccess<'c, 't, K, V> {
     }
 }
 
+/// One task's part of a [`SessionStore`].
+///
+/// A session expires when the store receives one that ends at least the retention later. The methods fail in the same
+/// cases as those of [`WindowAccess`].
+pub struct SessionAccess<'c, 't, K, V>(KeyValueAccess<'c, 't, Session<K>, V>);
+
+impl<'c, 't, K: Data, V: Data> SessionAccess<'c, 't, K, V> {
+    pub(super) fn open(cx: &'c mut NodeContext<'t>, store: &SessionStore<K, V>) -> Result<Self, BoxError> {
+        Ok(Self(KeyValueAccess(Access::open(cx, store)?, PhantomData)))
+    }
+
+    /// Returns the value of a session.
+    pub fn get(&mut self, session: &Session<K>) -> Result<Option<V>, BoxError> {
+        self.0.get(session)
+    }
+
+    /// Sets the value of a session. A value that [is null](Data::is_null) deletes the row.
+    pub fn put(&mut self, session: &Session<K>, value: &V) -> Result<(), BoxError> {
+        self.0.put(session, value)
+    }
+
+    /// Deletes the row of a session.
+    pub fn delete(&mut self, session: &Session<K>) -> Result<(), BoxError> {
+        self.0.delete(session)
+    }
+
+    /// Returns the sessions of a key whose ends are in `ends`, sorted by their ends.
+    pub fn fetch(
+        &mut self,
+        key: &K,
+        ends: RangeInclusive<i64>,
+    ) -> Result<Rows<'_, 't, Session<K>, V>, BoxError> {
+        let access = &mut self.0.0;
+        let key = encode_key(&access.keys(), key)?;
+        let cursor = access.cx.store(access.id).key_windows(&key, ends, Visibility::Latest);
+        Ok(access.rows(cursor))
+    }
+}
+
 /// An iterator over the rows of a store, which it reads as it advances.
 ///
 /// It borrows the processor's context. To forward rows or change the store, collect the rows first. If there may be
@@ -206,7 +271,7 @@ macro_rules! debug_as_name {
         }
     )*};
 }
-debug_as_name!(KeyValueAccess, WindowAccess, Rows);
+debug_as_name!(KeyValueAccess, WindowAccess, SessionAccess, Rows);
 
 /// The part of a store's access that does not depend on its types.
 struct Access<'c, 't> {
@@ -216,14 +281,29 @@ struct Access<'c, 't> {
 
 impl<'c, 't> Access<'c, 't> {
     fn open(cx: &'c mut NodeContext<'t>, handle: &dyn StoreHandle) -> Result<Self, BoxError> {
+        let stores = &cx.app.graph.stores;
         let is_wanted = |id: &StoreId| {
-            let store = &cx.app.graph.stores[*id];
-            store.name == handle.name() && store.kind.name() == handle.kind_name()
+            stores[*id].name == handle.name() && stores[*id].kind.serves_as(handle.kind_name())
         };
-        match cx.node().stores.iter().copied().find(is_wanted) {
+        // The mapper of `transform_values` also runs as part of the nodes that look its table up.
+        let is_mapper = cx.node().processor_factory.is_none();
+        let of_task = cx.task.state.stores().filter(|_| is_mapper).chain(cx.task.global_stores.stores());
+        let found = cx.node().stores.iter().copied().chain(of_task.map(|(id, _)| id)).find(is_wanted);
+        match found {
             Some(id) => Ok(Self { cx, id }),
             None => {
                 Err(format!("the store {} was not passed to `process` for this processor", handle.name())
+                    .into())
+            }
+        }
+    }
+
+    fn check_versioned(&self) -> Result<(), BoxError> {
+        let definition = &self.cx.store(self.id).definition;
+        match definition.kind {
+            StoreKind::Versioned { .. } => Ok(()),
+            _ => {
+                Err(format!("the store {} has no history; create it with Stored::versioned", definition.name)
                     .into())
             }
         }
@@ -250,10 +330,6 @@ impl<'c, 't> Access<'c, 't> {
             return Ok(());
         }
         let key = store.next_window_key(key, start)?;
-        // Java writes such a row to the changelog too, although no read will return it.
-        if store.is_segment_expired(start) {
-            self.cx.count_dropped("its time is older than the retention of its store");
-        }
         self.cx.put_row(self.id, key, value)
     }
 

@@ -6,6 +6,8 @@ use crate::formats::primitives::{Reader, put_count, put_text};
 
 /// The checkpoint's key in the engine.
 pub(super) const KEY: [u8; 2] = [0, 0];
+/// The key of the row with the positions of a global store, which has one for each partition of its topic.
+pub(super) const INPUTS_KEY: [u8; 3] = [0, 0, 1];
 /// The format version of the checkpoint, keys and values. State of any other version is discarded and restored.
 const VERSION: u8 = 1;
 
@@ -88,4 +90,24 @@ impl Checkpoint {
         })?;
         Some(Self { current_at_ms, stores })
     }
+}
+
+pub(super) fn encode_positions(positions: &[ChangelogPosition]) -> Vec<u8> {
+    let mut out = Vec::new();
+    put_count(&mut out, positions.len());
+    for position in positions {
+        put_text(&mut out, &position.topic_id);
+        out.extend(position.offset.to_be_bytes());
+    }
+    out
+}
+
+pub(super) fn decode_positions(bytes: &[u8]) -> Option<Vec<ChangelogPosition>> {
+    Reader(bytes).list(|reader| {
+        Some(ChangelogPosition {
+            topic_id: reader.text()?.to_owned(),
+            offset: reader.i64()?,
+            is_before_marker: false,
+        })
+    })
 }

@@ -26,6 +26,11 @@ impl Store {
         Cursor { key_windows, ..Cursor::new(self.keys.end()..self.keys.end(), false, visibility) }
     }
 
+    /// Returns a cursor over the entries of the time index from `time` on.
+    pub(crate) fn time_index(&self, time: i64) -> Cursor {
+        Cursor::new(self.keys.time_index_at(time)..self.keys.end(), false, Visibility::Latest)
+    }
+
     /// Returns a cursor over the rows of all keys whose window starts are in `starts`, by segment and then by key.
     /// It includes the rows that have expired since the last commit.
     pub(crate) fn all_windows(&self, starts: RangeInclusive<i64>, visibility: Visibility) -> Cursor {

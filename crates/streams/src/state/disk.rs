@@ -107,6 +107,10 @@ impl DiskEngine {
         self.sealed_bytes.load(Relaxed)
     }
 
+    pub(crate) fn disk_bytes(&self) -> u64 {
+        self.tree.disk_space()
+    }
+
     /// Fails if a flush or compaction has failed.
     pub(crate) fn check(&self) -> Result<(), Error> {
         self.failure.get().cloned().map_or(Ok(()), Err)

@@ -6,15 +6,20 @@
 //! |---|---|
 //! | Key-value | The key. |
 //! | Window | The segment (8 bytes), the escaped key, the window start (8) and a sequence number (4). |
+//! | Session | The segment (8), the escaped key, the end (8) and the start (8). |
+//! | Versioned | `80` and the key for the latest version. The history has the keys of a window store. |
 //! | Buffer | 0 and the key for a row; 1, the buffer time (8) and the key for its index entry. |
 //!
 //! An escaped key has `00 FF` for each zero byte and ends with `00 00`, so that keys sort as they do unescaped.
 //! Times are never negative, so their big-endian bytes sort as the numbers do.
+//!
+//! An entry of a time index has the window start or session end with its highest bit set (8), the session start or 0
+//! (8), and the key. That bit sorts the index after all segments.
 
 use std::borrow::Cow;
 use std::ops::Range;
 
-use super::definition::StoreKind;
+use super::definition::{StoreKind, default_segment_ms};
 use super::engine::Blob;
 
 /// The size limit of a key in the engine, in bytes. It leaves space for a buffer's index below the engine's own
@@ -25,6 +30,8 @@ const TIME_BYTES: usize = 8;
 const SEQUENCE_BYTES: usize = 4;
 const BUFFER_ROW: u8 = 0;
 const BUFFER_INDEX: u8 = 1;
+const LATEST_VERSION: u8 = 0x80;
+const TIME_INDEX: u64 = 1 << 63;
 
 /// The key of a row in its engine.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -42,8 +49,8 @@ impl StoreKey {
 pub(crate) enum KeyError {
     #[error("the key needs {0} bytes in its store, but the limit is {KEY_BYTES_MAX}")]
     TooLong(usize),
-    #[error("the key is too short for a window store")]
-    NoWindow,
+    #[error("the key is too short for a {0} store")]
+    NoWindow(&'static str),
     #[error("the window start {0} is negative")]
     NegativeStart(i64),
 }
@@ -61,84 +68,116 @@ impl Keys {
         Self { prefix, kind }
     }
 
-    /// Returns the engine key for the encoded key of a table. In a window store, that ends with the window start.
+    /// Returns the engine key for the encoded key of a table, which ends with the window if the store has windows.
     pub(crate) fn of_table(&self, key: &[u8]) -> Result<StoreKey, KeyError> {
+        let too_short = || KeyError::NoWindow(self.kind.name());
         match self.kind {
-            StoreKind::KeyValue => checked(self.prefixed(&[key])),
-            StoreKind::Buffer => checked(self.prefixed(&[&[BUFFER_ROW], key])),
+            StoreKind::KeyValue | StoreKind::Join(_) | StoreKind::Buffer | StoreKind::Versioned { .. } => {
+                checked(self.prefixed(&[self.marker(), key]))
+            }
             StoreKind::Window { .. } => {
-                let (key, start) = key.split_last_chunk().ok_or(KeyError::NoWindow)?;
+                let (key, start) = key.split_last_chunk().ok_or_else(too_short)?;
                 self.of_window(key, i64::from_be_bytes(*start), 0)
+            }
+            StoreKind::Session { .. } => {
+                let (rest, start) = key.split_last_chunk().ok_or_else(too_short)?;
+                let (key, end) = rest.split_last_chunk().ok_or_else(too_short)?;
+                self.of_window(key, i64::from_be_bytes(*end), i64::from_be_bytes(*start))
             }
         }
     }
 
-    pub(crate) fn of_window(&self, key: &[u8], start: i64, sequence: u32) -> Result<StoreKey, KeyError> {
-        if start < 0 {
-            return Err(KeyError::NegativeStart(start));
+    /// Returns the engine key for a window's start and sequence number, or for a session's end and start.
+    pub(crate) fn of_window(&self, key: &[u8], time: i64, suffix: i64) -> Result<StoreKey, KeyError> {
+        if time.min(suffix) < 0 {
+            return Err(KeyError::NegativeStart(time.min(suffix)));
         }
-        checked(self.window_key(self.segment_of(start), key, start, sequence))
+        checked(self.window_key(self.segment_of(time), key, time, suffix))
     }
 
     /// Returns the engine key for the key of a changelog record.
     pub(super) fn of_changelog(&self, key: &[u8]) -> Result<StoreKey, KeyError> {
         let StoreKind::Window { retains_duplicates, .. } = self.kind else { return self.of_table(key) };
-        let (key, sequence) = key.split_last_chunk().ok_or(KeyError::NoWindow)?;
-        let (key, start) = key.split_last_chunk().ok_or(KeyError::NoWindow)?;
+        let too_short = || KeyError::NoWindow(self.kind.name());
+        let (key, sequence) = key.split_last_chunk().ok_or_else(too_short)?;
+        let (key, start) = key.split_last_chunk().ok_or_else(too_short)?;
         let sequence = if retains_duplicates { u32::from_be_bytes(*sequence) } else { 0 };
-        self.of_window(key, i64::from_be_bytes(*start), sequence)
+        self.of_window(key, i64::from_be_bytes(*start), sequence.into())
     }
 
     /// Returns the key of a row in the changelog. In a window store, it ends with the start and the sequence number.
     pub(crate) fn to_changelog<'k>(self, key: &'k StoreKey) -> Cow<'k, [u8]> {
         let key = &key.0[PREFIX_BYTES..];
-        match self.kind {
-            StoreKind::KeyValue => Cow::Borrowed(key),
-            StoreKind::Buffer => Cow::Borrowed(&key[1..]),
-            StoreKind::Window { .. } => {
-                let (escaped, suffix) =
-                    key[TIME_BYTES..].split_at(key.len() - 2 * TIME_BYTES - SEQUENCE_BYTES);
-                let mut out = Vec::with_capacity(key.len());
-                let mut bytes = escaped[..escaped.len() - 2].iter();
-                while let Some(&byte) = bytes.next() {
-                    out.push(byte);
-                    if byte == 0 {
-                        bytes.next();
-                    }
-                }
-                out.extend_from_slice(suffix);
-                Cow::Owned(out)
+        if !matches!(self.kind, StoreKind::Window { .. } | StoreKind::Session { .. }) {
+            return Cow::Borrowed(&key[self.marker().len()..]);
+        }
+        let (escaped, window) = key[TIME_BYTES..].split_at(key.len() - 2 * TIME_BYTES - self.suffix_bytes());
+        let mut out = Vec::with_capacity(key.len());
+        let mut bytes = escaped[..escaped.len() - 2].iter();
+        while let Some(&byte) = bytes.next() {
+            out.push(byte);
+            if byte == 0 {
+                bytes.next();
             }
         }
+        out.extend_from_slice(window);
+        Cow::Owned(out)
     }
 
     /// Shortens a key from [`to_changelog`](Self::to_changelog) to the encoded key of the table.
     pub(crate) fn changelog_to_table(self, key: &[u8]) -> &[u8] {
+        if matches!(self.kind, StoreKind::Window { .. }) { &key[..key.len() - SEQUENCE_BYTES] } else { key }
+    }
+
+    /// Returns the two numbers that were passed to [`of_window`](Self::of_window), if the key has them.
+    pub(crate) fn window_of(self, key: &StoreKey) -> Option<(i64, i64)> {
+        self.kind.retention_ms()?;
+        key.0.get(PREFIX_BYTES).filter(|first| **first < LATEST_VERSION)?;
+        let (rest, suffix) = key.0.split_at_checked(key.0.len().checked_sub(self.suffix_bytes())?)?;
+        let suffix = suffix.iter().fold(0, |number, byte| number << 8 | i64::from(*byte));
+        Some((i64::from_be_bytes(*rest.last_chunk()?), suffix))
+    }
+
+    pub(super) fn segment_of(&self, time: i64) -> i64 {
         match self.kind {
-            StoreKind::Window { .. } => &key[..key.len() - SEQUENCE_BYTES],
-            StoreKind::KeyValue | StoreKind::Buffer => key,
+            StoreKind::Window { segment_ms, .. } => time / segment_ms,
+            kind => kind.retention_ms().map_or(0, |retention_ms| time / default_segment_ms(retention_ms)),
         }
     }
 
-    /// Returns the window start and the sequence number of a key in a window store.
-    pub(crate) fn window_of(self, key: &StoreKey) -> Option<(i64, u32)> {
-        let StoreKind::Window { .. } = self.kind else { return None };
-        let (rest, sequence) = key.0.split_last_chunk()?;
-        Some((i64::from_be_bytes(*rest.last_chunk()?), u32::from_be_bytes(*sequence)))
-    }
-
-    pub(super) fn segment_of(&self, start: i64) -> i64 {
-        match self.kind {
-            StoreKind::Window { segment_ms, .. } => start / segment_ms,
-            StoreKind::KeyValue | StoreKind::Buffer => 0,
-        }
-    }
-
-    /// Returns the range of the keys from `from` up to but excluding `until`, in a key-value store.
+    /// Returns the range of the keys from `from` up to but excluding `until`, in a store without windows.
     pub(crate) fn key_range(&self, from: &[u8], until: Option<&[u8]>) -> Range<Blob> {
         // No key is this long, so shortening a bound does not change which keys it includes.
-        let bound = |key: &[u8]| self.prefixed(&[&key[..key.len().min(KEY_BYTES_MAX)]]);
+        let bound = |key: &[u8]| self.prefixed(&[self.marker(), &key[..key.len().min(KEY_BYTES_MAX)]]);
         bound(from)..until.map_or_else(|| self.end(), bound)
+    }
+
+    /// Returns the range of the keys that begin with `prefix`, in a store without windows.
+    pub(crate) fn prefix_range(&self, prefix: &[u8]) -> Range<Blob> {
+        let last = prefix.iter().rposition(|byte| *byte != u8::MAX);
+        let until = last.map(|last| [&prefix[..last], &[prefix[last] + 1]].concat());
+        self.key_range(prefix, until.as_deref())
+    }
+
+    /// Returns the key of a window's entry in the time index.
+    pub(super) fn time_index_of(&self, row: &StoreKey) -> Option<Blob> {
+        let (time, suffix) = self.window_of(row)?;
+        let logged = self.to_changelog(row);
+        let key = &logged[..logged.len() - TIME_BYTES - self.suffix_bytes()];
+        Some(concat(&self.time_index_at(time), &[&suffix.to_be_bytes(), key]))
+    }
+
+    /// Returns a lower bound for the entries of the time index that have at least this time.
+    pub(super) fn time_index_at(&self, time: i64) -> Blob {
+        self.prefixed(&[&(TIME_INDEX | time as u64).to_be_bytes()])
+    }
+
+    /// Returns the time in an entry of the time index, and the key of the row that it refers to.
+    pub(crate) fn indexed_window(&self, entry: &StoreKey) -> Option<(i64, StoreKey)> {
+        let (time, rest) = entry.0.get(PREFIX_BYTES..)?.split_first_chunk()?;
+        let (suffix, key) = rest.split_first_chunk()?;
+        let time = (u64::from_be_bytes(*time) & !TIME_INDEX) as i64;
+        Some((time, self.of_window(key, time, i64::from_be_bytes(*suffix)).ok()?))
     }
 
     /// Returns the range of the segments from `first` up to but excluding `until`.
@@ -148,7 +187,7 @@ impl Keys {
 
     /// Returns the range of one key's windows in a segment whose starts are between `from` and `to`, inclusive.
     pub(super) fn window_range(&self, segment: i64, key: &[u8], from: i64, to: i64) -> Range<Blob> {
-        self.window_key(segment, key, from, 0)..successor(&self.window_key(segment, key, to, u32::MAX))
+        self.window_key(segment, key, from, 0)..successor(&self.window_key(segment, key, to, i64::MAX))
     }
 
     /// Returns the key of the index entry for a row in a buffer.
@@ -171,7 +210,20 @@ impl Keys {
         (self.prefix + 1).to_be_bytes().into()
     }
 
-    fn window_key(&self, segment: i64, key: &[u8], start: i64, sequence: u32) -> Blob {
+    /// Returns the bytes that precede the key of a row without a window.
+    fn marker(&self) -> &'static [u8] {
+        match self.kind {
+            StoreKind::Buffer => &[BUFFER_ROW],
+            StoreKind::Versioned { .. } => &[LATEST_VERSION],
+            _ => &[],
+        }
+    }
+
+    fn suffix_bytes(&self) -> usize {
+        if matches!(self.kind, StoreKind::Session { .. }) { TIME_BYTES } else { SEQUENCE_BYTES }
+    }
+
+    fn window_key(&self, segment: i64, key: &[u8], time: i64, suffix: i64) -> Blob {
         let mut escaped = Cow::Borrowed(key);
         if key.contains(&0) {
             escaped = Cow::Owned(key.split(|byte| *byte == 0).collect::<Vec<_>>().join(&[0, 0xff][..]));
@@ -180,8 +232,8 @@ impl Keys {
             &segment.to_be_bytes(),
             &escaped,
             &[0, 0],
-            &start.to_be_bytes(),
-            &sequence.to_be_bytes(),
+            &time.to_be_bytes(),
+            &suffix.to_be_bytes()[TIME_BYTES - self.suffix_bytes()..],
         ])
     }
 
@@ -230,7 +282,7 @@ mod tests {
         #[test]
         fn window_keys_sort_by_segment_key_start_and_sequence(one in window(), other in window()) {
             let keys = Keys::new(1, StoreKind::Window { retention_ms: 50, segment_ms: 10, retains_duplicates: true });
-            let encode = |(key, start, sequence): &(Vec<u8>, i64, u32)| keys.of_window(key, *start, *sequence).unwrap();
+            let encode = |(key, start, sequence): &(Vec<u8>, i64, u32)| keys.of_window(key, *start, (*sequence).into()).unwrap();
             let expected = (one.1 / 10, &one).cmp(&(other.1 / 10, &other));
             prop_assert_eq!(encode(&one).0.cmp(&encode(&other).0), expected);
 

@@ -17,12 +17,14 @@ mod store;
 mod task_state;
 #[cfg(test)]
 mod tests;
+mod versioned;
 
 pub(crate) use self::checkpoint::{ChangelogPosition, Checkpoint};
 pub(crate) use self::cursor::Cursor;
-pub(crate) use self::definition::{StoreDefinition, StoreId, StoreKind};
+pub(crate) use self::definition::{JoinRows, StoreDefinition, StoreId, StoreKind};
 pub(crate) use self::disk::{DiskEngine, SharedCaches};
 pub(crate) use self::engine::{Engine, MemoryEngine};
 pub(crate) use self::keys::StoreKey;
 pub(crate) use self::store::{PendingUpdate, Row, Store, UpdateContext, Visibility};
 pub(crate) use self::task_state::TaskState;
+pub(crate) use self::versioned::Placement;

@@ -8,7 +8,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use super::checkpoint::{ChangelogPosition, Counters};
-use super::definition::{StoreDefinition, StoreKind};
+use super::definition::{StoreDefinition, StoreKind, default_segment_ms};
 use super::engine::{Blob, Engine};
 use super::keys::{KeyError, Keys, StoreKey, concat};
 use crate::error::Error;
@@ -49,6 +49,8 @@ pub(crate) enum Visibility {
     Forwarded,
     /// Only committed writes.
     Committed,
+    /// In a versioned store, the version that was valid at this time. In other stores, all writes.
+    AsOf(i64),
 }
 
 /// The record that caused an update.
@@ -83,7 +85,7 @@ pub(crate) struct Store {
     pub(crate) keys: Keys,
     /// How much of the changelog the engine contains.
     pub(crate) position: ChangelogPosition,
-    /// In the store of a windowed aggregate, the aggregate's stream time. It caps the time that expires windows.
+    /// In the store of a windowed aggregate or a join, that operator's stream time. It caps the time that expires windows.
     ///
     /// Under at-least-once, a restore may include writes that were never committed. Their records are then processed
     /// again, and so are earlier ones whose windows those writes would have expired.
@@ -108,7 +110,7 @@ impl Store {
     pub(super) fn new(definition: Arc<StoreDefinition>, prefix: u16, engine: Arc<dyn Engine>) -> Self {
         let keys = Keys::new(prefix, definition.kind);
         Self {
-            time_max: if definition.is_table { -1 } else { i64::MAX },
+            time_max: i64::MAX,
             expired_until: 0,
             definition,
             keys,
@@ -126,11 +128,36 @@ impl Store {
         }
     }
 
+    /// Returns a store that reads the committed rows of this one, and can do so from any thread.
+    pub(super) fn view(&self) -> Self {
+        Self { keys: self.keys, ..Self::new(self.definition.clone(), 1, self.engine.clone()) }
+    }
+
     /// Returns a row, unless it does not exist or its window has expired.
     pub(crate) fn get(&self, key: &StoreKey, visibility: Visibility) -> Result<Option<Row>, Error> {
+        if let (Visibility::AsOf(time), StoreKind::Versioned { .. }) = (visibility, self.definition.kind) {
+            return self.get_as_of(key, time, Visibility::Latest);
+        }
         if self.keys.window_of(key).is_some_and(|(start, _)| start < self.oldest_start(visibility)) {
             return Ok(None);
         }
+        self.get_even_if_expired(key, visibility)
+    }
+
+    /// Returns the timestamp that a row has in its table. That of a session is its end.
+    pub(crate) fn timestamp_of(&self, key: &StoreKey, row_timestamp: i64) -> i64 {
+        match self.definition.kind {
+            StoreKind::Session { .. } => self.keys.window_of(key).map_or(row_timestamp, |(end, _)| end),
+            _ => row_timestamp,
+        }
+    }
+
+    /// Like [`get`](Self::get), but also returns a window that has expired since the last commit.
+    pub(crate) fn get_even_if_expired(
+        &self,
+        key: &StoreKey,
+        visibility: Visibility,
+    ) -> Result<Option<Row>, Error> {
         let slot = if visibility == Visibility::Committed { None } else { self.overlay.get(&key.0) };
         let Some(slot) = slot else { return Ok(self.engine.get(&key.0)?.map(Row)) };
         Ok(match self.pending_index(slot.pending_number) {
@@ -141,7 +168,7 @@ impl Store {
 
     /// Writes or deletes a row.
     pub(crate) fn put(&mut self, key: StoreKey, row: Option<Row>) {
-        self.note_window(&key);
+        self.note_window(&key, row.is_some());
         self.slot(key.0, row);
     }
 
@@ -157,7 +184,7 @@ impl Store {
             let rows = update.old.iter().chain(&update.new).map(|row| row.0.len()).sum::<usize>();
             size_of::<PendingUpdate>() + update.key.0.len() + rows + update.context.headers.size_bytes()
         };
-        self.note_window(&key);
+        self.note_window(&key, new.is_some());
         self.write_count += 1;
         let flushed_count = self.flushed_count;
         let next_number = flushed_count + self.pending.len() as u64;
@@ -191,15 +218,23 @@ impl Store {
     /// Returns the key for a new row in a window store, with the next sequence number if it retains duplicates.
     pub(crate) fn next_window_key(&self, key: &[u8], start: i64) -> Result<StoreKey, KeyError> {
         let sequence = match self.definition.kind {
-            StoreKind::Window { retains_duplicates: true, .. } => (self.counters.sequence + 1) & 0x7fff_ffff,
+            StoreKind::Window { retains_duplicates: true, .. } => {
+                self.counters.sequence.wrapping_add(1) & 0x7fff_ffff
+            }
             _ => 0,
         };
-        self.keys.of_window(key, start, sequence)
+        self.keys.of_window(key, start, sequence.into())
     }
 
-    /// Returns whether a write to the window at `start` is too late for the store to keep it.
-    pub(crate) fn is_segment_expired(&self, start: i64) -> bool {
-        self.keys.segment_of(start) < self.keys.segment_of((self.oldest_start(Visibility::Latest) - 1).max(0))
+    /// Returns whether a write to a window is so late that Java would count it as dropped.
+    pub(crate) fn is_segment_expired(&self, key: &StoreKey) -> bool {
+        let Some(((time, _), retention_ms)) =
+            self.keys.window_of(key).zip(self.definition.kind.retention_ms())
+        else {
+            return false;
+        };
+        let segment_ms = default_segment_ms(retention_ms);
+        time / segment_ms < (self.oldest_start(Visibility::Latest) - 1).max(0) / segment_ms
     }
 
     /// Returns the retained part of a range of window starts.
@@ -228,10 +263,16 @@ impl Store {
         self.engine.apply(&mut overlay.into_iter().map(|(key, slot)| (key, slot.row.map(|row| row.0))));
         self.overlay_bytes = 0;
         self.committed_counters = self.counters;
-        let expired = self.keys.segment_of(self.oldest_start(Visibility::Committed));
+        // A session or sliding window that has just expired may not have closed yet, and must still be emitted.
+        let kept_from =
+            (self.oldest_start(Visibility::Committed) - i64::from(self.definition.has_time_index)).max(0);
+        let expired = self.keys.segment_of(kept_from);
         if expired > self.expired_until {
             self.expired_until = expired;
             self.engine.expire(self.keys.segment_range(0, expired as u64));
+            if self.definition.has_time_index {
+                self.engine.expire(self.keys.time_index_at(0)..self.keys.time_index_at(kept_from));
+            }
         }
     }
 
@@ -250,17 +291,23 @@ impl Store {
     }
 
     /// Returns the lowest window start that has not expired.
-    fn oldest_start(&self, visibility: Visibility) -> i64 {
-        let StoreKind::Window { retention_ms, .. } = self.definition.kind else { return 0 };
+    pub(super) fn oldest_start(&self, visibility: Visibility) -> i64 {
+        let Some(retention_ms) = self.definition.kind.retention_ms() else { return 0 };
         let counters =
             if visibility == Visibility::Committed { &self.committed_counters } else { &self.counters };
         (counters.time.min(self.time_max).saturating_sub(retention_ms) + 1).max(0)
     }
 
-    fn note_window(&mut self, key: &StoreKey) {
-        if let Some((start, sequence)) = self.keys.window_of(key) {
-            self.counters.time = self.counters.time.max(start);
-            self.counters.sequence = sequence;
+    fn note_window(&mut self, key: &StoreKey, exists: bool) {
+        let Some((time, suffix)) = self.keys.window_of(key) else { return };
+        self.counters.time = self.counters.time.max(time);
+        if let StoreKind::Window { .. } = self.definition.kind {
+            self.counters.sequence = suffix as u32;
+        }
+        if self.definition.has_time_index
+            && let Some(entry) = self.keys.time_index_of(key)
+        {
+            self.put_internal(entry, exists);
         }
     }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use klamm_client::TopicPartition;
 
-use super::checkpoint::{self, Checkpoint, StoreCheckpoint};
+use super::checkpoint::{self, ChangelogPosition, Checkpoint, StoreCheckpoint};
 use super::definition::{StoreDefinition, StoreId, StoreKind};
 use super::engine::{Blob, Engine, MemoryEngine};
 use super::store::{Row, Store};
@@ -60,6 +60,18 @@ impl TaskState {
         Ok(Some(state))
     }
 
+    /// Returns read-only views of the stores of `states`.
+    pub(crate) fn views<'s>(states: impl Iterator<Item = &'s Self>) -> Self {
+        let mut stores: Vec<_> =
+            states.flat_map(Self::stores).map(|(id, store)| (id, store.view())).collect();
+        stores.sort_by_key(|(id, _)| *id);
+        Self { stores, ..Self::default() }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.stores.is_empty()
+    }
+
     pub(crate) fn store(&self, id: StoreId) -> &Store {
         &self.stores[self.index_of(id)].1
     }
@@ -73,8 +85,29 @@ impl TaskState {
         self.stores.iter().map(|(id, store)| (*id, store))
     }
 
+    /// Returns how far a global store has read each partition of its topic, as of the last commit that reached disk.
+    pub(crate) fn input_positions(&self) -> Result<Vec<ChangelogPosition>, Error> {
+        let Some(engine) = &self.engine else { return Ok(Vec::new()) };
+        let stored = engine.get(&checkpoint::INPUTS_KEY.into())?;
+        Ok(stored.and_then(|stored| checkpoint::decode_positions(&stored)).unwrap_or_default())
+    }
+
+    /// Records a global store's positions. They must be those of the commit that immediately precedes or follows.
+    pub(crate) fn save_input_positions(&self, positions: &[ChangelogPosition]) {
+        if let Some(engine) = &self.engine {
+            let row =
+                (checkpoint::INPUTS_KEY.into(), Some(Blob::from(checkpoint::encode_positions(positions))));
+            engine.apply(&mut std::iter::once(row));
+        }
+    }
+
     pub(crate) fn current_at_ms(&self) -> Option<i64> {
         self.current_at_ms
+    }
+
+    /// Returns for how long the state may have missed updates.
+    pub(crate) fn age_ms(&self, now_ms: i64) -> i64 {
+        now_ms.saturating_sub(self.current_at_ms.unwrap_or(now_ms))
     }
 
     pub(crate) fn uncommitted_bytes(&self) -> usize {
@@ -90,6 +123,11 @@ impl TaskState {
         self.persistent().fold(0, |sum, store| sum.saturating_add(store.position.offset))
     }
 
+    /// Like [`offset_sum`](Self::offset_sum), but includes the stores in memory.
+    pub(crate) fn total_offset_sum(&self) -> i64 {
+        self.stores().fold(0, |sum, (_, store)| sum.saturating_add(store.position.offset))
+    }
+
     /// Writes a changelog record to its store. Like any write, it reaches the engine with the next
     /// [`commit`](Self::commit).
     pub(crate) fn restore(
@@ -102,10 +140,24 @@ impl TaskState {
         let store = self.store_mut(id);
         // Java skips records without a key, too.
         let Some(key) = record.key else { return Ok(()) };
+        let logged_key = key;
         let key = store.keys.of_changelog(key).map_err(|error| unreadable(error.to_string()))?;
-        if store.definition.kind != StoreKind::Buffer {
-            store.put(key, record.value.map(|value| Row::new(record.timestamp, value)));
-            return Ok(());
+        match store.definition.kind {
+            StoreKind::Buffer => {}
+            StoreKind::Versioned { .. } => {
+                let entry = store.keys.of_window(logged_key, record.timestamp, 0);
+                let entry = entry.map_err(|error| unreadable(error.to_string()))?;
+                return store.put_version(key, (record.timestamp, entry), record.value).map(drop);
+            }
+            StoreKind::Join(rows) if record.value.is_some_and(|value| !rows.is_valid(logged_key, value)) => {
+                return Err(unreadable(
+                    "the record does not have the format of this join's store".to_owned(),
+                ));
+            }
+            _ => {
+                store.put(key, record.value.map(|value| Row::new(record.timestamp, value)));
+                return Ok(());
+            }
         }
         let (name, version) = VERSION_HEADER;
         let is_valid =

@@ -51,15 +51,7 @@ fn operation() -> impl Strategy<Value = Operation> {
 
 fn open_state(engine: Arc<dyn Engine>) -> TaskState {
     let window = StoreKind::Window { retention_ms: RETENTION_MS, segment_ms: 1, retains_duplicates: false };
-    let definition = |name: &str, kind| StoreDefinition {
-        name: name.to_owned(),
-        kind,
-        is_table: false,
-        is_in_memory: false,
-        is_cached: false,
-        has_changelog: true,
-        topic_configs: BTreeMap::new(),
-    };
+    let definition = |name: &str, kind| StoreDefinition::new(name.to_owned(), kind);
     let definitions =
         [(ROWS, definition("rows", StoreKind::KeyValue)), (WINDOWS, definition("windows", window))];
     TaskState::open(definitions.into_iter().map(|(id, definition)| (id, Arc::new(definition))), Some(engine))

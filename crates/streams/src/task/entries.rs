@@ -44,7 +44,7 @@ pub(super) fn restore(
     }
 }
 
-/// Tells the stores of windowed aggregates the committed times of their operators.
+/// Tells the stores whose windows expire the committed times of their operators.
 pub(crate) fn limit_expiry(
     graph: &Graph,
     subtopology: &Subtopology,
@@ -55,10 +55,15 @@ pub(crate) fn limit_expiry(
     for metadata in committed.filter_map(|committed| CommitMetadata::decode(&committed.metadata)) {
         restore(graph, subtopology, &metadata.entries, &mut times);
     }
+    let mut limits = BTreeMap::new();
     for &node in &subtopology.nodes {
-        if let Some((store, _)) = graph.nodes[node].own_store {
-            state.store_mut(store).time_max = times[node].observed;
+        for store in &graph.nodes[node].expiring_stores {
+            let limit = limits.entry(*store).or_insert(-1);
+            *limit = times[node].observed.max(*limit);
         }
+    }
+    for (store, limit) in limits {
+        state.store_mut(store).time_max = limit;
     }
 }
 
@@ -70,7 +75,7 @@ pub(crate) fn check_entries(graph: &Graph, subtopology: &Subtopology) -> Result<
             Err(TopologyError::InvalidOperator {
                 node: graph.nodes[*node].name.clone(),
                 problem:
-                    "its subtopology has more windowed aggregates and suppressions than its commit metadata \
+                    "its subtopology has more windowed aggregates, joins and suppressions than its commit metadata \
                           can describe; split it with `repartition`"
                         .to_owned(),
             })
@@ -83,15 +88,15 @@ fn fields(graph: &Graph, subtopology: &Subtopology) -> Vec<(String, NodeId, Fiel
     let mut fields: Vec<(String, NodeId, Field)> = Vec::new();
     for &id in &subtopology.nodes {
         let node = &graph.nodes[id];
-        let Some((store, _)) = node.own_store else { continue };
-        let store = &graph.stores[store].name;
-        if node.keeps_time {
-            // A store's name cannot contain a colon, so this name is never that of a store.
-            let hash = xxh3_64(store.as_bytes()) >> 16;
-            fields.push((format!("t:{hash:012x}"), id, |times| &mut times.observed));
+        let Some(name) = &node.time_name else { continue };
+        // A store's name cannot contain a colon, so these names are never those of stores.
+        let hashed = |name: &str| format!("t:{:012x}", xxh3_64(name.as_bytes()) >> 16);
+        fields.push((hashed(name), id, |times| &mut times.observed));
+        if node.keeps_counter {
+            fields.push((hashed(&format!("{name}/counter")), id, |times| &mut times.counter));
         }
         if node.emits_on_close {
-            fields.push((store.clone(), id, |times| &mut times.emitted_until));
+            fields.push((name.clone(), id, |times| &mut times.emitted_until));
         }
     }
     fields

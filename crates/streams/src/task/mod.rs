@@ -9,6 +9,7 @@
 
 mod entries;
 mod queue;
+mod quiet;
 
 use std::sync::Arc;
 
@@ -18,11 +19,16 @@ use klamm_client::{CommittedOffset, Offsets, TopicPartition};
 pub(crate) use self::entries::{check_entries, limit_expiry};
 use self::queue::Head;
 pub(crate) use self::queue::{InputQueue, InputRecord};
+use self::quiet::QuietPeriod;
+use crate::data::BoxError;
 use crate::error::Error;
 use crate::formats::commit_metadata::CommitMetadata;
-use crate::graph::{Application, Call, Clock, NodeContext, NodeId, Output, Subtopology, TaskData};
+use crate::graph::{
+    Application, Call, CallId, Clock, Deferred, NodeContext, NodeId, Output, PendingCall, StoreCounts,
+    Subtopology, TaskData, Work,
+};
 use crate::record::{RecordOrigin, TaskId};
-use crate::state::TaskState;
+use crate::state::{StoreId, TaskState};
 
 /// The current time on both of the runtime's clocks.
 #[derive(Clone, Copy, Debug)]
@@ -46,6 +52,8 @@ pub(crate) struct Task {
     queues: Vec<InputQueue>,
     /// Since when the task has had records in some queues, while another has been empty and without lag.
     idle_since_ms: Option<u64>,
+    quiet: Option<QuietPeriod>,
+    processed_count: u64,
 }
 
 impl Task {
@@ -55,9 +63,10 @@ impl Task {
         subtopology: Arc<Subtopology>,
         id: TaskId,
         state: TaskState,
+        global_stores: Arc<TaskState>,
         inputs: Vec<InputStart>,
     ) -> Self {
-        let mut data = TaskData::new(id, state, app.graph.nodes.len());
+        let mut data = TaskData::new(id, state, global_stores, app.graph.nodes.len());
         let committed = inputs.iter().filter_map(|input| input.committed.clone());
         limit_expiry(&app.graph, &subtopology, committed, &mut data.state);
         let mut queues = Vec::new();
@@ -71,7 +80,12 @@ impl Task {
             data.stream_time = data.stream_time.max(time);
             queues.push(InputQueue::new(partition, source, progress, committed_offset, time));
         }
-        Self { app, subtopology, data, queues, idle_since_ms: None }
+        Self { app, subtopology, data, queues, idle_since_ms: None, quiet: None, processed_count: 0 }
+    }
+
+    /// Adds a partition to the task of a global store, which has no committed offsets.
+    pub(crate) fn add_input(&mut self, input: InputStart) {
+        self.queues.push(InputQueue::new(input.partition, input.source, input.progress, None, -1));
     }
 
     /// Creates and initializes the processors.
@@ -112,12 +126,77 @@ impl Task {
             - std::mem::replace(&mut self.data.reported_dropped_count, self.data.dropped_count)
     }
 
+    pub(crate) fn is_global(&self) -> bool {
+        self.subtopology.is_global
+    }
+
+    pub(crate) fn processed_count(&self) -> u64 {
+        self.processed_count
+    }
+
+    pub(crate) fn dropped_count(&self) -> u64 {
+        self.data.dropped_count
+    }
+
+    pub(crate) fn stream_time(&self) -> Option<i64> {
+        Some(self.data.stream_time).filter(|time| *time >= 0)
+    }
+
+    pub(crate) fn store_counts(&self, store: StoreId) -> StoreCounts {
+        self.data.store_counts.get(&store).copied().unwrap_or_default()
+    }
+
+    /// Returns an asynchronous call that may start now. Pass its result to [`finish_call`](Self::finish_call).
+    pub(crate) fn start_call(&mut self) -> Option<PendingCall<Work>> {
+        self.data.backlog.start_call()
+    }
+
+    pub(crate) fn finish_call(&mut self, id: CallId, result: Result<Work, BoxError>) {
+        self.data.backlog.finish_call(id, result.unwrap_or_else(|cause| Work::new(|_| Err(cause))));
+    }
+
+    pub(crate) fn running_call_count(&self) -> usize {
+        self.data.backlog.running_count()
+    }
+
+    /// Returns whether a record is still waiting for a call. The task cannot be committed until none is.
+    pub(crate) fn has_backlog(&self) -> bool {
+        !self.data.backlog.is_empty()
+    }
+
+    /// Returns whether [`resume`](Self::resume) has something to do.
+    pub(crate) fn can_resume(&self) -> bool {
+        self.data.backlog.has_next()
+    }
+
+    /// Does the next piece of the work that was waiting for a call. Returns false if there is none.
+    pub(crate) fn resume(&mut self, now: Now, output: &mut dyn Output) -> Result<bool, Error> {
+        let Some(Deferred { node, stage, cause, work }) = self.data.backlog.take_next() else {
+            return Ok(false);
+        };
+        let mut cx = NodeContext::new(&self.app, &mut self.data, output, now.wall_ms);
+        cx.stage = stage;
+        cx.timestamp = cause.timestamp;
+        cx.stream_time = cause.stream_time;
+        cx.is_outdated = cause.is_outdated;
+        cx.origin = cause.origin;
+        cx.source = cause.source.as_ref();
+        cx.run_work(node, work);
+        self.check().map(|()| true)
+    }
+
     /// Processes the next record, and runs the punctuations that its timestamp makes due. Returns false if the task
-    /// has no record or must wait for another partition.
+    /// has no record, or must wait for another partition or for its calls.
     pub(crate) fn process(&mut self, now: Now, output: &mut dyn Output) -> Result<bool, Error> {
+        if self.data.backlog.is_full(0) {
+            self.idle_since_ms = None;
+            return Ok(false);
+        }
         let Some(index) = self.choose_queue(now) else { return Ok(false) };
         let queue = &mut self.queues[index];
         let Some((input, head)) = queue.pop(&self.app) else { return Ok(false) };
+        self.quiet = None;
+        self.processed_count += 1;
         let mut cx = NodeContext::new(&self.app, &mut self.data, output, now.wall_ms);
         cx.node_id = queue.source;
         cx.origin = Some(RecordOrigin { partition: queue.partition.clone(), offset: input.offset });
@@ -141,8 +220,12 @@ impl Task {
         let time = if clock == Clock::Wall { now.wall_ms } else { self.data.stream_time };
         while let Some((node, schedule)) = self.data.schedules.take_due(clock, time) {
             let mut cx = NodeContext::new(&self.app, &mut self.data, output, now.wall_ms);
-            cx.timestamp = time;
-            cx.run_as(node, &mut |cx| cx.call_processor(Call::Punctuate(schedule, time)));
+            // In a later stage, the processor may cancel the schedule before this call's turn comes.
+            let punctuate = Work::new(move |cx| {
+                let is_active = cx.task.schedules.contains(schedule);
+                if is_active { cx.call_processor(Call::Punctuate(schedule, time)) } else { Ok(()) }
+            });
+            cx.run_in_turn(node, time, punctuate);
         }
         self.check()
     }
@@ -179,7 +262,7 @@ impl Task {
 
     /// Returns whether the task has read or written anything since its last commit.
     pub(crate) fn needs_commit(&self) -> bool {
-        self.data.has_written || self.queues.iter().any(InputQueue::has_moved)
+        self.data.has_written || self.has_backlog() || self.queues.iter().any(InputQueue::has_moved)
     }
 
     /// Returns whether the task has processed every record of its partitions, as of the last fetch.
@@ -194,6 +277,7 @@ impl Task {
     /// Adds the offsets of all partitions to `offsets`, even of those that have not moved. Under exactly-once, only
     /// committing an offset fences a member that was replaced.
     pub(crate) fn collect_offsets(&self, offsets: &mut Offsets) {
+        assert!(!self.has_backlog(), "a commit waits for all calls");
         let entries = entries::collect(&self.app.graph, &self.subtopology, &self.data.times);
         let mut metadata = CommitMetadata { partition_time: -1, entries };
         for queue in &self.queues {

@@ -6,7 +6,8 @@ use klamm_client::TopicPartition;
 use klamm_client::streams::Progress;
 
 use crate::data::BoxError;
-use crate::graph::{Application, NodeId, catch_panic};
+use crate::error::catch_panic;
+use crate::graph::{Application, NodeId};
 use crate::record::SourceRecord;
 
 #[derive(Clone, Debug)]
@@ -116,7 +117,7 @@ impl InputQueue {
     }
 
     /// Returns the offset to commit, and the leader epoch of the record before it.
-    pub(super) fn position(&self) -> (i64, Option<i32>) {
+    pub(crate) fn position(&self) -> (i64, Option<i32>) {
         match self.records.front() {
             Some(head) => (head.offset, self.processed_epoch),
             None => (self.progress.position, self.progress.leader_epoch),
@@ -152,7 +153,9 @@ impl InputQueue {
         let extractor = app.graph.nodes[self.source].source().and_then(|source| source.timestamps.as_ref());
         let partition_time = (self.time >= 0).then_some(self.time);
         let timestamp = match extractor {
-            Some(extract) => catch_panic(|| extract(record, &self.partition.topic, partition_time)),
+            Some(extract) => {
+                catch_panic(|| extract(record, &self.partition.topic, &app.services, partition_time))
+            }
             None => Ok(Some(record.timestamp)),
         };
         match timestamp {

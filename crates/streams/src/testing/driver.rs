@@ -8,11 +8,13 @@ use std::time::Duration;
 use klamm_client::streams::Progress;
 use klamm_client::{Offsets, Properties, TopicPartition};
 
+use super::input::Input;
 use super::topics::Topics;
+use crate::background::BackgroundRuntime;
 use crate::config::Settings;
-use crate::data::{BoxError, Data, DataContext};
+use crate::data::{BoxError, Data};
 use crate::error::{Error, QueryError};
-use crate::graph::{Application, Clock, Limits, OutputRecord, Route, Subtopology};
+use crate::graph::{Application, Clock, Limits, PendingCall, Subtopology};
 use crate::handler::{Decision, Failure, Handler};
 use crate::internal_topics;
 use crate::operators::topics::decode;
@@ -57,7 +59,8 @@ impl TestDriverBuilder {
     }
 
     /// Behaves as Java's `TopologyTestDriver` does: all subtopologies form one task with one stream time, and every
-    /// topic has one partition. Use it to port a test whose expected results depend on that.
+    /// topic has one partition. A left or outer join of two streams also emits its unmatched records as late as Java's
+    /// does. Use it to port a test whose expected results depend on that.
     pub fn single_task(self) -> Self {
         Self { is_single_task: true, ..self }
     }
@@ -82,26 +85,30 @@ impl TestDriverBuilder {
     /// Fails if a property is invalid, if joined topics would have different numbers of partitions, or if a processor
     /// fails to initialize.
     pub fn build(self) -> Result<TestDriver, Error> {
-        let mut settings =
-            Settings::parse(self.properties.get("application.id").unwrap_or("app"), &self.properties)?;
+        let mut settings = Settings::parse(
+            self.properties.get("application.id").unwrap_or("app"),
+            &self.properties,
+            &self.topology.0,
+        )?;
         settings.failures.handler = self.handler;
         // All records that exist are in the queues, so a task never has a reason to wait.
-        let limits = Limits { idle_ms_max: None, ..settings.limits };
+        let limits =
+            Limits { idle_ms_max: None, paces_joins_as_java: self.is_single_task, ..settings.limits };
         let graph = self.topology.0;
-        let app = Arc::new(Application::new(
-            graph.clone(),
-            &settings.application_id,
-            settings.failures.clone(),
-            limits,
-        ));
+        let app = Arc::new(settings.application(graph.clone(), limits));
         let mut topics =
             Topics::new(if self.is_single_task { 1 } else { self.partition_count }, self.wall_ms);
+        let partitioned =
+            graph.partitioned_subtopologies().map(|(id, subtopology)| (id, subtopology.clone()));
         let subtopologies = if self.is_single_task {
-            vec![Arc::new(graph.subtopology_of((0..graph.nodes.len()).collect()))]
+            let mut nodes: Vec<_> =
+                partitioned.flat_map(|(_, subtopology)| subtopology.nodes.clone()).collect();
+            nodes.sort_unstable();
+            vec![(0, Arc::new(graph.subtopology_of(nodes)))]
         } else {
             topics.partition_counts =
                 internal_topics::partition_counts(&app, &settings, self.partition_count)?;
-            graph.subtopologies.clone()
+            partitioned.collect()
         };
         let mut driver = TestDriver {
             app,
@@ -112,6 +119,7 @@ impl TestDriverBuilder {
             committed: Offsets::new(),
             commits_each_record: self.commits_each_record,
             dropped_count: 0,
+            runtime: BackgroundRuntime::default(),
         };
         driver.start_tasks()?;
         Ok(driver)
@@ -122,16 +130,21 @@ impl TestDriverBuilder {
 ///
 /// A method that processes records fails if a record does and no handler skips it. The driver then keeps failing until
 /// you call [`crash`](Self::crash), which processes that record again.
+///
+/// The calls of asynchronous operators run in real time on a runtime of the driver's own, while the caller waits.
 pub struct TestDriver {
-    app: Arc<Application>,
-    subtopologies: Vec<Arc<Subtopology>>,
-    topics: Topics,
+    pub(super) app: Arc<Application>,
+    /// The subtopologies that have tasks, with their ids.
+    subtopologies: Vec<(u32, Arc<Subtopology>)>,
+    pub(super) topics: Topics,
+    /// The tasks of the global stores, and then all others.
     tasks: Vec<Task>,
     /// The offset up to which each partition's records have been queued.
-    fetched: BTreeMap<TopicPartition, i64>,
+    pub(super) fetched: BTreeMap<TopicPartition, i64>,
     committed: Offsets,
-    commits_each_record: bool,
+    pub(super) commits_each_record: bool,
     dropped_count: u64,
+    runtime: BackgroundRuntime,
 }
 
 impl TestDriver {
@@ -175,7 +188,11 @@ impl TestDriver {
     ///
     /// Fails if a record cannot be decoded as `K` and `V`.
     pub fn records<K: Data, V: Data>(&mut self, topic: &str) -> Result<Vec<Record<K, V>>, BoxError> {
-        self.topics.take_unread(topic).iter().map(|record| decode(record, topic)).collect()
+        self.topics
+            .take_unread(topic)
+            .iter()
+            .map(|record| decode(record, topic, &self.app.services))
+            .collect()
     }
 
     /// Like [`records`](Self::records), but returns only the keys and values.
@@ -196,21 +213,22 @@ impl TestDriver {
         Ok(self.records::<(), V>(topic)?.into_iter().map(|record| record.value).collect())
     }
 
-    /// Returns all rows of a store, sorted by the bytes of their keys. For a window store, `K` must be a
-    /// [`Windowed`](crate::Windowed) key.
+    /// Returns all rows of a store, sorted by the bytes of their keys. For a window or session store, `K` must
+    /// be a [`Windowed`](crate::Windowed) or [`Session`](crate::Session) key.
     ///
     /// # Errors
     ///
     /// Fails if there is no such store, or if a row cannot be decoded as `K` and `V`.
     pub fn rows<K: Data, V: Data>(&self, store: &str) -> Result<Vec<(K, V)>, BoxError> {
         let graph = &self.app.graph;
-        let (id, request) = match (graph.find_store(store, "key-value"), graph.find_store(store, "window")) {
+        let windowed = graph.find_store(store, "window").or(graph.find_store(store, "session"));
+        let (id, request) = match (graph.find_store(store, "key-value"), windowed) {
             (Some(id), _) => (id, Request::Range { from: Vec::new(), until: None, limit: usize::MAX }),
             (_, Some(id)) => (id, Request::FetchAll { starts: 0..=i64::MAX, limit: usize::MAX }),
             _ => {
                 return Err(QueryError::UnknownStore {
                     store: store.to_owned(),
-                    kind: "key-value or window",
+                    kind: "key-value, window or session",
                 }
                 .into());
             }
@@ -221,7 +239,7 @@ impl TestDriver {
         {
             request.read(store, Visibility::Latest, &mut rows)?;
         }
-        decode_rows(&self.app.changelogs[id], rows)
+        decode_rows(&self.app.services, &self.app.changelogs[id], rows)
     }
 
     /// Returns the names of the topics that have any records.
@@ -242,17 +260,24 @@ impl TestDriver {
         self.dropped_count
     }
 
-    /// Advances the wall clock, and runs the punctuations that become due. It does not close any window, because
-    /// windows follow the timestamps of records.
+    /// Advances the wall clock, and runs the punctuations that become due. Windows follow the timestamps of records,
+    /// so this closes none unless `klamm.idle.advance.ms` is set.
     ///
     /// # Errors
     ///
     /// Fails if a punctuation or a record that it causes fails.
     pub fn advance_wall_clock(&mut self, by: Duration) -> Result<(), Error> {
-        self.topics.wall_ms = self.topics.wall_ms.saturating_add(millis(by));
-        let now = self.now();
-        for task in &mut self.tasks {
-            task.punctuate(Clock::Wall, now, &mut self.topics)?;
+        for step_ms in [0, millis(by)] {
+            self.topics.wall_ms = self.topics.wall_ms.saturating_add(step_ms);
+            let now = self.now();
+            for index in 0..self.tasks.len() {
+                if self.app.limits.idle_advance_ms.is_some() && !self.tasks[index].is_global() {
+                    self.tasks[index].flush_caches(false, now, &mut self.topics)?;
+                    self.tasks[index].follow_clock(now.mono_ms, u64::MAX, now, &mut self.topics)?;
+                    self.settle(self.commits_each_record)?;
+                }
+                self.tasks[index].punctuate(Clock::Wall, now, &mut self.topics)?;
+            }
         }
         self.settle(self.commits_each_record)
     }
@@ -278,12 +303,15 @@ impl TestDriver {
     }
 
     fn now(&self) -> Now {
-        Now { mono_ms: 0, wall_ms: self.topics.wall_ms }
+        Now { mono_ms: self.topics.wall_ms.max(0) as u64, wall_ms: self.topics.wall_ms }
     }
 
     fn start_tasks(&mut self) -> Result<(), Error> {
         self.tasks.clear();
-        for (number, subtopology) in (0..).zip(self.subtopologies.clone()) {
+        self.start_global_tasks()?;
+        let global_stores = Arc::new(TaskState::views(self.tasks.iter().map(Task::state)));
+        let global_count = self.tasks.len();
+        for (number, subtopology) in self.subtopologies.clone() {
             let counts = subtopology
                 .sources
                 .iter()
@@ -292,28 +320,62 @@ impl TestDriver {
                 let id = TaskId { subtopology: number, partition };
                 let state = self.restore(&subtopology, partition)?;
                 let inputs = self.inputs(&subtopology, partition);
-                self.tasks.push(Task::new(self.app.clone(), subtopology.clone(), id, state, inputs));
+                self.tasks.push(Task::new(
+                    self.app.clone(),
+                    subtopology.clone(),
+                    id,
+                    state,
+                    global_stores.clone(),
+                    inputs,
+                ));
             }
         }
         let now = self.now();
-        self.tasks.iter_mut().try_for_each(|task| task.start(now, &mut self.topics))?;
+        self.tasks[global_count..].iter_mut().try_for_each(|task| task.start(now, &mut self.topics))?;
         self.settle(self.commits_each_record)
+    }
+
+    /// Starts one task for each global store, and has it process its whole topic.
+    fn start_global_tasks(&mut self) -> Result<(), Error> {
+        let app = self.app.clone();
+        for (number, subtopology) in app.graph.global_subtopologies() {
+            let partition_count = self.topics.partition_count(&app.changelogs[subtopology.stores[0]]);
+            let inputs = (0..partition_count).flat_map(|index| self.inputs(subtopology, index)).collect();
+            let id = TaskId { subtopology: number, partition: -1 };
+            let mut task = Task::new(
+                app.clone(),
+                subtopology.clone(),
+                id,
+                self.restore(subtopology, 0)?,
+                Arc::default(),
+                inputs,
+            );
+            task.start(self.now(), &mut self.topics)?;
+            self.tasks.push(task);
+        }
+        // The records that these tasks drop were counted before the crash.
+        let dropped_count = self.dropped_count;
+        self.settle(false)?;
+        self.dropped_count = dropped_count;
+        Ok(())
     }
 
     fn restore(&self, subtopology: &Subtopology, partition: i32) -> Result<TaskState, Error> {
         let state =
             TaskState::open(self.app.stores_of(subtopology), Some(Arc::new(MemoryEngine::default())))?;
         let mut state = state.expect("an empty engine fits any stores");
-        for &store in &subtopology.stores {
+        for (store, definition) in self.app.stores_of(subtopology).filter(|(_, store)| store.has_changelog) {
             let changelog = TopicPartition { topic: self.app.changelogs[store].clone(), partition };
-            for (offset, record) in self.topics.read(&changelog, 0) {
+            let committed = self.committed.get(&changelog).map_or(0, |committed| committed.offset);
+            let end = if definition.writes_changelog() { i64::MAX } else { committed };
+            for (offset, record) in self.topics.read(&changelog, 0).take_while(|(offset, _)| *offset < end) {
                 let content = Record {
                     key: record.key.as_deref(),
                     value: record.value.as_deref(),
                     timestamp: record.timestamp,
                     headers: record.headers.clone(),
                 };
-                state.restore(store, (&changelog, offset), &content)?;
+                self.app.restore(&mut state, store, (&changelog, offset), &content)?;
             }
         }
         state.commit(self.topics.wall_ms);
@@ -336,7 +398,7 @@ impl TestDriver {
     }
 
     /// Processes records until no task has any left.
-    fn settle(&mut self, commits: bool) -> Result<(), Error> {
+    pub(super) fn settle(&mut self, commits: bool) -> Result<(), Error> {
         let now = self.now();
         loop {
             if commits && self.commits_each_record {
@@ -345,7 +407,13 @@ impl TestDriver {
             self.fetch();
             let mut has_processed = false;
             for task in &mut self.tasks {
+                finish_calls(task, &self.runtime, now, &mut self.topics)?;
                 has_processed = task.process(now, &mut self.topics)?;
+                finish_calls(task, &self.runtime, now, &mut self.topics)?;
+                // The other tasks see a global store's rows only once they are committed.
+                if has_processed && task.is_global() {
+                    task.finish_commit(now);
+                }
                 self.dropped_count += task.take_dropped_count();
                 if has_processed {
                     break;
@@ -375,87 +443,43 @@ impl TestDriver {
         let mut tasks: Vec<&mut Task> = self.tasks.iter_mut().filter(|task| task.needs_commit()).collect();
         for task in &mut tasks {
             task.flush_caches(true, now, &mut self.topics)?;
+            while task.has_backlog() {
+                finish_calls(task, &self.runtime, now, &mut self.topics)?;
+                task.flush_caches(true, now, &mut self.topics)?;
+            }
             self.dropped_count += task.take_dropped_count();
         }
         self.topics.commit();
         for task in &mut tasks {
-            task.collect_offsets(&mut self.committed);
+            if !task.is_global() {
+                task.collect_offsets(&mut self.committed);
+            }
             task.finish_commit(now);
         }
         Ok(!tasks.is_empty())
     }
 }
 
-/// A record that is about to be sent to a [`TestDriver`].
-#[must_use = "the record is not sent until you call `send`"]
-pub struct Input<'d> {
-    driver: &'d mut TestDriver,
-    topic: &'d str,
-    partition: Option<u32>,
-    timestamp: i64,
-    headers: Headers,
-}
-
-impl Input<'_> {
-    /// Sets the timestamp, in milliseconds since the Unix epoch. The default is the driver's wall clock.
-    pub fn at(self, timestamp: i64) -> Self {
-        Self { timestamp, ..self }
-    }
-
-    /// Sets the partition, modulo the partition count. By default, it follows from the key.
-    pub fn partition(self, partition: u32) -> Self {
-        Self { partition: Some(partition), ..self }
-    }
-
-    /// Adds a header.
-    pub fn header(mut self, name: &str, value: impl AsRef<[u8]>) -> Self {
-        self.headers.push(name, value);
-        self
-    }
-
-    /// Sends the record, and processes it. Pass `()` for a null key or value.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the topology does not read the topic, if encoding fails, or with an [`Error`] if processing does.
-    pub fn send(self, key: impl TestData, value: impl TestData) -> Result<(), BoxError> {
-        let Self { driver, topic, partition, timestamp, headers } = self;
-        if !driver.fetched.keys().any(|input| *input.topic == *topic) {
-            return Err(format!("the topology does not read the topic {topic}").into());
+/// Runs a task's calls one after another, and does the work that was waiting for them.
+#[allow(clippy::disallowed_methods, reason = "the calls of a test run in real time")]
+fn finish_calls(
+    task: &mut Task,
+    runtime: &BackgroundRuntime,
+    now: Now,
+    topics: &mut Topics,
+) -> Result<(), Error> {
+    while task.has_backlog() {
+        while let Some(PendingCall { id, settings, attempt, .. }) = task.start_call() {
+            let call = settings.run(attempt, |pause| Box::pin(tokio::time::sleep(pause)));
+            let result = runtime.block_on(async move {
+                let result = tokio::time::timeout(Duration::from_millis(settings.timeout_ms), call).await;
+                result.unwrap_or_else(|_| Err(settings.timeout_error()))
+            });
+            task.finish_call(id, result.unwrap_or_else(|problem| Err(problem.into())));
         }
-        let (key, partition_bytes) = key.encode_for_test(&DataContext::key(topic, Some(&headers)))?;
-        let (value, _) = value.encode_for_test(&DataContext::value(topic, Some(&headers)))?;
-        driver.topics.append(OutputRecord {
-            topic,
-            route: partition.map_or(Route::KeyPrefix(partition_bytes), Route::Modulo),
-            timestamp: Some(timestamp),
-            key: key.as_deref(),
-            value: value.as_deref(),
-            headers: &headers,
-        });
-        Ok(driver.settle(driver.commits_each_record)?)
+        while task.resume(now, topics)? {}
     }
-}
-
-/// A key or value for [`Input::send`]: any [`Data`], or a `&str`.
-pub trait TestData {
-    /// Returns the bytes, and how many of them determine the partition.
-    #[doc(hidden)]
-    fn encode_for_test(&self, context: &DataContext<'_>) -> Result<(Option<Vec<u8>>, usize), BoxError>;
-}
-
-impl<T: Data> TestData for T {
-    fn encode_for_test(&self, context: &DataContext<'_>) -> Result<(Option<Vec<u8>>, usize), BoxError> {
-        let bytes = context.encode(self)?;
-        let partition_bytes = bytes.as_ref().map_or(0, Vec::len).saturating_sub(T::UNPARTITIONED_BYTES);
-        Ok((bytes, partition_bytes))
-    }
-}
-
-impl TestData for &str {
-    fn encode_for_test(&self, _: &DataContext<'_>) -> Result<(Option<Vec<u8>>, usize), BoxError> {
-        Ok((Some(self.as_bytes().to_vec()), self.len()))
-    }
+    Ok(())
 }
 
 impl fmt::Debug for TestDriverBuilder {
@@ -467,11 +491,5 @@ impl fmt::Debug for TestDriverBuilder {
 impl fmt::Debug for TestDriver {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("TestDriver").field("committed", &self.committed).finish_non_exhaustive()
-    }
-}
-
-impl fmt::Debug for Input<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Input").field("topic", &self.topic).finish_non_exhaustive()
     }
 }

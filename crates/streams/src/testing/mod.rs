@@ -22,6 +22,8 @@
 //! To test against a real broker in the same process, use the `klamm-testing` crate.
 
 mod driver;
+mod input;
 mod topics;
 
-pub use self::driver::{Input, TestData, TestDriver, TestDriverBuilder};
+pub use self::driver::{TestDriver, TestDriverBuilder};
+pub use self::input::{Input, TestData};

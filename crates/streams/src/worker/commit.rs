@@ -2,7 +2,7 @@
 //!
 //! A commit has these steps, under both guarantees:
 //!
-//! 1. The record caches are flushed.
+//! 1. The asynchronous calls finish, and the record caches are flushed.
 //! 2. All records are acknowledged, and the input offsets are committed.
 //! 3. The stores' uncommitted writes are applied to the engines, with the changelog offsets that they reach.
 //!
@@ -40,17 +40,16 @@ impl Worker {
         if self.instance.settings.is_exactly_once && self.membership != Membership::Assigned {
             return Ok(());
         }
+        self.finish_work().await?;
         let mut offsets = Offsets::new();
         let mut committing = Vec::new();
         for id in Vec::from_iter(self.slots.keys().copied()) {
             let Some(task) = self.slots.get_mut(&id).and_then(Slot::task_mut) else { continue };
             refresh_progress(task, &self.consumer);
             if task.needs_commit() {
-                task.flush_caches(true, self.instance.now(), &mut self.sender)?;
                 self.instance.metrics.dropped.fetch_add(task.take_dropped_count(), Relaxed);
                 task.collect_offsets(&mut offsets);
                 committing.push(id);
-                self.drain().await?;
             }
         }
         self.may_need_commit = false;
@@ -68,10 +67,17 @@ impl Worker {
                     topic: self.instance.app.changelogs[*store].clone(),
                     partition: id.partition,
                 };
-                if let Some(end) = ends.get(&changelog) {
+                let is_source = self.instance.app.graph.stores[*store].source_topic.is_some();
+                let input = task.queues().iter().find(|queue| queue.partition == changelog);
+                let end = if is_source {
+                    input.map(|queue| queue.position().0)
+                } else {
+                    ends.get(&changelog).copied()
+                };
+                if let Some(end) = end {
                     let position = &mut task.state_mut().store_mut(*store).position;
-                    position.offset = *end;
-                    position.is_before_marker = self.instance.settings.is_exactly_once;
+                    position.offset = end;
+                    position.is_before_marker = self.instance.settings.is_exactly_once && !is_source;
                 }
             }
             task.finish_commit(now);
@@ -80,6 +86,23 @@ impl Worker {
         self.timers.failing_since = None;
         self.timers.commit_at = self.now_ms().saturating_add(self.instance.settings.commit_interval_ms);
         self.limit_memtables().await
+    }
+
+    /// Waits for the calls and flushes the caches. Each can cause more of the other, in a later stage.
+    async fn finish_work(&mut self) -> Result<(), Interrupt> {
+        loop {
+            self.finish_calls().await?;
+            for id in Vec::from_iter(self.slots.keys().copied()) {
+                let task = self.slots.get_mut(&id).and_then(Slot::task_mut);
+                if let Some(task) = task.filter(|task| task.needs_commit()) {
+                    task.flush_caches(true, self.instance.now(), &mut self.sender)?;
+                    self.drain().await?;
+                }
+            }
+            if !self.tasks().any(Task::has_backlog) {
+                return Ok(());
+            }
+        }
     }
 
     /// Hands the backlog of output records to the producer.
@@ -122,7 +145,12 @@ impl Worker {
             refresh_progress(task, &self.consumer);
             task.is_caught_up() && !task.needs_commit()
         };
-        if self.slots.values_mut().all(|slot| slot.task_mut().is_some_and(is_done)) {
+        if self
+            .slots
+            .values_mut()
+            .filter(|slot| slot.is_active())
+            .all(|slot| slot.task_mut().is_some_and(is_done))
+        {
             self.timers.failing_since = None;
         }
     }

@@ -65,7 +65,8 @@ impl StateDirectory {
         for (task, path) in self.entries() {
             let sum =
                 fs::read_to_string(path.join(OFFSET_SUM_FILE)).ok().and_then(|text| text.trim().parse().ok());
-            sums.extend(task.map(|task| (task, sum.unwrap_or(0))));
+            // The directory of a global store has the partition -1.
+            sums.extend(task.filter(|task| task.partition >= 0).map(|task| (task, sum.unwrap_or(0))));
         }
         sums
     }

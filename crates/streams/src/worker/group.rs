@@ -1,21 +1,20 @@
-//! A worker's membership in its group: joining, and gaining and losing tasks.
+//! A worker's membership in its group, under either protocol: gaining and losing tasks.
 //!
-//! **Invariant:** A task is committed and closed before its partitions are released.
+//! **Invariant:** A task is committed and stopped before its partitions are released.
 
 use std::collections::BTreeMap;
 
+use klamm_assignment::task::Role;
 use klamm_client::{Event, Partitions, TopicPartition};
 use klamm_protocol::error_code::ErrorCode as Code;
 use klamm_protocol::ordered::CollectOrdered;
 
 use super::interrupt::{Interrupt, is_temporary};
-use super::slot::{Membership, Phase, Slot, Worker};
+use super::slot::{Membership, Slot, Worker};
 use super::topics;
 use super::watch::lock;
 use crate::error::Error;
-use crate::formats::membership::{Assignment, Subscription};
 use crate::graph::NodeId;
-use crate::internal_topics::topology_hash;
 use crate::record::TaskId;
 
 /// How much longer than a session the group may refuse a worker. Java's instances do not leave when they close, so
@@ -34,7 +33,10 @@ impl Worker {
                     return Ok(true);
                 }
                 Ok(Some(Event::Revoking(partitions))) => self.handle_revoking(&partitions).await?,
-                Ok(Some(Event::Assigned(_))) => self.handle_assigned()?,
+                Ok(Some(Event::Assigned(_))) if self.instance.settings.group.is_streams_group => {
+                    self.handle_streams_assignment().await?
+                }
+                Ok(Some(Event::Assigned(_))) => self.handle_classic_assignment()?,
                 Ok(Some(Event::Lost(_))) => self.handle_lost()?,
                 Ok(Some(_)) => {}
                 Ok(None) if self.consumer.is_waiting_to_join() && !self.instance.is_stopping() => {
@@ -80,12 +82,9 @@ impl Worker {
         engine.check().or_else(|error| if error.damaged_directory().is_some() { Ok(()) } else { Err(error) })
     }
 
-    async fn join(&mut self) -> Result<(), Interrupt> {
-        self.commit().await?;
-        self.membership = Membership::Joining { had_assignment: self.membership == Membership::Assigned };
-        self.publish_state();
+    /// Checks the topics again, and updates the layout. Returns false if that must be repeated.
+    pub(super) async fn refresh_layout(&mut self) -> Result<bool, Interrupt> {
         let instance = self.instance.clone();
-        let topology_hash = topology_hash(&instance.app);
         let previous = lock(&instance.layout).clone();
         let prepare = topics::prepare(
             &instance.app,
@@ -96,73 +95,81 @@ impl Worker {
         );
         match self.split().1.serve_during(instance.unless_stopping(prepare)).await {
             Some(Ok(layout)) => {
-                self.joined_layout_hash = layout.hash(topology_hash);
                 *lock(&instance.layout) = layout;
+                Ok(true)
             }
             Some(Err(Error::Client(error))) if is_temporary(&error) => {
                 tracing::warn!("cannot check the application's topics, and will try again: {error}");
                 instance.unless_stopping(instance.sleep_ms(PREPARE_RETRY_MS)).await;
-                return Ok(());
+                Ok(false)
             }
-            Some(Err(error)) => return Err(Interrupt::Fatal(error)),
-            None => return Ok(()),
+            Some(Err(error)) => Err(Interrupt::Fatal(error)),
+            None => Ok(false),
         }
-        let subscription = Subscription {
-            process_id: instance.process_id.clone(),
-            topology_hash,
-            layout_hash: self.joined_layout_hash,
-            tasks: self.slots.keys().copied().collect_ordered(),
-            offset_sums: self
-                .storage
-                .as_ref()
-                .map(|storage| storage.directory.offset_sums())
-                .unwrap_or_default(),
+    }
+
+    /// Returns the sum of the changelog offsets of each task whose state this worker has open, or this instance has
+    /// on disk.
+    pub(super) fn offset_sums(&self) -> BTreeMap<TaskId, i64> {
+        let mut sums =
+            self.storage.as_ref().map(|storage| storage.directory.offset_sums()).unwrap_or_default();
+        sums.extend(self.slots.iter().filter_map(|(id, slot)| Some((*id, slot.state()?.total_offset_sum()))));
+        sums
+    }
+
+    /// Opens the active tasks whose partitions the consumer has, and `copies` in their roles. Closes all other tasks.
+    pub(super) fn apply_assignment(&mut self, mut copies: BTreeMap<TaskId, Role>) -> Result<(), Interrupt> {
+        let app = self.instance.app.clone();
+        let active = self.tasks_of(&self.consumer.assignment());
+        let has_changelogs = |id: &TaskId| {
+            let subtopology = app.graph.subtopologies.get(id.subtopology as usize);
+            subtopology.is_some_and(|it| app.stores_of(it).any(|(_, store)| store.has_changelog))
         };
-        self.consumer.join(subscription.encode().into());
+        copies.retain(|id, _| has_changelogs(id) && !active.contains_key(id));
+        let roles = active.keys().map(|id| (*id, Role::Active)).chain(copies.clone());
+        let roles: BTreeMap<TaskId, Role> = roles.collect_ordered();
+        if !self.slots.iter().map(|(id, slot)| (id, &slot.role)).eq(&roles) {
+            let names = |role: Role| {
+                Vec::from_iter(roles.iter().filter(|it| *it.1 == role).map(|it| it.0.to_string()))
+            };
+            tracing::info!(
+                worker = self.number,
+                tasks = ?names(Role::Active),
+                standbys = ?names(Role::Standby),
+                warm_ups = ?names(Role::Warmup),
+                "tasks assigned"
+            );
+        }
+        for id in Vec::from_iter(self.slots.keys().copied().filter(|id| !roles.contains_key(id))) {
+            self.close_task(id)?;
+        }
+        for (id, role) in copies {
+            let slot = self.slots.entry(id).or_insert_with(|| Slot::new(role));
+            assert!(!slot.is_active(), "an active task is stopped when its partitions are revoked");
+            slot.role = role;
+        }
+        for (id, partitions) in active {
+            if self.slots.get(&id).is_none_or(|slot| slot.partitions != partitions) {
+                self.open_task(id, partitions)?;
+            }
+        }
+        self.may_need_commit = true;
+        self.timers.refused_since = None;
         Ok(())
     }
 
     async fn handle_revoking(&mut self, partitions: &Partitions) -> Result<(), Interrupt> {
         let committed = self.commit().await;
         for id in self.tasks_of(partitions).into_keys() {
-            // If a topic has shrunk, the task keeps some of its partitions, and is opened again with those.
+            // The state stays open until the assignment says whether it is still needed. If a topic has shrunk, the
+            // task even keeps some of its partitions.
             self.reset_task(id);
-            self.close_task(id)?;
-        }
-        committed
-    }
-
-    fn handle_assigned(&mut self) -> Result<(), Interrupt> {
-        self.membership = Membership::Assigned;
-        self.timers.refused_since = None;
-        self.may_need_commit = true;
-        let own_hash = topology_hash(&self.instance.app);
-        let assignment = Assignment::decode(&self.consumer.assignment_user_data());
-        // The coordinator may give a static member that has restarted its previous assignment, without a rebalance.
-        let is_current =
-            assignment.is_some_and(|assignment| assignment.member_layout_hash == self.joined_layout_hash);
-        let mut tasks = self.tasks_of(&self.consumer.assignment());
-        if !is_current || assignment.is_some_and(|assignment| assignment.must_rejoin) {
-            self.consumer.request_rejoin();
-        }
-        if !is_current {
-            tasks.values_mut().flatten().for_each(|(partition, _)| _ = self.consumer.pause(partition));
-            self.membership = Membership::Outside;
-            return Ok(());
-        }
-        if assignment.is_some_and(|assignment| assignment.leader_topology_hash != own_hash) {
-            tracing::warn!(
-                "this instance gets no tasks, because its topology uses other topics than that of the group's leader; \
-                 it will get some when all instances run the same topology"
-            );
-        }
-        tracing::info!(worker = self.number, tasks = ?Vec::from_iter(tasks.keys().map(TaskId::to_string)), "tasks assigned");
-        for (id, partitions) in tasks {
-            if self.slots.get(&id).is_none_or(|slot| slot.partitions != partitions) {
-                self.open_task(id, partitions)?;
+            if let Some(slot) = self.slots.get_mut(&id) {
+                slot.role = Role::Standby;
+                slot.partitions.clear();
             }
         }
-        Ok(())
+        committed
     }
 
     fn open_task(&mut self, id: TaskId, partitions: Vec<(TopicPartition, NodeId)>) -> Result<(), Interrupt> {
@@ -173,17 +180,11 @@ impl Worker {
             }
             self.consumer.pause(partition)?;
         }
-        // If a topic has grown, the task exists and gains a partition.
+        // The task exists if it was a standby, or if a topic has grown and it gains a partition.
         self.reset_task(id);
-        let new_slot = || Slot {
-            partitions: Vec::new(),
-            phase: Phase::AwaitingOffsets,
-            state: None,
-            engine: None,
-            must_wipe: false,
-            damage_count: 0,
-        };
-        self.slots.entry(id).or_insert_with(new_slot).partitions = partitions;
+        let slot = self.slots.entry(id).or_insert_with(|| Slot::new(Role::Active));
+        slot.role = Role::Active;
+        slot.partitions = partitions;
         Ok(())
     }
 
@@ -203,7 +204,7 @@ impl Worker {
             let group = &self.instance.settings.application_id;
             let since_ms = *self.timers.refused_since.get_or_insert_with(|| {
                 tracing::warn!(
-                    "waiting for the members of group {group} that are not klamm-streams instances to leave"
+                    "waiting for the members of group {group} that use another protocol or assignor to leave"
                 );
                 now_ms
             });
@@ -222,7 +223,10 @@ impl Worker {
     }
 
     /// Groups partitions by their tasks. Each comes with its source node, in the order of the topology.
-    fn tasks_of(&self, partitions: &Partitions) -> BTreeMap<TaskId, Vec<(TopicPartition, NodeId)>> {
+    pub(super) fn tasks_of(
+        &self,
+        partitions: &Partitions,
+    ) -> BTreeMap<TaskId, Vec<(TopicPartition, NodeId)>> {
         let mut tasks = BTreeMap::<TaskId, Vec<_>>::new();
         for partition in partitions {
             let (subtopology, source) = self.sources[&partition.topic];

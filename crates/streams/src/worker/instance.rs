@@ -1,20 +1,23 @@
 //! What the workers of one instance share with each other and with the application.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 
 use klamm_client::runtime::Runtime;
 use klamm_client::streams::BootstrapExt;
-use klamm_client::{Admin, Bootstrap, Properties};
+use klamm_client::{Admin, Bootstrap, Properties, TopicPartition};
 
 use super::topics::Layout;
 use super::watch::{Watch, lock};
 use crate::config::Settings;
-use crate::error::Error;
+use crate::error::{Error, catch_panic};
 use crate::graph::Application;
+use crate::location::{Host, KeyLocation, locate};
+use crate::metrics::{RestoreListener, RestoreProgress, TaskMetrics, TaskStatus};
 use crate::record::TaskId;
-use crate::state::TaskState;
+use crate::state::{StoreId, TaskState};
 use crate::task::Now;
 
 /// What an instance of an application is doing.
@@ -23,9 +26,9 @@ use crate::task::Now;
 pub enum State {
     /// The instance is joining its group, or the group is redistributing its tasks.
     Rebalancing,
-    /// At least one task is waiting for its offsets or restoring its stores. The others are processing.
+    /// The global stores are being restored, or an active task is waiting for its offsets or restoring its stores.
     Restoring,
-    /// All tasks of this instance are processing.
+    /// All active tasks of this instance are processing.
     Running,
     /// The instance was closed, or has failed.
     Stopped,
@@ -42,9 +45,11 @@ pub(crate) enum Control {
     Abort,
 }
 
-/// A worker's tasks as a query sees them. A task that is not running has no state to read.
+/// A worker's tasks as a query sees them.
 pub(crate) struct TaskView<'a> {
-    pub(crate) tasks: Vec<(TaskId, Option<&'a TaskState>)>,
+    /// Each task, with its state if that is open.
+    pub(crate) tasks: Vec<(TaskId, TaskStatus, Option<&'a TaskState>)>,
+    pub(crate) metrics: &'a dyn Fn() -> Vec<TaskMetrics>,
     /// Whether the worker has received an assignment that is still valid.
     pub(crate) is_assigned: bool,
 }
@@ -77,6 +82,7 @@ impl Metrics {
 }
 
 pub(crate) struct Status {
+    /// The state of each worker, and then that of the reader of the global stores if there is one.
     pub(super) workers: Vec<State>,
     /// The first error that stopped a worker.
     pub(crate) error: Option<Error>,
@@ -100,6 +106,11 @@ pub(crate) struct Instance {
     pub(super) admin: Admin,
     /// The partition counts as of the last rebalance.
     pub(super) layout: Arc<Mutex<Layout>>,
+    /// The tasks of the instances that have an endpoint, as of the last rebalance.
+    pub(super) hosts: Mutex<Vec<Host>>,
+    /// Views of the global stores, while those are restored and open.
+    pub(crate) global_stores: Watch<Option<Arc<TaskState>>>,
+    pub(super) restore_listener: Option<RestoreListener>,
 }
 
 impl Instance {
@@ -112,7 +123,33 @@ impl Instance {
         lock(&self.layout).task_counts[subtopology]
     }
 
-    pub(super) fn is_stopping(&self) -> bool {
+    pub(crate) fn locate(&self, task: TaskId) -> KeyLocation {
+        locate(&lock(&self.hosts), task)
+    }
+
+    /// Tells the application's listener how far a restore of the offsets in `range` has come.
+    pub(super) fn report_restore(
+        &self,
+        store: StoreId,
+        partition: &TopicPartition,
+        range: Range<i64>,
+        position: i64,
+    ) {
+        let Some(listener) = &self.restore_listener else { return };
+        let progress = RestoreProgress {
+            store: &self.app.graph.stores[store].name,
+            partition,
+            restored: (position.min(range.end) - range.start).max(0) as u64,
+            total: (range.end - range.start).max(0) as u64,
+        };
+        let report = || {
+            listener(&progress);
+            Ok(())
+        };
+        catch_panic(report).unwrap_or_else(|error| tracing::warn!("the restore listener {error}"));
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
         self.control.read(|control| *control != Control::Run)
     }
 
@@ -144,6 +181,13 @@ impl Instance {
         let prefix = self.settings.clients.client_id.as_ref().unwrap_or(&generated);
         let client_id = format!("{prefix}-StreamThread-{worker_number}-{role}");
         self.bootstrap.with_properties(properties.clone()).set("client.id", client_id)
+    }
+
+    /// Sets the state of a worker, or of the reader of the global stores, whose number follows those of the workers.
+    pub(super) fn publish_state(&self, number: usize, state: State) {
+        if self.status.read(|status| status.workers[number - 1] != state) {
+            self.status.update(|status| status.workers[number - 1] = state);
+        }
     }
 
     /// Records the error that stopped a worker, and closes the other workers.

@@ -10,22 +10,31 @@
 //! 2. It looks up the ends of its changelogs, opens its local state, and restores up to those ends.
 //! 3. It runs.
 //!
+//! A standby task skips the first phase, and never leaves the second.
+//!
 //! When a commit fails, the worker discards all uncommitted work, replaces its producer, and returns every task to the
 //! first phase. Local state is kept.
 
 mod assignor;
+mod calls;
+mod classic_group;
 mod commit;
 mod directory;
+mod global;
 mod group;
 mod instance;
 mod interrupt;
+mod lookup;
 mod maintenance;
 mod processing;
 mod queries;
+mod report;
 mod restore;
 mod run;
 mod sender;
 mod slot;
+mod standby;
+mod streams_group;
 mod threads;
 mod topics;
 mod upkeep;

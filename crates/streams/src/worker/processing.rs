@@ -16,6 +16,8 @@ use crate::task::{InputRecord, Now, Task};
 const BURST_MS_MAX: u64 = 20;
 /// How long tasks may run before the worker polls its consumer, and so notices a rebalance.
 const ROUND_MS_MAX: u64 = 100;
+/// How much longer than `fetch.max.wait.ms` two fetches may be apart before the cluster counts as having been away.
+const FETCH_GAP_MS_MAX: u64 = 3_000;
 /// The size of the blocks into which input records are copied.
 const INPUT_BLOCK_BYTES: usize = 16 << 10;
 
@@ -59,9 +61,11 @@ impl Worker {
     /// Runs the due punctuations and the queued records, for a limited time. The next call begins with the task after
     /// the last one that ran. Returns whether there was any work.
     pub(super) async fn process(&mut self) -> Result<bool, Interrupt> {
+        self.exchange_calls();
         let now = self.instance.now();
         let has_work = |task: &Task| {
-            task.queues().iter().any(|queue| !queue.is_empty())
+            task.can_resume()
+                || task.queues().iter().any(|queue| !queue.is_empty())
                 || task.wake_at(now).is_some_and(|at| at <= now.mono_ms)
         };
         let ready = self.slots.iter().filter(|(_, slot)| slot.task().is_some_and(has_work));
@@ -78,6 +82,7 @@ impl Worker {
                 }
                 self.last_run = Some(id);
                 let pause = self.run_burst(id)?;
+                self.exchange_calls();
                 self.attend().await?;
                 if pause == Pause::Idle {
                     break;
@@ -86,7 +91,27 @@ impl Worker {
             is_busy |= self.processed_count > processed_before;
             self.limit_queues(id)?;
         }
-        Ok(is_busy)
+        Ok(is_busy || self.may_process() && self.tasks().any(Task::can_resume))
+    }
+
+    /// Lets the times of the tasks that have no input follow the clock, if the application wants that.
+    pub(super) fn follow_clock(&mut self) -> Result<(), Interrupt> {
+        let settings = &self.instance.settings;
+        if settings.limits.idle_advance_ms.is_none() || self.membership != Membership::Assigned {
+            return Ok(());
+        }
+        let gap_ms_max = settings.clients.fetch_wait_ms.saturating_add(FETCH_GAP_MS_MAX);
+        for task in self.slots.values_mut().filter_map(Slot::task_mut) {
+            // This time is read first, so that the progress is at least as recent.
+            let fetched_at =
+                task.queues().iter().map(|queue| self.consumer.fetched_at_ms(&queue.partition)).min();
+            refresh_progress(task, &self.consumer);
+            if let Some(confirmed_ms) = fetched_at.flatten().filter(|_| task.is_caught_up()) {
+                task.follow_clock(confirmed_ms, gap_ms_max, self.instance.now(), &mut self.sender)?;
+                self.may_need_commit |= task.needs_commit();
+            }
+        }
+        Ok(())
     }
 
     /// Returns whether tasks may run. While the worker is joining it cannot commit, so it must not open a transaction,
@@ -136,12 +161,11 @@ impl Worker {
         self.may_need_commit = true;
         task.punctuate(Clock::Wall, started, &mut self.sender)?;
         let mut now = started;
-        let mut count = 0;
+        let count_before = task.processed_count();
         let pause = loop {
-            if !task.process(now, &mut self.sender)? {
+            if !task.resume(now, &mut self.sender)? && !task.process(now, &mut self.sender)? {
                 break Pause::Idle;
             }
-            count += 1;
             let mono_ms = self.instance.runtime.mono().0;
             now = Now { mono_ms, wall_ms: started.wall_ms + (mono_ms - started.mono_ms) as i64 };
             if mono_ms >= end_ms
@@ -154,6 +178,7 @@ impl Worker {
                 break Pause::Interrupted;
             }
         };
+        let count = task.processed_count() - count_before;
         self.processed_count += count;
         self.instance.metrics.processed.fetch_add(count, Relaxed);
         self.instance.metrics.dropped.fetch_add(task.take_dropped_count(), Relaxed);
@@ -163,7 +188,7 @@ impl Worker {
     /// Pauses the partitions of a task whose queues are full, and resumes those whose queues have space again.
     fn limit_queues(&mut self, id: TaskId) -> Result<(), Interrupt> {
         let settings = &self.instance.settings;
-        let bytes_max = settings.budget.queue_bytes / self.slots.len().max(1);
+        let bytes_max = settings.budget.queue_bytes / self.tasks().count().max(1);
         let Some(task) = self.slots.get_mut(&id).and_then(Slot::task_mut) else { return Ok(()) };
         for queue in task.queues_mut() {
             let is_full = queue.len() >= settings.queue_records_max || queue.size_bytes() > bytes_max;

@@ -7,10 +7,10 @@ use klamm_client::streams::StreamsConsumer;
 use tokio::sync::mpsc::Receiver;
 
 use super::instance::{Query, TaskView};
+use super::report::{Reporter, status_of};
 use super::sender::Sender;
 use super::slot::{Membership, Slot, Worker};
 use crate::record::TaskId;
-use crate::task::Task;
 
 /// The parts of a worker that queries need.
 pub(super) struct QueryServer<'w> {
@@ -18,13 +18,25 @@ pub(super) struct QueryServer<'w> {
     /// The reference is exclusive only because tasks cannot be shared between threads.
     slots: &'w mut BTreeMap<TaskId, Slot>,
     membership: Membership,
+    reporter: Reporter<'w>,
 }
 
 impl Worker {
     /// Borrows the worker's clients separately from what its queries need.
     pub(super) fn split(&mut self) -> ((&mut Sender, &StreamsConsumer), QueryServer<'_>) {
-        let server =
-            QueryServer { queries: &mut self.queries, slots: &mut self.slots, membership: self.membership };
+        let reporter = Reporter {
+            app: &self.instance.app,
+            worker: self.number,
+            consumer: &self.consumer,
+            restore_consumer: self.restore_consumer.as_ref(),
+            restores: &self.restores,
+        };
+        let server = QueryServer {
+            queries: &mut self.queries,
+            slots: &mut self.slots,
+            membership: self.membership,
+            reporter,
+        };
         ((&mut self.sender, &self.consumer), server)
     }
 }
@@ -52,7 +64,8 @@ impl QueryServer<'_> {
 
     pub(super) fn answer(&self, query: Query) {
         query(&TaskView {
-            tasks: self.slots.iter().map(|(id, slot)| (*id, slot.task().map(Task::state))).collect(),
+            tasks: self.slots.iter().map(|(id, slot)| (*id, status_of(slot), slot.state())).collect(),
+            metrics: &|| self.slots.iter().map(|(id, slot)| self.reporter.task_metrics(*id, slot)).collect(),
             is_assigned: matches!(
                 self.membership,
                 Membership::Assigned | Membership::Joining { had_assignment: true }

@@ -7,26 +7,21 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use klamm_client::admin::{ConfigKind, ConfigResource};
-use klamm_client::{ErrorCode, Event, Position, Records, TopicPartition};
+use klamm_client::{CommittedOffset, ErrorCode, Event, Position, Records, TopicPartition};
 use klamm_protocol::ordered::CollectOrdered;
 
 use super::instance::Instance;
 use super::interrupt::{Interrupt, is_temporary};
+use super::lookup::{find_mismatch, is_behind, look_up};
 use super::maintenance::Storage;
 use super::slot::{Changelog, Completed, Phase, Restore, Slot, Worker};
 use crate::error::Error;
 use crate::record::{Record, TaskId};
-use crate::state::{ChangelogPosition, DiskEngine, Engine, StoreId, StoreKind, TaskState};
+use crate::state::{ChangelogPosition, DiskEngine, Engine, StoreId, TaskState};
 use crate::task::{InputStart, Task, limit_expiry};
 
-const LOOKUP_RETRY_MS: u64 = 500;
-/// How often a changelog topic may be missing before it counts as deleted rather than as not propagated yet.
-const MISSING_ATTEMPTS_MAX: u32 = 20;
-/// Kafka's default for `delete.retention.ms`. It applies if the application may not read the topic's settings.
-const DEFAULT_DELETE_RETENTION_MS: i64 = 86_400_000;
-/// The id that brokers before Kafka 2.8 report for every topic.
-const NO_TOPIC_ID: &str = "AAAAAAAAAAAAAAAAAAAAAA";
+/// How often the progress of a long restore is logged.
+const REPORT_INTERVAL_MS: u64 = 10_000;
 
 impl Worker {
     /// Moves each task that is not running to its next phase if it can, and returns whether any has moved.
@@ -37,6 +32,7 @@ impl Worker {
         for id in Vec::from_iter(waiting.map(|(id, _)| *id)) {
             let slot = self.slots.get_mut(&id).expect("the task was just listed");
             match &slot.phase {
+                // A standby task has no partitions, and so does not wait here.
                 Phase::AwaitingOffsets
                     if slot.partitions.iter().all(|(it, _)| self.consumer.progress(it).is_some()) =>
                 {
@@ -50,13 +46,24 @@ impl Worker {
                     has_moved = true;
                 }
                 Phase::Opening(changelogs) => {
-                    let changelogs = changelogs.clone();
+                    let mut changelogs = changelogs.clone();
+                    // A table's own topic may be ahead of what the task has processed.
+                    for changelog in changelogs.iter_mut().filter(|_| slot.is_active()) {
+                        if self.instance.app.graph.stores[changelog.store].source_topic.is_some() {
+                            let committed =
+                                self.consumer.committed(&changelog.partition).map_or(0, |it| it.offset);
+                            changelog.end_offset =
+                                committed.min(changelog.end_offset).max(changelog.start_offset);
+                        }
+                    }
                     if open_state(&self.instance, self.storage.as_deref(), id, slot, &changelogs)? {
                         self.begin_restore(id, changelogs)?;
                         has_moved = true;
                     }
                 }
-                Phase::Restoring if !self.restores.values().any(|restore| restore.task == id) => {
+                Phase::Restoring
+                    if slot.is_active() && !self.restores.values().any(|restore| restore.task == id) =>
+                {
                     self.start_task(id)?;
                     has_moved = true;
                 }
@@ -122,46 +129,110 @@ impl Worker {
         }
     }
 
+    /// Logs how far the active tasks have been restored, at intervals.
+    pub(super) fn log_restores(&mut self) {
+        let now_ms = self.now_ms();
+        if now_ms < self.timers.restore_report_at {
+            return;
+        }
+        self.timers.restore_report_at = now_ms + REPORT_INTERVAL_MS;
+        for (partition, restore) in &self.restores {
+            let slot = &self.slots[&restore.task];
+            if let Some((state, end_offset)) =
+                slot.state().zip(restore.end_offset).filter(|_| slot.is_active())
+            {
+                let total = end_offset - restore.start_offset;
+                let done = state.store(restore.store).position.offset - restore.start_offset;
+                let percent = 100 * i128::from(done) / i128::from(total.max(1));
+                tracing::info!(task = %restore.task, "restored {done} of {total} offsets ({percent} %) of {partition}");
+            }
+        }
+    }
+
+    /// Reads a changelog partition from the start offset of `restore` on.
+    pub(super) fn add_restore(
+        &mut self,
+        partition: TopicPartition,
+        restore: Restore,
+    ) -> Result<(), Interrupt> {
+        let Restore { start_offset, end_offset, .. } = restore;
+        self.restores.insert(partition.clone(), restore);
+        self.assign_restores();
+        let consumer =
+            self.restore_consumer.as_mut().expect("a topology with changelogs has a restore consumer");
+        consumer.seek(&partition, Position::Offset(start_offset))?;
+        Ok(end_offset.map_or(Ok(()), |end_offset| consumer.end_at(&partition, end_offset))?)
+    }
+
+    /// Gives the restore consumer its partitions. Those of standby tasks wait while an active task is restoring.
     fn assign_restores(&mut self) {
-        if let Some(consumer) = &mut self.restore_consumer {
-            consumer
-                .assign(self.restores.keys().cloned())
-                .expect("the names of the changelogs were validated");
+        let Some(consumer) = &mut self.restore_consumer else { return };
+        consumer.assign(self.restores.keys().cloned()).expect("the names of the changelogs were validated");
+        let is_active = |restore: &Restore| self.slots.get(&restore.task).is_some_and(Slot::is_active);
+        let has_active = self.restores.values().any(is_active);
+        for (partition, restore) in &self.restores {
+            let changed = if has_active && !is_active(restore) {
+                consumer.pause(partition)
+            } else {
+                consumer.resume(partition)
+            };
+            changed.expect("the partition was just assigned");
         }
     }
 
     fn begin_restore(&mut self, id: TaskId, changelogs: Vec<Changelog>) -> Result<(), Interrupt> {
         let slot = self.slots.get_mut(&id).expect("the task is being opened");
+        let is_active = slot.is_active();
         let state = slot.state.as_mut().expect("the state was just opened");
         slot.phase = Phase::Restoring;
         let app = &self.instance.app;
-        let committed =
-            slot.partitions.iter().filter_map(|(partition, _)| self.consumer.committed(partition));
-        limit_expiry(&app.graph, app.subtopology(id), committed, state);
-        let mut ranges = Vec::new();
+        let committed: Vec<CommittedOffset> =
+            slot.partitions.iter().filter_map(|(partition, _)| self.consumer.committed(partition)).collect();
+        limit_expiry(&app.graph, app.subtopology(id), committed.into_iter(), state);
+        let mut restores = Vec::new();
         for Changelog { store, partition, topic_id, start_offset, end_offset, .. } in changelogs {
             let position = &mut state.store_mut(store).position;
             if position.topic_id.is_empty() {
                 *position = ChangelogPosition { topic_id, offset: start_offset, is_before_marker: false };
             }
-            if is_behind(position, end_offset) {
-                ranges.push((partition.clone(), position.offset..end_offset));
-                self.restores.insert(partition, Restore { task: id, store, end_offset });
+            // A standby task reads a table's own topic only when it has learned the committed offset.
+            let is_needed = if is_active {
+                is_behind(position, end_offset)
+            } else {
+                app.graph.stores[store].writes_changelog()
+            };
+            if is_needed {
+                let end_offset = is_active.then_some(end_offset);
+                restores.push((
+                    partition,
+                    Restore { task: id, store, start_offset: position.offset, end_offset },
+                ));
             }
         }
-        if ranges.is_empty() {
-            return Ok(());
+        if !is_active {
+            self.timers.standby_refresh_at = 0;
+        } else if !restores.is_empty() {
+            let offset_count: i64 =
+                restores.iter().filter_map(|(_, it)| Some(it.end_offset? - it.start_offset)).sum();
+            tracing::info!(task = %id, "restoring from {offset_count} changelog offsets");
+            self.timers.restore_report_at = self.now_ms() + REPORT_INTERVAL_MS;
         }
-        let offset_count: i64 = ranges.iter().map(|(_, range)| range.end - range.start).sum();
-        tracing::info!(task = %id, "restoring from {offset_count} changelog offsets");
-        self.assign_restores();
-        let consumer =
-            self.restore_consumer.as_mut().expect("a topology with changelogs has a restore consumer");
-        for (partition, range) in ranges {
-            consumer.seek(&partition, Position::Offset(range.start))?;
-            consumer.end_at(&partition, range.end)?;
+        for (partition, restore) in restores {
+            self.report_restore(&partition, &restore, restore.start_offset);
+            self.add_restore(partition, restore)?;
         }
         Ok(())
+    }
+
+    fn report_restore(&self, partition: &TopicPartition, restore: &Restore, position: i64) {
+        if let Some(end_offset) = restore.end_offset.filter(|_| self.slots[&restore.task].is_active()) {
+            self.instance.report_restore(
+                restore.store,
+                partition,
+                restore.start_offset..end_offset,
+                position,
+            );
+        }
     }
 
     fn apply_changelog(&mut self, records: &Records) -> Result<(), Error> {
@@ -181,7 +252,7 @@ impl Worker {
                     timestamp: record.timestamp(),
                     headers,
                 };
-                state.restore(restore.store, (partition, record.offset()), &content)?;
+                self.instance.app.restore(state, restore.store, (partition, record.offset()), &content)?;
                 count += 1;
                 let position = &mut state.store_mut(restore.store).position;
                 position.offset = record.offset() + 1;
@@ -190,6 +261,11 @@ impl Worker {
             // Until the restore has finished, the state is no more current than it was.
             state.commit(state.current_at_ms().unwrap_or(now.wall_ms));
             self.instance.metrics.restored.fetch_add(count, Relaxed);
+            // The end is reported only once, when the consumer has reached it.
+            let position = state.store(restore.store).position.offset;
+            if Some(position) < restore.end_offset {
+                self.report_restore(partition, restore, position);
+            }
         }
         Ok(())
     }
@@ -200,13 +276,17 @@ impl Worker {
         let state =
             slot.and_then(|slot| slot.state.as_mut()).expect("a task that restores has its state open");
         let position = &mut state.store_mut(restore.store).position;
-        position.offset = restore.end_offset;
+        let end_offset = restore.end_offset.expect("only a partition that has an end reaches it");
+        position.offset = end_offset;
         position.is_before_marker = false;
+        self.report_restore(partition, &restore, end_offset);
         self.assign_restores();
     }
 
     fn start_task(&mut self, id: TaskId) -> Result<(), Interrupt> {
         let now = self.instance.now();
+        // The global stores are closed only when the instance is stopping.
+        let Some(global_stores) = self.instance.global_stores.read(Option::clone) else { return Ok(()) };
         let slot = self.slots.get_mut(&id).expect("the task has been restored");
         let inputs = slot.partitions.iter().map(|(partition, source)| {
             let progress = self.consumer.progress(partition)?;
@@ -225,8 +305,8 @@ impl Worker {
         let mut state = slot.state.take().expect("a restored task has its state open");
         state.commit(now.wall_ms);
         let app = &self.instance.app;
-        slot.phase =
-            Phase::Running(Box::new(Task::new(app.clone(), app.subtopology(id).clone(), id, state, inputs)));
+        let task = Task::new(app.clone(), app.subtopology(id).clone(), id, state, global_stores, inputs);
+        slot.phase = Phase::Running(Box::new(task));
         for (partition, _) in &slot.partitions {
             self.consumer.resume(partition)?;
         }
@@ -240,10 +320,6 @@ fn is_changelog_gone(code: ErrorCode) -> bool {
     [ErrorCode::OFFSET_OUT_OF_RANGE, ErrorCode::UNKNOWN_TOPIC_OR_PARTITION].contains(&code)
 }
 
-fn is_behind(position: &ChangelogPosition, end_offset: i64) -> bool {
-    position.offset + i64::from(position.is_before_marker) < end_offset
-}
-
 fn changelog_partitions(instance: &Instance, id: TaskId) -> Vec<(StoreId, TopicPartition)> {
     let app = &instance.app;
     let logged = app.stores_of(app.subtopology(id)).filter(|(_, definition)| definition.has_changelog);
@@ -254,7 +330,7 @@ fn changelog_partitions(instance: &Instance, id: TaskId) -> Vec<(StoreId, TopicP
 
 /// Opens a task's state if it is not open, and replaces it if it cannot be brought up to date. Returns false if the
 /// task's directory is still in use.
-fn open_state(
+pub(super) fn open_state(
     instance: &Instance,
     storage: Option<&Storage>,
     id: TaskId,
@@ -265,9 +341,9 @@ fn open_state(
     let stores = || app.stores_of(app.subtopology(id));
     loop {
         if let Some(state) = &slot.state {
-            let Some(reason) = find_mismatch(state, changelogs, instance.now().wall_ms) else {
-                return Ok(true);
-            };
+            let age_ms = state.age_ms(instance.now().wall_ms);
+            let mismatch = |it: &Changelog| find_mismatch(&state.store(it.store).position, it, age_ms);
+            let Some(reason) = changelogs.iter().find_map(mismatch) else { return Ok(true) };
             wipe(instance, id, slot, reason);
         }
         let Some(storage) = storage.filter(|_| stores().any(|(_, store)| !store.is_in_memory)) else {
@@ -304,88 +380,4 @@ pub(super) fn wipe(instance: &Instance, id: TaskId, slot: &mut Slot, reason: &st
     tracing::warn!(task = %id, "discarding the local state and restoring it from the changelogs, because {reason}");
     instance.metrics.wipes.fetch_add(1, Relaxed);
     slot.discard_state();
-}
-
-/// Returns the reason why reading the rest of the changelogs would not give the right state.
-fn find_mismatch(state: &TaskState, changelogs: &[Changelog], now_ms: i64) -> Option<&'static str> {
-    let age_ms = now_ms.saturating_sub(state.current_at_ms().unwrap_or(now_ms));
-    changelogs.iter().find_map(|changelog| {
-        let position = &state.store(changelog.store).position;
-        let ids = [&*position.topic_id, &*changelog.topic_id];
-        if position.topic_id.is_empty() {
-            None
-        } else if ids[0] != ids[1] && !ids.contains(&NO_TOPIC_ID) {
-            Some("a changelog topic was deleted and created again")
-        } else if !(changelog.start_offset..=changelog.end_offset).contains(&position.offset) {
-            Some("its offset is no longer in the changelog")
-        } else if is_behind(position, changelog.end_offset) && age_ms > changelog.delete_retention_ms {
-            Some("it is older than delete.retention.ms, so the changelog may have lost tombstones")
-        } else {
-            None
-        }
-    })
-}
-
-/// Looks the changelogs up, and retries for as long as the cluster is unavailable.
-async fn look_up(instance: &Instance, wanted: &[(StoreId, TopicPartition)]) -> Result<Vec<Changelog>, Error> {
-    let mut missing_count = 0;
-    loop {
-        match try_look_up(instance, wanted).await {
-            Err(klamm_client::Error::Refused {
-                code: ErrorCode::UNKNOWN_TOPIC_OR_PARTITION, about, ..
-            }) => {
-                missing_count += 1;
-                if missing_count == MISSING_ATTEMPTS_MAX {
-                    return Err(Error::InternalTopicDeleted(about));
-                }
-            }
-            Err(error) if is_temporary(&error) => {
-                tracing::warn!("cannot look up the changelogs, and will try again: {error}")
-            }
-            result => return Ok(result?),
-        }
-        instance.sleep_ms(LOOKUP_RETRY_MS).await;
-    }
-}
-
-async fn try_look_up(
-    instance: &Instance,
-    wanted: &[(StoreId, TopicPartition)],
-) -> Result<Vec<Changelog>, klamm_client::Error> {
-    const DELETE_RETENTION: &str = "delete.retention.ms";
-    const CLEANUP_POLICY: &str = "cleanup.policy";
-    let admin = &instance.admin;
-    let partitions = || wanted.iter().map(|(_, partition)| partition.clone());
-    let names: BTreeSet<Arc<str>> = partitions().map(|partition| partition.topic).collect_ordered();
-    let resource = |name: &str| ConfigResource::new(ConfigKind::Topic, name);
-    let topics = admin.describe_topics(&names).await?.all()?;
-    let configs = admin.describe_config_keys(
-        names.iter().map(|name| resource(name)).collect(),
-        &[DELETE_RETENTION, CLEANUP_POLICY],
-    );
-    let configs = configs.await?.successes();
-    let starts = admin.offsets(partitions(), Position::Beginning).await?.all()?;
-    let ends = admin.offsets(partitions(), Position::End).await?.all()?;
-    let changelog = |(store, partition): &(StoreId, TopicPartition)| {
-        let configs = configs.get(&resource(&partition.topic));
-        let config = |key: &str| configs?.get(key)?.value.as_deref();
-        let is_windowed = matches!(instance.app.graph.stores[*store].kind, StoreKind::Window { .. });
-        if partition.partition == 0 && !is_windowed && config(CLEANUP_POLICY) == Some("delete") {
-            tracing::warn!(
-                "the changelog {} is not compacted, so its store will lose rows; set cleanup.policy=compact on it",
-                partition.topic
-            );
-        }
-        Changelog {
-            store: *store,
-            partition: partition.clone(),
-            topic_id: topics[&*partition.topic].id.clone(),
-            start_offset: starts[partition],
-            end_offset: ends[partition],
-            delete_retention_ms: config(DELETE_RETENTION)
-                .and_then(|value| value.parse().ok())
-                .unwrap_or(DEFAULT_DELETE_RETENTION_MS),
-        }
-    };
-    Ok(wanted.iter().map(changelog).collect())
 }

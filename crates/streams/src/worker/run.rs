@@ -7,23 +7,27 @@ use std::thread::JoinHandle;
 
 use futures_util::future::OptionFuture;
 use futures_util::{FutureExt, StreamExt};
-use klamm_client::runtime::{MonoMs, Runtime};
+use klamm_client::runtime::{BoxFuture, MonoMs, Runtime};
 use klamm_client::streams::{BootstrapExt, StreamsConsumer};
 use klamm_client::{Admin, Bootstrap};
 use tokio::sync::mpsc;
 
 use super::assignor::Assignor;
+use super::calls::poll_calls;
 use super::directory::StateDirectory;
+use super::global::GlobalReader;
 use super::instance::{Control, Instance, Metrics, Query, State, Status};
 use super::interrupt::Interrupt;
 use super::maintenance::Storage;
 use super::sender::Sender;
 use super::slot::{Completed, Membership, Phase, Timers, Worker};
 use super::watch::Watch;
-use super::{threads, topics};
+use super::{streams_group, threads, topics};
 use crate::config::Settings;
 use crate::error::{Error, panic_message};
-use crate::graph::{Application, Graph, TopicKind};
+use crate::graph::{Graph, TopicKind};
+use crate::metrics::RestoreListener;
+use crate::task::Task;
 
 /// The number of queries that may wait for a worker. Further callers wait for space.
 const QUERIES_MAX: usize = 1_024;
@@ -55,15 +59,12 @@ pub(crate) async fn start(
     bootstrap: Bootstrap,
     settings: Settings,
     graph: Arc<Graph>,
+    restore_listener: Option<RestoreListener>,
 ) -> Result<Started, Error> {
     let runtime = bootstrap.effective_runtime();
     let bootstrap = bootstrap.runtime(runtime.clone());
-    let app = Arc::new(Application::new(
-        graph,
-        &settings.application_id,
-        settings.failures.clone(),
-        settings.limits,
-    ));
+    let app = Arc::new(settings.application(graph, settings.limits));
+    let has_global_stores = app.graph.global_subtopologies().next().is_some();
     if app.graph.topics.iter().any(|topic| topic.kind != TopicKind::External) {
         settings.clients.check_partitioner()?;
     }
@@ -81,8 +82,13 @@ pub(crate) async fn start(
     let layout = topics::prepare(&app, &settings, &admin, &*runtime, None).await?;
     topics::check_sinks(&app, bootstrap.with_properties(settings.clients.producer.clone())).await?;
     topics::warn_about_unused(&app, &settings.application_id, &admin).await;
+    let first_state = if has_global_stores { State::Restoring } else { State::Rebalancing };
+    let states = vec![first_state; settings.worker_count + usize::from(has_global_stores)];
     let instance = Arc::new(Instance {
-        status: Watch::new(Status { workers: vec![State::Rebalancing; settings.worker_count], error: None }),
+        status: Watch::new(Status { workers: states, error: None }),
+        hosts: Mutex::default(),
+        global_stores: Watch::new((!has_global_stores).then(Arc::default)),
+        restore_listener,
         control: Watch::default(),
         metrics: Metrics::default(),
         layout: Arc::new(Mutex::new(layout)),
@@ -94,18 +100,68 @@ pub(crate) async fn start(
         admin,
     });
     let mut started = Started { instance: instance.clone(), queries: Vec::new(), threads: Vec::new() };
-    let mut workers = Vec::new();
+    let mut runs: Vec<BoxFuture<'static, ()>> = Vec::new();
     for number in 1..=instance.settings.worker_count {
         let (sender, receiver) = mpsc::channel(QUERIES_MAX);
         started.queries.push(sender);
-        workers.push(
-            Worker::connect(instance.clone(), number, storage.clone(), has_static_members, receiver).await?,
-        );
+        let worker =
+            Worker::connect(instance.clone(), number, storage.clone(), has_static_members, receiver).await?;
+        runs.push(Box::pin(worker.run()));
     }
-    for worker in workers {
-        started.threads.extend(worker.spawn().inspect_err(|_| instance.request(Control::Abort))?);
+    if has_global_stores {
+        let reader = GlobalReader::connect(instance.clone(), storage.clone()).await?;
+        runs.push(Box::pin(reader.run(runs.len() + 1)));
+    }
+    let directory = storage.map_or_else(Weak::new, |storage| Arc::downgrade(&storage.directory));
+    for (number, run) in (1..).zip(runs) {
+        let supervised = Box::pin(supervise(instance.clone(), number, directory.clone(), run));
+        let thread = spawn(&instance.runtime, format!("klamm-streams-{number}"), supervised);
+        started.threads.extend(thread.inspect_err(|_| instance.request(Control::Abort))?);
     }
     Ok(started)
+}
+
+/// Runs a future on a thread of its own, or as a task if the runtime is simulated.
+fn spawn(
+    runtime: &Arc<dyn Runtime>,
+    name: String,
+    future: BoxFuture<'static, ()>,
+) -> Result<Option<JoinHandle<()>>, Error> {
+    let Some(handle) = runtime.tokio_handle() else {
+        runtime.spawn(future);
+        return Ok(None);
+    };
+    let run = move || {
+        let _entered = handle.enter();
+        threads::block_on(future);
+    };
+    threads::spawn(name, run).map(Some)
+}
+
+/// Runs a worker or the reader of the global stores, and reports that it has stopped however it ends.
+async fn supervise(
+    instance: Arc<Instance>,
+    number: usize,
+    directory: Weak<StateDirectory>,
+    run: BoxFuture<'static, ()>,
+) {
+    let _stopped = StoppedGuard(instance.clone(), number);
+    let run = async {
+        run.await;
+        // A compaction may still be using the directory. It must be free for a new instance when this one has stopped.
+        while directory.strong_count() > 0 {
+            instance.sleep_ms(LEASE_POLL_MS).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        () = instance.requested(Control::Abort) => {}
+        ended = AssertUnwindSafe(run).catch_unwind() => {
+            if let Err(panic) = ended {
+                instance.fail(Error::WorkerLost(panic_message(&*panic).to_owned()));
+            }
+        }
+    }
 }
 
 fn random_uuid(runtime: &dyn Runtime) -> String {
@@ -126,15 +182,23 @@ impl Worker {
         let mut consumer = instance.client(&clients.consumer, number, "consumer");
         consumer = consumer.set("group.id", &instance.settings.application_id);
         // A member with local state is static, so that it has its tasks again at once when it restarts after a crash.
-        let own_id = (storage.is_some() && has_static_members).then_some(&instance.process_id);
+        // A streams group would instead refuse it until its old session has expired.
+        let group = &instance.settings.group;
+        let own_id = (storage.is_some() && has_static_members && !group.is_streams_group)
+            .then_some(&instance.process_id);
         if let Some(id) = clients.instance_id.as_ref().or(own_id) {
             consumer = consumer.set("group.instance.id", format!("{id}-{number}"));
         }
-        let assignor = Arc::new(Assignor { app: app.clone(), layout: instance.layout.clone() });
-        let mut consumer =
-            StreamsConsumer::connect(consumer, Some(assignor), clients.instance_id.is_none()).await?;
+        let mut consumer = if group.is_streams_group {
+            StreamsConsumer::connect_to_streams_group(consumer, streams_group::identity(&instance)).await?
+        } else {
+            let assignor =
+                Assignor { app: app.clone(), layout: instance.layout.clone(), settings: group.clone() };
+            StreamsConsumer::connect(consumer, Some(Arc::new(assignor)), clients.instance_id.is_none())
+                .await?
+        };
         let mut sources = BTreeMap::new();
-        for (id, subtopology) in (0..).zip(&app.graph.subtopologies) {
+        for (id, subtopology) in app.graph.partitioned_subtopologies() {
             sources.extend(
                 subtopology.sources.iter().map(|(topic, node)| (app.topics[*topic].clone(), (id, *node))),
             );
@@ -165,47 +229,9 @@ impl Worker {
             input_buffer: Default::default(),
             may_need_commit: false,
             purged_offsets: BTreeMap::new(),
+            group_offsets: Default::default(),
             timers: Timers::default(),
         })
-    }
-
-    fn spawn(self) -> Result<Option<JoinHandle<()>>, Error> {
-        let runtime = self.instance.runtime.clone();
-        let name = format!("klamm-streams-{}", self.number);
-        let future = Box::pin(self.supervise());
-        let Some(handle) = runtime.tokio_handle() else {
-            runtime.spawn(future);
-            return Ok(None);
-        };
-        let run = move || {
-            let _entered = handle.enter();
-            threads::block_on(future);
-        };
-        threads::spawn(name, run).map(Some)
-    }
-
-    /// Runs the worker, and reports that it has stopped however it ends.
-    async fn supervise(self) {
-        let instance = self.instance.clone();
-        let _stopped = StoppedGuard(instance.clone(), self.number);
-        let directory =
-            self.storage.as_ref().map_or_else(Weak::new, |storage| Arc::downgrade(&storage.directory));
-        let run = async {
-            Box::pin(self.run()).await;
-            // A compaction may still be using the directory. It must be free for a new instance when this one has stopped.
-            while directory.strong_count() > 0 {
-                instance.sleep_ms(LEASE_POLL_MS).await;
-            }
-        };
-        tokio::select! {
-            biased;
-            () = instance.requested(Control::Abort) => {}
-            ended = AssertUnwindSafe(run).catch_unwind() => {
-                if let Err(panic) = ended {
-                    instance.fail(Error::WorkerLost(panic_message(&*panic).to_owned()));
-                }
-            }
-        }
     }
 
     async fn run(mut self) {
@@ -223,6 +249,18 @@ impl Worker {
     }
 
     async fn run_until_stopped(&mut self) -> Result<(), Error> {
+        // A worker that joined earlier would hold tasks that another instance could run.
+        let instance = self.instance.clone();
+        let restored = instance.global_stores.wait_for(|stores| stores.as_ref().map(drop));
+        self.split().1.serve_during(instance.unless_stopping(restored)).await;
+        // An instance that has only global stores needs no group.
+        if self.sources.is_empty() {
+            instance.publish_state(self.number, State::Running);
+            self.split().1.serve_during(instance.requested(Control::Close)).await;
+        }
+        if instance.settings.group.is_streams_group {
+            self.report_task_offsets();
+        }
         while !self.instance.is_stopping() {
             match self.step().await {
                 Ok(()) => {}
@@ -251,6 +289,7 @@ impl Worker {
         is_busy |= self.may_process() && self.advance_tasks()?;
         self.publish_state();
         is_busy |= self.process().await?;
+        self.follow_clock()?;
         self.attend().await?;
         self.run_timers()?;
         if is_busy {
@@ -262,6 +301,10 @@ impl Worker {
     }
 
     async fn wait(&mut self) -> Result<(), Interrupt> {
+        self.exchange_calls();
+        if self.may_process() && self.tasks().any(Task::can_resume) {
+            return Ok(());
+        }
         let now = self.instance.now();
         let can_commit = self.membership == Membership::Assigned;
         let is_opening = self.slots.values().any(|slot| matches!(slot.phase, Phase::Opening(_)));
@@ -278,6 +321,7 @@ impl Worker {
             () = self.instance.requested(Control::Close) => {}
             Some(Ok(completed)) = self.background.next() => self.handle_completed(completed)?,
             Some(query) = self.queries.recv() => self.split().1.answer(query),
+            () = std::future::poll_fn(|context| poll_calls(&mut self.slots, context)) => {}
             () = self.consumer.changed() => self.may_need_commit = true,
             Some(()) = restored => {}
             () = timer => {}
@@ -285,9 +329,10 @@ impl Worker {
         Ok(())
     }
 
-    fn handle_completed(&mut self, completed: Completed) -> Result<(), Error> {
+    fn handle_completed(&mut self, completed: Completed) -> Result<(), Interrupt> {
         match completed {
             Completed::Lookup(number, changelogs) => self.handle_lookup(number, &changelogs?),
+            Completed::GroupOffsets(offsets) => self.handle_group_offsets(offsets)?,
             Completed::Purge(offsets) => {
                 self.purged_offsets = offsets;
                 self.timers.is_purging = false;
@@ -298,14 +343,15 @@ impl Worker {
 
     pub(super) fn publish_state(&self) {
         let state = match self.membership {
-            Membership::Assigned if self.slots.values().all(|slot| slot.task().is_some()) => State::Running,
+            Membership::Assigned
+                if self.slots.values().all(|slot| slot.task().is_some() || !slot.is_active()) =>
+            {
+                State::Running
+            }
             Membership::Assigned => State::Restoring,
             Membership::Outside | Membership::Joining { .. } => State::Rebalancing,
         };
-        let status = &self.instance.status;
-        if status.read(|status| status.workers[self.number - 1] != state) {
-            status.update(|status| status.workers[self.number - 1] = state);
-        }
+        self.instance.publish_state(self.number, state);
     }
 }
 

@@ -1,21 +1,24 @@
 //! A worker's state, and the place that it keeps for each of its tasks.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::BytesMut;
 use futures_util::stream::FuturesUnordered;
-use klamm_client::TopicPartition;
+use klamm_assignment::task::Role;
 use klamm_client::runtime::BoxFuture;
 use klamm_client::streams::StreamsConsumer;
+use klamm_client::{Offsets, TopicPartition};
+use klamm_protocol::ordered::CollectOrdered;
 use tokio::sync::mpsc::Receiver;
 use tokio::sync::oneshot;
 
 use super::instance::{Instance, Query};
 use super::maintenance::Storage;
 use super::sender::Sender;
+use crate::data::BoxError;
 use crate::error::Error;
-use crate::graph::NodeId;
+use crate::graph::{CallId, NodeId, Work};
 use crate::record::TaskId;
 use crate::state::{DiskEngine, StoreId, TaskState};
 use crate::task::Task;
@@ -48,12 +51,14 @@ pub(super) struct Worker {
     /// Whether a position may have moved or a task may have written since the last commit.
     pub(super) may_need_commit: bool,
     pub(super) purged_offsets: BTreeMap<TopicPartition, i64>,
+    /// The group's committed offsets as of the last lookup for the standby tasks.
+    pub(super) group_offsets: Offsets,
     pub(super) timers: Timers,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Membership {
-    /// The worker has not joined yet, or has lost its tasks.
+    /// The worker has not joined yet, has lost its tasks, or is in a streams group that assigns none yet.
     Outside,
     /// The worker is waiting for an assignment, and cannot commit.
     Joining {
@@ -73,10 +78,16 @@ pub(super) struct Timers {
     pub(super) failing_since: Option<u64>,
     /// Since when the group has been refusing this worker because of its other members.
     pub(super) refused_since: Option<u64>,
+    pub(super) standby_refresh_at: u64,
+    pub(super) is_refreshing_standbys: bool,
+    /// When a warm-up task that has caught up may start a rebalance, or `None` if one has done so already.
+    pub(super) handover_at: Option<u64>,
+    pub(super) restore_report_at: u64,
 }
 
 pub(super) struct Slot {
-    /// The input partitions, each with its source node.
+    pub(super) role: Role,
+    /// The input partitions, each with its source node. Only an active task has any.
     pub(super) partitions: Vec<(TopicPartition, NodeId)>,
     pub(super) phase: Phase,
     /// The task's stores once they are open. While the task runs, it holds them itself.
@@ -86,7 +97,11 @@ pub(super) struct Slot {
     pub(super) must_wipe: bool,
     /// How often the local state was found damaged.
     pub(super) damage_count: u32,
+    /// The asynchronous calls that are running. Dropping one cancels it.
+    pub(super) calls: FuturesUnordered<BoxFuture<'static, FinishedCall>>,
 }
+
+pub(super) type FinishedCall = (CallId, Result<Work, BoxError>);
 
 pub(super) enum Phase {
     AwaitingOffsets,
@@ -114,16 +129,37 @@ pub(super) struct Changelog {
 pub(super) struct Restore {
     pub(super) task: TaskId,
     pub(super) store: StoreId,
-    pub(super) end_offset: i64,
+    pub(super) start_offset: i64,
+    /// Where the restore ends, or `None` in a standby task that follows its changelog.
+    pub(super) end_offset: Option<i64>,
 }
 
 pub(super) enum Completed {
     Lookup(u64, Result<Vec<Changelog>, Error>),
     /// The repartition topics were purged up to these offsets.
     Purge(BTreeMap<TopicPartition, i64>),
+    /// The group's committed offsets, for the standby tasks. They are `None` if the request has failed.
+    GroupOffsets(Option<Offsets>),
 }
 
 impl Slot {
+    pub(super) fn new(role: Role) -> Self {
+        Self {
+            role,
+            partitions: Vec::new(),
+            phase: Phase::AwaitingOffsets,
+            state: None,
+            engine: None,
+            must_wipe: false,
+            damage_count: 0,
+            calls: FuturesUnordered::new(),
+        }
+    }
+
+    pub(super) fn is_active(&self) -> bool {
+        self.role == Role::Active
+    }
+
     pub(super) fn task(&self) -> Option<&Task> {
         match &self.phase {
             Phase::Running(task) => Some(task),
@@ -144,6 +180,7 @@ impl Slot {
 
     /// Ends the task if it is running, and discards its uncommitted work.
     pub(super) fn stop(&mut self) {
+        self.calls.clear();
         if let Phase::Running(task) = std::mem::replace(&mut self.phase, Phase::AwaitingOffsets) {
             self.state = Some(task.into_state());
         }
@@ -163,6 +200,10 @@ impl Slot {
 impl Worker {
     pub(super) fn tasks(&self) -> impl Iterator<Item = &Task> {
         self.slots.values().filter_map(Slot::task)
+    }
+
+    pub(super) fn task_ids(&self, role: Role) -> BTreeSet<TaskId> {
+        self.slots.iter().filter(|(_, slot)| slot.role == role).map(|(id, _)| *id).collect_ordered()
     }
 
     pub(super) fn engines(&self) -> impl Iterator<Item = &Arc<DiskEngine>> {

@@ -7,7 +7,7 @@ use klamm_assignment::partitioning::{self, Problem};
 use klamm_client::admin::TopicDescription;
 use klamm_client::runtime::Runtime;
 use klamm_client::{Admin, Bootstrap, ErrorCode, NewTopic, Producer};
-use klamm_protocol::messages::streams_group_records::{Subtopology, TopicInfo};
+use klamm_protocol::messages::streams_group_records::TopicInfo;
 use klamm_protocol::ordered::CollectOrdered;
 
 use crate::config::Settings;
@@ -45,7 +45,7 @@ pub(super) async fn check_versions(
     settings: &Settings,
     admin: &Admin,
 ) -> Result<bool, Error> {
-    let has_internal_topics = app.graph.stores.iter().any(|store| store.has_changelog)
+    let has_internal_topics = app.graph.stores.iter().any(|store| store.writes_changelog())
         || app.graph.topics.iter().any(|topic| topic.kind != TopicKind::External);
     let mut has_static_members = true;
     // A broker that does not respond is not a reason to refuse to start.
@@ -63,6 +63,9 @@ pub(super) async fn check_versions(
         if has_internal_topics && settings.replication_factor.is_none() && !serves("CreateTopics", 4) {
             let feature = "the default replication.factor of -1";
             return Err(Error::BrokerTooOld { feature, release: "2.4", broker_id });
+        }
+        if settings.group.is_streams_group && !serves("StreamsGroupHeartbeat", 0) {
+            return Err(Error::BrokerTooOld { feature: "group.protocol=streams", release: "4.2", broker_id });
         }
         // A static member can leave its group from version 3 on.
         has_static_members &= serves("LeaveGroup", 3);
@@ -85,7 +88,15 @@ pub(super) async fn prepare(
     let names = subtopologies.iter().flat_map(|subtopology| {
         partitioning::sources(subtopology).chain(partitioning::names(&subtopology.state_changelog_topics))
     });
-    let names: Vec<&str> = names.collect();
+    let global = app
+        .graph
+        .stores
+        .iter()
+        .filter(|store| store.is_global)
+        .filter_map(|store| store.source_topic.as_deref());
+    let global: Vec<&str> = global.collect();
+    let names: BTreeSet<&str> = names.chain(global.iter().copied()).collect_ordered();
+    let names = Vec::from_iter(names);
     names.iter().try_for_each(|name| check_name("topic", name))?;
     let mut attempt = 0;
     loop {
@@ -97,17 +108,23 @@ pub(super) async fn prepare(
         let counts = topics.iter().map(|(name, topic)| (name.clone(), topic.partitions.len() as i32));
         let partition_counts: BTreeMap<String, i32> = counts.collect_ordered();
         let existing = |topic: &str| partition_counts.get(topic).copied();
-        let computed = partitioning::compute(&subtopologies, &existing);
+        let missing_global =
+            Vec::from_iter(global.iter().filter(|name| existing(name).is_none()).map(ToString::to_string));
+        let computed = if missing_global.is_empty() {
+            partitioning::compute(&subtopologies, &existing)
+        } else {
+            Err(Problem::MissingSources(missing_global))
+        };
         match computed {
             _ if replaced.is_some() && attempt < LOOKUP_ATTEMPTS_MAX => {}
             _ if let Some((name, _)) = replaced => return Err(Error::InternalTopicDeleted(name.clone())),
             Ok(partitioning) if partitioning.missing_topics.is_empty() => {
                 let task_count =
-                    |subtopology: &Subtopology| partitioning.task_counts[&*subtopology.subtopology_id];
+                    |id: usize| partitioning.task_counts.get(&*id.to_string()).copied().unwrap_or(0);
                 let internal = topics.into_iter().filter(|(name, _)| app.is_internal(name));
                 return Ok(Layout {
                     internal_ids: internal.map(|(name, topic)| (name, topic.id)).collect_ordered(),
-                    task_counts: subtopologies.iter().map(task_count).collect(),
+                    task_counts: (0..app.graph.subtopologies.len()).map(task_count).collect(),
                     partition_counts,
                 });
             }
@@ -158,8 +175,10 @@ pub(super) async fn check_sinks(app: &Application, producer: Bootstrap) -> Resul
 pub(super) async fn warn_about_unused(app: &Application, application_id: &str, admin: &Admin) {
     let prefix = format!("{application_id}-");
     let is_unused = |name: &String| {
-        let looks_internal =
-            name.starts_with(&prefix) && (name.ends_with("-changelog") || name.ends_with("-repartition"));
+        let is_of_foreign_key_join =
+            name.ends_with("-topic") && name.to_ascii_lowercase().contains("-subscription-");
+        let looks_internal = name.starts_with(&prefix)
+            && (name.ends_with("-changelog") || name.ends_with("-repartition") || is_of_foreign_key_join);
         looks_internal && !app.topics.iter().chain(&app.changelogs).any(|used| **used == **name)
     };
     let unused: Vec<String> =

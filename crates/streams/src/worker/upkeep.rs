@@ -44,7 +44,12 @@ impl Worker {
         if now_ms >= self.timers.checkpoint_at {
             self.timers.checkpoint_at = now_ms + CHECKPOINT_INTERVAL_MS;
             self.checkpoint();
+            if self.instance.settings.group.is_streams_group {
+                self.report_task_offsets();
+            }
         }
+        self.tend_standbys();
+        self.log_restores();
         if now_ms >= self.timers.purge_at && !self.timers.is_purging {
             self.timers.purge_at = now_ms.saturating_add(self.instance.settings.purge_interval_ms);
             self.purge_repartition_topics();

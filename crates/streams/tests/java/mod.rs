@@ -10,19 +10,22 @@ use std::time::Duration;
 use base64::Engine;
 use klamm_client::NewTopic;
 use klamm_client::admin::{ConfigKind, ConfigResource, ConfigSource};
-use klamm_streams::Topology;
 use klamm_streams::testing::{TestDriver, TestDriverBuilder};
+use klamm_streams::{Properties, Topology};
 use klamm_testing::Cluster;
 
 use self::recording::{Action, Bytes, Run, Step, Written};
 use crate::support::Application;
 
 /// The number of topologies in the recording that comes with the tests.
-const TOPOLOGY_COUNT: usize = 25;
+const TOPOLOGY_COUNT: usize = 43;
 
 fn runs() -> Vec<(Run, Topology)> {
-    let runs =
-        recording::runs().into_iter().filter_map(|run| twins::topology(&run.name).map(|twin| (run, twin)));
+    let runs = recording::runs().into_iter().map(|run| {
+        let properties = run.properties().fold(Properties::new(), |all, (key, value)| all.set(key, value));
+        let twin = twins::topology(&run.name, &properties);
+        (run, twin)
+    });
     let runs: Vec<_> = runs.collect();
     assert_eq!(BTreeMap::from_iter(runs.iter().map(|(run, _)| (&run.name, ()))).len(), TOPOLOGY_COUNT);
     runs
@@ -73,13 +76,13 @@ fn take_written(driver: &mut TestDriver, run: &Run) -> BTreeMap<String, Vec<Writ
 /// Removes what is not meant to be equal.
 fn comparable(mut topics: BTreeMap<String, Vec<Written>>, run: &Run) -> BTreeMap<String, Vec<Written>> {
     for (topic, records) in &mut topics {
-        let is_buffer = topic.contains("SUPPRESS");
+        let is_buffer = topic.contains("SUPPRESS") || topic == "app-final-store-changelog";
         for record in records.iter_mut() {
             // These two headers hold the name of a Java class and a Java stack trace.
             for (name, value) in &mut record.headers {
                 value.take_if(|_| name.ends_with(".exception") || name.ends_with(".stacktrace"));
             }
-            record.timestamp.take_if(|_| is_buffer);
+            record.timestamp.take_if(|_| is_buffer || topic.contains("-Buffer-"));
             // Without its cache, Java takes a count of 0 for the value that a new row had before.
             if is_buffer && run.name != "suppress-time-limit" && !run.is_cached() {
                 record.value = record.value.as_deref().map(without_old_values);
@@ -103,22 +106,43 @@ fn without_old_values(value: &[u8]) -> Vec<u8> {
 
 /// Replays every run, calling `after_step` with each step's number.
 fn replay(is_included: impl Fn(&Run) -> bool, after_step: impl Fn(&mut TestDriver, usize)) {
+    let mut differences = BTreeMap::new();
     for (run, topology) in runs().iter().filter(|(run, _)| is_included(run)) {
-        let about = format!("{}, seed {}, {}", run.name, run.header["seed"], run.header["config"]);
-        let mut driver = builder(run, topology).build().unwrap();
-        for (number, step) in run.steps.iter().enumerate() {
-            perform(&mut driver, step);
-            after_step(&mut driver, number);
-            let written = comparable(take_written(&mut driver, run), run);
-            assert_eq!(written, comparable(step.written.clone(), run), "{about}, step {number}");
-        }
-        assert_eq!(driver.dropped_records(), run.end["dropped"], "{about}");
-        for (partition, committed) in driver.committed_offsets() {
-            if let Some(expected) = run.end["commit_metadata"][&*partition.topic].as_str() {
-                assert_eq!(javas_part(&committed.metadata), javas_part(expected), "{about}, {partition}");
-            }
+        if let Err(difference) = replay_run(run, topology, &after_step) {
+            let about = format!("{}, seed {}, {}", run.name, run.header["seed"], run.header["config"]);
+            differences.entry(run.name.clone()).or_insert(format!("{about}: {difference}"));
         }
     }
+    assert!(differences.is_empty(), "{}", Vec::from_iter(differences.into_values()).join("\n"));
+}
+
+fn replay_run(
+    run: &Run,
+    topology: &Topology,
+    after_step: impl Fn(&mut TestDriver, usize),
+) -> Result<(), String> {
+    let mut driver = builder(run, topology).build().unwrap();
+    for (number, step) in run.steps.iter().enumerate() {
+        perform(&mut driver, step);
+        after_step(&mut driver, number);
+        let written = comparable(take_written(&mut driver, run), run);
+        compare(&format!("step {number}"), written, comparable(step.written.clone(), run))?;
+    }
+    compare("dropped records", Some(driver.dropped_records()), run.end["dropped"].as_u64())?;
+    for (partition, committed) in driver.committed_offsets() {
+        if let Some(expected) = run.end["commit_metadata"][&*partition.topic].as_str() {
+            compare(
+                &format!("metadata of {partition}"),
+                javas_part(&committed.metadata),
+                javas_part(expected),
+            )?;
+        }
+    }
+    Ok(())
+}
+
+fn compare<T: PartialEq + std::fmt::Debug>(what: &str, ours: T, javas: T) -> Result<(), String> {
+    if ours == javas { Ok(()) } else { Err(format!("{what}\n  ours:   {ours:?}\n  Java's: {javas:?}")) }
 }
 
 /// Returns the version, the partition time and the entries of commit metadata, without the entries that Java lacks.

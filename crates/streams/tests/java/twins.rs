@@ -12,12 +12,15 @@ type TextContext<'c, 't> = Context<'c, 't, Text, Text>;
 
 const TUMBLING: TimeWindows = TimeWindows::of(seconds(10)).grace(seconds(3));
 const HOPPING: TimeWindows = TUMBLING.advance_by(seconds(4));
+const SLIDING: SlidingWindows = SlidingWindows::of(seconds(10)).grace(seconds(3));
+const SESSIONS: SessionWindows = SessionWindows::with_gap(seconds(4)).grace(seconds(3));
+const NEAR: JoinWindows = JoinWindows::within(seconds(5)).grace(seconds(3)).before(seconds(2));
 
-/// Returns the topology with this name, or `None` if it needs operators that the library does not have.
-pub fn topology(name: &str) -> Option<Topology> {
+pub fn topology(name: &str, properties: &Properties) -> Topology {
     let builder = StreamsBuilder::new();
-    let is_known = [stateless, aggregates, tables, processors].iter().any(|add| add(&builder, name));
-    is_known.then(|| builder.build().unwrap())
+    let groups = [stateless, aggregates, tables, joins, processors];
+    assert!(groups.iter().any(|add| add(&builder, name)), "{name} has no twin");
+    builder.build_with(properties).unwrap()
 }
 
 fn stateless(b: &StreamsBuilder, name: &str) -> bool {
@@ -83,7 +86,8 @@ fn stateless(b: &StreamsBuilder, name: &str) -> bool {
 fn aggregates(b: &StreamsBuilder, name: &str) -> bool {
     let grouped = || b.stream::<Text, Text>("in").group_by_key();
     let is_on_close = name.ends_with("-on-close");
-    let windowed = |windows| {
+    let add = |_: &Text, value: &Text, sum| append(sum, value);
+    let windowed = |windows: FixedWindows| {
         let stream = grouped().windowed_by(windows);
         if is_on_close { stream.emit_on_close() } else { stream }
     };
@@ -101,10 +105,55 @@ fn aggregates(b: &StreamsBuilder, name: &str) -> bool {
             };
             grouped.aggregate(zero, add).to_stream().to("out-aggregated");
         }
-        "tumbling" => _ = windowed(TUMBLING).count().stored(kept(Stored::default())).to_stream().to("out"),
-        "hopping" => _ = windowed(HOPPING).reduce(append).stored(kept("hops".into())).to_stream().to("out"),
+        "tumbling" => {
+            _ = windowed(TUMBLING.into()).count().stored(kept(Stored::default())).to_stream().to("out")
+        }
+        "hopping" => {
+            _ = windowed(HOPPING.into()).reduce(append).stored(kept("hops".into())).to_stream().to("out")
+        }
+        "sliding" => {
+            _ = windowed(SLIDING.into())
+                .aggregate(zero, add)
+                .stored(kept(Stored::default()))
+                .to_stream()
+                .to("out")
+        }
+        "session" => {
+            let sessions = grouped().windowed_by_sessions(SESSIONS);
+            let sessions = if is_on_close { sessions.emit_on_close() } else { sessions };
+            let table = sessions.aggregate(zero, add, |_, one, other| append(one, &other));
+            table.stored(kept(Stored::default())).to_stream().to("out");
+        }
+        "suppress-session" => {
+            let counts = grouped().windowed_by_sessions(SESSIONS).count();
+            counts.suppress(Suppressed::until_window_closes()).named("final").to_stream().to("out");
+        }
+        "cogroup" | "cogroup-windowed" => {
+            let left = b.stream::<Text, Text>("left").group_by_key();
+            let right = b.stream::<Text, Text>("right");
+            let right = if name == "cogroup" {
+                right.group_by(|_, value| reference(value))
+            } else {
+                right.group_by_key()
+            };
+            let marked = |mark| {
+                move |_: &Text, value: &Text, sum| {
+                    append(sum, &Some(format!("{mark}{}", value.as_deref().unwrap_or("null"))))
+                }
+            };
+            let both = left.cogroup(marked('L')).cogroup(&right, marked('R'));
+            if name == "cogroup" {
+                both.aggregate(zero).to_stream().to("out");
+            } else {
+                both.aggregate_windows(TUMBLING, zero).to_stream().to("out");
+            }
+        }
         "suppress-window" => {
-            windowed(HOPPING).count().suppress(Suppressed::until_window_closes()).to_stream().to("out");
+            windowed(HOPPING.into())
+                .count()
+                .suppress(Suppressed::until_window_closes())
+                .to_stream()
+                .to("out");
         }
         "visits" => {
             let users = b.table::<Text, String>("user-table");
@@ -183,6 +232,85 @@ fn tables(b: &StreamsBuilder, name: &str) -> bool {
     true
 }
 
+fn joins(b: &StreamsBuilder, name: &str) -> bool {
+    let stream = |topic: &str| b.stream::<Text, Text>(topic);
+    let table = |topic: &str| b.table::<Text, String>(topic);
+    let versioned =
+        |topic: &str, store: &str| table(topic).stored(Stored::named(store).versioned(seconds(20)));
+    let inner = |left: &Text, right: &Text| pair(left.as_ref(), right.as_ref());
+    let outer = |left: Option<&Text>, right: Option<&Text>| {
+        pair(left.and_then(Text::as_ref), right.and_then(Text::as_ref))
+    };
+    let with_row = |value: &Text, row: Option<&String>| pair(value.as_ref(), row);
+    let referenced = |_: &Text, value: &String| reference(&Some(value.clone())).map(Some);
+    match name {
+        "stream-join-inner" => _ = stream("left").join_stream(&stream("right"), NEAR, inner).to("out"),
+        "stream-join-left" => {
+            stream("left")
+                .left_join_stream(&stream("right"), NEAR, move |left, right| outer(Some(left), right))
+                .to("out");
+        }
+        "stream-join-outer" => _ = stream("left").outer_join_stream(&stream("right"), NEAR, outer).to("out"),
+        "stream-join-named" => {
+            let keyed = stream("left").select_key(|_, value| reference(value));
+            keyed.outer_join_stream(&stream("right"), NEAR, outer).stored("pairs").named("meet").to("out");
+        }
+        "stream-table-grace" => {
+            let keyed = stream("in").filter(|key, _| key.is_some());
+            keyed
+                .left_join_with_grace(&versioned("table", "history"), seconds(5), with_row)
+                .named("as-of")
+                .to("out");
+        }
+        "stream-global-table" => {
+            let input = stream("in");
+            let table = b.global_table::<String, String>("table");
+            input
+                .join_global(
+                    &table,
+                    |_, value| reference(value),
+                    move |value, row| with_row(value, Some(row)),
+                )
+                .to("out-inner");
+            input.left_join_global(&table, |_, value| reference(value), with_row).to("out-left");
+        }
+        "foreign-key-inner" => {
+            let both = |left: &String, right: &String| pair(Some(left), Some(right));
+            table("left-table")
+                .join_by_foreign_key(&table("right-table"), referenced, both)
+                .to_stream()
+                .to("out");
+        }
+        "foreign-key-left" => {
+            let joined = table("left-table").left_join_by_foreign_key(
+                &table("right-table"),
+                referenced,
+                |left, right| pair(Some(left), right),
+            );
+            joined.named("refers").stored("joined").to_stream().to("out");
+        }
+        "table-versioned" => {
+            let left = versioned("left-table", "left");
+            let joined =
+                left.join(&versioned("right-table", "right"), |left, right| pair(Some(left), Some(right)));
+            joined.to_stream().to("out-joined");
+            let signed =
+                |sign| move |sum, value: &String| append(Some(sum), &Some(format!("{sign}{value}"))).unwrap();
+            let grouped = left.group_by(|_, value| (reference(&Some(value.clone())), value.clone()));
+            grouped.reduce(signed('+'), signed('-')).to_stream().to("out-reduced");
+        }
+        "optimized" => {
+            let input = stream("in");
+            let keyed = input.select_key(|_, value| reference(value));
+            keyed.group_by_key().count().to_stream().to("out-count");
+            keyed.join(&table("table"), move |value, row| with_row(value, Some(row))).to("out-joined");
+            input.join_stream(&input, NEAR, inner).to("out-self");
+        }
+        _ => return false,
+    }
+    true
+}
+
 fn processors(b: &StreamsBuilder, name: &str) -> bool {
     match name {
         "process-key-value" | "process-wall-clock" => {
@@ -192,6 +320,14 @@ fn processors(b: &StreamsBuilder, name: &str) -> bool {
             let store = seen.clone();
             let create = move || Keeper { store: store.clone(), clock, prefix_schedule: None };
             b.stream("in").process(create, &[&seen]).to("out");
+        }
+        "process-global-store" => {
+            let rates = b.global_store(Stored::named("rates").in_memory(), "global-table", Copier);
+            let with_rate = move |key: &Text, value: String, stores: &mut Stores<'_, '_>| {
+                let rate = stores.key_value_store(&rates)?.get(key)?.flatten();
+                Ok(Some(pair(Some(&value), rate.as_ref())))
+            };
+            b.table::<Text, String>("table").transform_values(with_rate, &[]).to_stream().to("out");
         }
         "process-window-store" => {
             let recent = b.window_store(Stored::named("recent").retention(seconds(20)).retain_duplicates());
@@ -260,6 +396,25 @@ impl Processor<Text, Text> for Keeper {
             }
         }
         Ok(())
+    }
+}
+
+/// Copies the records that have a key to a store.
+struct Copier(KeyValueStore<Text, Text>);
+
+impl Processor<Text, Text> for Copier {
+    type Key = Text;
+    type Value = Text;
+
+    fn process(
+        &mut self,
+        record: Record<Text, Text>,
+        context: &mut TextContext<'_, '_>,
+    ) -> Result<(), BoxError> {
+        match record.key {
+            Some(_) => context.key_value_store(&self.0)?.put(&record.key, &record.value),
+            None => Ok(()),
+        }
     }
 }
 

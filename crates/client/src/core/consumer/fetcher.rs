@@ -470,6 +470,12 @@ impl Fetcher {
                 }
             }
         }
+        // A fetch session omits the partitions in which nothing has changed.
+        for (topic_partition, _) in requested.iter().zip(seen).filter(|(_, is_seen)| !is_seen) {
+            if let Some(cursor) = self.positions.cursors.get_mut(topic_partition) {
+                cursor.fetched_at = Some(now);
+            }
+        }
     }
 
     fn handle_partition(
@@ -533,6 +539,7 @@ impl Fetcher {
         let log_end = Some(log_end).filter(|end| *end >= 0);
         *has_new_log_end |= cursor.log_end != log_end;
         cursor.log_end = log_end;
+        cursor.fetched_at = Some(now);
         if data.preferred_read_replica >= 0 && data.preferred_read_replica != source.0 {
             cursor.replica = Some((data.preferred_read_replica, now.plus_ms(settings.metadata_age_ms_max)));
             if !self.view.brokers.contains_key(&data.preferred_read_replica) {

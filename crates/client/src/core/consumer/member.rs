@@ -1,6 +1,6 @@
 //! Group membership, which decides the partitions that a consumer owns.
 //!
-//! The partitions come from the classic group protocol or from the KIP-848 protocol. A consumer without a
+//! The partitions come from the classic group protocol, the KIP-848 protocol or the streams protocol. A consumer without a
 //! group owns all partitions of its topics.
 //!
 //! A protocol only sets `target`. The task that polls then emits the events that make `owned` equal to the
@@ -11,12 +11,15 @@
 mod classic;
 mod consumer;
 mod custom;
+pub(crate) mod streams;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use klamm_protocol::error_code::ErrorCode as Code;
-use klamm_protocol::messages::{consumer_group_heartbeat, heartbeat, join_group, leave_group, sync_group};
+use klamm_protocol::messages::{
+    consumer_group_heartbeat, heartbeat, join_group, leave_group, streams_group_heartbeat, sync_group,
+};
 use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::time::MonoMs;
 use klamm_protocol::wire::WireStr;
@@ -34,6 +37,7 @@ pub(crate) enum Request {
     Heartbeat(heartbeat::HeartbeatRequest),
     Leave(leave_group::LeaveGroupRequest),
     Consumer(consumer_group_heartbeat::ConsumerGroupHeartbeatRequest),
+    Streams(Box<streams_group_heartbeat::StreamsGroupHeartbeatRequest>),
 }
 
 pub(crate) enum MemberResponse {
@@ -42,6 +46,7 @@ pub(crate) enum MemberResponse {
     /// The error code of a `Heartbeat` or `LeaveGroup` response.
     Code(i16),
     Consumer(consumer_group_heartbeat::ConsumerGroupHeartbeatResponse),
+    Streams(streams_group_heartbeat::StreamsGroupHeartbeatResponse),
 }
 
 #[derive(Clone, Default)]
@@ -84,6 +89,9 @@ pub(crate) struct Member {
     pub(crate) custom: custom::State,
     classic: classic::State,
     consumer: consumer::State,
+    pub(crate) streams: streams::State,
+    /// In a streams group, how much state of each task the application has.
+    pub(crate) task_offsets: Vec<streams_group_heartbeat::TaskOffset>,
 }
 
 /// How many times the member tries to leave its group. This is enough to find a coordinator that has moved;
@@ -113,6 +121,8 @@ impl Member {
             custom: custom::State::default(),
             classic: classic::State::default(),
             consumer: consumer::State::default(),
+            streams: streams::State::default(),
+            task_offsets: Vec::new(),
         }
     }
 
@@ -166,6 +176,7 @@ impl Member {
         self.custom = Default::default();
         self.classic = Default::default();
         self.consumer = Default::default();
+        self.streams = Default::default();
     }
 
     /// Returns the member ID and generation to use in a commit, or `None` while they are about to change.
@@ -210,6 +221,7 @@ impl Member {
                         .collect_ordered(),
                 );
             }
+            Some(_) if self.settings.streams_identity.is_some() => self.resolve_tasks(view),
             Some(_) if !self.settings.is_classic => self.resolve_assignment(view),
             _ => {}
         }
@@ -256,6 +268,8 @@ impl Member {
         }
         let request = if self.settings.is_classic {
             self.poll_classic(timer, view)?
+        } else if self.settings.streams_identity.is_some() {
+            self.poll_streams(timer)?
         } else {
             self.poll_consumer(timer)?
         };
@@ -275,6 +289,8 @@ impl Member {
         let outcome = response.and_then(|response| match response {
             MemberResponse::Code(code) if self.is_leaving => self.check(code, None),
             MemberResponse::Consumer(response) if self.is_leaving => self.check(response.error_code, None),
+            MemberResponse::Streams(response) if self.is_leaving => self.check(response.error_code, None),
+            MemberResponse::Streams(response) => self.handle_streams_heartbeat(response, view),
             MemberResponse::Join(response) => self.handle_joined(now, response),
             MemberResponse::Sync(response) => self.handle_synced(now, response),
             MemberResponse::Code(code) => self.handle_heartbeat(code),
@@ -297,6 +313,7 @@ impl Member {
         tracing::info!(group = %self.group_id(), %error, "a membership request failed and will be retried");
         self.backoff.fail(now);
         self.consumer.sent = None;
+        self.streams.sent = None;
         if !self.handle_membership_error(&error) && !error.is_retriable() {
             self.error = Some(error);
         }

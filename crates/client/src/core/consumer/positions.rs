@@ -69,6 +69,8 @@ pub(crate) struct Cursor {
     pub(crate) reset_time: Option<i64>,
     pub(crate) end: i64,
     pub(crate) log_end: Option<i64>,
+    /// When a fetch last showed that `log_end` is current.
+    pub(crate) fetched_at: Option<MonoMs>,
     /// The ID of the request in flight. Responses to any other request are ignored.
     pub(crate) in_flight: Option<u64>,
     pub(crate) backoff: Backoff,
@@ -145,6 +147,7 @@ impl Positions {
             end: i64::MAX,
             reset_time: None,
             log_end: None,
+            fetched_at: None,
             in_flight: None,
             backoff: self.backoff.clone(),
             topic_id: Uuid::ZERO,

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use klamm_protocol::messages::streams_group_heartbeat::StreamsGroupHeartbeatRequest;
 use klamm_protocol::wire::WireStr;
 
 use super::assignor::Assignor;
@@ -27,6 +28,8 @@ pub(crate) struct ConsumerSettings {
     pub(crate) assignors: Vec<Assignor>,
     /// Replaces `assignors` in a classic group.
     pub(crate) custom_assignor: Option<Arc<dyn CustomAssignor>>,
+    /// Set in a streams group. It has the fields that the member sends when it joins.
+    pub(crate) streams_identity: Option<Box<StreamsGroupHeartbeatRequest>>,
     /// Whether a static member of a classic group leaves the group when it closes.
     pub(crate) static_member_leaves: bool,
     pub(crate) remote_assignor: Option<WireStr>,
@@ -106,6 +109,7 @@ impl ConsumerSettings {
             is_classic: protocol == "classic",
             assignors: values.list(strategy).filter_map(Assignor::from_name).collect(),
             custom_assignor: None,
+            streams_identity: None,
             static_member_leaves: false,
             remote_assignor: values.optional("group.remote.assignor").map(to_wire_str),
             poll_interval_ms_max: values.number("max.poll.interval.ms"),

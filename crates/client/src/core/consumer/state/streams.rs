@@ -1,9 +1,11 @@
 //! The operations that a stream processor needs because it tracks the offsets to commit by itself.
 
 use bytes::Bytes;
+use klamm_protocol::messages::streams_group_heartbeat::TaskOffset;
 
 use super::Core;
 use crate::core::consumer::chunk::OffsetAndEpoch;
+use crate::core::consumer::member::streams::TaskAssignment;
 use crate::core::consumer::positions::Stage;
 use crate::error::Error;
 use crate::partition::TopicPartition;
@@ -29,6 +31,18 @@ impl Core {
 
     pub(crate) fn assignment_user_data(&self) -> Bytes {
         self.member.custom.assignment_data.clone()
+    }
+
+    pub(crate) fn task_assignment(&self) -> TaskAssignment {
+        self.member.streams.assignment.clone()
+    }
+
+    pub(crate) fn release_tasks(&mut self, assignment: &TaskAssignment) {
+        self.member.release_tasks(assignment);
+    }
+
+    pub(crate) fn set_task_offsets(&mut self, offsets: Vec<TaskOffset>) {
+        self.member.task_offsets = offsets;
     }
 
     /// Discards a partition's position, and fetches the group's committed offset again. The new position is at

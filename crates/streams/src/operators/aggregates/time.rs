@@ -6,27 +6,16 @@ use crate::record::{Change, Headers, Record};
 use crate::state::Visibility;
 use crate::windows::TimeWindows;
 
-/// Adds the current record to each of its windows that is still open.
-pub(crate) fn aggregate(
+/// Adds the current record to each of its windows that ends after `close_time`.
+pub(super) fn add(
     cx: &mut NodeContext<'_>,
     windows: TimeWindows,
-    key: &[u8],
-    headers: &Headers,
+    close_time: i64,
+    (key, headers): (&[u8], &Headers),
     fold: Fold<'_>,
 ) -> Result<(), BoxError> {
     let timestamp = cx.timestamp;
-    let times = cx.times();
-    times.observed = times.observed.max(timestamp);
-    let observed = times.observed;
-    let close_time = observed - windows.grace_ms;
-    let store = cx.task.state.store_mut(cx.own_store());
-    store.time_max = observed;
-    let keys = store.keys;
-    // The windows that this record closes are emitted first. Its own windows may be so much later that the others
-    // expire, and it may fail.
-    if cx.node().emits_on_close {
-        emit_closed(cx, windows, close_time, headers)?;
-    }
+    let keys = cx.store(cx.own_store()).keys;
     for start in windows.starts(timestamp) {
         if windows.end_of(start) > close_time {
             cx.aggregate_row(keys.of_window(key, start, 0)?, headers.clone(), fold)?;
@@ -38,7 +27,7 @@ pub(crate) fn aggregate(
 }
 
 /// Emits the windows that end at or before `close_time` and have not been emitted yet, by start and then by key.
-fn emit_closed(
+pub(super) fn emit_closed(
     cx: &mut NodeContext<'_>,
     windows: TimeWindows,
     close_time: i64,

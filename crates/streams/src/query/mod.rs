@@ -1,0 +1,10 @@
+//! Reads the stores of a running instance.
+//!
+//! A store is only ever touched by its worker. A query is therefore sent to every worker, which runs it between two
+//! records. Only a global store is read directly.
+
+mod dispatch;
+mod handles;
+
+pub(crate) use self::dispatch::{Request, StoreQuery, decode_rows, task_metrics};
+pub use self::handles::{KeyValueQuery, SessionQuery, WindowQuery};

@@ -1,0 +1,75 @@
+//! A worker's part in a classic group: what it tells the leader, and what it does with the leader's assignment.
+
+use klamm_assignment::task::Role;
+use klamm_protocol::ordered::CollectOrdered;
+
+use super::interrupt::Interrupt;
+use super::slot::{Membership, Worker};
+use super::watch::lock;
+use crate::formats::membership::{Assignment, Details, Subscription};
+use crate::internal_topics::topology_hash;
+
+/// The least time from an assignment to the rebalance that a warm-up task asks for. It limits the rebalances if the
+/// task falls behind again each time.
+const HANDOVER_DELAY_MS: u64 = 3_000;
+
+impl Worker {
+    pub(super) async fn join(&mut self) -> Result<(), Interrupt> {
+        self.commit().await?;
+        self.membership = Membership::Joining { had_assignment: self.membership == Membership::Assigned };
+        self.publish_state();
+        if !self.refresh_layout().await? {
+            return Ok(());
+        }
+        let instance = &self.instance;
+        let group = &instance.settings.group;
+        let topology_hash = topology_hash(&instance.app);
+        // A static member that restarts with another endpoint or number of standbys needs a new assignment too.
+        let wishes = format!("{:?} {} {:?}", group.endpoint, group.standby_count, group.tags);
+        let seed = xxhash_rust::xxh3::xxh3_64_with_seed(wishes.as_bytes(), topology_hash);
+        self.joined_layout_hash = lock(&instance.layout).hash(seed);
+        let subscription = Subscription {
+            process_id: instance.process_id.clone(),
+            topology_hash,
+            layout_hash: self.joined_layout_hash,
+            tasks: self.task_ids(Role::Active),
+            offset_sums: self.offset_sums(),
+            details: Some(Details {
+                standbys: self.task_ids(Role::Standby),
+                warm_ups: self.task_ids(Role::Warmup),
+                endpoint: group.endpoint.clone(),
+                tags: group.tags.clone(),
+            }),
+        };
+        self.consumer.join(subscription.encode().into());
+        Ok(())
+    }
+
+    pub(super) fn handle_classic_assignment(&mut self) -> Result<(), Interrupt> {
+        // The coordinator may give a static member that has restarted its previous assignment, without a rebalance.
+        let assignment = Assignment::decode(&self.consumer.assignment_user_data());
+        let Some(assignment) = assignment.filter(|it| it.member_layout_hash == self.joined_layout_hash)
+        else {
+            self.consumer.request_rejoin();
+            self.consumer.assignment().iter().for_each(|partition| _ = self.consumer.pause(partition));
+            self.membership = Membership::Outside;
+            return Ok(());
+        };
+        self.membership = Membership::Assigned;
+        if assignment.must_rejoin {
+            self.consumer.request_rejoin();
+        }
+        if assignment.leader_topology_hash != topology_hash(&self.instance.app) {
+            tracing::warn!(
+                "this instance gets no tasks, because its topology uses other topics than that of the group's leader; \
+                 it will get some when all instances run the same topology"
+            );
+        }
+        *lock(&self.instance.hosts) = assignment.hosts;
+        self.timers.handover_at = Some(self.now_ms() + HANDOVER_DELAY_MS);
+        let standbys = assignment.standbys.into_iter().map(|id| (id, Role::Standby));
+        self.apply_assignment(
+            standbys.chain(assignment.warm_ups.into_iter().map(|id| (id, Role::Warmup))).collect_ordered(),
+        )
+    }
+}
