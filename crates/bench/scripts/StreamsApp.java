@@ -15,9 +15,11 @@ import org.apache.kafka.common.utils.Bytes;
 import org.apache.kafka.streams.KafkaStreams;
 import org.apache.kafka.streams.StreamsBuilder;
 import org.apache.kafka.streams.Topology;
+import org.apache.kafka.streams.kstream.JoinWindows;
 import org.apache.kafka.streams.kstream.KStream;
 import org.apache.kafka.streams.kstream.Materialized;
 import org.apache.kafka.streams.kstream.Produced;
+import org.apache.kafka.streams.kstream.StreamJoined;
 import org.apache.kafka.streams.kstream.TimeWindows;
 import org.apache.kafka.streams.kstream.WindowedSerdes;
 import org.apache.kafka.streams.processor.StateRestoreListener;
@@ -26,6 +28,8 @@ import org.apache.kafka.streams.state.KeyValueStore;
 public final class StreamsApp {
     /** The size and the grace period of the windows, as on the Rust side. */
     private static final Duration WINDOW = Duration.ofSeconds(60);
+    private static final Duration JOIN_WINDOW = Duration.ofSeconds(30);
+    private static final long CALL_MS = 10;
     /** How often progress is reported during a run, as on the Rust side. */
     private static final long REPORT_COUNT = 20;
 
@@ -69,6 +73,14 @@ public final class StreamsApp {
         Produced<String, Long> counts = Produced.with(Serdes.String(), Serdes.Long());
         switch (workload) {
             case "map" -> input.mapValues(value -> value.toUpperCase(Locale.ROOT)).to(output);
+            case "join" -> input
+                .join(
+                    builder.<String, String>stream(inputTopic + "-right"),
+                    (String left, String right) -> right.toUpperCase(Locale.ROOT),
+                    JoinWindows.ofTimeDifferenceWithNoGrace(JOIN_WINDOW),
+                    StreamJoined.as("store"))
+                .to(output);
+            case "calls" -> input.mapValues(value -> call(value)).to(output);
             case "count" -> input.groupByKey().count(Materialized.as("store")).toStream().to(output, counts);
             case "windowed-count" -> input.groupByKey()
                 .windowedBy(TimeWindows.ofSizeAndGrace(WINDOW, WINDOW))
@@ -88,6 +100,15 @@ public final class StreamsApp {
             default -> throw new IllegalArgumentException("unknown workload: " + workload);
         }
         return builder.build();
+    }
+
+    private static String call(String value) {
+        try {
+            Thread.sleep(CALL_MS);
+        } catch (InterruptedException interrupted) {
+            throw new IllegalStateException(interrupted);
+        }
+        return value.toUpperCase(Locale.ROOT);
     }
 
     private static long counter(byte[] row) {

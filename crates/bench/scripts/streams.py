@@ -19,6 +19,8 @@ about 5 GB of disk space, and Maven unless --class-path is given. The rows are:
    neither waits for a session timeout.
 5. Peak resident memory of a windowed count.
 6. Peak resident memory of a count whose state exceeds klamm.memory.bytes (Rust only).
+7. CPU time per pair of records in a join of two streams with exactly-once, as in row 1.
+8. Wall time per record of a map that waits 10 ms. Java's blocks, and Rust's runs 64 at a time.
 """
 
 import argparse
@@ -34,7 +36,7 @@ import threading
 import time
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
@@ -47,6 +49,8 @@ PARTITIONS = 4
 STEP_TIMEOUT_S = 300
 MIB = 1 << 20
 SIDES = ("java", "rust")
+# The stores of the workloads that write text. Each of the others writes counts, and has one store.
+TEXT_WORKLOADS = {"map": [], "calls": [], "join": ["store-this-join-store", "store-other-join-store"]}
 
 
 class BenchmarkError(Exception):
@@ -172,7 +176,7 @@ class Benchmark:
         output_of(*self.rust, "load", topic, records, keys, value_bytes, *flags)
 
     def summarize(self, job: Job) -> Summary:
-        flags = ["--text"] if job.workload == "map" else []
+        flags = ["--text"] if job.workload in TEXT_WORKLOADS else []
         output = output_of(*self.rust, "summarize", job.name, job.partitions, *flags)
         return Summary(*map(int, output.split()))
 
@@ -195,8 +199,8 @@ class Benchmark:
             properties += self.options.java_set
         with self.topic(name, partitions):
             yield Job(side, name, workload, input_topic, records, partitions, properties)
-        if workload != "map":
-            self.klamm("topic", "delete", f"{name}-store-changelog", "--yes")
+        for store in TEXT_WORKLOADS.get(workload, ["store"]):
+            self.klamm("topic", "delete", f"{name}-{store}-changelog", "--yes")
         shutil.rmtree(state, ignore_errors=True)
 
     def command(self, job: Job) -> list[object]:
@@ -211,10 +215,15 @@ class Benchmark:
         with start(*self.command(job)) as process:
             half = process.wait_for("processed", job.records // 2)
             end = process.wait_for("processed", job.records)
+            # The last results of a join need records of its other input, which are not counted.
+            deadline_s = time.monotonic() + STEP_TIMEOUT_S
+            while job.workload == "join" and time.monotonic() < deadline_s:
+                if self.summarize(job).records >= job.records:
+                    break
             peak_mib = process.close()
         summary = self.summarize(job)
         # The record cache merges updates, so only the final counts are the same in every run.
-        results = summary.records if job.workload == "map" else summary.count_sum
+        results = summary.records if job.workload in TEXT_WORKLOADS else summary.count_sum
         expect(f"the results of {job.name}", results, job.records)
         if keys is not None:
             expect(f"the keys of {job.name}", summary.keys, keys)
@@ -319,6 +328,39 @@ class Benchmark:
                         _, peak_mib, note = self.run_to_end(job, keys)
                     self.record(row, side, peak_mib, note)
 
+    def measure_join(self) -> None:
+        records = self.scaled(1_000_000)
+        row = Row(7, "join of two streams with exactly-once, CPU us a pair", 0.7)
+        properties = ["processing.guarantee=exactly_once_v2"]
+        end = f"--end-ms={int(time.time() * 1000)}"
+        with (
+            self.topic("join-input", PARTITIONS) as topic,
+            self.topic("join-input-right", PARTITIONS) as right,
+        ):
+            for side_topic in (topic, right):
+                self.load(side_topic, records, records, 100, end)
+            for side in self.turns(2):
+                with self.job(side, "join", topic, records, properties=properties) as job:
+                    cpu_us, _, note = self.run_to_end(job, None)
+                self.record(row, side, cpu_us, note)
+
+    def measure_calls(self) -> None:
+        row = Row(8, "map with calls of 10 ms, ms a record", 0.05)
+        for side in self.turns(1):
+            records = self.scaled(2_000 if side == "java" else 60_000)
+            with (
+                self.topic(f"calls-input-{self.job_count}", 1) as topic,
+                self.job(side, "calls", topic, records, 1) as job,
+            ):
+                self.load(topic, records, records, 100)
+                with start(*self.command(job)) as process:
+                    half = process.wait_for("processed", records // 2)
+                    end = process.wait_for("processed", records)
+                    process.close()
+                expect(f"the results of {job.name}", self.summarize(job).records, records)
+            elapsed_ms = (end.wall_s - half.wall_s) * 1000
+            self.record(row, side, elapsed_ms / (records // 2), f"{records:,} records")
+
     def print_table(self) -> None:
         print("| Row | Runs | Java | Rust | Ratio | At most | Met |")
         print("|---|---:|---:|---:|---:|---:|---|")
@@ -327,7 +369,7 @@ class Benchmark:
             ratio = rust / java if java and rust else None
             judged = rust if row.number == 6 else ratio
             verdict = "-" if judged is None else "yes" if judged <= row.target else "no"
-            figures = " | ".join("-" if it is None else f"{it:.2f}" for it in (java, rust, ratio))
+            figures = " | ".join("-" if it is None else f"{it:.3g}" for it in (java, rust, ratio))
             runs = max(map(len, samples.values()))
             print(f"| {row.number}. {row.label} | {runs} | {figures} | {row.target} | {verdict} |")
 
@@ -426,7 +468,7 @@ def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    all_rows = range(1, 7)
+    all_rows = range(1, 9)
     add = parser.add_argument
     add("klamm", type=Path, help="the broker's binary")
     add("streams_app", type=Path, help="the Rust application's binary")
@@ -434,6 +476,7 @@ def parse_options() -> argparse.Namespace:
     add("--quick", action="store_true", help="check the setup with a twentieth of the data")
     add("--rounds", type=int, help="how often each side runs (default: 1 to 3, by row)")
     add("--only", choices=SIDES, help="run only one side, for example to profile it")
+    add("--bootstrap", help="use the broker at this address instead of starting Klamm")
     add("--class-path", help="the jars of Kafka Streams (default: download them with Maven)")
     add("--java-set", action="append", default=[], metavar="KEY=VALUE", help="a property for Java")
     add("--directory", type=Path, help="where to create the temporary directory for all data")
@@ -447,7 +490,9 @@ def main() -> None:
     options = parse_options()
     with (
         tempfile.TemporaryDirectory(prefix="klamm-streams-", dir=options.directory) as name,
-        start_broker(options.klamm, Path(name)) as address,
+        nullcontext(options.bootstrap)
+        if options.bootstrap
+        else start_broker(options.klamm, Path(name)) as address,
     ):
         benchmark = Benchmark(options, Path(name), address)
         for rows, measure in [
@@ -456,6 +501,8 @@ def main() -> None:
             ({3, 4}, benchmark.measure_restore),
             ({5}, benchmark.measure_windows),
             ({6}, benchmark.measure_budget),
+            ({7}, benchmark.measure_join),
+            ({8}, benchmark.measure_calls),
         ]:
             if rows.intersection(options.rows):
                 measure()

@@ -26,6 +26,8 @@ use crate::error::Error;
 use crate::parallel::Retry;
 use crate::partition::{CommittedOffset, Offsets, TopicPartition};
 use crate::producer::Producer;
+#[cfg(feature = "schema-registry")]
+pub use crate::schema_registry::transport::{RegistryRequest, RegistryResponse, RegistryTransport};
 use crate::transaction::TransactionalProducer;
 
 /// Access to the properties and the runtime of a [`Bootstrap`].

@@ -1,6 +1,8 @@
 //! Runs the word count example of `klamm-streams` as a process, and kills it. librdkafka writes its input and checks
 //! its output.
 
+mod moving;
+
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};

@@ -24,8 +24,19 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let context = [number(1_500), number(3), text("in"), count(0), count(1), text("name"), count(-1)];
     let buffered = [context.concat(), text("prior"), count(-2), text("new"), number(10_000)];
     let regrouped = b"\x06newold\x02".to_vec();
-    let seeds =
-        vec![commit_metadata, subscription.concat(), checkpoint.concat(), buffered.concat(), regrouped];
+    let hash = vec![7; 16];
+    let seeds = vec![
+        commit_metadata,
+        [vec![2], subscription[1..].concat(), count(0), count(0), text("host:80"), count(1), text("zone"), text("a")].concat(),
+        subscription.concat(),
+        checkpoint.concat(),
+        buffered.concat(),
+        regrouped,
+        [vec![1, 2], hash.clone(), b"primary".to_vec(), count(3)].concat(),
+        [vec![0], hash, b"value".to_vec()].concat(),
+        [vec![1], count(2), text("\x01left"), text("\x01")].concat(),
+        [vec![0], number(1_000), b"key".to_vec(), count(1)].concat(),
+    ];
     assert!(seeds.iter().all(|seed| klamm_streams::fuzzing::decode_all_formats(seed) > 0));
     seeds
 }

@@ -36,6 +36,11 @@ mod worker;
 #[doc = include_str!("../PROPERTIES.md")]
 pub mod properties {}
 
+/// Runs the examples of the manual's guide as tests.
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/streams-from-java.md")]
+mod guide {}
+
 pub use bytes::Bytes;
 pub use klamm_client::{self as client, Bootstrap, Json, Properties, TopicPartition};
 

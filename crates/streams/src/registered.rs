@@ -22,6 +22,9 @@ pub trait HasSchema: Serialize + DeserializeOwned + Payload {
 /// A record is read with the schema that it was written with. The type's own schema is registered for each topic that
 /// it is written to, including the internal ones. [`klamm_client::schema_registry`] describes how types are mapped.
 ///
+/// In a test, the URL `mock://` gives the driver a registry of its own in memory. It supports schemas without
+/// references.
+///
 /// The encoding includes the id of the schema. A key whose schema has changed is therefore a different key.
 ///
 /// If the registry stays unavailable for about 40 seconds, or refuses the schema, the instance stops. No handler can

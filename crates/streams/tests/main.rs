@@ -1,10 +1,16 @@
 //! The integration tests of klamm-streams.
 #![allow(clippy::disallowed_methods, reason = "tokio's clock is also the simulation's clock")]
 
+mod calls;
 mod cluster;
 mod driver;
 mod failures;
 mod java;
+mod models;
+mod quiet;
+#[cfg(feature = "schema-registry")]
+mod registry;
+mod scaling;
 mod simulation;
 mod support;
 mod topologies;

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use klamm_client::{OwnedRecord, Producer, Record};
-use klamm_streams::{StreamsBuilder, Suppressed, TimeWindows, Topology};
+use klamm_streams::{Calls, StreamsBuilder, Suppressed, TimeWindows, Topology};
 use klamm_testing::Cluster;
 
 use crate::support::*;
@@ -16,13 +16,31 @@ const WINDOW_MS: i64 = 1_000;
 /// The difference between the timestamps of consecutive input records.
 const STEP_MS: i64 = 10;
 const PROPERTIES: &str = "session.timeout.ms=6000 heartbeat.interval.ms=500 transaction.timeout.ms=4000 \
-                          max.poll.interval.ms=20000 request.timeout.ms=5000 state.cleanup.delay.ms=30000";
+                          max.poll.interval.ms=20000 request.timeout.ms=5000 state.cleanup.delay.ms=30000 \
+                          acceptable.recovery.lag=4";
+
+/// Returns a cluster and the properties of its applications. The seed selects the protocol and the standbys.
+fn group_for(seed: u64) -> (klamm_testing::Builder, String) {
+    let standby_count = (seed / 4 + 1) % 2;
+    let protocol = if seed % 4 < 2 { "classic" } else { "streams" };
+    let cluster = Cluster::builder()
+        .set("group.streams.num.standby.replicas", standby_count)
+        .set("group.streams.min.session.timeout.ms", 6_000)
+        .set("group.streams.session.timeout.ms", 6_000)
+        .set("group.streams.min.heartbeat.interval.ms", 500)
+        .set("group.streams.heartbeat.interval.ms", 500);
+    (cluster, format!("group.protocol={protocol} num.standby.replicas={standby_count}"))
+}
 
 /// Returns a topology in which a lost or repeated record shows in several ways. The input values are 0, 1, 2 and so on.
 fn topology() -> Topology {
     let builder = StreamsBuilder::new();
     let input = builder.stream::<i64, i64>("in");
-    input.to("copies");
+    let call = async |number: i64| {
+        sleep(ms(number as u64 % 7)).await;
+        Ok(number)
+    };
+    input.map_values_async(Calls::at_most(8).timeout(ms(3_000)).ignoring_keys(), call).to("copies");
     let sums =
         input.group_by(|_, number| number % GROUP_COUNT).reduce(|sum, number| sum + number).stored("sums");
     sums.group_by(|_, sum| (0_i64, *sum))
@@ -120,6 +138,11 @@ async fn check_stores_equal_changelogs(cluster: &Cluster, instances: &[Instance]
         }
         rows.sort_unstable();
         assert_eq!(rows, Vec::from_iter(table(cluster, &format!("app-{store}-changelog")).await), "{store}");
+        for instance in instances {
+            let copies = instance.key_value_store::<i64, i64>(store).unwrap().including_stale();
+            let copies = copies.range(.., usize::MAX).await.unwrap();
+            assert!(copies.iter().all(|row| rows.contains(row)), "a standby of {store} has {copies:?}");
+        }
     }
 }
 
@@ -191,14 +214,17 @@ async fn run_with_faults(
 #[test]
 fn each_input_counts_once_whatever_fails() {
     log_if_requested();
-    for seed in seeds(6) {
+    for seed in seeds(8) {
+        let (cluster, group) = group_for(seed);
         let broker_count = if seed % 3 == 2 { 3 } else { 1 };
-        let cluster = Cluster::builder().brokers(broker_count as i32);
+        let cluster = cluster.brokers(broker_count as i32);
         cluster.set("transaction.abort.timed.out.transaction.cleanup.interval.ms", 500).simulate(
             seed,
             async |cluster| {
-                let workers =
-                    format!("processing.guarantee=exactly_once_v2 num.stream.threads={}", 1 + seed % 2);
+                let workers = format!(
+                    "processing.guarantee=exactly_once_v2 num.stream.threads={} {group}",
+                    1 + seed % 2
+                );
                 let applications =
                     [(); 3].map(|()| Application::new(&cluster, topology()).with(PROPERTIES).with(&workers));
                 let (input, instances) = run_with_faults(&cluster, &applications, broker_count).await;
@@ -212,9 +238,14 @@ fn each_input_counts_once_whatever_fails() {
 fn at_least_once_loses_nothing_whatever_fails() {
     log_if_requested();
     for seed in seeds(2) {
-        Cluster::builder().simulate(seed, async |cluster| {
-            let application =
-                || Application::new(&cluster, topology()).with(PROPERTIES).with("commit.interval.ms=500");
+        let (cluster, group) = group_for(2 * seed);
+        cluster.simulate(seed, async |cluster| {
+            let application = || {
+                Application::new(&cluster, topology())
+                    .with(PROPERTIES)
+                    .with("commit.interval.ms=500")
+                    .with(&group)
+            };
             let applications = [(); 3].map(|()| application());
             let (input, instances) = run_with_faults(&cluster, &applications, 1).await;
             until("every record", async || {

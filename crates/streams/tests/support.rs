@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use klamm_client::runtime::{BoxFuture, MonoMs, Runtime, SocketBuffers, Stream, WallMs};
 use klamm_client::{Bootstrap, Consumer, Event, NewTopic, OwnedRecord, Position, Producer, Record};
-use klamm_streams::{Error, Streams, StreamsBuilder, StreamsConnector, Topology};
+use klamm_streams::{Error, RestoreProgress, Streams, StreamsBuilder, StreamsConnector, Topology};
 use klamm_testing::Cluster;
 use tempfile::TempDir;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -26,13 +26,20 @@ pub struct Application {
     pub topology: Topology,
     pub directory: TempDir,
     properties: Vec<(String, String)>,
+    restore_listener: Arc<dyn Fn(&RestoreProgress<'_>) + Send + Sync>,
 }
 
 impl Application {
     pub fn new(cluster: &Cluster, topology: Topology) -> Self {
         // The engines flush for real, which is much faster in memory.
         let directory = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
-        Self { cluster: cluster.clone(), topology, directory, properties: Vec::new() }
+        Self {
+            cluster: cluster.clone(),
+            topology,
+            directory,
+            properties: Vec::new(),
+            restore_listener: Arc::new(|_| {}),
+        }
     }
 
     /// Adds `properties`, which are `key=value` pairs separated by spaces.
@@ -42,8 +49,14 @@ impl Application {
         self
     }
 
+    pub fn on_restore(self, listener: impl Fn(&RestoreProgress<'_>) + Send + Sync + 'static) -> Self {
+        Self { restore_listener: Arc::new(listener), ..self }
+    }
+
     pub fn builder(&self, bootstrap: Bootstrap) -> StreamsConnector {
+        let listener = self.restore_listener.clone();
         let builder = Streams::builder(bootstrap, "app", self.topology.clone())
+            .on_restore(move |progress| listener(progress))
             .set("state.dir", self.directory.path().display());
         self.properties.iter().fold(builder, |builder, (key, value)| builder.set(key, value))
     }

@@ -68,7 +68,7 @@ fn wrong_stores_are_refused() {
     assert_refused("recent: a window store needs a retention", |b| {
         _ = b.window_store::<String, String>("recent".into())
     });
-    assert_refused("only a window store has a retention", |b| {
+    assert_refused("only a window store or a session store has a retention", |b| {
         input(b).group_by_key().count().stored(Stored::named("s").retention(Duration::from_secs(1)));
     });
 }
@@ -79,7 +79,10 @@ fn wrong_windows_are_refused() {
     let count = |windows| {
         move |b: &StreamsBuilder| _ = input(b).group_by_key().windowed_by(windows).count().named("c")
     };
-    assert_refused("c: the window size must be at least 1 ms", count(TimeWindows::of(Duration::ZERO)));
+    assert_refused(
+        "0000000001: the window size must be at least 1 ms",
+        count(TimeWindows::of(Duration::ZERO)),
+    );
     assert_refused("at most their size of 60000 ms", count(TimeWindows::of(minute).advance_by(2 * minute)));
     assert_refused("at least 1 ms", count(TimeWindows::of(minute).advance_by(Duration::ZERO)));
     assert_refused(

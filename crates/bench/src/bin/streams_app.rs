@@ -13,11 +13,15 @@ use bytes::Bytes;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use klamm_client::{Admin, Consumer, Event, Position, Producer, Record, TopicPartition};
 use klamm_log::disk::SeededRng;
-use klamm_streams::{Streams, StreamsBuilder, TimeWindows, Topology};
+use klamm_streams::{Calls, JoinWindows, Streams, StreamsBuilder, TimeWindows, Topology};
 
 /// The size and the grace period of the windows. The input spans ten windows, so most of them close during a run.
 const WINDOW: Duration = Duration::from_secs(60);
 const INPUT_SPAN_MS: u64 = 600_000;
+/// How far apart joined records may be.
+const JOIN_WINDOW: Duration = Duration::from_secs(30);
+/// The duration of a simulated call to a service.
+const CALL: Duration = Duration::from_millis(10);
 /// How often progress is reported during a run. The script expects a report at exactly half of the records.
 const REPORT_COUNT: u64 = 20;
 /// A prime above any number of keys. Multiplying by it visits every key once, in a scattered order.
@@ -73,6 +77,10 @@ enum Workload {
     WindowedCount,
     /// Increment the counter in the first eight bytes of each key's row, and write that counter.
     Rows,
+    /// Join the input with the topic `INPUT-right`, and write the right value in uppercase.
+    Join,
+    /// Like `map`, with a call of 10 ms for each record. Java's calls block, and Rust makes 64 at a time.
+    Calls,
 }
 
 #[derive(Args)]
@@ -85,6 +93,9 @@ struct Load {
     /// Begin each value with a counter of 1, as a row of the `rows` workload.
     #[arg(long)]
     rows: bool,
+    /// The time at which the input ends, in milliseconds since the Unix epoch. The default is now.
+    #[arg(long)]
+    end_ms: Option<u64>,
 }
 
 #[tokio::main]
@@ -113,6 +124,18 @@ fn topology(run: &Run) -> Result<Topology> {
     match run.workload {
         Workload::Map => {
             input.map_values(|value| value.to_uppercase()).to(&run.output);
+        }
+        Workload::Join => {
+            let right = builder.stream::<String, String>(format!("{}-right", run.input));
+            let joined = input.join_stream(&right, JoinWindows::within(JOIN_WINDOW), |_, right| right.to_uppercase());
+            joined.stored("store").to(&run.output);
+        }
+        Workload::Calls => {
+            let call = async |value: String| {
+                tokio::time::sleep(CALL).await;
+                Ok(value.to_uppercase())
+            };
+            input.map_values_async(Calls::at_most(64), call).to(&run.output);
         }
         Workload::Count => {
             input.group_by_key().count().stored("store").to_stream().to(&run.output);
@@ -169,7 +192,7 @@ async fn load(bootstrap: &str, load: Load) -> Result<()> {
     // This is the batch size of a producer that is tuned for throughput.
     let builder = Producer::builder(bootstrap).set("batch.size", 65_536).set("linger.ms", 100);
     let producer = builder.connect().await?;
-    let start_ms = SystemTime::UNIX_EPOCH.elapsed()?.as_millis() as u64 - INPUT_SPAN_MS;
+    let start_ms = load.end_ms.unwrap_or(SystemTime::UNIX_EPOCH.elapsed()?.as_millis() as u64) - INPUT_SPAN_MS;
     let mut random = SeededRng::new(0);
     let mut value = vec![0; load.value_bytes];
     for index in 0..load.records {

@@ -149,7 +149,7 @@ impl SchemaRegistry {
 
     /// Creates a client that sends its requests through `transport`. This method is not covered by semantic
     /// versioning.
-    #[cfg(feature = "wire")]
+    #[cfg(any(feature = "wire", feature = "streams"))]
     #[must_use]
     pub fn with_transport(transport: Arc<dyn super::transport::RegistryTransport>) -> Self {
         Self::from_servers(Servers::with_transport(transport))

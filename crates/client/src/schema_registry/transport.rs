@@ -94,7 +94,7 @@ impl Servers {
         Ok(Self { all, last_good_index: 0.into(), timeout_ms: timeout_ms.filter(|ms| *ms > 0) })
     }
 
-    #[cfg(feature = "wire")]
+    #[cfg(any(feature = "wire", feature = "streams"))]
     pub(super) fn with_transport(transport: Arc<dyn RegistryTransport>) -> Self {
         Self {
             all: vec![Server { transport, authorization: None }],

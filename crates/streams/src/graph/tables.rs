@@ -112,14 +112,24 @@ impl<'a> NodeContext<'a> {
         key: StoreKey,
         value: Option<&[u8]>,
     ) -> Result<(), BoxError> {
+        self.write_row_with_headers(id, key, value, &Headers::default())
+    }
+
+    /// Like [`write_row`](Self::write_row), for the stores whose changelog records keep their headers in Java.
+    pub(crate) fn write_row_with_headers(
+        &mut self,
+        id: StoreId,
+        key: StoreKey,
+        value: Option<&[u8]>,
+        headers: &Headers,
+    ) -> Result<(), BoxError> {
         if let StoreKind::Versioned { .. } = self.store(id).definition.kind {
             return self.write_version(id, key, value, self.timestamp).map(drop);
         }
-        self.check_row_size(id, &key, value)?;
+        self.check_logged_size(id, key.size_bytes() + value.map_or(0, <[u8]>::len) + headers.size_bytes())?;
         self.count_if_expired(id, &key);
-        let row = value.map(|value| Row::new(self.timestamp, value));
-        self.log(id, &key, row.as_ref());
-        self.task.state.store_mut(id).put(key, row);
+        self.send_to_changelog(id, &key, value, Some(self.timestamp), headers);
+        self.task.state.store_mut(id).put(key, value.map(|value| Row::new(self.timestamp, value)));
         Ok(())
     }
 
@@ -157,12 +167,15 @@ impl<'a> NodeContext<'a> {
         key: &StoreKey,
         value: Option<&[u8]>,
     ) -> Result<(), BoxError> {
+        self.check_logged_size(id, key.size_bytes() + value.map_or(0, <[u8]>::len) + VERSION_HEADER_BYTES)
+    }
+
+    fn check_logged_size(&mut self, id: StoreId, content_bytes: usize) -> Result<(), BoxError> {
         self.task.has_written = true;
         self.task.store_counts.entry(id).or_default().writes += 1;
         if !self.store(id).definition.writes_changelog() {
             return Ok(());
         }
-        let content_bytes = key.size_bytes() + value.map_or(0, <[u8]>::len) + VERSION_HEADER_BYTES;
         self.check_size(&self.app.changelogs[id], OutputRecord::size_bytes_with(content_bytes))
     }
 
@@ -203,7 +216,7 @@ impl<'a> NodeContext<'a> {
         self.run_as(self.node_id, &mut |cx| record.take().map_or(Ok(()), |record| emitter(record, cx)));
     }
 
-    fn is_cached(&self, id: StoreId) -> bool {
+    pub(crate) fn is_cached(&self, id: StoreId) -> bool {
         self.app.limits.is_cache_enabled && self.store(id).definition.is_cached
     }
 

@@ -188,7 +188,7 @@ pub(crate) fn receiver() -> Operator {
                 subscription.instruction,
                 Instruction::SubscribeAndRespond | Instruction::SubscribeAndRespondIfFound
             );
-            cx.write_row(id, key, is_kept.then_some(&record.value))?;
+            cx.write_row_with_headers(id, key, is_kept.then_some(&record.value), &record.headers)?;
         }
         cx.forward(record);
         Ok(())

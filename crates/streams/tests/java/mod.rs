@@ -8,11 +8,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use base64::Engine;
-use klamm_client::NewTopic;
 use klamm_client::admin::{ConfigKind, ConfigResource, ConfigSource};
+use klamm_client::streams::StreamsConsumer;
+use klamm_client::{Bootstrap, Event, NewTopic};
+use klamm_protocol::messages::streams_group_heartbeat as wire;
 use klamm_streams::testing::{TestDriver, TestDriverBuilder};
 use klamm_streams::{Properties, Topology};
 use klamm_testing::Cluster;
+use serde_json::Value;
 
 use self::recording::{Action, Bytes, Run, Step, Written};
 use crate::support::Application;
@@ -95,6 +98,24 @@ fn comparable(mut topics: BTreeMap<String, Vec<Written>>, run: &Run) -> BTreeMap
     topics
 }
 
+/// Removes the writes that a versioned store has rejected. Java logs them all the same.
+fn without_expired_versions(
+    mut topics: BTreeMap<String, Vec<Written>>,
+    store_times: &mut BTreeMap<String, i64>,
+) -> BTreeMap<String, Vec<Written>> {
+    for name in ["app-history-changelog", "app-left-changelog", "app-right-changelog"] {
+        let time = store_times.entry(name.to_owned()).or_default();
+        topics.get_mut(name).into_iter().for_each(|records| {
+            records.retain(|record| {
+                *time = record.timestamp.unwrap().max(*time);
+                record.timestamp.unwrap() >= *time - 20_000
+            });
+        });
+    }
+    topics.retain(|_, records| !records.is_empty());
+    topics
+}
+
 /// Removes the prior and the old value from the changelog record of a suppression.
 fn without_old_values(value: &[u8]) -> Vec<u8> {
     let number = |at: usize| i32::from_be_bytes(value[at..at + 4].try_into().unwrap()).max(0) as usize;
@@ -106,8 +127,10 @@ fn without_old_values(value: &[u8]) -> Vec<u8> {
 
 /// Replays every run, calling `after_step` with each step's number.
 fn replay(is_included: impl Fn(&Run) -> bool, after_step: impl Fn(&mut TestDriver, usize)) {
+    // Java's cache still returns sessions that its store has expired, so its result depends on the size of the cache.
+    let is_defined = |run: &Run| !(run.is_cached() && run.name.contains("session"));
     let mut differences = BTreeMap::new();
-    for (run, topology) in runs().iter().filter(|(run, _)| is_included(run)) {
+    for (run, topology) in runs().iter().filter(|(run, _)| is_defined(run) && is_included(run)) {
         if let Err(difference) = replay_run(run, topology, &after_step) {
             let about = format!("{}, seed {}, {}", run.name, run.header["seed"], run.header["config"]);
             differences.entry(run.name.clone()).or_insert(format!("{about}: {difference}"));
@@ -122,11 +145,13 @@ fn replay_run(
     after_step: impl Fn(&mut TestDriver, usize),
 ) -> Result<(), String> {
     let mut driver = builder(run, topology).build().unwrap();
+    let mut store_times = BTreeMap::new();
     for (number, step) in run.steps.iter().enumerate() {
         perform(&mut driver, step);
         after_step(&mut driver, number);
         let written = comparable(take_written(&mut driver, run), run);
-        compare(&format!("step {number}"), written, comparable(step.written.clone(), run))?;
+        let expected = without_expired_versions(step.written.clone(), &mut store_times);
+        compare(&format!("step {number}"), written, comparable(expected, run))?;
     }
     compare("dropped records", Some(driver.dropped_records()), run.end["dropped"].as_u64())?;
     for (partition, committed) in driver.committed_offsets() {
@@ -222,18 +247,24 @@ fn caching_and_losing_uncommitted_work_change_no_final_table() {
 }
 
 #[test]
-fn internal_topics_have_javas_names_and_settings() {
+fn internal_topics_and_heartbeats_equal_javas() {
     let runs =
         BTreeMap::from_iter(runs().into_iter().map(|(run, topology)| (run.name.clone(), (run, topology))));
     Cluster::builder().simulate(1, async |cluster| {
         let admin = cluster.admin();
-        for (run, topology) in runs.values() {
+        // Java cannot describe the topology of this cogroup.
+        for (run, topology) in runs.values().filter(|(run, _)| run.name != "cogroup") {
             let inputs = run.header["inputs"].as_array().unwrap().iter();
             _ = admin
                 .create_topics(inputs.map(|name| NewTopic::new(name.as_str().unwrap()).partitions(2)))
                 .await
                 .unwrap();
-            drop(Application::new(&cluster, topology.clone()).start().await);
+            let application = Application::new(&cluster, topology.clone()).with("group.protocol=streams");
+            let instance = application.start().await;
+            instance.running().await.unwrap();
+            join_as_java(&cluster, run).await;
+            instance.close().await.unwrap();
+            admin.delete_groups(["app"]).await.unwrap().all().unwrap();
 
             let mut expected = BTreeMap::new();
             for subtopology in run.header["heartbeat"].as_array().unwrap() {
@@ -246,6 +277,8 @@ fn internal_topics_have_javas_names_and_settings() {
                     );
                 }
             }
+            // An optimized table has its own topic as its changelog.
+            expected.remove("table");
             let mut created = BTreeMap::new();
             for (name, topic) in
                 admin.list_topics().await.unwrap().into_iter().filter(|(name, _)| name.starts_with("app-"))
@@ -266,4 +299,49 @@ fn internal_topics_have_javas_names_and_settings() {
             admin.delete_topics(created.keys()).await.unwrap().all().unwrap();
         }
     });
+}
+
+/// Joins the application's streams group with the topology of Java's heartbeat, which must equal the group's.
+async fn join_as_java(cluster: &Cluster, run: &Run) {
+    fn list<T>(items: &Value, convert: impl Fn(&Value) -> T) -> Vec<T> {
+        items.as_array().unwrap().iter().map(convert).collect()
+    }
+    let text = |text: &Value| text.as_str().unwrap().to_owned().into();
+    let index = |index: &Value| index.as_i64().unwrap() as i16;
+    let topic = |topic: &Value| wire::TopicInfo {
+        name: text(&topic["name"]),
+        partitions: index(&topic["partitions"]).into(),
+        replication_factor: index(&topic["replication_factor"]),
+        topic_configs: Vec::from_iter(
+            topic["configs"]
+                .as_object()
+                .unwrap()
+                .iter()
+                .map(|(key, value)| wire::KeyValue { key: key.clone().into(), value: text(value) }),
+        ),
+    };
+    let subtopologies = list(&run.header["heartbeat"], |it| wire::Subtopology {
+        subtopology_id: text(&it["id"]),
+        source_topics: list(&it["source_topics"], text),
+        source_topic_regex: Vec::new(),
+        state_changelog_topics: list(&it["state_changelog_topics"], topic),
+        repartition_sink_topics: list(&it["repartition_sink_topics"], text),
+        repartition_source_topics: list(&it["repartition_source_topics"], topic),
+        copartition_groups: list(&it["copartition_groups"], |group| wire::CopartitionGroup {
+            source_topics: list(&group["source_topics"], index),
+            source_topic_regex: Vec::new(),
+            repartition_source_topics: list(&group["repartition_source_topics"], index),
+        }),
+    });
+    let identity = wire::StreamsGroupHeartbeatRequest {
+        topology: Some(wire::Topology { epoch: 0, subtopologies }),
+        process_id: Some("java".into()),
+        ..Default::default()
+    };
+    let bootstrap = Bootstrap::from(cluster).set("group.id", "app");
+    let mut consumer = StreamsConsumer::connect_to_streams_group(bootstrap, identity).await.unwrap();
+    consumer.subscribe(list(&run.header["inputs"], |name| name.as_str().unwrap().to_owned())).unwrap();
+    let event = consumer.next().await;
+    assert!(matches!(event, Ok(Some(Event::Assigned(_)))), "{}: {event:?}", run.name);
+    consumer.close().await.unwrap();
 }

@@ -40,11 +40,13 @@ pub(super) fn add(
     let value = fold(&Vec::from_iter(touched.iter().map(|(_, row)| row.value())))?;
     cx.check_row_size(id, &merged, value.as_deref())?;
 
+    // As in Java, the updates of sessions have headers only if they pass the record cache.
+    let headers = if cx.is_cached(id) { headers.clone() } else { Headers::default() };
     // As in Java, only a session that is a single point in time is replaced without a tombstone.
     let replaced = touched.pop_if(|_| start == end).map(|(_, row)| row);
     for (session, row) in touched {
         cx.write_own_row(session, Some(row), None, timestamp, headers.clone())?;
     }
     indexed::note_window(cx, end);
-    cx.write_own_row(merged, replaced, value.as_deref(), timestamp, headers.clone())
+    cx.write_own_row(merged, replaced, value.as_deref(), timestamp, headers)
 }

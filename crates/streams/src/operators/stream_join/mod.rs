@@ -47,8 +47,9 @@ pub(crate) fn forward_and_store(cx: &mut NodeContext<'_>, record: Encoded) -> Re
     let key =
         record.key.as_ref().map(|key| cx.store(id).next_window_key(key, record.timestamp)).transpose()?;
     let value = record.value.clone();
+    let headers = record.headers.clone();
     cx.forward(record);
-    key.map_or(Ok(()), |key| cx.write_row(id, key, value.as_deref()))
+    key.map_or(Ok(()), |key| cx.write_row_with_headers(id, key, value.as_deref(), &headers))
 }
 
 impl StreamJoin {

@@ -2,6 +2,8 @@
 //!
 //! Encoding is synchronous, so a worker waits for the registry when it first meets a schema or a topic.
 
+mod mock;
+
 use std::any::TypeId;
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -11,6 +13,7 @@ use klamm_client::Properties;
 use klamm_client::schema_registry::{RegistryError, SchemaRegistry, Serializer, SerializerBuilder};
 use klamm_schema::{Schema, SchemaId};
 
+use self::mock::MockRegistry;
 use crate::background::BackgroundRuntime;
 
 pub(crate) const URL_KEY: &str = "schema.registry.url";
@@ -30,8 +33,13 @@ pub(crate) struct Registry {
 
 impl Registry {
     pub(crate) fn new(url: &str, properties: &Properties) -> Result<Self, RegistryError> {
+        let client = if url.starts_with("mock://") {
+            SchemaRegistry::with_transport(Arc::new(MockRegistry::default()))
+        } else {
+            SchemaRegistry::with_properties(url, properties)?
+        };
         Ok(Self {
-            client: SchemaRegistry::with_properties(url, properties)?,
+            client,
             runtime: BackgroundRuntime::default(),
             schemas: RwLock::default(),
             serializers: RwLock::default(),

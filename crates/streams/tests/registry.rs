@@ -1,0 +1,62 @@
+//! Tests keys and values whose schemas are in a registry.
+
+use klamm_client::schema_registry::SerializerBuilder;
+use klamm_streams::testing::TestDriver;
+use klamm_streams::*;
+use serde::{Deserialize, Serialize};
+
+use crate::support::topology;
+
+/// `FORMAT` selects Avro, JSON Schema or Protobuf.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct Amount<const FORMAT: u8> {
+    cents: i64,
+}
+
+impl<const FORMAT: u8> HasSchema for Amount<FORMAT> {
+    fn schema(serializer: SerializerBuilder) -> SerializerBuilder {
+        match FORMAT {
+            0 => serializer
+                .avro(r#"{"type": "record", "name": "A", "fields": [{"name": "cents", "type": "long"}]}"#),
+            1 => {
+                serializer.json_schema(r#"{"type": "object", "properties": {"cents": {"type": "integer"}}}"#)
+            }
+            _ => serializer.protobuf(r#"syntax = "proto3"; message A { int64 cents = 1; }"#),
+        }
+    }
+}
+
+fn summing() -> Topology {
+    topology(|b| {
+        let sums = b.stream::<String, Registered<Amount<0>>>("in").group_by_key().aggregate(
+            || Registered(Amount::<1> { cents: 0 }),
+            |_, amount, sum| Registered(Amount { cents: sum.0.cents + amount.0.cents }),
+        );
+        sums.map_values(|sum| Registered(Amount::<2> { cents: sum.0.cents })).to_stream().to("out");
+    })
+}
+
+#[test]
+fn all_three_formats_pass_through_topics_and_stores() {
+    let builder = TestDriver::builder(&summing()).set("schema.registry.url", "mock://");
+    let mut driver = builder.set("deserialization.exception.handler", "continue").build().unwrap();
+    driver.input("in").send("a", Registered(Amount::<0> { cents: 2 })).unwrap();
+    driver.crash().unwrap();
+    // The second record has an unknown schema id, and the third has none.
+    for value in [&b"\0\0\0\0\x01\x06"[..], b"\0\0\0\0\x63\x06", b"text"] {
+        driver.input("in").send("a", value.to_vec()).unwrap();
+    }
+    assert_eq!(
+        driver.values::<Vec<u8>>("out").unwrap(),
+        [b"\0\0\0\0\x03\0\x08\x02", b"\0\0\0\0\x03\0\x08\x05"]
+    );
+    assert_eq!(driver.dropped_records(), 2);
+}
+
+#[test]
+fn no_handler_skips_records_because_the_registry_is_not_configured() {
+    let mut driver =
+        TestDriver::builder(&summing()).set("deserialization.exception.handler", "continue").build().unwrap();
+    let error = driver.input("in").send("a", b"\0\0\0\0\x01\x06".to_vec()).unwrap_err().to_string();
+    assert!(error.ends_with("a Registered type needs the property schema.registry.url"), "{error}");
+}
