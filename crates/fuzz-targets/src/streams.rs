@@ -27,7 +27,17 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let hash = vec![7; 16];
     let seeds = vec![
         commit_metadata,
-        [vec![2], subscription[1..].concat(), count(0), count(0), text("host:80"), count(1), text("zone"), text("a")].concat(),
+        [
+            vec![2],
+            subscription[1..].concat(),
+            count(0),
+            count(0),
+            text("host:80"),
+            count(1),
+            text("zone"),
+            text("a"),
+        ]
+        .concat(),
         subscription.concat(),
         checkpoint.concat(),
         buffered.concat(),

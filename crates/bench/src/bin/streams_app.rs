@@ -127,7 +127,8 @@ fn topology(run: &Run) -> Result<Topology> {
         }
         Workload::Join => {
             let right = builder.stream::<String, String>(format!("{}-right", run.input));
-            let joined = input.join_stream(&right, JoinWindows::within(JOIN_WINDOW), |_, right| right.to_uppercase());
+            let joined =
+                input.join_stream(&right, JoinWindows::within(JOIN_WINDOW), |_, right| right.to_uppercase());
             joined.stored("store").to(&run.output);
         }
         Workload::Calls => {
@@ -192,7 +193,8 @@ async fn load(bootstrap: &str, load: Load) -> Result<()> {
     // This is the batch size of a producer that is tuned for throughput.
     let builder = Producer::builder(bootstrap).set("batch.size", 65_536).set("linger.ms", 100);
     let producer = builder.connect().await?;
-    let start_ms = load.end_ms.unwrap_or(SystemTime::UNIX_EPOCH.elapsed()?.as_millis() as u64) - INPUT_SPAN_MS;
+    let start_ms =
+        load.end_ms.unwrap_or(SystemTime::UNIX_EPOCH.elapsed()?.as_millis() as u64) - INPUT_SPAN_MS;
     let mut random = SeededRng::new(0);
     let mut value = vec![0; load.value_bytes];
     for index in 0..load.records {

@@ -45,11 +45,13 @@ fn move_there_and_back(test: &str, is_kafka: bool, protocol: &str) {
     let Some(class_path) = tools.class_path_with_streams(test) else { return };
     let folder = broker::temp_dir();
     let product = if is_kafka { Product::Kafka(&tools) } else { Product::Klamm };
-    let mut server = Server::new(product, folder.path(), None, &[&SETTINGS[..], &STREAMS_GROUP_SETTINGS].concat());
+    let mut server =
+        Server::new(product, folder.path(), None, &[&SETTINGS[..], &STREAMS_GROUP_SETTINGS].concat());
     server.start();
     let mut shop = Shop::new(server.bootstrap());
     let properties = [("processing.guarantee", "exactly_once_v2"), ("group.protocol", protocol)];
-    let start_java = |state: &str| Java::start(&class_path, &server.bootstrap(), &properties, &folder.path().join(state));
+    let start_java =
+        |state: &str| Java::start(&class_path, &server.bootstrap(), &properties, &folder.path().join(state));
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let start_rust = || {
         let builder = Streams::builder(server.bootstrap().as_str(), "shop", topology());
@@ -64,8 +66,18 @@ fn move_there_and_back(test: &str, is_kafka: bool, protocol: &str) {
     shop.write_round();
     let rust = if protocol == "streams" {
         let rust = start_rust();
-        let has_task = || runtime.block_on(rust.task_metrics()).unwrap().iter().any(|task| task.status == TaskStatus::Running);
-        assert!(wait::until_by(Instant::now() + TIMEOUT, || has_task().then_some(())).is_some(), "{}", java.log());
+        let has_task = || {
+            runtime
+                .block_on(rust.task_metrics())
+                .unwrap()
+                .iter()
+                .any(|task| task.status == TaskStatus::Running)
+        };
+        assert!(
+            wait::until_by(Instant::now() + TIMEOUT, || has_task().then_some(())).is_some(),
+            "{}",
+            java.log()
+        );
         shop.write_round();
         shop.await_results(&|| java.log());
         java.stop();
@@ -91,7 +103,11 @@ fn topology() -> Topology {
     let orders = builder.stream::<String, String>("orders");
     let customer_of = |_: &String, customer: &String| Some(customer.clone());
     let both = |one: &String, other: &String| format!("{one} {other}");
-    orders.to_table().join_by_foreign_key(&builder.table("customers"), customer_of, both).to_stream().to("named");
+    orders
+        .to_table()
+        .join_by_foreign_key(&builder.table("customers"), customer_of, both)
+        .to_stream()
+        .to("named");
     orders.join_stream(&builder.stream("payments"), JoinWindows::within(HOUR).grace(HOUR), both).to("paid");
     orders
         .group_by(|_, customer| customer.clone())
@@ -123,7 +139,10 @@ impl Shop {
     fn write_round(&mut self) {
         let producer = clients::producer(&self.bootstrap, &[("partitioner", "murmur2_random")]);
         let send = |topic: &str, key: String, value: String| {
-            clients::send(&producer, BaseRecord::with_opaque_to(topic, Box::new(0)).key(key.as_bytes()).payload(value.as_bytes()));
+            clients::send(
+                &producer,
+                BaseRecord::with_opaque_to(topic, Box::new(0)).key(key.as_bytes()).payload(value.as_bytes()),
+            );
         };
         for order in self.round_count * ORDERS_PER_ROUND..(self.round_count + 1) * ORDERS_PER_ROUND {
             send("orders", format!("o{order}"), format!("c{}", order % CUSTOMER_COUNT));
@@ -140,11 +159,14 @@ impl Shop {
 
     fn await_results(&self, log: &dyn Fn() -> String) {
         let order_count = self.round_count * ORDERS_PER_ROUND;
-        let row = |order: usize, rest: String| (format!("o{order}"), format!("c{} {rest}", order % CUSTOMER_COUNT));
+        let row =
+            |order: usize, rest: String| (format!("o{order}"), format!("c{} {rest}", order % CUSTOMER_COUNT));
         let expected: [BTreeMap<String, String>; 3] = [
             (0..order_count).map(|order| row(order, format!("name{}", self.round_count))).collect(),
             (0..order_count - ORDERS_PER_ROUND).map(|order| row(order, order.to_string())).collect(),
-            (0..CUSTOMER_COUNT).map(|customer| (format!("c{customer}"), (order_count / CUSTOMER_COUNT).to_string())).collect(),
+            (0..CUSTOMER_COUNT)
+                .map(|customer| (format!("c{customer}"), (order_count / CUSTOMER_COUNT).to_string()))
+                .collect(),
         ];
         let tables = || OUTPUTS.map(|topic| BTreeMap::from_iter(self.read(topic)));
         let settled = wait::until_by(Instant::now() + TIMEOUT, || (tables() == expected).then_some(()));
@@ -158,7 +180,9 @@ impl Shop {
         clients::assign(&consumer, topic, 0, Offset::Beginning);
         let text = |bytes: Option<&[u8]>| String::from_utf8_lossy(bytes.unwrap_or_default()).into_owned();
         let mut records = Vec::new();
-        clients::read_to_end(&consumer, |message| records.push((text(message.key()), text(message.payload()))));
+        clients::read_to_end(&consumer, |message| {
+            records.push((text(message.key()), text(message.payload())))
+        });
         records
     }
 }
