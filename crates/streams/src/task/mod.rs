@@ -53,6 +53,8 @@ pub(crate) struct Task {
     /// Since when the task has had records in some queues, while another has been empty and without lag.
     idle_since_ms: Option<u64>,
     quiet: Option<QuietPeriod>,
+    /// Whether the task has stopped taking records because it had no room for further calls.
+    is_held_back: bool,
     processed_count: u64,
 }
 
@@ -80,7 +82,16 @@ impl Task {
             data.stream_time = data.stream_time.max(time);
             queues.push(InputQueue::new(partition, source, progress, committed_offset, time));
         }
-        Self { app, subtopology, data, queues, idle_since_ms: None, quiet: None, processed_count: 0 }
+        Self {
+            app,
+            subtopology,
+            data,
+            queues,
+            idle_since_ms: None,
+            quiet: None,
+            is_held_back: false,
+            processed_count: 0,
+        }
     }
 
     /// Adds a partition to the task of a global store, which has no committed offsets.
@@ -164,9 +175,9 @@ impl Task {
         !self.data.backlog.is_empty()
     }
 
-    /// Returns whether [`resume`](Self::resume) has something to do.
+    /// Returns whether finished calls allow the task to go on, with their results or with its input.
     pub(crate) fn can_resume(&self) -> bool {
-        self.data.backlog.has_next()
+        self.data.backlog.has_next() || self.is_held_back && !self.data.backlog.is_full(0)
     }
 
     /// Does the next piece of the work that was waiting for a call. Returns false if there is none.
@@ -188,7 +199,8 @@ impl Task {
     /// Processes the next record, and runs the punctuations that its timestamp makes due. Returns false if the task
     /// has no record, or must wait for another partition or for its calls.
     pub(crate) fn process(&mut self, now: Now, output: &mut dyn Output) -> Result<bool, Error> {
-        if self.data.backlog.is_full(0) {
+        self.is_held_back = self.data.backlog.is_full(0);
+        if self.is_held_back {
             self.idle_since_ms = None;
             return Ok(false);
         }
