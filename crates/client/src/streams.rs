@@ -172,6 +172,14 @@ impl StreamsConsumer {
         self.0.0.with_core(|core| Some(core.positions().cursors.get(partition)?.fetched_at?.0))
     }
 
+    /// Returns whether an open transaction was holding back records of a partition at the last fetch.
+    #[must_use]
+    pub fn has_open_transaction(&self, partition: &TopicPartition) -> bool {
+        self.0.0.with_core(|core| {
+            core.positions().cursors.get(partition).is_some_and(|it| it.has_open_transaction)
+        })
+    }
+
     /// Returns the next event, or `None` if there is none at the moment.
     ///
     /// # Errors

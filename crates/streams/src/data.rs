@@ -8,6 +8,10 @@ use crate::record::Headers;
 /// Any error. Closures, processors and encoders return it, so that `?` works in them.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
+/// The headers in which Confluent's serializers can put the schema ids of a key and a value.
+pub(crate) const KEY_SCHEMA_ID_HEADER: &str = "__key_schema_id";
+pub(crate) const VALUE_SCHEMA_ID_HEADER: &str = "__value_schema_id";
+
 /// A type that can pass from one operator to the next. Every type that is `Clone` and `Send` qualifies.
 ///
 /// A record is cloned only where a stream feeds several operators.
@@ -56,6 +60,10 @@ pub trait Data: Payload {
     #[doc(hidden)]
     const UNPARTITIONED_BYTES: usize = 0;
 
+    /// Whether the encoding contains a schema id, which an id in the record's headers would override.
+    #[doc(hidden)]
+    const HAS_SCHEMA_ID: bool = false;
+
     /// Appends the encoded value to `out`. It is not called for a value that [is null](Self::is_null).
     ///
     /// Equal keys must have equal bytes, because stores and partitions compare the bytes.
@@ -99,6 +107,12 @@ pub struct DataContext<'a> {
         allow(dead_code, reason = "only a registry is such a service")
     )]
     pub(crate) services: &'a Services,
+    /// Whether the bytes are only compared with others, and never written.
+    #[cfg_attr(
+        not(feature = "schema-registry"),
+        allow(dead_code, reason = "only a registry makes use of this")
+    )]
+    pub(crate) is_transient: bool,
 }
 
 /// The services that encodings can use.
@@ -110,7 +124,7 @@ pub(crate) struct Services {
 
 impl Services {
     pub(crate) fn keys<'a>(&'a self, topic: &'a str, headers: Option<&'a Headers>) -> DataContext<'a> {
-        DataContext { topic, is_key: true, headers, services: self }
+        DataContext { topic, is_key: true, headers, services: self, is_transient: false }
     }
 
     pub(crate) fn values<'a>(&'a self, topic: &'a str, headers: Option<&'a Headers>) -> DataContext<'a> {
@@ -169,6 +183,7 @@ impl<K> Windowed<K> {
 
 impl<K: Data> Data for Windowed<K> {
     const UNPARTITIONED_BYTES: usize = size_of::<i64>();
+    const HAS_SCHEMA_ID: bool = K::HAS_SCHEMA_ID;
 
     fn encode(&self, out: &mut Vec<u8>, context: &DataContext<'_>) -> Result<(), BoxError> {
         if self.key.is_null() {
@@ -207,6 +222,7 @@ impl<K> Session<K> {
 
 impl<K: Data> Data for Session<K> {
     const UNPARTITIONED_BYTES: usize = 2 * size_of::<i64>();
+    const HAS_SCHEMA_ID: bool = K::HAS_SCHEMA_ID;
 
     fn encode(&self, out: &mut Vec<u8>, context: &DataContext<'_>) -> Result<(), BoxError> {
         if self.key.is_null() {
@@ -232,6 +248,7 @@ impl<K: Data> Data for Session<K> {
 
 impl<T: Data> Data for Option<T> {
     const UNPARTITIONED_BYTES: usize = T::UNPARTITIONED_BYTES;
+    const HAS_SCHEMA_ID: bool = T::HAS_SCHEMA_ID;
 
     fn encode(&self, out: &mut Vec<u8>, context: &DataContext<'_>) -> Result<(), BoxError> {
         self.as_ref().map_or(Ok(()), |data| data.encode(out, context))

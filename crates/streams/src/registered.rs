@@ -6,7 +6,7 @@ use klamm_client::schema_registry::{RegistryError, SerializerBuilder};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::data::{BoxError, Data, DataContext, Payload};
+use crate::data::{BoxError, Data, DataContext, KEY_SCHEMA_ID_HEADER, Payload, VALUE_SCHEMA_ID_HEADER};
 use crate::error::Unavailable;
 use crate::registry::{Registry, URL_KEY, status_of};
 
@@ -25,7 +25,8 @@ pub trait HasSchema: Serialize + DeserializeOwned + Payload {
 /// In a test, the URL `mock://` gives the driver a registry of its own in memory. It supports schemas without
 /// references.
 ///
-/// The encoding includes the id of the schema. A key whose schema has changed is therefore a different key.
+/// The encoding includes the id of the schema. A key whose schema has changed is therefore a different key. An id in
+/// the header `__key_schema_id` or `__value_schema_id` is read, and that header is removed when the record is written.
 ///
 /// If the registry stays unavailable for about 40 seconds, or refuses the schema, the instance stops. No handler can
 /// skip such a failure, because it is not the record's fault.
@@ -54,7 +55,13 @@ pub trait HasSchema: Serialize + DeserializeOwned + Payload {
 pub struct Registered<T>(pub T);
 
 impl<T: HasSchema> Data for Registered<T> {
+    const HAS_SCHEMA_ID: bool = true;
+
     fn encode(&self, out: &mut Vec<u8>, context: &DataContext<'_>) -> Result<(), BoxError> {
+        // No schema is registered for bytes that never reach a topic.
+        if context.is_transient {
+            return Ok(serde_json::to_writer(out, &self.0)?);
+        }
         let serializer =
             registry(context)?.serializer(context.topic, (TypeId::of::<T>(), context.is_key), T::schema);
         let serializer = serializer.map_err(|error| {
@@ -65,7 +72,7 @@ impl<T: HasSchema> Data for Registered<T> {
     }
 
     fn decode(bytes: &[u8], context: &DataContext<'_>) -> Result<Self, BoxError> {
-        let header = if context.is_key { "__key_schema_id" } else { "__value_schema_id" };
+        let header = if context.is_key { KEY_SCHEMA_ID_HEADER } else { VALUE_SCHEMA_ID_HEADER };
         let header = context.headers.and_then(|headers| headers.get(header));
         let (id, payload) =
             klamm_schema::split_record(header, bytes).ok_or("the data does not begin with a schema id")?;

@@ -135,7 +135,84 @@ fn a_call_that_hangs_panics_or_keeps_failing_fails_only_its_record() {
         assert_eq!(instance.metric("failed-commit-total"), 0);
 
         let error =
-            application.with("transaction.timeout.ms=2000").try_start().await.err().unwrap().to_string();
-        assert!(error.contains("must be more than the 2000 ms"), "{error}");
+            application.with("transaction.timeout.ms=6000").try_start().await.err().unwrap().to_string();
+        assert!(error.contains("must be more than the 6000 ms"), "{error}");
+    });
+}
+
+#[test]
+fn a_table_before_the_calls_does_not_release_its_updates_in_a_commit() {
+    simulate(1, async |cluster| {
+        let call = async |count: Option<i64>| {
+            sleep(ms(100)).await;
+            Ok(count)
+        };
+        let calls = Calls::at_most(4).timeout(ms(200));
+        let topology = topology(|b| {
+            let counts = b.stream::<String, String>("in").group_by_key().count();
+            counts.to_stream().map_values_async(calls, call).to("out");
+        });
+        // These calls take 25 seconds in all, which no transaction may last.
+        send_keys(&cluster, 0..1_000).await;
+        let application = Application::new(&cluster, topology).with(EXACTLY_ONCE);
+        let instance = application.start().await;
+        until("the first commit", async || instance.metric("commit-total") > 0).await;
+        assert!(read(&cluster, "out").await.len() < 100);
+        until("the results", async || read(&cluster, "out").await.len() == 1_000).await;
+        assert_eq!(instance.metric("failed-commit-total"), 0);
+    });
+}
+
+/// Passes its input on, and adds a record every 10 ms.
+struct Ticker;
+
+impl Processor<String, String> for Ticker {
+    type Key = String;
+    type Value = String;
+
+    fn init(&mut self, context: &mut Context<'_, '_, String, String>) -> Result<(), BoxError> {
+        context.schedule(ms(10), Clock::Wall);
+        Ok(())
+    }
+
+    fn process(
+        &mut self,
+        record: Record<String, String>,
+        context: &mut Context<'_, '_, String, String>,
+    ) -> Result<(), BoxError> {
+        context.forward(record);
+        Ok(())
+    }
+
+    fn punctuate(
+        &mut self,
+        _: Schedule,
+        timestamp: i64,
+        context: &mut Context<'_, '_, String, String>,
+    ) -> Result<(), BoxError> {
+        let headers = Headers::default();
+        context.forward(Record { key: timestamp.to_string(), value: "tick".to_owned(), timestamp, headers });
+        Ok(())
+    }
+}
+
+#[test]
+fn punctuations_and_input_take_turns_when_the_calls_cannot_keep_up() {
+    simulate(1, async |cluster| {
+        let call = async |value: String| {
+            sleep(ms(100)).await;
+            Ok(value)
+        };
+        let topology = topology(|b| {
+            b.stream("in").process(|| Ticker, &[]).map_values_async(Calls::at_most(1), call).to("out");
+        });
+        send_keys(&cluster, 0..1_000).await;
+        let application = Application::new(&cluster, topology).with("commit.interval.ms=5000");
+        let instance = application.start().await;
+        instance.running().await.unwrap();
+        sleep(ms(20_000)).await;
+        let values = values(&cluster, "out").await;
+        let tick_count = values.iter().filter(|value| *value == "tick").count();
+        assert!(tick_count > 70 && values.len() - tick_count > 70, "{tick_count} of {}", values.len());
     });
 }

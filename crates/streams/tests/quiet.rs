@@ -1,5 +1,6 @@
 //! Tests `klamm.idle.advance.ms`, with which windows close on a topic that has gone quiet.
 
+use klamm_client::{Record as ClientRecord, TransactionalProducer};
 use klamm_streams::testing::TestDriver;
 use klamm_streams::*;
 
@@ -51,15 +52,8 @@ fn every_operator_that_waits_for_time_follows_the_clock() {
 #[test]
 fn the_last_window_closes_but_not_while_the_broker_is_away() {
     simulate(1, async |cluster| {
-        let topology = topology(|b| {
-            let sessions = b
-                .stream::<String, String>("in")
-                .group_by_key()
-                .windowed_by_sessions(SessionWindows::with_gap(ms(30_000)));
-            sessions.emit_on_close().count().to_stream().to("out");
-        });
-        let application =
-            Application::new(&cluster, topology).with("klamm.idle.advance.ms=5000 commit.interval.ms=100");
+        let application = Application::new(&cluster, closing_sessions(false))
+            .with("klamm.idle.advance.ms=5000 commit.interval.ms=100");
         let instance = application.start().await;
         instance.running().await.unwrap();
         send_keys(&cluster, 0..1).await;
@@ -80,4 +74,39 @@ fn the_last_window_closes_but_not_while_the_broker_is_away() {
             "an idle task that emits nothing commits nothing"
         );
     });
+}
+
+fn closing_sessions(repartitions: bool) -> Topology {
+    topology(|b| {
+        let input = b.stream::<String, String>("in");
+        let grouped = if repartitions { input.group_by(|key, _| key.clone()) } else { input.group_by_key() };
+        let sessions = grouped.windowed_by_sessions(SessionWindows::with_gap(ms(30_000)));
+        sessions.emit_on_close().count().to_stream().to("out");
+    })
+}
+
+#[test]
+fn a_topic_with_an_open_transaction_is_not_quiet() {
+    simulate(1, async |cluster| {
+        let application = Application::new(&cluster, closing_sessions(false))
+            .with("klamm.idle.advance.ms=5000 isolation.level=read_committed");
+        let instance = application.start().await;
+        instance.running().await.unwrap();
+        send_keys(&cluster, 0..1).await;
+        let mut producer = TransactionalProducer::connect(&cluster, "writer").await.unwrap();
+        let transaction = producer.begin().await.unwrap();
+        transaction.enqueue(ClientRecord::to("in").key("k0").value("x")).await.unwrap().await.unwrap();
+        sleep(ms(45_000)).await;
+        transaction.commit().await.unwrap();
+        until("the session", async || !read(&cluster, "out").await.is_empty()).await;
+        assert_eq!(read(&cluster, "out").await[0].decode::<i64>().unwrap(), 2);
+    });
+}
+
+#[test]
+fn a_repartition_topic_must_not_look_quiet_between_commits() {
+    let builder = || TestDriver::builder(&closing_sessions(true)).set("klamm.idle.advance.ms", 5_000);
+    assert!(builder().build().is_ok());
+    let error = builder().set("commit.interval.ms", 30_000).build().err().unwrap().to_string();
+    assert!(error.contains("must be more than commit.interval.ms, which is 30000"), "{error}");
 }

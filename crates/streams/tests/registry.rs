@@ -60,3 +60,26 @@ fn no_handler_skips_records_because_the_registry_is_not_configured() {
     let error = driver.input("in").send("a", b"\0\0\0\0\x01\x06".to_vec()).unwrap_err().to_string();
     assert!(error.ends_with("a Registered type needs the property schema.registry.url"), "{error}");
 }
+
+#[test]
+fn a_schema_id_in_a_header_is_not_passed_on_with_a_new_encoding() {
+    let mut driver = TestDriver::builder(&summing()).set("schema.registry.url", "mock://").build().unwrap();
+    driver.input("in").send("a", Registered(Amount::<0> { cents: 2 })).unwrap();
+    let input = driver.input("in").header("__value_schema_id", b"\0\0\0\0\x01").header("trace", "t");
+    input.send("a", b"\x06".to_vec()).unwrap();
+    let records = driver.records::<String, Registered<Amount<2>>>("out").unwrap();
+    assert_eq!(records[1].value.0.cents, 5);
+    assert_eq!(Vec::from_iter(records[1].headers.iter()), [(&b"trace"[..], Some(&b"t"[..]))]);
+}
+
+#[test]
+fn ordering_calls_by_key_registers_no_schema() {
+    let topology = topology(|b| {
+        let keyed =
+            b.stream::<(), i64>("in").select_key(|(), cents| Registered(Amount::<0> { cents: *cents }));
+        keyed.map_async(Calls::at_most(2), async |_, cents| Ok(((), cents))).to("out");
+    });
+    let mut driver = TestDriver::new(&topology).unwrap();
+    driver.input("in").send((), 7_i64).unwrap();
+    assert_eq!(driver.values::<i64>("out").unwrap(), [7]);
+}

@@ -2,8 +2,8 @@
 
 use std::sync::{Arc, Mutex};
 
-use klamm_client::Bootstrap;
 use klamm_client::admin::NewPartitions;
+use klamm_client::{Bootstrap, Record as ClientRecord, TransactionalProducer};
 use klamm_streams::*;
 use klamm_testing::Cluster;
 
@@ -150,6 +150,28 @@ fn a_global_table_is_read_before_any_record_and_keeps_its_state() {
             instance.key_value_store::<String, String>("names").unwrap().get("k1").await.unwrap(),
             None
         );
+    });
+}
+
+#[test]
+fn a_global_table_ignores_an_open_transaction_and_reports_a_recreated_topic() {
+    simulate(1, async |cluster| {
+        let mut producer = TransactionalProducer::connect(&cluster, "writer").await.unwrap();
+        let transaction = producer.begin().await.unwrap();
+        send_keys(&cluster, 0..3).await;
+        transaction.enqueue(ClientRecord::to("in").key("open").value("x")).await.unwrap().await.unwrap();
+        let topology = topology(|b| _ = b.global_table::<String, String>("in").stored("rows"));
+        let application = Application::new(&cluster, topology);
+        let instance = application.start().await;
+        timeout(ms(5_000), instance.running()).await.unwrap().unwrap();
+        let rows = instance.key_value_store::<String, String>("rows").unwrap();
+        assert_eq!(rows.range(.., 10).await.unwrap().len(), 3);
+        transaction.abort().await.unwrap();
+
+        cluster.admin().delete_topics(["in"]).await.unwrap().all().unwrap();
+        create_topics(&cluster, &[("in", 1)]).await;
+        let error = instance.stopped().await.unwrap_err().to_string();
+        assert!(error.contains("was deleted and created again; restart the instance"), "{error}");
     });
 }
 

@@ -4,7 +4,7 @@
 //! This module does not open any files.
 
 mod properties;
-#[cfg(feature = "streams")]
+#[cfg(any(feature = "streams", feature = "schema-registry"))]
 mod selection;
 mod table;
 mod values;

@@ -6,6 +6,7 @@ use crate::error::Error;
 
 impl Properties {
     /// Returns the entries for which `rename` returns a key, under that key.
+    #[cfg(feature = "streams")]
     pub(crate) fn select(&self, rename: &dyn Fn(&str) -> Option<&str>) -> Self {
         let select = |entry: &Entry| Some(Entry { key: rename(&entry.key)?.to_owned(), ..entry.clone() });
         Self { entries: self.entries.iter().filter_map(select).collect() }
@@ -21,6 +22,7 @@ impl Properties {
     }
 
     /// Returns an error about `key` that says where it was set.
+    #[cfg(feature = "streams")]
     pub(crate) fn error(&self, key: &str, problem: String) -> Error {
         let origin = self.last_entry(key).and_then(|entry| entry.origin.clone());
         Error::Config { origin, key: key.to_owned(), problem }

@@ -8,6 +8,7 @@ use percent_encoding::percent_decode_str;
 
 use crate::config::Properties;
 use crate::driver::http::{HttpClient, basic_auth_header};
+use crate::driver::resolve_config_provider;
 use crate::driver::runtime::{BoxFuture, Runtime, TokioRuntime};
 
 /// The size limit for a response. A thousand schemas of typical size take a tenth of it.
@@ -57,11 +58,15 @@ struct Server {
 
 impl Servers {
     pub(super) fn from_urls(urls: &str, properties: &Properties) -> Result<Self, String> {
-        let get =
-            |key: &str| properties.get(&format!("{PREFIX}{key}")).or(properties.get(key)).map(str::trim);
-        let default_authorization = get("basic.auth.user.info").map(basic_auth_header);
-        let default_authorization =
-            default_authorization.or(get("bearer.auth.token").map(|token| format!("Bearer {token}")));
+        let get = |key: &str| {
+            let prefixed = format!("{PREFIX}{key}");
+            let key = if properties.get(&prefixed).is_some() { &prefixed } else { key };
+            properties.resolved(key, &resolve_config_provider).map_err(|error| error.to_string())
+        };
+        let default_authorization = match get("basic.auth.user.info")? {
+            Some(user_info) => Some(basic_auth_header(&user_info)),
+            None => get("bearer.auth.token")?.map(|token| format!("Bearer {token}")),
+        };
         let ssl_with_prefix = |prefix| {
             let selected =
                 properties.iter().filter_map(|(key, value)| Some((key.strip_prefix(prefix)?, value)));
@@ -89,7 +94,7 @@ impl Servers {
         if all.is_empty() {
             return Err("the schema registry's URL is empty".to_owned());
         }
-        let timeout_ms = get("http.read.timeout.ms").map(str::parse).transpose();
+        let timeout_ms = get("http.read.timeout.ms")?.as_deref().map(str::parse).transpose();
         let timeout_ms = timeout_ms.map_err(|_| "http.read.timeout.ms must be a number of milliseconds")?;
         Ok(Self { all, last_good_index: 0.into(), timeout_ms: timeout_ms.filter(|ms| *ms > 0) })
     }
@@ -180,4 +185,21 @@ fn split_credentials(url: &str) -> (String, Option<String>) {
         Some((format!("{scheme}://{}", &rest[at + 1..]), Some(basic_auth_header(credentials))))
     });
     parts.unwrap_or_else(|| (url.to_owned(), None))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn credentials_can_come_from_a_config_provider() {
+        let authorization = |key: &str, value: &str| {
+            let servers = Servers::from_urls("http://localhost:8081", &Properties::new().set(key, value))?;
+            Ok::<_, String>(servers.all[0].authorization.clone())
+        };
+        let token = authorization("schema.registry.bearer.auth.token", "${env:CARGO_PKG_NAME}");
+        assert_eq!(token.unwrap().as_deref(), Some("Bearer klamm-client"));
+        let error = authorization("basic.auth.user.info", "${env:KLAMM_UNSET}").unwrap_err();
+        assert!(error.contains("KLAMM_UNSET is not set"), "{error}");
+    }
 }

@@ -18,7 +18,7 @@ pub(crate) use self::group::GroupSettings;
 use self::reader::Reader;
 use crate::data::Services;
 use crate::error::Error;
-use crate::graph::{Application, Graph, KEY_CALLS_MAX, Limits, Optimizations, check_name};
+use crate::graph::{Application, Graph, Limits, Optimizations, check_name};
 use crate::handler::{Decision, FailurePolicy};
 
 /// Every property that this library reads itself. All others belong to the clients.
@@ -115,15 +115,15 @@ impl Settings {
         let budget = Budget::read(&reader, worker_count)?;
         let cache_key = reader.first_set(["statestore.cache.max.bytes", "cache.max.bytes.buffering"]);
         let cache_bytes = reader.count(cache_key, 10 << 20)? as usize;
-        let commit_interval_ms =
-            reader.count("commit.interval.ms", if is_exactly_once { 100 } else { 30_000 })?;
-        // A commit waits for the calls of one key in turn, each of which may time out.
-        let calls_ms = graph.call_timeout_ms();
-        let clients =
-            Clients::new(properties, is_exactly_once, budget, calls_ms.saturating_mul(KEY_CALLS_MAX as u64))?;
+        let idle_advance_ms = u64::try_from(reader.number("klamm.idle.advance.ms", -1..=i64::MAX, -1)?).ok();
+        let commit_interval_ms = commit_interval_ms(&reader, is_exactly_once, idle_advance_ms, graph)?;
+        let calls_ms = graph.call_wait_ms_max();
+        let clients = Clients::new(properties, is_exactly_once, budget, calls_ms)?;
         if is_exactly_once && calls_ms >= clients.transaction_timeout_ms {
-            let problem =
-                format!("must be more than the {calls_ms} ms for which a record may wait for its calls");
+            let problem = format!(
+                "must be more than the {calls_ms} ms for which a commit may wait for asynchronous calls; \
+                 raise it, or lower Calls::timeout"
+            );
             return Err(reader.error("transaction.timeout.ms", problem));
         }
         if is_exactly_once && commit_interval_ms >= clients.transaction_timeout_ms {
@@ -161,8 +161,7 @@ impl Settings {
                 record_bytes_max: clients.record_bytes_max,
                 is_cache_enabled: cache_bytes > 0,
                 idle_ms_max: u64::try_from(reader.number("max.task.idle.ms", -1..=i64::MAX, 0)?).ok(),
-                idle_advance_ms: u64::try_from(reader.number("klamm.idle.advance.ms", -1..=i64::MAX, -1)?)
-                    .ok(),
+                idle_advance_ms,
                 paces_joins_as_java: false,
             },
             clients,
@@ -175,6 +174,27 @@ impl Settings {
     pub(crate) fn application(&self, graph: Arc<Graph>, limits: Limits) -> Application {
         Application::new(graph, &self.application_id, self.failures.clone(), limits, self.services.clone())
     }
+}
+
+fn commit_interval_ms(
+    reader: &Reader<'_>,
+    is_exactly_once: bool,
+    idle_advance_ms: Option<u64>,
+    graph: &Graph,
+) -> Result<u64, Error> {
+    const KEY: &str = "commit.interval.ms";
+    const SHORT_MS: u64 = 100;
+    // A task cannot see the updates that the task before its repartition topic is holding back until a commit.
+    let idle_advance_ms = idle_advance_ms.filter(|_| graph.has_repartition_topics());
+    let interval_ms =
+        reader.count(KEY, if is_exactly_once || idle_advance_ms.is_some() { SHORT_MS } else { 30_000 })?;
+    if idle_advance_ms.is_some_and(|idle_ms| interval_ms >= idle_ms) {
+        let problem = format!(
+            "must be more than {KEY}, which is {interval_ms}; otherwise a repartition topic looks quiet between commits"
+        );
+        return Err(reader.error("klamm.idle.advance.ms", problem));
+    }
+    Ok(interval_ms)
 }
 
 fn check_unsupported(reader: &Reader<'_>) -> Result<(), Error> {

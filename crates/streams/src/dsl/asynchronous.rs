@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::planner::Effect;
 use super::stream::{Sink, Stream};
 use crate::calls::Calls;
-use crate::data::{BoxError, Data, Payload};
+use crate::data::{BoxError, Data, DataContext, Payload};
 use crate::graph::{Work, operator};
 use crate::record::Record;
 
@@ -19,7 +19,8 @@ impl<'b, K: Data, V: Payload> Stream<'b, K, V> {
     /// The calls run on the application's runtime, and a commit waits for them. After a crash, a call may be made
     /// again. Under exactly-once, only one of its results takes effect.
     ///
-    /// No store may be used both before and after an asynchronous operator.
+    /// No store may be used both before and after an asynchronous operator. The tables before it do not use the
+    /// record cache, unless a repartition topic lies between them and the operator.
     #[must_use]
     pub fn map_async<K2: Payload, V2: Payload, F>(
         &self,
@@ -96,11 +97,9 @@ impl<'b, K: Data, V: Payload> Stream<'b, K, V> {
         let operator = operator(move |record: Record<K, V>, cx| {
             let mut key = None;
             if calls.is_ordered_by_key {
-                key = cx
-                    .app
-                    .services
-                    .keys(&format!("{}-{}", cx.app.id, cx.node().name), None)
-                    .encode(&record.key)?;
+                let topic = format!("{}-{}", cx.app.id, cx.node().name);
+                let context = DataContext { is_transient: true, ..cx.app.services.keys(&topic, None) };
+                key = context.encode(&record.key)?;
             }
             let call = call.clone();
             let attempt = Box::new(move || -> klamm_client::runtime::BoxFuture<'static, _> {

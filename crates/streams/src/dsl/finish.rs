@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::merge_repartitions::merge_repartitions;
 use super::planner::Planner;
-use super::stages::assign_stages;
+use super::stages::{assign_stages, disable_caches_before_calls};
 use crate::error::TopologyError;
 use crate::graph::{Graph, NodeId, TopicKind, check_name};
 use crate::task::check_entries;
@@ -27,6 +27,7 @@ pub(super) fn finish(mut planner: Planner) -> Result<Graph, TopologyError> {
     check_names(&graph)?;
     check_sources(&graph)?;
     assign_stages(&mut graph)?;
+    disable_caches_before_calls(&mut graph);
     for nodes in connected_nodes(&graph) {
         let subtopology = graph.subtopology_of(nodes);
         check_entries(&graph, &subtopology)?;

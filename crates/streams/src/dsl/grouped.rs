@@ -110,7 +110,8 @@ impl<'b, K: Data, V: Data> GroupedStream<'b, K, V> {
 impl<'b, K: Data, V: Data> WindowedStream<'b, K, V> {
     /// Emits only the final result of each window, when the window closes, instead of an update for each record.
     ///
-    /// Unlike [`Table::suppress`], this needs no second store. A window closes only when a later record arrives.
+    /// Unlike [`Table::suppress`], this needs no second store. A window closes when a later record arrives, or as
+    /// `klamm.idle.advance.ms` allows.
     pub fn emit_on_close(self) -> Self {
         Self { emits_on_close: true, ..self }
     }

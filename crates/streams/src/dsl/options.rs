@@ -234,8 +234,8 @@ impl From<String> for Stored {
 
 /// How long [`Table::suppress`](crate::Table::suppress) holds updates back.
 ///
-/// Time here is the highest timestamp that has reached the operator, so nothing is emitted while no records arrive.
-/// The buffer is kept on disk, and has no size limit unless you set one.
+/// Time here is the highest timestamp that has reached the operator, so nothing is emitted while no records arrive,
+/// unless `klamm.idle.advance.ms` is set. The buffer is kept on disk, and has no size limit unless you set one.
 #[derive(Clone, Copy, Debug)]
 #[must_use]
 pub struct Suppressed {

@@ -1,6 +1,7 @@
 //! Divides a graph into stages at its asynchronous operators.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use crate::error::TopologyError;
 use crate::graph::{Graph, Node, Role, TopicId};
@@ -41,6 +42,20 @@ pub(super) fn assign_stages(graph: &mut Graph) -> Result<(), TopologyError> {
         }
     }
     Ok(())
+}
+
+/// Turns the record cache off for the tables that feed an asynchronous operator. A commit would otherwise release all
+/// their updates at once, and could not wait for so many calls.
+pub(super) fn disable_caches_before_calls(graph: &mut Graph) {
+    let mut pending = Vec::from_iter((0..graph.nodes.len()).filter(|id| graph.nodes[*id].calls.is_some()));
+    let mut seen = BTreeSet::new();
+    while let Some(id) = pending.pop() {
+        let node = &graph.nodes[id];
+        if let Some((store, _)) = node.own_store {
+            Arc::make_mut(&mut graph.stores[store]).is_cached = false;
+        }
+        pending.extend(node.parents.iter().filter(|parent| seen.insert(**parent)));
+    }
 }
 
 fn shared_by(node: &Node) -> impl Iterator<Item = Shared> {

@@ -44,7 +44,7 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
     }
 
     /// Like [`join`](Self::join), but holds each record back until the stream's time has advanced by `grace`, so that
-    /// late updates of the table are seen. The table must be [versioned](Stored::versioned) with a longer history.
+    /// late updates of the table are seen. The table must be [versioned](Stored::versioned) with at least that history.
     ///
     /// The records wait in the store `<name>-Buffer`, so give the join a name with [`named`](Self::named).
     #[must_use]

@@ -16,7 +16,7 @@ pub(crate) use self::application::{Application, Limits};
 pub(crate) use self::context::{
     Call, NodeContext, NodeTimes, ProcessorInstance, StoreCounts, TaskData, Work,
 };
-pub(crate) use self::deferred::{CallId, Deferred, KEY_CALLS_MAX, PendingCall};
+pub(crate) use self::deferred::{CallId, Deferred, PendingCall};
 pub(crate) use self::node::{
     BranchCondition, Emitter, Graph, Node, NodeId, Operator, Optimizations, Role, RowReader, SourceSettings,
     Subtopology, TimestampExtractor, Topic, TopicId, TopicKind, check_name, operator, take_record,

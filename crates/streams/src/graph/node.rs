@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::context::{NodeContext, ProcessorInstance};
+use super::deferred::KEY_CALLS_MAX;
 use crate::calls::Calls;
 use crate::data::{BoxError, Payload, Services};
 use crate::error::TopologyError;
@@ -253,14 +254,20 @@ impl Graph {
         (0..).zip(&self.subtopologies).filter(|(_, subtopology)| subtopology.is_global)
     }
 
-    /// Returns the longest total of the timeouts of calls that a record passes one after another.
-    pub(crate) fn call_timeout_ms(&self) -> u64 {
+    /// Returns how long a commit may have to wait for asynchronous calls.
+    pub(crate) fn call_wait_ms_max(&self) -> u64 {
         let mut longest = BTreeMap::<usize, u64>::new();
         for (stage, calls) in self.nodes.iter().filter_map(|node| Some((node.stage, node.calls?))) {
-            let timeout_ms = longest.entry(stage).or_default();
-            *timeout_ms = calls.timeout_ms.max(*timeout_ms);
+            // The calls of one key run in turn, and each of them may time out.
+            let turn_count = if calls.is_ordered_by_key { KEY_CALLS_MAX as u64 } else { 1 };
+            let wait_ms = longest.entry(stage).or_default();
+            *wait_ms = calls.timeout_ms.saturating_mul(turn_count).max(*wait_ms);
         }
         longest.into_values().fold(0, u64::saturating_add)
+    }
+
+    pub(crate) fn has_repartition_topics(&self) -> bool {
+        self.topics.iter().any(|topic| topic.kind != TopicKind::External)
     }
 
     /// Returns whether the window in a store's keys, if they have one, is ignored when their partition is chosen.

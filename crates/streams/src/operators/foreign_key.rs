@@ -88,8 +88,8 @@ impl<K: Data, V: Data, F: Data> Left<K, V, F> {
             let row = left(&record.key, Visibility::Forwarded, cx)?.map(|(value, _)| value);
             let hash = self.hash(cx, row.as_ref())?;
             if hash == response.hash {
-                let values =
-                    cx.app.services.values(&cx.app.topics[self.topics.responses], Some(&record.headers));
+                // The headers are those of an input record, and do not describe the value in the response.
+                let values = cx.app.services.values(&cx.app.topics[self.topics.responses], None);
                 let right: Option<W> = values.decode(response.value)?;
                 let joined = row.and_then(|row| joiner(&row, right.as_ref()));
                 cx.forward(record.with_value(joined));

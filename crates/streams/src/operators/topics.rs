@@ -1,11 +1,12 @@
 //! The operators that read and write topics.
 
 use std::any::Any;
+use std::borrow::Cow;
 
-use crate::data::{BoxError, Data, DataContext, Services};
+use crate::data::{BoxError, Data, DataContext, KEY_SCHEMA_ID_HEADER, Services, VALUE_SCHEMA_ID_HEADER};
 use crate::formats::regrouped;
 use crate::graph::{NodeContext, Operator, OutputRecord, Role, Route, TopicKind, operator};
-use crate::record::{Change, Record, SourceRecord};
+use crate::record::{Change, Headers, Record, SourceRecord};
 
 /// A sink's buffer is freed after a record that was larger than this.
 const SCRATCH_BYTES_MAX: usize = 64 << 10;
@@ -62,7 +63,7 @@ pub(crate) fn send<K: Data, V: Data>(
     partition: Option<u32>,
     record: &Record<K, V>,
 ) -> Result<(), BoxError> {
-    let headers = &record.headers;
+    let headers = &*without_outdated_ids(&record.headers, K::HAS_SCHEMA_ID, V::HAS_SCHEMA_ID);
     let mut scratch = std::mem::take(&mut cx.task.scratch);
     let has_key = !record.key.is_null();
     if has_key {
@@ -88,6 +89,17 @@ pub(crate) fn send<K: Data, V: Data>(
         cx.task.scratch = scratch;
     }
     Ok(())
+}
+
+/// Removes the schema id headers of the parts that are encoded again, which have their new ids in their own bytes.
+fn without_outdated_ids(headers: &Headers, has_key_id: bool, has_value_id: bool) -> Cow<'_, Headers> {
+    let mut headers = Cow::Borrowed(headers);
+    for (name, has_id) in [(KEY_SCHEMA_ID_HEADER, has_key_id), (VALUE_SCHEMA_ID_HEADER, has_value_id)] {
+        if has_id && headers.get(name).is_some() {
+            headers.to_mut().remove(name);
+        }
+    }
+    headers
 }
 
 fn is_repartition_sink(cx: &NodeContext<'_>) -> bool {
@@ -119,6 +131,8 @@ impl Repartition {
 pub(crate) struct Regrouped<V>(pub(crate) Change<V>);
 
 impl<V: Data> Data for Regrouped<V> {
+    const HAS_SCHEMA_ID: bool = V::HAS_SCHEMA_ID;
+
     fn encode(&self, out: &mut Vec<u8>, context: &DataContext<'_>) -> Result<(), BoxError> {
         let new = context.encode(&self.0.new)?;
         let old = context.encode(&self.0.old)?;

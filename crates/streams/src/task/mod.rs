@@ -199,7 +199,7 @@ impl Task {
     /// Processes the next record, and runs the punctuations that its timestamp makes due. Returns false if the task
     /// has no record, or must wait for another partition or for its calls.
     pub(crate) fn process(&mut self, now: Now, output: &mut dyn Output) -> Result<bool, Error> {
-        self.is_held_back = self.data.backlog.is_full(0);
+        let was_held_back = std::mem::replace(&mut self.is_held_back, self.data.backlog.is_full(0));
         if self.is_held_back {
             self.idle_since_ms = None;
             return Ok(false);
@@ -224,7 +224,21 @@ impl Task {
             }
         }
         self.punctuate(Clock::Stream, now, output)?;
+        if was_held_back {
+            self.punctuate(Clock::Wall, now, output)?;
+        }
         Ok(true)
+    }
+
+    /// Runs the punctuations that are due on the wall clock, if there is room for the calls that they may cause.
+    ///
+    /// A task that was held back takes a record first, and then punctuates. Neither can therefore starve the other.
+    pub(crate) fn punctuate_by_wall_clock(&mut self, now: Now, output: &mut dyn Output) -> Result<(), Error> {
+        if self.has_room() { self.punctuate(Clock::Wall, now, output) } else { Ok(()) }
+    }
+
+    fn has_room(&self) -> bool {
+        !self.is_held_back && !self.data.backlog.is_full(0)
     }
 
     /// Runs the punctuations that are due on one clock.
@@ -244,7 +258,7 @@ impl Task {
 
     /// Returns the time on the monotonic clock at which the task has work even if no record arrives.
     pub(crate) fn wake_at(&self, now: Now) -> Option<u64> {
-        let punctuation = self.data.schedules.next_due(Clock::Wall);
+        let punctuation = self.data.schedules.next_due(Clock::Wall).filter(|_| self.has_room());
         let punctuation =
             punctuation.map(|due_at| now.mono_ms.saturating_add((due_at - now.wall_ms).max(0) as u64));
         let idle_end = self.idle_since_ms.zip(self.app.limits.idle_ms_max);

@@ -110,6 +110,7 @@ impl GlobalReader {
                     tracing::warn!("{error}");
                     None
                 }
+                Err(klamm_client::Error::NoOffset(partition)) => return Err(recreated_error(partition)),
                 event => event?,
             };
             if let Some(Event::Records(records)) = &event {
@@ -137,7 +138,10 @@ impl GlobalReader {
     async fn add_partitions(&mut self, is_first: bool) -> Result<(), Error> {
         let names = Vec::from_iter(self.stores.keys().cloned());
         let topics = match self.instance.admin.describe_topics(names).await.and_then(|topics| topics.all()) {
-            Err(error) if !is_first && is_temporary(&error) => return Ok(()),
+            Err(error) if !is_first && is_temporary(&error) => {
+                tracing::warn!("cannot check the topics of the global stores for new partitions: {error}");
+                return Ok(());
+            }
             topics => topics?,
         };
         let mut seeks = Vec::new();
@@ -145,14 +149,7 @@ impl GlobalReader {
             let partitions = topics[&**topic].topic_partitions();
             let known_count = global.slot.task().map_or(0, |task| task.queues().len());
             if global.positions.first().is_some_and(|it| it.topic_id != topics[&**topic].id) {
-                let problem =
-                    "the topic of a global store was deleted and created again; restart the instance"
-                        .to_owned();
-                return Err(Error::Changelog {
-                    partition: TopicPartition::new(topic, 0),
-                    offset: 0,
-                    problem,
-                });
+                return Err(recreated_error(TopicPartition::new(topic, 0)));
             }
             let wanted: Vec<_> =
                 partitions.into_iter().skip(known_count).map(|it| (global.store, it)).collect();
@@ -299,6 +296,12 @@ impl GlobalStore {
         self.slot.phase = Phase::Running(Box::new(task));
         Ok(())
     }
+}
+
+fn recreated_error(partition: TopicPartition) -> Error {
+    let problem =
+        "the topic of a global store was deleted and created again; restart the instance".to_owned();
+    Error::Changelog { partition, offset: 0, problem }
 }
 
 /// Withdraws the views however the reader ends, because they keep the state directory locked.

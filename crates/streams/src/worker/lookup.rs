@@ -94,7 +94,12 @@ async fn try_look_up(
     );
     let configs = configs.await?.successes();
     let starts = admin.offsets(partitions(), Position::Beginning).await?.all()?;
-    let ends = admin.offsets(partitions(), Position::End).await?.all()?;
+    // Anybody may have a transaction open in the topic of a global store, and a start must not wait for it.
+    let ends = if wanted.iter().all(|(store, _)| instance.app.graph.stores[*store].is_global) {
+        admin.stable_offsets(partitions().collect()).await?.all()?
+    } else {
+        admin.offsets(partitions(), Position::End).await?.all()?
+    };
     let changelog = |(store, partition): &(StoreId, TopicPartition)| {
         let configs = configs.get(&resource(&partition.topic));
         let config = |key: &str| configs?.get(key)?.value.as_deref();

@@ -8,7 +8,6 @@ use klamm_client::streams::StreamsConsumer;
 
 use super::interrupt::Interrupt;
 use super::slot::{Membership, Slot, Worker};
-use crate::graph::Clock;
 use crate::record::{Record, TaskId};
 use crate::task::{InputRecord, Now, Task};
 
@@ -106,7 +105,9 @@ impl Worker {
             let fetched_at =
                 task.queues().iter().map(|queue| self.consumer.fetched_at_ms(&queue.partition)).min();
             refresh_progress(task, &self.consumer);
-            if let Some(confirmed_ms) = fetched_at.flatten().filter(|_| task.is_caught_up()) {
+            let is_quiet = task.is_caught_up()
+                && !task.queues().iter().any(|queue| self.consumer.has_open_transaction(&queue.partition));
+            if let Some(confirmed_ms) = fetched_at.flatten().filter(|_| is_quiet) {
                 task.follow_clock(confirmed_ms, gap_ms_max, self.instance.now(), &mut self.sender)?;
                 self.may_need_commit |= task.needs_commit();
             }
@@ -159,7 +160,7 @@ impl Worker {
             refresh_progress(task, &self.consumer);
         }
         self.may_need_commit = true;
-        task.punctuate(Clock::Wall, started, &mut self.sender)?;
+        task.punctuate_by_wall_clock(started, &mut self.sender)?;
         let mut now = started;
         let count_before = task.processed_count();
         let pause = loop {

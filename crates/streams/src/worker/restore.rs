@@ -111,7 +111,7 @@ impl Worker {
                 }
             }
             // The next lookup finds out what has happened to the changelog.
-            Err(error) if error.code().is_some_and(is_changelog_gone) => {
+            Err(error) if is_changelog_gone(&error) => {
                 for id in self.restores.values().map(|restore| restore.task).collect_ordered::<BTreeSet<_>>()
                 {
                     self.reset_task(id);
@@ -316,8 +316,13 @@ impl Worker {
     }
 }
 
-fn is_changelog_gone(code: ErrorCode) -> bool {
-    [ErrorCode::OFFSET_OUT_OF_RANGE, ErrorCode::UNKNOWN_TOPIC_OR_PARTITION].contains(&code)
+fn is_changelog_gone(error: &klamm_client::Error) -> bool {
+    // The consumer loses its position when a topic is created again.
+    matches!(error, klamm_client::Error::NoOffset(_))
+        || matches!(
+            error.code(),
+            Some(ErrorCode::OFFSET_OUT_OF_RANGE | ErrorCode::UNKNOWN_TOPIC_OR_PARTITION)
+        )
 }
 
 fn changelog_partitions(instance: &Instance, id: TaskId) -> Vec<(StoreId, TopicPartition)> {

@@ -25,7 +25,7 @@ use super::watch::Watch;
 use super::{streams_group, threads, topics};
 use crate::config::Settings;
 use crate::error::{Error, panic_message};
-use crate::graph::{Graph, TopicKind};
+use crate::graph::Graph;
 use crate::metrics::RestoreListener;
 use crate::task::Task;
 
@@ -65,7 +65,7 @@ pub(crate) async fn start(
     let bootstrap = bootstrap.runtime(runtime.clone());
     let app = Arc::new(settings.application(graph, settings.limits));
     let has_global_stores = app.graph.global_subtopologies().next().is_some();
-    if app.graph.topics.iter().any(|topic| topic.kind != TopicKind::External) {
+    if app.graph.has_repartition_topics() {
         settings.clients.check_partitioner()?;
     }
     let admin = Admin::connect(bootstrap.with_properties(settings.clients.admin.clone())).await?;

@@ -45,8 +45,8 @@ pub(super) async fn check_versions(
     settings: &Settings,
     admin: &Admin,
 ) -> Result<bool, Error> {
-    let has_internal_topics = app.graph.stores.iter().any(|store| store.writes_changelog())
-        || app.graph.topics.iter().any(|topic| topic.kind != TopicKind::External);
+    let has_internal_topics =
+        app.graph.stores.iter().any(|store| store.writes_changelog()) || app.graph.has_repartition_topics();
     let mut has_static_members = true;
     // A broker that does not respond is not a reason to refuse to start.
     for (broker_id, apis) in admin.api_versions().await?.successes() {

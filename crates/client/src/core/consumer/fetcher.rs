@@ -539,6 +539,7 @@ impl Fetcher {
         let log_end = Some(log_end).filter(|end| *end >= 0);
         *has_new_log_end |= cursor.log_end != log_end;
         cursor.log_end = log_end;
+        cursor.has_open_transaction = log_end.is_some_and(|end| end < data.high_watermark);
         cursor.fetched_at = Some(now);
         if data.preferred_read_replica >= 0 && data.preferred_read_replica != source.0 {
             cursor.replica = Some((data.preferred_read_replica, now.plus_ms(settings.metadata_age_ms_max)));

@@ -71,6 +71,8 @@ pub(crate) struct Cursor {
     pub(crate) log_end: Option<i64>,
     /// When a fetch last showed that `log_end` is current.
     pub(crate) fetched_at: Option<MonoMs>,
+    /// Whether the partition has records past `log_end`, which an open transaction is holding back.
+    pub(crate) has_open_transaction: bool,
     /// The ID of the request in flight. Responses to any other request are ignored.
     pub(crate) in_flight: Option<u64>,
     pub(crate) backoff: Backoff,
@@ -148,6 +150,7 @@ impl Positions {
             reset_time: None,
             log_end: None,
             fetched_at: None,
+            has_open_transaction: false,
             in_flight: None,
             backoff: self.backoff.clone(),
             topic_id: Uuid::ZERO,

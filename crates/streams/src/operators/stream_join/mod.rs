@@ -111,7 +111,7 @@ impl StreamJoin {
             return Ok(());
         };
         let time = cx.observe(cx.node_id, timestamp);
-        let mut needs_own_match = timestamp > time - self.windows.retention_ms() + 1;
+        let mut needs_own_match = timestamp > (time - self.windows.retention_ms()).saturating_add(1);
         for side in Side::BOTH {
             for_each_in(
                 cx,
