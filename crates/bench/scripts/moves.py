@@ -1,11 +1,9 @@
 #!/usr/bin/env python3
 """Measure partition moves on Klamm and beside Kafka, and print one line per result.
 
-    cargo build --release -p klamm
-    pip install confluent-kafka
-    crates/bench/scripts/moves.py target/release/klamm KAFKA_LIBS [rates] [latency] [speed]
+    cargo xtask bench moves [rates] [latency] [speed]
 
-KAFKA_LIBS is the libs directory of Apache Kafka. Each run starts a controller and two
+That command passes Klamm's binary and the directory of Kafka's jars first. Each run starts a controller and two
 brokers on loopback, and librdkafka is the client. The measurements are:
 
 rates    The rate of a throttled move over 20 s, as a share of the throttle, for each

@@ -1,13 +1,11 @@
 #!/usr/bin/env python3
 """Compare klamm-streams with Java's Kafka Streams, and print a table of medians and ratios.
 
-    cargo build --release -p klamm
-    cargo build --release -p klamm-bench --bin streams_app
-    crates/bench/scripts/streams.py target/release/klamm target/release/streams_app
+    cargo xtask bench streams [OPTIONS]
 
 The script starts a broker on loopback, writes the input, runs both sides in turn with one
 worker thread each, and checks their committed output. It needs Linux, a JDK 17 or later,
-about 5 GB of disk space, and Maven unless --class-path is given. The rows are:
+and about 5 GB of disk space. The rows are:
 
 1. CPU time per record of a stateless map. It is that of the whole process during the
    second half of the input, so that Java's compilers have had time to settle.
@@ -41,7 +39,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
-KAFKA_VERSION = "4.4.0"
 # The heap holds Java's fetch buffers, producer buffer and record cache with room to spare.
 JAVA_OPTIONS = ["-Xmx512m", "-Dorg.slf4j.simpleLogger.defaultLogLevel=error"]
 PARTITIONS = 4
@@ -428,35 +425,8 @@ def start_broker(klamm: Path, directory: Path) -> Iterator[str]:
         yield address
 
 
-def fetch_jars() -> str:
-    """Download Kafka Streams with Maven if it is not in the cache, and return the class path."""
-    home = Path.home() / ".cache" / "klamm-interop" / f"kafka-streams-{KAFKA_VERSION}"
-    marker = home / "complete"
-    if not marker.exists():
-        home.mkdir(parents=True, exist_ok=True)
-        dependencies = "".join(
-            f"<dependency><groupId>{group}</groupId><artifactId>{name}</artifactId>"
-            f"<version>{version}</version></dependency>"
-            for group, name, version in [
-                ("org.apache.kafka", "kafka-streams", KAFKA_VERSION),
-                ("org.slf4j", "slf4j-simple", "1.7.36"),
-            ]
-        )
-        pom = home / "pom.xml"
-        pom.write_text(
-            "<project><modelVersion>4.0.0</modelVersion><groupId>bench</groupId>"
-            "<artifactId>streams</artifactId><version>1</version>"
-            f"<dependencies>{dependencies}</dependencies></project>"
-        )
-        goal = ["dependency:copy-dependencies", f"-DoutputDirectory={home / 'libs'}"]
-        subprocess.run(["mvn", "-q", "-B", "-f", pom, *goal], stdout=sys.stderr, check=True)
-        marker.touch()
-    return f"{home}/libs/*"
-
-
-def compile_java(class_path: str | None, directory: Path) -> list[str]:
+def compile_java(class_path: str, directory: Path) -> list[str]:
     """Compile StreamsApp.java, and return the command that runs it."""
-    class_path = class_path or fetch_jars()
     source = Path(__file__).with_name("StreamsApp.java")
     output_of("javac", "-cp", class_path, "-d", directory, source)
     # RocksDB unpacks its library into the temporary directory, and a killed JVM leaves it there.
@@ -472,12 +442,12 @@ def parse_options() -> argparse.Namespace:
     add = parser.add_argument
     add("klamm", type=Path, help="the broker's binary")
     add("streams_app", type=Path, help="the Rust application's binary")
+    add("class_path", help="the jars of Kafka Streams")
     add("--rows", type=int, nargs="+", choices=all_rows, default=all_rows, help="the rows to run")
     add("--quick", action="store_true", help="check the setup with a twentieth of the data")
     add("--rounds", type=int, help="how often each side runs (default: 1 to 3, by row)")
     add("--only", choices=SIDES, help="run only one side, for example to profile it")
     add("--bootstrap", help="use the broker at this address instead of starting Klamm")
-    add("--class-path", help="the jars of Kafka Streams (default: download them with Maven)")
     add("--java-set", action="append", default=[], metavar="KEY=VALUE", help="a property for Java")
     add("--directory", type=Path, help="where to create the temporary directory for all data")
     options = parser.parse_args()

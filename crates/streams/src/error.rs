@@ -227,7 +227,6 @@ pub enum QueryError {
 /// A failure of a service that encoding depends on. It says nothing about the record, so no handler may skip it.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-#[cfg_attr(not(feature = "schema-registry"), expect(dead_code, reason = "only a registry is such a service"))]
 pub(crate) struct Unavailable(pub(crate) String);
 
 /// Runs application code, and converts a panic into an error.

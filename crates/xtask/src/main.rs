@@ -3,6 +3,7 @@
 //! None of this is part of the product. Each command has its own module, and this file only parses the
 //! arguments.
 
+mod bench;
 mod generate;
 mod package;
 mod test_command;
@@ -10,6 +11,7 @@ mod tidy;
 
 use anyhow::Result;
 use clap::{Parser, Subcommand};
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -22,6 +24,12 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
+    /// Measure Klamm beside Apache Kafka, or run another benchmark
+    #[command(disable_help_flag = true)]
+    Bench {
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+        arguments: Vec<OsString>,
+    },
     /// Generate the message code from crates/protocol/schema
     Gen {
         /// Only report the files that are out of date
@@ -46,6 +54,7 @@ enum Command {
 fn main() -> Result<ExitCode> {
     let root = workspace_root();
     match Arguments::parse().command {
+        Command::Bench { arguments } => Err(bench::exec(&root, &arguments)),
         Command::Gen { check } => generate::run(&root, check).map(|()| ExitCode::SUCCESS),
         Command::Package { binary, to } => {
             package::run(&root, binary.as_deref(), to.as_deref()).map(|()| ExitCode::SUCCESS)

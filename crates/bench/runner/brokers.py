@@ -1,0 +1,189 @@
+"""The `brokers` suite: runs each group of workloads on all products, and prints the table."""
+
+import argparse
+import os
+import platform
+import resource
+import time
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import cache
+from pathlib import Path
+
+import nodes
+import partitions
+import tools
+from confluent_kafka import KafkaException
+from load import Admin, Input
+from report import CPU, Results, Row, number
+from tools import BenchmarkError
+from workloads import DISK_P99, P99, Bulk, Samples, Steady
+
+NODE_WORKLOADS = ["1k", "100b", "unbatched", "spread", "lz4", "zstd", "tls", "steady", "beside"]
+CLUSTER_WORKLOADS = ["1k", "100b", "spread", "steady"]
+# Kafka keeps a file open for each partition, and takes too long to create more than this many.
+KAFKA_PARTITIONS_MAX = 3_000
+
+Workload = Callable[[Admin], Samples]
+
+
+def check(options: argparse.Namespace) -> None:
+    """Fail before the build if a program is missing or an option cannot be used."""
+    tools.require("kcat", "kcat")
+    tools.require("openssl", "openssl")
+    if "kafka" in options.product:
+        tools.kafka_libraries()
+    known = NODE_WORKLOADS if "node" in options.group else CLUSTER_WORKLOADS
+    if options.workload and not {"node", "cluster"} & set(options.group):
+        raise BenchmarkError("only the groups node and cluster have workloads")
+    if not set(options.workload or []) <= set(known):
+        raise BenchmarkError(f"--workload must be one of: {', '.join(known)}")
+    if any(it % partitions.PARTITIONS_PER_TOPIC for it in options.partitions or []):
+        raise BenchmarkError(f"--partitions must be a multiple of {partitions.PARTITIONS_PER_TOPIC}")
+    if options.chart and not ("kafka" in options.product and options.chart.parent.is_dir()):
+        raise BenchmarkError("--chart needs the product kafka, and a file in a directory that exists")
+
+
+def run(options: argparse.Namespace, klamm: Path, directory: Path) -> None:
+    _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
+    suite = Suite(options, klamm, directory)
+    started_s = time.monotonic()
+    try:
+        if "start" in options.group:
+            suite.measure_start()
+        if "node" in options.group:
+            suite.measure_rounds(1, NODE_WORKLOADS)
+        if "cluster" in options.group:
+            suite.measure_rounds(3, CLUSTER_WORKLOADS)
+        if "partitions" in options.group:
+            suite.measure_partitions()
+    except KafkaException as error:
+        raise BenchmarkError(error) from error
+    finally:
+        # The rows that were measured before a failure are still worth having.
+        suite.add_quotients()
+        print(suite.results.table())
+    minutes = (time.monotonic() - started_s) / 60
+    machine = f"{os.cpu_count()} cores, Linux {platform.release()}"
+    print(f"\n{options.rounds} rounds in {minutes:.0f} minutes, {machine}, Kafka {tools.KAFKA_VERSION}")
+    if options.chart:
+        options.chart.write_text(suite.results.chart())
+
+
+class Suite:
+    def __init__(self, options: argparse.Namespace, klamm: Path, directory: Path) -> None:
+        self.options = options
+        self.klamm = klamm
+        self.directory = directory
+        self.results = Results()
+        self.certificate = nodes.create_certificate(directory)
+        self.steady_s = 2 if options.quick else 5
+        self.input = cache(self.create_input)
+
+    def create_input(self, count: int, record_bytes: int) -> Input:
+        return Input.create(self.directory, count // (2 if self.options.quick else 1), record_bytes)
+
+    def workload(self, name: str, node_count: int) -> Workload:
+        prefix = "One node" if node_count == 1 else "Three nodes"
+        large = self.input(400_000 if node_count == 1 else 200_000, 1024)
+        match name:
+            case "1k":
+                fetch_label = f"{prefix}: fetch 1 KiB" if node_count == 1 else None
+                return Bulk(f"{prefix}: produce 1 KiB", large, node_count, fetch_label=fetch_label)
+            case "100b":
+                return Bulk(f"{prefix}: produce 100 B", self.input(2_000_000, 100), node_count)
+            case "unbatched":
+                settings = ["batch.num.messages=1", "linger.ms=0"]
+                return Bulk(f"{prefix}: produce 100 B, one per batch", self.input(40_000, 100), 1, settings)
+            case "spread":
+                settings = ["batch.size=16384", "sticky.partitioning.linger.ms=0"]
+                return Bulk(f"{prefix}: produce 1 KiB to 100 partitions", self.input(200_000, 1024), 100, settings)
+            case "lz4" | "zstd":
+                labels = [f"{prefix}: {verb} 1 KiB, {name}" for verb in ("produce", "fetch")]
+                return Bulk(labels[0], self.input(200_000, 1024), 1, [f"compression.type={name}"], labels[1])
+            case "tls":
+                labels = [f"{prefix}: {verb} 1 KiB, TLS" for verb in ("produce", "fetch")]
+                return Bulk(labels[0], large, fetch_label=labels[1], certificate=self.certificate)
+            case "steady":
+                return Steady(f"{prefix}: 500 records/s", self.steady_s)
+            case _:
+                assert name == "beside"
+                return Steady(f"{prefix}: 500 records/s beside a bulk producer", self.steady_s, large)
+
+    def record(self, product: str, samples: Samples) -> None:
+        self.results.add(product, samples)
+        for workload in dict.fromkeys(row.workload for row in samples):
+            values = (f"{row.metric}: {number(it)}" for row, it in samples.items() if row.workload == workload)
+            tools.progress(f"{workload} ({product}): {'; '.join(values)}")
+
+    def turns(self, round_number: int) -> list[str]:
+        """Return the products in an order that is reversed in every other round."""
+        return self.options.product[:: 1 if round_number % 2 == 0 else -1]
+
+    def measure_start(self) -> None:
+        label = "One node: first start"
+        for round_number in range(self.options.rounds):
+            for product in self.turns(round_number):
+                with nodes.prepare(product, self.klamm, self.directory, 1) as cluster:
+                    os.sync()
+                    started_s = time.monotonic()
+                    cluster.start()
+                    samples = {Row(label, "Time until it listens, ms"): 1000 * (time.monotonic() - started_s)}
+                    time.sleep(1)
+                    self.record(product, samples | {Row(label, "Memory, MiB"): cluster.resident_mib()})
+
+    def measure_rounds(self, node_count: int, names: list[str]) -> None:
+        names = [it for it in names if it in (self.options.workload or names)]
+        if not names:
+            return
+        workloads = [self.workload(name, node_count) for name in names]
+        certificate = self.certificate if node_count == 1 else None
+        with ExitStack() as stack:
+            admins = {}
+            for product in self.options.product:
+                prepared = nodes.prepare(product, self.klamm, self.directory, node_count, certificate)
+                cluster = stack.enter_context(prepared)
+                cluster.start()
+                admins[product] = Admin(cluster)
+            if "kafka" in admins:
+                self.warm_up(admins["kafka"], workloads)
+            for round_number in range(self.options.rounds):
+                for workload in workloads:
+                    for product in self.turns(round_number):
+                        self.record(product, workload(admins[product]))
+            label = f"{'One node' if node_count == 1 else 'Three nodes'}: after these workloads"
+            for product, admin in admins.items():
+                self.record(product, {Row(label, "Memory per node, MiB"): admin.cluster.resident_mib()})
+
+    def warm_up(self, kafka: Admin, workloads: list[Workload]) -> None:
+        """Run all workloads until Java's compilers have had time for them."""
+        duration_s = 45 if self.options.quick else 120
+        tools.progress(f"warming Kafka up for {duration_s} seconds")
+        end_s = time.monotonic() + duration_s
+        while time.monotonic() < end_s:
+            for workload in workloads:
+                workload(kafka)
+
+    def measure_partitions(self) -> None:
+        for count in self.options.partitions or ([1_000] if self.options.quick else [3_000, 30_000]):
+            for product in self.options.product:
+                if product == "kafka" and count > KAFKA_PARTITIONS_MAX:
+                    tools.progress(f"Kafka is left out with more than {KAFKA_PARTITIONS_MAX} partitions")
+                    continue
+                with nodes.prepare(product, self.klamm, self.directory, 3) as cluster:
+                    cluster.start()
+                    idle_s = 10 if self.options.quick else 30
+                    self.record(product, partitions.measure(cluster, count, idle_s, self.steady_s))
+
+    def add_quotients(self) -> None:
+        """Add the rows that compare two workloads of the same product."""
+        for verb in ("produce", "fetch"):
+            plain = f"One node: {verb} 1 KiB"
+            row = Row(f"{plain}, TLS", "CPU relative to plaintext")
+            self.results.add_quotient(row, Row(f"{plain}, TLS", CPU), Row(plain, CPU))
+        three = "Three nodes: produce 1 KiB"
+        one = Row("One node: produce 1 KiB", CPU)
+        self.results.add_quotient(Row(three, "CPU relative to one node"), Row(three, CPU), one)
+        for row in [it for it in self.results.samples if it.metric == DISK_P99]:
+            self.results.add_quotient(Row(row.workload, "p99 relative to that loop"), Row(row.workload, P99), row)

@@ -1,0 +1,104 @@
+"""Collects the samples of a run, and presents them as a table and as a chart."""
+
+import statistics
+from collections import defaultdict
+from html import escape
+from typing import NamedTuple
+
+HEADINGS = {"flushed": "Klamm, flushed", "page-cache": "Klamm, page cache", "kafka": "Kafka"}
+CPU = "CPU per record, us"
+
+
+class Row(NamedTuple):
+    workload: str
+    metric: str
+
+
+class Results:
+    """The samples of each row and product, with the rows in the order of their first samples."""
+
+    def __init__(self) -> None:
+        self.samples: dict[Row, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
+
+    def add(self, product: str, values: dict[Row, float]) -> None:
+        for row, value in values.items():
+            self.samples[row][product].append(value)
+
+    def median(self, row: Row, product: str) -> float | None:
+        samples = self.samples.get(row, {}).get(product)
+        return statistics.median(samples) if samples else None
+
+    def ratio(self, row: Row, product: str) -> float | None:
+        own = self.median(row, product)
+        kafka = self.median(row, "kafka")
+        return own / kafka if own is not None and kafka else None
+
+    def add_quotient(self, row: Row, dividend: Row, divisor: Row) -> None:
+        """Add a row that divides the medians of two others, for each product that has both."""
+        for product in HEADINGS:
+            upper = self.median(dividend, product)
+            lower = self.median(divisor, product)
+            if upper is not None and lower:
+                self.add(product, {row: upper / lower})
+
+    def table(self) -> str:
+        headings = ["Workload", "Metric", *HEADINGS.values(), "Ratios to Kafka"]
+        lines = [headings, ["---"] * len(headings)]
+        for workload in dict.fromkeys(row.workload for row in self.samples):
+            for index, row in enumerate(it for it in self.samples if it.workload == workload):
+                cells = [summary(self.samples[row].get(product, [])) for product in HEADINGS]
+                ratios = [self.ratio(row, product) for product in ("flushed", "page-cache")]
+                ratio_cell = ", ".join(number(it, 2) for it in ratios if it is not None)
+                lines.append([workload if index == 0 else "", row.metric, *cells, ratio_cell])
+        return "\n".join(f"| {' | '.join(line)} |" for line in lines)
+
+    def chart(self) -> str:
+        """Return an SVG bar chart of Klamm's CPU time per record as a share of Kafka's."""
+        colours = {"flushed": "#1f6f8b", "page-cache": "#e0a030"}
+        rows = [it for it in self.samples if it.metric == CPU and self.median(it, "kafka")]
+        left, scale, top, step = 360, 380, 64, 32
+        bottom = top + step * len(rows)
+        parts = [text(16, 24, "CPU time per record, as a share of Kafka's", 'font-weight="bold"')]
+        for index, (product, colour) in enumerate(colours.items()):
+            parts.append(bar(16 + 150 * index, 36, 12, colour))
+            parts.append(text(34 + 150 * index, 46, HEADINGS[product]))
+            for position, row in enumerate(rows):
+                if (ratio := self.ratio(row, product)) is not None:
+                    y = top + step * position + 13 * index
+                    width = round(scale * min(ratio, 1.05))
+                    parts += [bar(left, y, width, colour), text(left + width + 5, y + 10, number(ratio, 2))]
+        for position, row in enumerate(rows):
+            parts.append(text(left - 8, top + step * position + 17, row.workload, 'text-anchor="end"'))
+        parts.append(f'<path d="M{left + scale} {top - 8}V{bottom}" stroke="#666"/>')
+        parts.append(text(left + scale, top - 14, "Kafka", 'text-anchor="middle"'))
+        return "\n".join([
+            f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 800 {bottom + 8}" font-family="sans-serif" font-size="12">',
+            '<rect width="100%" height="100%" fill="white"/>',
+            *parts,
+            "</svg>\n",
+        ])
+
+
+def bar(x: int, y: int, width: int, colour: str) -> str:
+    return f'<rect x="{x}" y="{y}" width="{width}" height="12" fill="{colour}"/>'
+
+
+def text(x: int, y: int, content: str, attributes: str = "") -> str:
+    return f'<text x="{x}" y="{y}" {attributes}>{escape(content)}</text>'
+
+
+def summary(samples: list[float]) -> str:
+    """Return the median, followed by the minimum and maximum if there are several samples."""
+    if len(samples) < 2:
+        return "".join(map(number, samples))
+    return f"{number(statistics.median(samples))} ({number(min(samples))}-{number(max(samples))})"
+
+
+def number(value: float, digits: int = 3) -> str:
+    """Round to significant digits, without an exponent."""
+    rounded = float(f"{value:.{digits}g}")
+    return f"{rounded:,.0f}" if abs(rounded) >= 100 else f"{rounded:f}".rstrip("0").rstrip(".")
+
+
+def percentile_ms(latencies_s: list[float], share: float) -> float:
+    return 1000 * sorted(latencies_s)[int(share * len(latencies_s))]

@@ -1,0 +1,101 @@
+"""Builds or downloads the programs that the benchmarks run."""
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import cache
+from pathlib import Path
+
+KAFKA_VERSION = "4.4.0"
+CLIENT_PACKAGE = "confluent-kafka==2.16.2"
+ROOT = Path(__file__).resolve().parents[3]
+TARGET = ROOT / os.environ.get("CARGO_TARGET_DIR", "target")
+CACHE = Path.home() / ".cache" / "klamm-bench"
+ARTIFACTS = [
+    *(("org.apache.kafka", it, KAFKA_VERSION) for it in ("kafka_2.13", "kafka-tools", "kafka-streams")),
+    ("org.slf4j", "slf4j-simple", "1.7.36"),
+]
+JAVA_LOGGING = "-Dorg.slf4j.simpleLogger.defaultLogLevel=error"
+
+
+class BenchmarkError(Exception):
+    """A program is missing or has failed, or its results were wrong."""
+
+
+def progress(text: str) -> None:
+    print(text, file=sys.stderr, flush=True)
+
+
+def require(program: str, package: str) -> None:
+    if not shutil.which(program):
+        raise BenchmarkError(f"{program} is missing; install it, for example from the package {package}")
+
+
+def enter_environment() -> None:
+    """Restart this program in a virtual environment that has the client library."""
+    home = CACHE / CLIENT_PACKAGE.replace("==", "-")
+    if Path(sys.prefix) == home:
+        return
+    if not (home / "complete").exists():
+        progress(f"installing {CLIENT_PACKAGE} in {home}")
+        subprocess.run([sys.executable, "-m", "venv", "--clear", home], check=True)
+        pip = [home / "bin/pip", "install", "--quiet", "--disable-pip-version-check"]
+        subprocess.run([*pip, CLIENT_PACKAGE], check=True)
+        (home / "complete").touch()
+    python = home / "bin/python"
+    os.execv(python, [python, "-B", *sys.argv])
+
+
+def build(package: str, binary: str) -> Path:
+    """Build a program. Only the broker gets the `dist` profile, which takes much longer."""
+    profile = "dist" if package == "klamm" else "release"
+    command = ["cargo", "build", "--profile", profile, "--package", package, "--bin", binary]
+    subprocess.run(command, cwd=ROOT, check=True)
+    return TARGET / profile / binary
+
+
+@cache
+def kafka_libraries() -> Path:
+    """Return the directory with Kafka's jars, which are downloaded on first use."""
+    require("java", "default-jdk-headless")
+    home = CACHE / f"kafka-{KAFKA_VERSION}"
+    if not (home / "complete").exists():
+        require("mvn", "maven")
+        progress(f"downloading Kafka {KAFKA_VERSION} to {home}")
+        shutil.rmtree(home, ignore_errors=True)
+        home.mkdir(parents=True)
+        dependencies = "".join(
+            f"<dependency><groupId>{group}</groupId><artifactId>{name}</artifactId>"
+            f"<version>{version}</version></dependency>"
+            for group, name, version in ARTIFACTS
+        )
+        (home / "pom.xml").write_text(
+            "<project><modelVersion>4.0.0</modelVersion><groupId>bench</groupId>"
+            "<artifactId>kafka</artifactId><version>1</version>"
+            f"<dependencies>{dependencies}</dependencies></project>"
+        )
+        goal = ["dependency:copy-dependencies", "-DoutputDirectory=libs", "-DincludeScope=runtime"]
+        subprocess.run(["mvn", "-q", "-B", *goal], cwd=home, stdout=sys.stderr, check=True)
+        (home / "complete").touch()
+    return home / "libs"
+
+
+def java(*options: str) -> list[str]:
+    """Return the command that runs one of Kafka's classes, without the name of that class."""
+    return ["java", JAVA_LOGGING, *options, "-cp", f"{kafka_libraries()}/*"]
+
+
+@contextmanager
+def scratch_directory(parent: Path | None) -> Iterator[Path]:
+    """Create a directory for all data. The default is not in /tmp, which is often in memory."""
+    parent = (parent or TARGET / "bench").resolve()
+    parent.mkdir(parents=True, exist_ok=True)
+    # Unwind on SIGTERM too, so that the brokers are stopped and their data is deleted.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    with tempfile.TemporaryDirectory(prefix="run-", dir=parent) as name:
+        yield Path(name)
