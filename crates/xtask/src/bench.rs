@@ -7,6 +7,7 @@ use std::process::Command;
 
 /// Replaces this process with the runner. It returns only if that fails.
 pub(crate) fn exec(root: &Path, arguments: &[OsString]) -> anyhow::Error {
-    let error = Command::new("python3").arg("-B").arg(root.join("crates/bench/runner")).args(arguments).exec();
+    let error =
+        Command::new("python3").arg("-B").arg(root.join("crates/bench/runner")).args(arguments).exec();
     anyhow::Error::new(error).context("cannot start python3; the benchmarks need Python 3.10 or later")
 }
