@@ -87,8 +87,9 @@ impl Cursor {
                 let Some(key_windows) = &mut self.key_windows else { return Ok(None) };
                 let Some(range) = key_windows.next_range(store, self.visibility)? else { return Ok(None) };
                 self.range = range;
+            } else {
+                self.read_page(store)?;
             }
-            self.read_page(store)?;
         }
     }
 
@@ -146,8 +147,10 @@ impl KeyWindows {
             };
             self.segments = keys.segment_of(start)..=last;
         }
-        let segment = self.segments.next();
-        Ok(segment
-            .map(|segment| keys.window_range(segment, &self.key, *self.starts.start(), *self.starts.end())))
+        let Some(segment) = self.segments.next() else { return Ok(None) };
+        let range = keys.window_range(segment, &self.key, *self.starts.start(), *self.starts.end());
+        let filters = store.filters.as_ref();
+        let is_empty = filters.is_some_and(|it| !it.may_contain(segment, keys.without_window(&range.start)));
+        Ok(Some(if is_empty { keys.end()..keys.end() } else { range }))
     }
 }

@@ -12,6 +12,7 @@ mod cursor;
 mod definition;
 mod disk;
 mod engine;
+mod filters;
 mod keys;
 mod store;
 mod task_state;

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use super::checkpoint::{ChangelogPosition, Counters};
 use super::definition::{StoreDefinition, StoreKind, default_segment_ms};
 use super::engine::{Blob, Engine};
+use super::filters::KeyFilters;
 use super::keys::{KeyError, Keys, StoreKey, concat};
 use crate::error::Error;
 use crate::record::{Headers, RecordOrigin};
@@ -96,6 +97,8 @@ pub(crate) struct Store {
     pub(super) committed_counters: Counters,
     /// In a buffer, a lower bound for the first index entry. It lets scans skip the deleted entries.
     pub(super) index_from: Blob,
+    /// Only the stores of joins and sessions have filters, because they are scanned for every record.
+    pub(super) filters: Option<KeyFilters>,
     pub(super) engine: Arc<dyn Engine>,
     pub(super) overlay: BTreeMap<Blob, Slot>,
     overlay_bytes: usize,
@@ -118,6 +121,7 @@ impl Store {
             counters: Counters::default(),
             committed_counters: Counters::default(),
             index_from: keys.index_start(),
+            filters: None,
             engine,
             overlay: BTreeMap::new(),
             overlay_bytes: 0,
@@ -125,6 +129,15 @@ impl Store {
             pending_bytes: 0,
             flushed_count: 0,
             write_count: 0,
+        }
+    }
+
+    /// Prepares the store for writes. Its counters must describe the rows in its engine.
+    pub(super) fn create_filters(&mut self) {
+        if let StoreKind::Window { retains_duplicates: true, .. } | StoreKind::Session { .. } =
+            self.definition.kind
+        {
+            self.filters = Some(KeyFilters::new(self.keys.segment_of(self.counters.time).saturating_add(1)));
         }
     }
 
@@ -269,6 +282,9 @@ impl Store {
         let expired = self.keys.segment_of(kept_from);
         if expired > self.expired_until {
             self.expired_until = expired;
+            if let Some(filters) = &mut self.filters {
+                filters.forget_before(expired);
+            }
             self.engine.expire(self.keys.segment_range(0, expired as u64));
             if self.definition.has_time_index {
                 self.engine.expire(self.keys.time_index_at(0)..self.keys.time_index_at(kept_from));
@@ -301,6 +317,9 @@ impl Store {
     fn note_window(&mut self, key: &StoreKey, exists: bool) {
         let Some((time, suffix)) = self.keys.window_of(key) else { return };
         self.counters.time = self.counters.time.max(time);
+        if let Some(filters) = &mut self.filters {
+            filters.add(self.keys.segment_of(time), self.keys.without_window(&key.0));
+        }
         if let StoreKind::Window { .. } = self.definition.kind {
             self.counters.sequence = suffix as u32;
         }

@@ -33,13 +33,14 @@ impl TaskState {
         let mut state = Self { engine, ..Self::default() };
         let mut persistent_count = 0;
         for (id, definition) in definitions {
-            let store = if definition.is_in_memory {
+            let mut store = if definition.is_in_memory {
                 Store::new(definition, 1, Arc::new(MemoryEngine::default()))
             } else {
                 persistent_count += 1;
                 let engine = state.engine.clone().expect("a task with a persistent store has an engine");
                 Store::new(definition, persistent_count, engine)
             };
+            store.create_filters();
             state.stores.push((id, store));
         }
         assert!(state.stores.is_sorted_by_key(|(id, _)| *id));
@@ -56,6 +57,7 @@ impl TaskState {
             store.position = stored.position;
             store.counters = stored.counters;
             store.committed_counters = stored.counters;
+            store.create_filters();
         }
         Ok(Some(state))
     }

@@ -174,3 +174,18 @@ fn expired_windows_free_their_disk_space() {
     let size_bytes: u64 = tables.map(|table| table.unwrap().metadata().unwrap().len()).sum();
     assert!(size_bytes < 10 * 100 * 1_000, "{size_bytes} bytes remain of 50 rounds");
 }
+
+#[test]
+fn the_windows_of_a_join_are_found_after_its_store_is_opened_again() {
+    let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::default());
+    let kind = StoreKind::Window { retention_ms: 100, segment_ms: 10, retains_duplicates: true };
+    let definition = Arc::new(StoreDefinition::new("join".to_owned(), kind));
+    for (count, start) in (1..).zip([15, 16, 25, 5, 45]) {
+        let mut state =
+            TaskState::open([(0, definition.clone())].into_iter(), Some(engine.clone())).unwrap().unwrap();
+        let store = state.store_mut(0);
+        store.put(store.next_window_key(b"k", start).unwrap(), Some(Row::new(0, &[1])));
+        assert_eq!(scan(store, store.key_windows(b"k", 0..=99, Visibility::Latest)).len(), count);
+        state.commit(0);
+    }
+}
