@@ -79,6 +79,12 @@ pub(crate) fn probe() -> FetchRequest {
     FetchRequest { topics: vec![topic], ..Default::default() }
 }
 
+/// Returns whether a leader has added its id to the response.
+pub(crate) fn is_from_leader(response: &FetchResponse) -> bool {
+    let mut partitions = response.responses.iter().flat_map(|topic| &topic.partitions);
+    partitions.any(|partition| partition.last_stable_offset >= NO_ID_YET)
+}
+
 /// Compares a response with the id that this node is `bound` to.
 pub(crate) fn lineage(response: &FetchResponse, bound: HistoryId) -> Lineage {
     let Some(partition) = response.responses.iter().flat_map(|topic| &topic.partitions).next() else {

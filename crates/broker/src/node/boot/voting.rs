@@ -52,6 +52,8 @@ const BOOTSTRAP_RETRY_MS: u64 = 200;
 const NAME_WAIT_MS_MAX: u64 = 60_000;
 /// How often those names are looked up again.
 const NAME_RETRY_MS: u64 = 500;
+/// How often a starting controller asks whether the others have elected a leader.
+const PROBE_RETRY_MS: u64 = 50;
 /// The first version of the Vote request that supports pre-votes.
 const VOTE_VERSION_MIN: i16 = 2;
 
@@ -92,7 +94,7 @@ pub(super) async fn start_controller<H: Host>(
     }
     let startup = ControllerStartup { host, caller, config, quorum, voter, position, stored };
     let description = startup.describe_others().await?;
-    if description.as_ref().is_some_and(|description| description.leader.is_some()) {
+    if description.is_some() {
         startup.check_same_history().await?;
     }
     let voters = startup.static_voters(description.as_ref())?;
@@ -302,7 +304,8 @@ impl<H: Host> ControllerStartup<'_, H> {
     }
 
     /// Checks that the quorum's leader has the same history id before this node participates. Votes carry no
-    /// history id, so the others might otherwise elect this node.
+    /// history id, so the others might otherwise elect this node. If they have no leader but can elect one without
+    /// this node, it waits for that election.
     async fn check_same_history(&self) -> Result<(), StartError> {
         let disk = self.host.disk();
         let dir = self.config.metadata_log_dir.join(METADATA_DIRECTORY);
@@ -318,19 +321,26 @@ impl<H: Host> ControllerStartup<'_, H> {
                 Ok((server, peer.send(&history::probe(), 0).await?.1))
             })
         };
-        for (server, response) in join_all(self.position.others.iter().map(probe)).await.into_iter().flatten()
-        {
-            if let Lineage::Foreign(leader_history) = history::lineage(&response, local_history) {
-                return Err(MetadataError::HistoryMismatch {
-                    path,
-                    local_history,
-                    leader: server.to_string(),
-                    leader_history,
+        let others = &self.position.others;
+        let election_ms = self.quorum.fetch_timeout_ms + 2 * self.voter.election_timeout_ms;
+        let deadline = self.host.mono().plus_ms(election_ms);
+        loop {
+            let responses = Vec::from_iter(join_all(others.iter().map(probe)).await.into_iter().flatten());
+            for (server, response) in &responses {
+                if let Lineage::Foreign(leader_history) = history::lineage(response, local_history) {
+                    let leader = server.to_string();
+                    let mismatch =
+                        MetadataError::HistoryMismatch { path, local_history, leader, leader_history };
+                    return Err(mismatch.into());
                 }
-                .into());
             }
+            let has_leader = responses.iter().any(|(_, response)| history::is_from_leader(response));
+            let is_majority = 2 * responses.len() > others.len() + 1;
+            if has_leader || !is_majority || self.host.mono() >= deadline {
+                return Ok(());
+            }
+            self.host.sleep_until(self.host.mono().plus_ms(PROBE_RETRY_MS)).await;
         }
-        Ok(())
     }
 
     /// Bootstraps the quorum if this is the first listed controller and all controllers are empty.

@@ -87,8 +87,9 @@ fn two_empty_disks_do_not_bootstrap_a_new_cluster() {
 
 #[test]
 fn disk_from_an_earlier_cluster_with_the_same_id_is_rejected_and_not_modified() {
-    for layout in [STATIC_QUORUM, DYNAMIC_QUORUM] {
-        run(1, &[layout], async |cluster| {
+    let mut was_controller = Vec::new();
+    for (seed, layout) in (0..6).zip([STATIC_QUORUM, STATIC_QUORUM, DYNAMIC_QUORUM].into_iter().cycle()) {
+        run(seed, &[layout], async |cluster| {
             cluster.start_with_one_record().await;
             // Raise the epoch above the new cluster's, so that the old disk could win its elections.
             for _ in 0..3 {
@@ -100,6 +101,8 @@ fn disk_from_an_earlier_cluster_with_the_same_id_is_rejected_and_not_modified() 
             let before = log_files(&old_disk);
             NODES.into_iter().for_each(|node| cluster.lose_disk(node));
             cluster.start_with_topic(&NODES).await;
+            // If node 3 is the active controller, the old disk arrives during an election.
+            was_controller.push(cluster.describe_quorum(1).await.is_some_and(|quorum| quorum.leader_id == 3));
             cluster.kill(3);
             cluster.machine(3).disk = old_disk.clone();
             cluster.start(3);
@@ -110,6 +113,7 @@ fn disk_from_an_earlier_cluster_with_the_same_id_is_rejected_and_not_modified() 
             assert_eq!(created.topics[0].error_code, 0, "the new cluster should be unaffected");
         });
     }
+    assert!(was_controller.contains(&true) && was_controller.contains(&false));
 }
 
 #[test]
