@@ -33,13 +33,14 @@ def parse_options() -> argparse.Namespace:
     add("--product", choices=PRODUCTS, action="append", help="run only these columns")
     add("--workload", action="append", metavar="NAME", help="run only these workloads of a group")
     add("--partitions", type=count, action="append", metavar="N", help="the partition counts")
+    add("--set", action="append", metavar="KEY=VALUE", help="change a setting of Klamm")
     add("--chart", type=Path, metavar="FILE", help="also draw the CPU rows, as SVG")
     add("suite", nargs="?", choices=["brokers", *suites.SUITES], default="brokers", metavar="SUITE")
     add("arguments", nargs=argparse.REMAINDER, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.suite == "brokers" and options.arguments:
         parser.error("put the options before `brokers`, or leave that word out")
-    for_brokers = ["quick", "rounds", "group", "product", "workload", "partitions", "chart"]
+    for_brokers = ["quick", "rounds", "group", "product", "workload", "partitions", "set", "chart"]
     for name in for_brokers if options.suite != "brokers" else []:
         if getattr(options, name):
             parser.error(f"--{name} is an option of `brokers`; a suite's options follow its name")

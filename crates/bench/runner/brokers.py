@@ -74,7 +74,7 @@ def run(options: argparse.Namespace, klamm: Path, directory: Path) -> None:
 class Suite:
     def __init__(self, options: argparse.Namespace, klamm: Path, directory: Path) -> None:
         self.options = options
-        self.klamm = klamm
+        self.klamm = nodes.Klamm(klamm, options.set or [])
         self.directory = directory
         self.results = Results()
         self.certificate = nodes.create_certificate(directory)
@@ -131,7 +131,9 @@ class Suite:
                     cluster.start()
                     samples = {Row(label, "Time until it listens, ms"): 1000 * (time.monotonic() - started_s)}
                     time.sleep(1)
-                    self.record(product, samples | {Row(label, "Memory, MiB"): cluster.resident_mib()})
+                    samples[Row(label, "Memory, MiB")] = cluster.resident_mib()
+                    samples[Row(label, "Memory without mapped files, MiB")] = cluster.resident_mib("RssAnon")
+                    self.record(product, samples)
 
     def measure_rounds(self, node_count: int, names: list[str]) -> None:
         names = [it for it in names if it in (self.options.workload or names)]

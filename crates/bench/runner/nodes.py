@@ -8,6 +8,7 @@ import subprocess
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
 from pathlib import Path
 
 import tools
@@ -61,8 +62,8 @@ class Node:
         # This is the clock that clock_getcpuclockid(3) returns on Linux.
         return time.clock_gettime(~self.pid() << 3 | 2)
 
-    def resident_mib(self) -> float:
-        found = re.search(r"VmRSS:\s+(\d+)", Path(f"/proc/{self.pid()}/status").read_text())
+    def resident_mib(self, field: str) -> float:
+        found = re.search(rf"{field}:\s+(\d+)", Path(f"/proc/{self.pid()}/status").read_text())
         assert found is not None
         return int(found[1]) / 1024
 
@@ -85,9 +86,9 @@ class Cluster:
     def cpu_s(self) -> float:
         return sum(node.cpu_s() for node in self.running())
 
-    def resident_mib(self) -> float:
-        """Return the mean of the nodes."""
-        return sum(node.resident_mib() for node in self.running()) / len(self.running())
+    def resident_mib(self, field: str = "VmRSS") -> float:
+        """Return the mean of a field of /proc/PID/status over the nodes."""
+        return sum(node.resident_mib(field) for node in self.running()) / len(self.running())
 
     def active_controller(self) -> int:
         state = self.nodes[0].directory / "data/__cluster_metadata-0/quorum-state"
@@ -125,9 +126,17 @@ def create_certificate(directory: Path) -> Path:
     return both
 
 
+@dataclass(frozen=True)
+class Klamm:
+    """The binary under test, and the settings that it gets in addition to those of all products."""
+
+    binary: Path
+    settings: Sequence[str]
+
+
 @contextmanager
 def prepare(
-    product: str, klamm: Path, parent: Path, size: int, certificate: Path | None = None
+    product: str, klamm: Klamm, parent: Path, size: int, certificate: Path | None = None
 ) -> Iterator[Cluster]:
     """Configure a cluster without starting it. It is killed and deleted at the end of the block."""
     cluster = Cluster(product, parent / product)
@@ -175,14 +184,16 @@ def common_settings(node_id: int, port: int, controller_ports: dict[int, int]) -
         "share.coordinator.state.topic.replication.factor": size,
         "share.coordinator.state.topic.min.isr": min(size, 2),
         "auto.create.topics.enable": "false",
-        "log.segment.delete.delay.ms": 0,
+        # With 0, Kafka would look for files to delete every millisecond.
+        "log.segment.delete.delay.ms": 100,
     }
 
 
-def start_command(product: str, klamm: Path, file: Path) -> list[str | Path]:
+def start_command(product: str, klamm: Klamm, file: Path) -> list[str | Path]:
     """Return the command that starts a node. Kafka's directory is formatted first."""
     if product != "kafka":
-        return [klamm, "serve", "--config", file, "--cluster-id", CLUSTER_ID]
+        overrides = [f"--set={it}" for it in klamm.settings]
+        return [klamm.binary, "serve", "--config", file, "--cluster-id", CLUSTER_ID, *overrides]
     storage_tool = [*tools.java("-XX:TieredStopAtLevel=1"), "kafka.tools.StorageTool"]
     arguments = ["format", "--cluster-id", CLUSTER_ID, "--config", str(file)]
     subprocess.run([*storage_tool, *arguments], check=True, stdout=subprocess.DEVNULL)

@@ -12,6 +12,7 @@ from report import Row
 from workloads import Samples, Steady
 
 PARTITIONS_PER_TOPIC = 100
+KAFKA_WARM_UP_S = 45
 
 
 def measure(cluster: Cluster, partition_count: int, idle_s: float, steady_s: float) -> Samples:
@@ -36,10 +37,14 @@ def measure(cluster: Cluster, partition_count: int, idle_s: float, steady_s: flo
         100 * (cluster.cpu_s() - cpu_before_s) / idle_s
     )
     samples[Row(label, "Memory per node, MiB")] = cluster.resident_mib()
-    added_kib = 1024 * (cluster.resident_mib() - empty_mib)
-    samples[Row(label, "Additional memory per replica, KiB")] = added_kib / partition_count
-
-    samples |= Steady(f"500 records/s beside {partition_count:,} idle partitions", steady_s)(admin)
+    steady_label = f"500 records/s beside {partition_count:,} idle partitions"
+    if cluster.product == "kafka":
+        Steady(steady_label, KAFKA_WARM_UP_S)(admin)
+    else:
+        # Kafka's resident memory grows with its garbage, so it says nothing about a replica.
+        added_kib = 1024 * (cluster.resident_mib() - empty_mib)
+        samples[Row(label, "Additional memory per replica, KiB")] = added_kib / partition_count
+    samples |= Steady(steady_label, steady_s)(admin)
 
     def partitions_are(condition: Callable[[PartitionMetadata], bool]) -> bool:
         described = admin.partitions()

@@ -93,7 +93,7 @@ class Steady:
 def settle(written_bytes: int) -> None:
     """Keep what an earlier workload has left behind from affecting the next one."""
     # The brokers delete the previous topic in the background.
-    time.sleep(0.2)
+    time.sleep(0.4)
     os.sync()
     # In a virtual machine, the first use of a page is slow. The page cache is about to need these.
     flags = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | mmap.MAP_POPULATE
