@@ -84,7 +84,8 @@ impl Signer {
     #[must_use]
     pub fn random_token() -> String {
         let mut bytes = [0; 32];
-        aws_lc_rs::rand::fill(&mut bytes).expect("the system's random number generator is available");
+        // AWS-LC would first collect entropy from CPU jitter, which is slower than all the rest of a broker's start.
+        getrandom::fill(&mut bytes).expect("the system's random number generator is available");
         BASE64_URL_SAFE_NO_PAD.encode(bytes)
     }
 
