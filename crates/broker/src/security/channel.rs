@@ -33,6 +33,8 @@ struct Tls {
     connection: Connection,
     /// Bytes read from the socket that are not yet decrypted.
     received: BytesMut,
+    /// The buffer for reading from files. It is kept only while there is more to send.
+    file_bytes: Vec<u8>,
     /// TLS records that are waiting to be written to the socket.
     encrypted: OutQueue,
     /// The number of bytes of the caller's queue that `encrypted` contains.
@@ -69,6 +71,7 @@ impl<T: Transport> Channel<T> {
         let mut tls = Box::new(Tls {
             connection,
             received: BytesMut::new(),
+            file_bytes: Vec::new(),
             encrypted: OutQueue::default(),
             plaintext_bytes: 0,
         });
@@ -138,6 +141,9 @@ impl<T: Transport> Transport for Channel<T> {
                 sent.bytes += tls.plaintext_bytes;
             }
         }
+        if queue.is_empty() {
+            tls.file_bytes = Vec::new();
+        }
         Ok(sent)
     }
 
@@ -202,7 +208,7 @@ impl Tls {
     fn encrypt(&mut self, queue: &OutQueue) -> io::Result<()> {
         let mut slices = Vec::new();
         let mut remaining = CHUNK_BYTES;
-        let mut file_bytes = Vec::new();
+        let mut file_count = 0;
         for part in queue.parts() {
             match part {
                 _ if remaining == 0 => break,
@@ -212,16 +218,17 @@ impl Tls {
                     remaining -= count;
                 }
                 OutPart::File(region) => {
-                    file_bytes = vec![0; (region.len_bytes as usize).min(remaining)];
-                    match region.read_at(&mut file_bytes, region.position)? {
-                        0 => return Err(io::Error::other("the segment file ends before the region to send")),
-                        count => file_bytes.truncate(count),
+                    let wanted = (region.len_bytes as usize).min(remaining);
+                    self.file_bytes.resize(wanted.max(self.file_bytes.len()), 0);
+                    file_count = region.read_at(&mut self.file_bytes[..wanted], region.position)?;
+                    if file_count == 0 {
+                        return Err(io::Error::other("the segment file ends before the region to send"));
                     }
                     break;
                 }
             }
         }
-        slices.push(IoSlice::new(&file_bytes));
+        slices.push(IoSlice::new(&self.file_bytes[..file_count]));
         self.plaintext_bytes = self.connection.writer().write_vectored(&slices)?;
         self.take_records()
     }
