@@ -53,6 +53,15 @@ pub struct ReplicaFetch {
     pub is_isr_eligible: bool,
 }
 
+/// When the last two fetches of a follower arrived.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FetchTimes {
+    /// The time of the fetch before the last one.
+    pub previous: MonoMs,
+    /// The time of the last fetch.
+    pub latest: MonoMs,
+}
+
 /// An ISR change to request from the controller.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IsrChange {
@@ -273,6 +282,33 @@ impl Leader {
         follower.broker_epoch = Some(fetch.broker_epoch);
         follower.is_isr_eligible = fetch.is_isr_eligible;
         true
+    }
+
+    /// Returns whether further fetches of `node` at `log_end` could change nothing but the times of its fetches. They can
+    /// then be reported later, with [`repeat_fetch`](Self::repeat_fetch).
+    #[must_use]
+    pub fn is_settled(&self, node: NodeId, log_end: Offset) -> bool {
+        let is_at_end = |follower: &Follower| {
+            follower.end == Some(log_end) && follower.last_fetch.is_some_and(|(_, end)| end == log_end)
+        };
+        self.watermark == log_end
+            && self.proposal.is_none()
+            && self.assignment.isr.contains(&node)
+            && self.followers.get(&node).is_some_and(is_at_end)
+    }
+
+    /// Records that a follower at the log end has repeated its last fetch, most recently at the given times. Times that
+    /// are not newer than that fetch are ignored.
+    pub fn repeat_fetch(&mut self, node: NodeId, times: FetchTimes) {
+        let Some(follower) = self.followers.get_mut(&node) else { return };
+        if let Some((fetched_at, end)) = follower.last_fetch
+            && follower.end >= Some(end)
+            && times.latest > fetched_at
+        {
+            follower.caught_up_at = Some(times.latest);
+            follower.followed_at = Some(times.previous.max(fetched_at));
+            follower.last_fetch = Some((times.latest, end));
+        }
     }
 
     /// Updates whether a follower may be in the ISR. The closure receives the follower's broker epoch and

@@ -44,6 +44,24 @@ impl<K: Ord + Clone, W: PartialEq + Clone> Session<K, W> {
         SessionRequest { session_id: self.id, epoch: self.epoch, to_send: changed, forgotten }
     }
 
+    /// Returns whether the leader remembers the partitions of the last request.
+    #[must_use]
+    pub fn is_open(&self) -> bool {
+        self.epoch != FIRST_EPOCH
+    }
+
+    /// Builds the request that fetches the same partitions again. Only those in `updated` may have new positions.
+    ///
+    /// # Panics
+    /// Panics if the session is not open.
+    pub fn repeat(&mut self, mut updated: Vec<(K, W)>) -> SessionRequest<K, W> {
+        assert!(self.is_open(), "the first request of a session lists all partitions");
+        updated.retain(|(key, position)| {
+            self.sent.insert(key.clone(), position.clone()).as_ref() != Some(position)
+        });
+        SessionRequest { session_id: self.id, epoch: self.epoch, to_send: updated, forgotten: Vec::new() }
+    }
+
     /// Handles a response with the given session id, which is 0 if the leader keeps no session.
     pub fn handle_response(&mut self, session_id: i32) {
         if session_id == 0 {
@@ -86,6 +104,10 @@ mod tests {
         session.handle_response(7);
         let idle = session.request(positions(&[("a", 2), ("c", 0)]));
         assert_eq!((idle.epoch, idle.to_send.len(), idle.forgotten.len()), (2, 0, 0));
+        session.handle_response(7);
+        assert_eq!(session.repeat(vec![("a", 2), ("c", 5)]).to_send, [("c", 5)]);
+        session.handle_response(7);
+        assert_eq!(session.request(positions(&[("a", 2), ("c", 5)])).to_send, []);
         // Without a session, every request lists all partitions.
         session.handle_response(0);
         assert_eq!(session.request(positions(&[("a", 2)])).to_send.len(), 1);

@@ -3,7 +3,8 @@
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{BrokerEpoch, LeaderEpoch, NodeId, Offset};
 use klamm_protocol::time::MonoMs;
-use klamm_replication::leader::{Assignment, Leader, ReplicaFetch};
+use klamm_replication::leader::{Assignment, FetchTimes, Leader, ReplicaFetch};
+use proptest::prelude::*;
 
 const LAG_MS: u64 = 100;
 const MIN_ISR: usize = 2;
@@ -248,4 +249,42 @@ fn replicas_that_are_being_added_raise_the_minimum_isr_only_after_the_partition_
     // A replica may have joined and dropped out again in between.
     leader.update_assignment(assignment(7, &[1]), MonoMs(0));
     assert!(!leader.has_enough_in_sync(2));
+}
+
+#[test]
+fn follower_is_settled_only_in_the_isr_at_the_committed_log_end() {
+    let is_settled = |leader: &Leader, node, end| leader.is_settled(NodeId(node), Offset(end));
+    let mut leader = leader(&[1, 2]);
+    fetch_at(&mut leader, 1, 2, 20, 20);
+    assert!(!is_settled(&leader, 2, 20), "the high watermark is behind");
+    advance(&mut leader, 1, 20);
+    assert!(is_settled(&leader, 2, 20));
+    assert!(!is_settled(&leader, 2, 21), "there is a record to fetch");
+    fetch_at(&mut leader, 2, 3, 20, 20);
+    assert!(!is_settled(&leader, 3, 20), "only a fetch can bring the follower into the ISR");
+}
+
+proptest! {
+    #[test]
+    fn skipped_fetches_count_as_if_they_had_been_recorded(
+        steps in prop::collection::vec((1..2 * LAG_MS, any::<bool>()), 1..12),
+    ) {
+        let mut recorded = leader(&[1, 2]);
+        fetch_at(&mut recorded, 1, 2, 20, 20);
+        advance(&mut recorded, 1, 20);
+        let mut skipped = recorded.clone();
+        let mut times = FetchTimes { previous: MonoMs(0), latest: MonoMs(1) };
+        for (gap_ms, is_reported) in steps {
+            times = FetchTimes { previous: times.latest, latest: times.latest.plus_ms(gap_ms) };
+            fetch_at(&mut recorded, times.latest.0, 2, 20, 20);
+            if is_reported {
+                skipped.repeat_fetch(NodeId(2), times);
+            }
+        }
+        // Reporting the same fetches again changes nothing.
+        for _ in 0..2 {
+            skipped.repeat_fetch(NodeId(2), times);
+            prop_assert_eq!(format!("{skipped:?}"), format!("{recorded:?}"));
+        }
+    }
 }

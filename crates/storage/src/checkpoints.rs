@@ -24,6 +24,9 @@ const EXPIRATION_INTERVAL_MS: u64 = 600_000;
 
 /// Prepares the logs that have grown, so that recovery can start quickly at the checkpointed offsets.
 async fn prepare_recovery_points<H: Host>(storage: &Storage<H>, error_throttle: &Arc<ErrorThrottle>) {
+    if storage.dirs.states().filter(|dir| dir.has_appended.take()).count() == 0 {
+        return;
+    }
     let topics = storage.topics.load_full();
     let partitions = topics.topics().flat_map(|topic| topic.partitions.load().to_vec()).flatten();
     let grown: Vec<_> = partitions.filter(|partition| partition.has_grown_since_prepared()).collect();
@@ -37,7 +40,7 @@ async fn prepare_recovery_points<H: Host>(storage: &Storage<H>, error_throttle: 
         for partition in grown {
             let job_host = host.clone();
             let error_throttle = error_throttle.clone();
-            partition.submit(&host, move |log| {
+            partition.submit_upkeep(&host, move |log| {
                 // Throttle the warning, because the same error is likely to affect thousands of partitions.
                 if let Err(error) = log.prepare_recovery_point()
                     && error_throttle.should_log_error(job_host.mono())
@@ -78,7 +81,8 @@ pub async fn run<H: Host>(storage: Arc<Storage<H>>, mut stop: watch::Receiver<bo
             let partitions: Vec<_> = topics.topics().map(|topic| topic.partitions.load_full()).collect();
             for partition in partitions.iter().flat_map(|topic_partitions| topic_partitions.iter().flatten())
             {
-                partition.with_log(&storage.host, move |log| log.expire_producers(clocks)).await;
+                partition.submit_upkeep(&storage.host, move |log| _ = log.expire_producers(clocks));
+                tokio::task::coop::consume_budget().await;
             }
         }
         prepare_recovery_points(&storage, &error_throttle).await;

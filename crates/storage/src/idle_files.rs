@@ -1,9 +1,9 @@
 //! Closes idle segment files, so that the number of open files depends on activity and not on the amount of
 //! data.
 //!
-//! A file is idle if it was not appended to or read between two checks, which are [`INTERVAL_MS`] apart. This
-//! module does not cap the number of open files. That number is determined by the files used within the last
-//! minute, and by the operating system's limit.
+//! A file is idle if it was not appended to or read between two checks, which are [`INTERVAL_MS`] apart. While files
+//! take more than half of the process's descriptors, they are only [`SHORT_INTERVAL_MS`] apart. This module does not cap
+//! the number of open files.
 
 use std::sync::Arc;
 
@@ -14,19 +14,29 @@ use klamm_host::Host;
 
 /// The interval between checks of every partition.
 const INTERVAL_MS: u64 = 30_000;
+/// The interval while many files are open.
+const SHORT_INTERVAL_MS: u64 = 1_000;
 
 /// Closes idle files periodically until the broker stops.
 pub async fn run<H: Host>(storage: Arc<Storage<H>>, mut stop: watch::Receiver<bool>) {
+    let disk = storage.host.disk();
+    let mut checked_at = storage.host.mono();
     loop {
-        let next = storage.host.mono().plus_ms(INTERVAL_MS);
+        let next = storage.host.mono().plus_ms(SHORT_INTERVAL_MS);
         tokio::select! { biased;
             _ = stop.wait_for(|stop| *stop) => return,
             () = storage.host.sleep_until(next) => {}
         }
+        let now = storage.host.mono();
+        if now.since_ms(checked_at) < INTERVAL_MS && !disk.has_many_open_files() {
+            continue;
+        }
+        checked_at = now;
         for topic in storage.topics.load_full().topics() {
-            for partition in topic.partitions.load().iter().flatten() {
+            for partition in topic.partitions.load_full().iter().flatten() {
                 // Take exclusive access to the log, so that no append is using a handle that is dropped here.
-                partition.with_log(&storage.host, |log| log.close_idle_files()).await;
+                partition.submit_upkeep(&storage.host, |log| log.close_idle_files());
+                tokio::task::coop::consume_budget().await;
             }
         }
     }

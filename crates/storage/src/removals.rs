@@ -1,5 +1,6 @@
 //! A queue of segments that were removed from a log's view. The retention task deletes their files.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use klamm_log::Removal;
@@ -12,6 +13,7 @@ use crate::partition::Partition;
 pub struct Removals {
     pending: Mutex<Vec<QueuedRemoval>>,
     arrived: Notify,
+    follower_count: AtomicU64,
 }
 
 /// Segments of one partition that have been removed from its view.
@@ -26,9 +28,15 @@ impl Removals {
     /// they are renamed.
     pub fn push(&self, partition: Arc<Partition>, removal: Removal, delay_ms: u64) {
         if !removal.is_empty() {
+            self.follower_count.fetch_add(u64::from(!partition.is_leader()), Ordering::Release);
             self.lock_pending().push(QueuedRemoval { partition, removal, delay_ms });
             self.arrived.notify_one();
         }
+    }
+
+    /// Returns how often segments have been removed from partitions that this node does not lead.
+    pub fn follower_count(&self) -> u64 {
+        self.follower_count.load(Ordering::Acquire)
     }
 
     /// Takes everything that was queued since the last call.

@@ -27,6 +27,8 @@ struct State {
     roles: BTreeMap<Key, ReplicationRole>,
     led: Partitions,
     by_leader: BTreeMap<NodeId, Partitions>,
+    version: u64,
+    is_changing: bool,
 }
 
 impl State {
@@ -40,10 +42,23 @@ impl State {
 }
 
 impl ReplicatedPartitions {
+    /// Announces that the role of a partition is about to change. [`set`](Self::set) must follow.
+    pub fn begin_change(&self) {
+        self.state().is_changing = true;
+    }
+
+    /// Returns a number that stays the same for as long as all roles do, or `None` while one of them is changing.
+    pub fn version(&self) -> Option<u64> {
+        let state = self.state();
+        (!state.is_changing).then_some(state.version)
+    }
+
     /// Sets this node's replication role for `partition`.
     pub fn set(&self, partition: &Arc<Partition>, role: ReplicationRole) {
         let key = (partition.topic_id, partition.index);
         let mut state = self.state();
+        state.is_changing = false;
+        state.version += 1;
         let before = match role {
             ReplicationRole::None => state.roles.remove(&key),
             _ => state.roles.insert(key, role),

@@ -1,7 +1,10 @@
 //! Fetch sessions (KIP-227). The broker remembers which partitions a consumer reads, so that a request lists
 //! only what changed and a response carries only what is new.
 //!
-//! This module is pure: the caller supplies the time and the session ids. It does not read any records.
+//! The caller supplies the time and the session ids. This module does not read any records.
+//!
+//! In a follower's session, idle partitions [rest](klamm_storage::partition::resting), and a request resolves to the
+//! other partitions only.
 //!
 //! **Invariants:**
 //! - A session's epoch increases by one with each request and wraps around to 1.
@@ -10,11 +13,15 @@
 //!   partition starves.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::collections::btree_map::Entry;
+use std::sync::{Arc, Mutex, MutexGuard};
 
+use klamm_protocol::ids::{BrokerEpoch, NodeId};
 use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::time::MonoMs;
 
+use klamm_storage::partition::resting::{FollowerSession, Rest};
+use klamm_storage::partition::waiters::WakeList;
 use klamm_storage::read::plan::{FetchKey, FetchParams};
 
 /// A session that has been unused for this long may be evicted for a new one. This is Kafka's
@@ -55,8 +62,15 @@ pub(crate) struct SessionState {
     uses_topic_ids: bool,
     next_position: u64,
     positions: BTreeMap<FetchKey, u64>,
+    /// The partitions that are not resting, by their positions.
     order: BTreeMap<u64, CachedPartition>,
+    /// The resting partitions, by their positions.
+    resting: BTreeMap<u64, (CachedPartition, Rest)>,
+    follower: Option<(FollowerId, FollowerSession)>,
 }
+
+/// Identifies the process of a follower.
+pub(crate) type FollowerId = (NodeId, BrokerEpoch);
 
 /// Removes duplicate partitions. The last entry for a partition wins, and takes the position of the first.
 pub(crate) fn dedup_partitions(mut partitions: Vec<(FetchKey, FetchParams)>) -> Vec<(FetchKey, FetchParams)> {
@@ -92,7 +106,12 @@ pub(crate) enum FetchContext {
     /// All requested partitions, in a new session.
     Full { session_id: i32, session: Arc<Mutex<SessionState>> },
     /// Only the partitions that changed.
-    Incremental { session_id: i32, session: Arc<Mutex<SessionState>> },
+    Incremental {
+        session_id: i32,
+        session: Arc<Mutex<SessionState>>,
+        /// The session's next epoch, until a later request replaces this one.
+        next_epoch: i32,
+    },
 }
 
 /// The session fields of a Fetch request.
@@ -105,6 +124,8 @@ pub(crate) struct SessionRequest {
     pub(crate) forgotten: Vec<FetchKey>,
     /// The size that this request may grow its session to.
     pub(crate) partition_count_max: usize,
+    /// The follower that sent the request, if it may replicate.
+    pub(crate) follower: Option<FollowerId>,
 }
 
 struct Slot {
@@ -126,6 +147,13 @@ impl FetchSessions {
         Self { slots_max, by_id: Mutex::default() }
     }
 
+    /// Returns the number of resting partitions in all sessions.
+    #[cfg(test)]
+    pub(crate) fn resting_count(&self) -> usize {
+        let by_id = self.by_id.lock().expect("lock is not poisoned");
+        by_id.values().map(|slot| slot.session.lock().expect("lock is not poisoned").resting.len()).sum()
+    }
+
     pub(crate) fn count(&self) -> usize {
         self.by_id.lock().expect("lock is not poisoned").len()
     }
@@ -139,9 +167,12 @@ impl FetchSessions {
         request: SessionRequest,
         mut random_id: impl FnMut() -> i32,
     ) -> Result<(FetchContext, Vec<(FetchKey, FetchParams)>), SessionError> {
+        let is_full = request.epoch == FINAL_EPOCH || request.epoch == INITIAL_EPOCH;
+        if is_full && request.session_id != 0 {
+            self.close(request.session_id);
+        }
         let mut by_id = self.by_id.lock().expect("lock is not poisoned");
-        if request.epoch == FINAL_EPOCH || request.epoch == INITIAL_EPOCH {
-            by_id.remove(&request.session_id);
+        if is_full {
             if request.epoch == FINAL_EPOCH
                 || request.partitions.is_empty()
                 || request.partitions.len() > request.partition_count_max
@@ -180,14 +211,16 @@ impl FetchSessions {
             return Err(SessionError::TopicIdError);
         }
         state.next_epoch = if request.epoch == i32::MAX { 1 } else { request.epoch + 1 };
-        let count_before = state.order.len();
+        let count_before = state.positions.len();
         for key in &request.forgotten {
             state.forget(key);
         }
         for (key, params) in request.partitions {
             state.put(key, params);
         }
-        if state.order.is_empty() {
+        state.record_request(request.follower, now);
+        let count = state.positions.len();
+        if count == 0 {
             // The session is empty. As in Kafka, the client gets session id 0 and starts over.
             drop(state);
             self.close(request.session_id);
@@ -195,15 +228,18 @@ impl FetchSessions {
         }
         let partitions: Vec<_> =
             state.order.values().map(|cached| (cached.key.clone(), cached.params.clone())).collect();
+        let next_epoch = state.next_epoch;
         drop(state);
-        if partitions.len() != count_before {
-            self.resize(request.session_id, partitions.len(), request.partition_count_max)?;
+        if count != count_before {
+            self.resize(request.session_id, count, request.partition_count_max)?;
         }
-        Ok((FetchContext::Incremental { session_id: request.session_id, session }, partitions))
+        Ok((FetchContext::Incremental { session_id: request.session_id, session, next_epoch }, partitions))
     }
 
     pub(crate) fn close(&self, session_id: i32) {
-        self.by_id.lock().expect("lock is not poisoned").remove(&session_id);
+        let slot = self.by_id.lock().expect("lock is not poisoned").remove(&session_id);
+        // Ending thousands of rests takes a while, so the lock is released first.
+        drop(slot);
     }
 
     /// Records a session's new size. A session that has grown too large is closed, and its client continues
@@ -247,6 +283,31 @@ impl FetchContext {
         false
     }
 
+    /// Returns the list of woken partitions, if any partition is resting.
+    pub(crate) fn wake_list(&self) -> Option<Arc<WakeList>> {
+        let session = self.current_session().filter(|session| !session.resting.is_empty())?;
+        session.follower.as_ref().map(|(_, follower)| follower.woken().clone())
+    }
+
+    /// Ends the rests of the partitions that have changed, and returns those partitions. Returns `None` if a
+    /// later request is using the session.
+    pub(crate) fn take_woken(&self) -> Option<Vec<(FetchKey, FetchParams)>> {
+        self.current_session().map(|mut session| session.take_woken())
+    }
+
+    /// Leaves a partition out of the following requests if `begin` returns a rest for the given token.
+    pub(crate) fn rest(&self, key: &FetchKey, begin: &dyn Fn(&FollowerSession, u64) -> Option<Rest>) {
+        if let Some(mut session) = self.current_session() {
+            session.rest(key, begin);
+        }
+    }
+
+    /// Returns the session of an incremental request, unless a later request is using it.
+    fn current_session(&self) -> Option<MutexGuard<'_, SessionState>> {
+        let Self::Incremental { session, next_epoch, .. } = self else { return None };
+        Some(session.lock().expect("lock is not poisoned")).filter(|it| it.next_epoch == *next_epoch)
+    }
+
     /// Returns true if the partition belongs in the response, and records what the client is sent.
     pub(crate) fn update_partition(&self, key: &FetchKey, result: PartitionFetchSummary) -> bool {
         let (session, is_incremental) = match self {
@@ -272,8 +333,10 @@ pub(crate) struct PartitionFetchSummary {
 
 impl SessionState {
     fn put(&mut self, key: FetchKey, params: FetchParams) {
-        if let Some(cached) = self.positions.get(&key).and_then(|position| self.order.get_mut(position)) {
-            cached.params = params;
+        if let Some(&position) = self.positions.get(&key) {
+            self.wake(position);
+            self.order.get_mut(&position).expect("a partition that is not resting is in the order").params =
+                params;
             return;
         }
         let position = self.next_position;
@@ -285,7 +348,44 @@ impl SessionState {
     fn forget(&mut self, key: &FetchKey) {
         if let Some(position) = self.positions.remove(key) {
             self.order.remove(&position);
+            self.resting.remove(&position);
         }
+    }
+
+    /// Counts a request as a fetch of the partitions that are still resting after it.
+    fn record_request(&mut self, follower: Option<FollowerId>, now: MonoMs) {
+        self.take_woken();
+        match &self.follower {
+            Some((id, session)) if Some(*id) == follower => session.record_fetch(now),
+            _ => {
+                let resting = std::mem::take(&mut self.resting);
+                self.order.extend(resting.into_iter().map(|(position, (cached, _))| (position, cached)));
+                self.follower = follower.map(|id| (id, FollowerSession::new(id.0, now)));
+            }
+        }
+    }
+
+    fn rest(&mut self, key: &FetchKey, begin: &dyn Fn(&FollowerSession, u64) -> Option<Rest>) {
+        if let Some((_, follower)) = &self.follower
+            && let Some(&position) = self.positions.get(key)
+            && let Entry::Occupied(cached) = self.order.entry(position)
+            && let Some(rest) = begin(follower, position)
+        {
+            self.resting.insert(position, (cached.remove(), rest));
+        }
+    }
+
+    fn take_woken(&mut self) -> Vec<(FetchKey, FetchParams)> {
+        let positions = self.follower.as_ref().map(|(_, follower)| follower.woken().take());
+        let mut wake =
+            |position| self.wake(position).map(|cached| (cached.key.clone(), cached.params.clone()));
+        positions.into_iter().flatten().filter_map(&mut wake).collect()
+    }
+
+    /// Ends the rest of a partition, and returns that partition. Returns `None` if it is not resting.
+    fn wake(&mut self, position: u64) -> Option<&CachedPartition> {
+        let (cached, _) = self.resting.remove(&position)?;
+        Some(self.order.entry(position).or_insert(cached))
     }
 
     fn update_partition(&mut self, key: &FetchKey, result: PartitionFetchSummary) -> bool {
@@ -356,6 +456,7 @@ mod tests {
     fn request(session_id: i32, epoch: i32, partitions: &[(i32, i64)], forgotten: &[i32]) -> SessionRequest {
         SessionRequest {
             partition_count_max: usize::MAX,
+            follower: None,
             session_id,
             epoch,
             uses_topic_ids: false,

@@ -29,6 +29,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::future::OptionFuture;
 use klamm_cluster::acl::Operation;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{BrokerEpoch, NodeId, PartitionIndex, TopicId};
@@ -44,7 +45,7 @@ use super::{leader_hints, read_replicas};
 use crate::broker::Broker;
 use crate::broker::account::FetchPayment;
 use crate::broker::fetch_sessions::{
-    FetchContext, PartitionFetchSummary, SessionError, SessionRequest, UNKNOWN_PARTITIONS_MAX,
+    FetchContext, FollowerId, PartitionFetchSummary, SessionError, SessionRequest, UNKNOWN_PARTITIONS_MAX,
     dedup_partitions,
 };
 use crate::config::FetchCheckCrcs;
@@ -54,7 +55,7 @@ use crate::request::limits::fair::Holding;
 use crate::request::{Frame, HandlerOutcome, RequestMeta};
 use crate::security::authorization;
 use klamm_host::{Host, OutPart, Pool};
-use klamm_storage::partition::waiters::FetchWait;
+use klamm_storage::partition::waiters::{FetchWait, WakeList};
 use klamm_storage::read::plan::{
     self, COPY_BYTES_MAX, FetchKey, FetchParams, Isolation, PartitionRead, ReadLimits, ReadResult,
 };
@@ -65,6 +66,9 @@ const DEBUGGING_CONSUMER_ID: i32 = -2;
 const WAITING_PARTITION_BYTES: usize = 128;
 /// The longest that a fetch with a large session waits if it does not fit into the memory budget.
 const UNRESERVED_WAIT_MS_MAX: u64 = 100;
+/// How many resting partitions may wake up during one wait. Each wake-up reads all of them again, and only a response
+/// lets them rest.
+const WOKEN_COUNT_MAX: usize = 64;
 
 pub(crate) fn handle<H: Host>(cx: RequestContext<H>, mut frame: Frame) -> HandlerOutcome {
     let broker = &cx.broker;
@@ -80,11 +84,12 @@ pub(crate) fn handle<H: Host>(cx: RequestContext<H>, mut frame: Frame) -> Handle
         _ => Isolation::ReadUncommitted,
     };
     let is_replica = replica_id >= 0;
-    if is_replica
-        && cx.access.as_ref().is_none_or(|access| access.allows_on_cluster(Operation::ClusterAction))
-    {
+    let may_replicate = is_replica
+        && cx.access.as_ref().is_none_or(|access| access.allows_on_cluster(Operation::ClusterAction));
+    if may_replicate {
         cx.account.mark_as_node();
     }
+    let follower = (NodeId(replica_id), BrokerEpoch(request.replica_state.replica_epoch));
     let quota_bytes = if is_replica { u64::MAX } else { cx.account.fetch_bytes_max(&broker.host) };
     let limits = ReadLimits {
         isolation,
@@ -98,7 +103,8 @@ pub(crate) fn handle<H: Host>(cx: RequestContext<H>, mut frame: Frame) -> Handle
     };
     let min_bytes = u64::try_from(request.min_bytes).unwrap_or(0);
     let max_wait_ms = u64::try_from(request.max_wait_ms).unwrap_or(0);
-    let session = session_request(broker, &request, cx.version);
+    let is_current = may_replicate && !replica_fetch::is_stale(&broker.image.load(), follower);
+    let session = session_request(broker, &request, cx.version, is_current.then_some(follower));
     let random_id = || (broker.host.random() & 0x7fff_ffff) as i32;
     let (context, mut partitions) =
         match broker.fetch_sessions.resolve(broker.host.mono(), session, random_id) {
@@ -119,13 +125,13 @@ pub(crate) fn handle<H: Host>(cx: RequestContext<H>, mut frame: Frame) -> Handle
         .map(|access| authorization::denied_fetch_partitions(access, is_replica, &mut partitions))
         .unwrap_or_default();
     let rejected = if is_replica && denied.is_empty() {
-        let epoch = BrokerEpoch(request.replica_state.replica_epoch);
-        replica_fetch::record_positions(broker, NodeId(replica_id), epoch, &partitions, limits)
+        replica_fetch::record_positions(broker, follower, &partitions, limits)
     } else {
         denied
     };
     let mut fetch = PendingFetch {
         meta,
+        wake_list: context.wake_list(),
         context,
         partitions,
         limits,
@@ -173,6 +179,8 @@ async fn evicted(reservation: Option<&Holding>) {
 struct PendingFetch {
     meta: RequestMeta,
     context: FetchContext,
+    /// Reports changes in the session's resting partitions, if it has any. They are not in `partitions`.
+    wake_list: Option<Arc<WakeList>>,
     partitions: Vec<(FetchKey, FetchParams)>,
     limits: ReadLimits,
     min_bytes: u64,
@@ -199,7 +207,7 @@ impl PendingFetch {
     }
 
     fn is_satisfied(&self, result: &ReadResult) -> bool {
-        let are_all_unknown = result.unknown_count == self.partitions.len();
+        let are_all_unknown = result.unknown_count == self.partitions.len() && self.wake_list.is_none();
         are_all_unknown
             || result.is_urgent
             || self.missing_bytes(result) == 0
@@ -267,6 +275,7 @@ impl PendingFetch {
         let is_done = |fetch: &Self, result: &ReadResult| {
             fetch.is_satisfied(result) || result.unknown_count > unknown_count || broker.is_stopping()
         };
+        let initial_count = self.partitions.len();
         while !is_done(&self, &result) && broker.host.mono() < deadline {
             let wait = FetchWait::new(i64::try_from(self.missing_bytes(&result)).unwrap_or(i64::MAX));
             self.register(broker, &wait);
@@ -283,12 +292,58 @@ impl PendingFetch {
             let next_release = self.throttle.as_ref().and_then(FetchThrottle::next_release);
             tokio::select! { biased;
                 () = wait.ready() => {}
+                Some(()) = OptionFuture::from(self.wake_list.as_deref().map(WakeList::filled)) => {}
                 () = broker.host.sleep_until(next_release.map_or(deadline, |at| at.min(deadline))) => {}
                 () = evicted(reservation.as_ref()) => deadline = broker.host.mono(),
+            }
+            self.add_woken(broker);
+            if self.partitions.len() > initial_count + WOKEN_COUNT_MAX {
+                deadline = broker.host.mono();
             }
             result = self.read_again(cx).await;
         }
         self.respond(cx, result)
+    }
+
+    /// Adds the resting partitions that have changed.
+    fn add_woken<H: Host>(&mut self, broker: &Broker<H>) {
+        if self.wake_list.is_none() {
+            return;
+        }
+        let Some(woken) = self.context.take_woken() else {
+            // The list now belongs to a later request.
+            self.wake_list = None;
+            return;
+        };
+        for (key, params) in woken {
+            if let Some(throttle) = &mut self.throttle
+                && let Ok(partition) = plan::find(&broker.topics.load(), &key, self.limits)
+            {
+                throttle.add_in_sync(self.partitions.len(), &partition);
+            }
+            self.partitions.push((key, params));
+        }
+    }
+
+    /// Lets a partition rest if the follower has been sent all that there is.
+    fn rest_if_idle<H: Host>(
+        &self,
+        broker: &Broker<H>,
+        key: &FetchKey,
+        params: &FetchParams,
+        read: &PartitionRead,
+    ) {
+        if read.error == ErrorCode::None
+            && read.diverging.is_none()
+            && let Some(sent) = read.limits.filter(|limits| limits.end.offset.0 == params.fetch_offset)
+        {
+            self.context.rest(key, &|session, token| {
+                let partition = plan::find(&broker.topics.load(), key, self.limits).ok()?;
+                let rest = partition.rest(session, token, &sent)?;
+                // The epoch may have changed since the partition was read.
+                plan::check_leader_epoch(&partition, params.current_leader_epoch).is_ok().then_some(rest)
+            });
+        }
     }
 
     fn respond<H: Host>(&self, cx: &RequestContext<H>, mut result: ReadResult) -> HandlerOutcome {
@@ -311,9 +366,13 @@ impl PendingFetch {
         let mut regions: VecDeque<OutPart> = VecDeque::new();
         let mut responses: Vec<FetchableTopicResponse> = Vec::new();
         let mut has_error = false;
-        for (position, ((key, _), read)) in self.partitions.iter().zip(result.partitions).enumerate() {
+        for (position, ((key, params), read)) in self.partitions.iter().zip(result.partitions).enumerate() {
             let read_replica = self.redirected.get(&position);
-            if !self.context.update_partition(key, session_summary(&read, read_replica.is_some())) {
+            let is_sent = self.context.update_partition(key, session_summary(&read, read_replica.is_some()));
+            if self.is_replica {
+                self.rest_if_idle(broker, key, params, &read);
+            }
+            if !is_sent {
                 continue;
             }
             let is_same_topic = responses.last().is_some_and(|last| {
@@ -371,7 +430,12 @@ impl PendingFetch {
     }
 }
 
-fn session_request<H: Host>(broker: &Broker<H>, request: &FetchRequest, version: i16) -> SessionRequest {
+fn session_request<H: Host>(
+    broker: &Broker<H>,
+    request: &FetchRequest,
+    version: i16,
+    follower: Option<FollowerId>,
+) -> SessionRequest {
     let index = broker.topics.load();
     // Sessions outlive the request buffer, so names are shared with the topic if it is known, and copied
     // otherwise. A request that uses topic ids needs no names, and neither does its response.
@@ -421,6 +485,7 @@ fn session_request<H: Host>(broker: &Broker<H>, request: &FetchRequest, version:
         partitions: dedup_partitions(partitions),
         forgotten,
         partition_count_max,
+        follower,
     }
 }
 

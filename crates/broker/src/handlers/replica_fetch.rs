@@ -6,12 +6,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use klamm_cluster::image::MetadataImage;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{BrokerEpoch, LeaderEpoch, NodeId, Offset};
 use klamm_protocol::time::MonoMs;
 use klamm_replication::leader::ReplicaFetch;
 
 use crate::broker::Broker;
+use crate::broker::fetch_sessions::FollowerId;
 use crate::broker::throttles::{Limit, Side, Throttles};
 use klamm_host::Host;
 use klamm_storage::partition::Partition;
@@ -20,12 +22,16 @@ use klamm_storage::read::plan::{self, FetchKey, FetchParams, ReadLimits, ReadRes
 /// The broker epoch of a follower that does not send one.
 const NO_EPOCH: BrokerEpoch = BrokerEpoch(-1);
 
-/// Records the fetch offsets of follower `node`. Returns the errors of rejected partitions, keyed by their
+/// Returns whether a later process of the follower has registered.
+pub(super) fn is_stale(image: &MetadataImage, (node, epoch): FollowerId) -> bool {
+    epoch != NO_EPOCH && image.broker(node).is_some_and(|registration| registration.epoch > epoch)
+}
+
+/// Records the fetch offsets of a follower. Returns the errors of rejected partitions, keyed by their
 /// index in `partitions`.
 pub(super) fn record_positions<H: Host>(
     broker: &Arc<Broker<H>>,
-    node: NodeId,
-    epoch: BrokerEpoch,
+    (node, epoch): FollowerId,
     partitions: &[(FetchKey, FetchParams)],
     limits: ReadLimits,
 ) -> BTreeMap<usize, ErrorCode> {
@@ -33,8 +39,7 @@ pub(super) fn record_positions<H: Host>(
     let index = broker.topics.load();
     let image = broker.image.load();
     let is_isr_eligible = image.is_isr_eligible(node, Some(epoch));
-    let is_stale =
-        epoch != NO_EPOCH && image.broker(node).is_some_and(|registration| registration.epoch > epoch);
+    let is_stale = is_stale(&image, (node, epoch));
     let mut errors = BTreeMap::new();
     for (position, (key, params)) in partitions.iter().enumerate() {
         let Ok(partition) = plan::find(&index, key, limits) else { continue };
@@ -120,6 +125,18 @@ impl FetchThrottle {
             partitions.push(ThrottledPartition { position, limit, is_catching_up, held_until });
         }
         Some(Self { throttles, partitions })
+    }
+
+    /// Adds a partition that is never held back, but whose records count against its budget.
+    pub(super) fn add_in_sync(&mut self, position: usize, partition: &Partition) {
+        if let Some(limit) = self.throttles.limit(partition) {
+            self.partitions.push(ThrottledPartition {
+                position,
+                limit,
+                is_catching_up: false,
+                held_until: None,
+            });
+        }
     }
 
     /// Returns when the next partition that is held back may be read.

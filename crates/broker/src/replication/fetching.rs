@@ -5,6 +5,9 @@
 //! fetch, so the offset that it reports to the leader is durable. One flush round covers all partitions of a
 //! response.
 //!
+//! The fetcher goes through all its partitions only when something has happened that can affect any of them. Otherwise it
+//! repeats its request, and looks only at the partitions that were in the last response.
+//!
 //! A partition in a full directory is not fetched, because a fetch would bring it back into the ISR. It only
 //! follows its leader's log start offset, so that deleting records frees space on this broker too.
 //!
@@ -42,6 +45,9 @@ use klamm_storage::shared::{Key, Partitions};
 const FETCH_VERSION_MIN: i16 = 13;
 /// How long a fetch waits for records while a partition changes lanes.
 const HANDOVER_WAIT_MS: u64 = 5;
+
+/// How long a request may be repeated before the fetcher looks at all its partitions again, even without a reason.
+const REPEAT_MS_MAX: u64 = 30_000;
 
 /// Spawns the fetchers for each leader, until the broker stops.
 pub(crate) async fn run<H: Host>(
@@ -93,9 +99,20 @@ impl FetchState {
     }
 }
 
+/// Numbers that change with the events that can affect a partition which is in no response.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Versions {
+    /// This is `None` while a role is changing.
+    roles: Option<u64>,
+    /// The leader needs the new log start offset after a removal, because it sends consumers to this replica.
+    removals: u64,
+}
+
 /// What one Fetch request asks for.
 struct Round {
     requested: BTreeMap<Key, FetchState>,
+    /// If the request repeats the previous one, the only partitions whose states may differ.
+    updated: Option<Vec<(Key, FetchState)>>,
     /// The requested partitions that have waited for a throttle.
     throttled: BTreeSet<Key>,
     bytes_max: u64,
@@ -174,10 +191,11 @@ impl<H: Host> Fetcher<H> {
         loop {
             let roles_changed = broker.replicated_partitions.changed();
             let lanes_changed = lanes.changed.notified();
-            let all = broker.replicated_partitions.followed_from(self.leader);
-            let Some(share) = lanes.share(self.lane, &all) else { return };
+            let versions = self.versions();
+            let followed = || broker.replicated_partitions.followed_from(self.leader);
+            let Some((all, share)) = lanes.share(self.lane, followed) else { return };
             let round = async {
-                let Some(pause_ms) = self.fetch_once(&all, &share).await else { return };
+                let Some(pause_ms) = self.fetch_share(&all, &share, versions).await else { return };
                 tokio::select! { biased;
                     () = roles_changed => {}
                     () = lanes_changed => {}
@@ -191,9 +209,9 @@ impl<H: Host> Fetcher<H> {
         }
     }
 
-    /// Fetches this fetcher's `share` of `all` partitions of the leader. Returns the time to wait before the next
-    /// attempt, if any.
-    async fn fetch_once(&mut self, all: &Partitions, share: &Share) -> Option<u64> {
+    /// Fetches this fetcher's `share` of `all` partitions of the leader, for as long as that share stays the same.
+    /// Returns the time to wait before the next attempt, if any.
+    async fn fetch_share(&mut self, all: &Partitions, share: &Share, versions: Versions) -> Option<u64> {
         let partitions = &share.partitions;
         if partitions.is_empty() {
             self.disconnect();
@@ -201,54 +219,93 @@ impl<H: Host> Fetcher<H> {
         }
         // Flush before fetching. This includes records that this broker wrote as leader, which no flush may have covered
         // yet.
-        let host = &self.broker.host;
-        let unflushed = partitions.values().filter(|partition| partition.needs_flush());
-        join_all(unflushed.map(|partition| partition.flushed(host))).await;
+        flush(&self.broker.host, partitions.values()).await;
         if self.broker.dirs.states().any(|dir| dir.is_full()) {
             Box::pin(self.follow_log_starts_while_full(partitions)).await;
         }
         let mut round = Round {
             requested: self.fetchable_partitions(partitions),
+            updated: None,
             throttled: BTreeSet::new(),
             bytes_max: u64::MAX,
             wait_ms_max: self.next_due_ms(),
         };
-        let throttles = self.broker.throttles(Side::Follower);
-        if let Some(throttles) = &throttles
-            && self.lane == Lane::CatchUp
+        if self.lane == Lane::CatchUp
+            && let Some(throttles) = self.broker.throttles(Side::Follower)
         {
-            round.throttle(throttles, partitions, self.broker.host.mono());
+            round.throttle(&throttles, partitions, self.broker.host.mono());
         }
         if round.requested.is_empty() {
             return Some(self.backoff_ms.min(round.wait_ms_max));
         }
-        if share.is_handing_over {
+        // A partition that is closed in a working directory is about to be reopened in another one, or removed.
+        let is_reopening = round.requested.len() < partitions.len()
+            && partitions.values().any(|partition| partition.is_closed() && !partition.is_offline());
+        if share.is_handing_over || is_reopening {
             round.wait_ms_max = round.wait_ms_max.min(HANDOVER_WAIT_MS);
         }
-        let leadership_changed = self.broker.clone().leadership_changed(self.leader, all, &round.requested);
-        let response = tokio::select! { biased;
-            response = self.fetch(&round) => response,
-            // Abandon the fetch, because it may wait for a long time while acknowledgements depend on these
-            // partitions.
-            () = leadership_changed => {
-                self.disconnect();
+        let is_repeatable = self.lane == Lane::InSync
+            && round.requested.len() == partitions.len()
+            && !share.is_handing_over
+            && versions.roles.is_some();
+        let repeat_until = self.broker.host.mono().plus_ms(if is_repeatable { REPEAT_MS_MAX } else { 0 });
+        loop {
+            let broker = self.broker.clone();
+            let leadership_changed =
+                broker.leadership_changed(self.leader, all, versions.roles, &round.requested);
+            let response = tokio::select! { biased;
+                response = self.fetch(&round) => response,
+                // Abandon the fetch, because it may wait for a long time while acknowledgements depend on these
+                // partitions.
+                () = leadership_changed => {
+                    self.disconnect();
+                    return None;
+                }
+            };
+            let response = match response {
+                Ok(response) => response,
+                Err(error) => return Some(self.handle_failure(&error)),
+            };
+            self.has_warned = false;
+            let received = self.handle_response(partitions, &round, response).await;
+            if self.broker.host.mono() >= repeat_until {
                 return None;
             }
-        };
-        match response {
-            Ok(response) => {
-                self.has_warned = false;
-                self.handle_response(partitions, &round, throttles.as_ref(), response).await;
-                None
+            flush(&self.broker.host, received.iter().map(|(_, partition)| partition)).await;
+            if !self.may_repeat(all, versions, &received) {
+                return None;
             }
-            Err(error) => {
-                self.disconnect();
-                if !std::mem::replace(&mut self.has_warned, true) {
-                    tracing::warn!(leader = %self.leader, %error, "failed to fetch from the leader; retrying");
-                }
-                Some(self.backoff_ms.min(self.next_due_ms()))
-            }
+            let updated =
+                Vec::from_iter(received.iter().map(|(key, it)| (*key, FetchState::from_partition(it))));
+            round.requested.extend(updated.iter().copied());
+            round.updated = Some(updated);
         }
+    }
+
+    fn versions(&self) -> Versions {
+        Versions {
+            roles: self.broker.replicated_partitions.version(),
+            removals: self.broker.removals.follower_count(),
+        }
+    }
+
+    /// Returns whether the next request has the same partitions as the last one, whose response had `received`.
+    fn may_repeat(&self, all: &Partitions, versions: Versions, received: &[(Key, Arc<Partition>)]) -> bool {
+        self.session.is_open()
+            && self.pauses.is_empty()
+            && self.versions() == versions
+            && self.broker.dirs.states().all(|dir| !dir.is_full() && !dir.is_offline())
+            && received.iter().all(|(_, partition)| partition.is_in_isr() && !partition.is_closed())
+            && !self.lanes.has_caught_up(all)
+    }
+
+    /// Returns the time to wait before the next attempt.
+    fn handle_failure(&mut self, error: &PeerError) -> u64 {
+        self.disconnect();
+        if !std::mem::replace(&mut self.has_warned, true) {
+            tracing::warn!(leader = %self.leader, %error, "failed to fetch from the leader; retrying");
+        }
+        self.backoff_ms.min(self.next_due_ms())
     }
 
     fn disconnect(&mut self) {
@@ -290,7 +347,8 @@ impl<H: Host> Fetcher<H> {
             }
         }
         let is_due = |key: &Key, partition: &Partition| {
-            if lacks_space(key, partition) {
+            // The end of a closed log may not have been flushed.
+            if lacks_space(key, partition) || partition.is_closed() {
                 return false;
             }
             // The high watermark waits for a member of the ISR to report its position, even if it cannot write.
@@ -343,7 +401,10 @@ impl<H: Host> Fetcher<H> {
         let setting =
             |name: &str| layers.integer(name).and_then(|value| i32::try_from(value).ok()).unwrap_or(i32::MAX);
         let partition_max_bytes = setting("replica.fetch.max.bytes");
-        let session = self.session.request(round.requested.clone());
+        let session = match &round.updated {
+            Some(updated) => self.session.repeat(updated.clone()),
+            None => self.session.request(round.requested.clone()),
+        };
         let mut topics: Vec<FetchTopic> = Vec::new();
         for ((topic, index), fetch_state) in session.to_send {
             if topics.last().is_none_or(|last| last.topic_id != topic.0) {
@@ -386,6 +447,12 @@ impl<H: Host> Fetcher<H> {
     }
 }
 
+/// Waits until the partitions are flushed, as far as their topics require that.
+async fn flush<H: Host>(host: &H, partitions: impl Iterator<Item = &Arc<Partition>>) {
+    let unflushed = partitions.filter(|partition| partition.needs_flush());
+    join_all(unflushed.map(|partition| partition.flushed(host))).await;
+}
+
 impl<H: Host> Broker<H> {
     /// Resolves when `leader` takes over a partition that another broker led and that is not in `known`, or
     /// leads a partition in a later epoch than the one in `in_flight`. In the latter case the leader may be a
@@ -394,6 +461,7 @@ impl<H: Host> Broker<H> {
         self: Arc<Self>,
         leader: NodeId,
         known: &Partitions,
+        known_version: Option<u64>,
         in_flight: &BTreeMap<Key, FetchState>,
     ) {
         loop {
@@ -402,7 +470,8 @@ impl<H: Host> Broker<H> {
                 Some(fetch_state) => partition.leader_epoch() > fetch_state.position.leader_epoch,
                 None => partition.leader_epoch() > LeaderEpoch(0) && !known.contains_key(key),
             };
-            if self.replicated_partitions.followed_from(leader).iter().any(has_new_leader) {
+            let is_known = known_version.is_some() && self.replicated_partitions.version() == known_version;
+            if !is_known && self.replicated_partitions.followed_from(leader).iter().any(has_new_leader) {
                 return;
             }
             changed.await;

@@ -17,14 +17,20 @@ const INTERVAL_MS: u64 = 500;
 pub(crate) async fn run<H: Host>(broker: Arc<Broker<H>>, mut stop: watch::Receiver<bool>) {
     let write_timeout_ms =
         broker.config_layers.load().integer("offsets.commit.timeout.ms").unwrap_or(0).unsigned_abs();
+    let mut swept_version = None;
     loop {
         tokio::select! { biased;
             _ = stop.wait_for(|stop| *stop) => return,
             () = broker.host.sleep_until(broker.host.mono().plus_ms(INTERVAL_MS)) => {}
         }
         let now = broker.host.mono();
-        for partition in broker.replicated_partitions.led().values() {
-            partition.time_out(now);
+        // A partition that has just gained followers may have had its acknowledgements parked before it was listed.
+        let version = broker.replicated_partitions.version();
+        let have_roles_changed = std::mem::replace(&mut swept_version, version) != version;
+        if broker.dirs.states().filter(|dir| dir.has_waiting_acks.take()).count() > 0 || have_roles_changed {
+            for partition in broker.replicated_partitions.led().values() {
+                partition.time_out(now);
+            }
         }
         broker.coordinators.time_out(now, write_timeout_ms);
     }

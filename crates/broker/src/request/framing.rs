@@ -5,8 +5,10 @@ use std::io;
 use bytes::BytesMut;
 use klamm_host::{Interest, OutQueue, Transport};
 
-/// The size of one read. The buffer grows with the bytes that arrive, not with the announced length.
-const READ_BYTES: usize = 64 << 10;
+/// The size of a read while the length of the frame is unknown.
+const FIRST_READ_BYTES: usize = 16 << 10;
+/// How far the buffer may grow ahead of the bytes that have arrived. Up to this size, a frame is never moved.
+const RESERVED_BYTES_MAX: usize = 16 << 20;
 
 /// Reads one frame and strips its length prefix. Returns `None` if the peer has closed the connection or
 /// announces more than `bytes_max`.
@@ -16,6 +18,7 @@ pub(crate) async fn read_frame<T: Transport>(
     bytes_max: usize,
 ) -> io::Result<Option<BytesMut>> {
     loop {
+        let mut missing = FIRST_READ_BYTES;
         if let Some(length) = input.first_chunk::<4>() {
             let length = usize::try_from(i32::from_be_bytes(*length)).unwrap_or(usize::MAX);
             if length > bytes_max {
@@ -25,8 +28,9 @@ pub(crate) async fn read_frame<T: Transport>(
                 let mut frame = input.split_to(4 + length);
                 return Ok(Some(frame.split_off(4)));
             }
+            missing = 4 + length - input.len();
         }
-        input.reserve(READ_BYTES);
+        input.reserve(missing.min(RESERVED_BYTES_MAX));
         match transport.try_read(input) {
             Ok(0) => return Ok(None),
             Ok(_) => {}

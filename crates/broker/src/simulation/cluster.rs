@@ -15,6 +15,7 @@ mod metadata_upkeep;
 mod names;
 mod read_replicas;
 mod replicas;
+mod resting;
 mod share_histories;
 mod tenants;
 mod throttles;

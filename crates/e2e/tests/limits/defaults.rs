@@ -3,15 +3,17 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
+use std::time::{Duration, Instant};
 
 use klamm_e2e::broker::Broker;
-use klamm_e2e::clients;
 use klamm_e2e::raw::{self, Reply, send_request};
+use klamm_e2e::{clients, wait};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::*;
 use klamm_protocol::records::BatchBuilder;
 use klamm_protocol::wire::Records;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use rdkafka::producer::{BaseRecord, Producer as _};
+use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit, setrlimit};
 
 use crate::rights::request;
 
@@ -181,4 +183,26 @@ fn http_head_body_and_subject_sizes_are_limited() {
     let form = |bytes| http(console, "POST /c/local/topics HTTP/1.1", &"a".repeat(bytes));
     assert!(form(2 << 20).contains("this form has expired"));
     assert_eq!(status(&form((2 << 20) + 1)), "413");
+}
+
+#[test]
+fn idle_files_are_closed_early_when_descriptors_are_scarce() {
+    const PARTITIONS: i32 = 150;
+    let broker = Broker::start();
+    let pid = broker.process_id().expect("the broker is a child process");
+    prlimit(Pid::from_raw(pid as i32), Resource::Nofile, Rlimit { current: Some(250), maximum: Some(250) })
+        .expect("lower the limit on open files");
+    clients::create_topic(&broker.bootstrap(), "wide", PARTITIONS, &[]);
+    let producer = clients::producer(&broker.bootstrap(), &[]);
+    for partition in 0..PARTITIONS {
+        let record: BaseRecord<'_, [u8], [u8], _> = BaseRecord::with_opaque_to("wide", Box::new(0));
+        clients::send(&producer, record.partition(partition).payload(b"x"));
+    }
+    clients::flush(&producer);
+    assert_eq!(producer.context().count(), PARTITIONS as usize);
+    let open_count = || std::fs::read_dir(format!("/proc/{pid}/fd")).expect("the broker is running").count();
+    // With enough descriptors, a file stays open for at least 30 seconds.
+    let deadline = Instant::now() + Duration::from_secs(20);
+    let closed = wait::until_by(deadline, || (open_count() < PARTITIONS as usize).then_some(()));
+    assert!(closed.is_some(), "{} descriptors are open", open_count());
 }

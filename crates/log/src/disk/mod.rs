@@ -122,6 +122,11 @@ pub trait Disk: Send + Sync + 'static {
     /// `path`.
     fn available_bytes(&self, path: &Path) -> io::Result<u64>;
 
+    /// Returns whether the open files take more than half of the descriptors that the process may have.
+    fn has_many_open_files(&self) -> bool {
+        false
+    }
+
     /// Returns whether `path` exists.
     fn exists(&self, path: &Path) -> io::Result<bool> {
         match self.metadata(path) {

@@ -9,6 +9,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::{DirectoryEntry, Disk, DiskFile, DiskLock, FileSystem, Metadata, OpenMode, ReadAt, Residency};
 
@@ -29,7 +30,23 @@ const DIRECT_READ_BYTES_MAX: usize = 64 * 1024;
 
 const FAR_PAST_EOF: u64 = 1 << 62;
 
+/// The number of [`RealFile`]s. It is global because the limit on descriptors applies to the whole process.
+static OPEN_FILE_COUNT: AtomicU64 = AtomicU64::new(0);
+
 struct RealFile(File);
+
+impl RealFile {
+    fn new(file: File) -> Self {
+        OPEN_FILE_COUNT.fetch_add(1, Ordering::Relaxed);
+        Self(file)
+    }
+}
+
+impl Drop for RealFile {
+    fn drop(&mut self) {
+        OPEN_FILE_COUNT.fetch_sub(1, Ordering::Relaxed);
+    }
+}
 
 struct RealLock {
     _held: File,
@@ -58,7 +75,12 @@ impl Disk for RealDisk {
             OpenMode::Create => options.write(true).create(true).truncate(false),
             OpenMode::CreateNew => options.write(true).create_new(true),
         };
-        Ok(Arc::new(RealFile(options.open(path)?)))
+        Ok(Arc::new(RealFile::new(options.open(path)?)))
+    }
+
+    fn has_many_open_files(&self) -> bool {
+        let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
+        limit.is_some_and(|limit| OPEN_FILE_COUNT.load(Ordering::Relaxed) > limit / 2)
     }
 
     fn create_dir_all(&self, path: &Path) -> io::Result<()> {

@@ -78,7 +78,10 @@ impl LazyFile {
     /// Drops the cached handle unless the file has been used since the last call. Returns whether a handle
     /// was dropped.
     pub(crate) fn close_if_idle(&self) -> bool {
-        !self.is_used.swap(false, Ordering::Relaxed) && self.opened.swap(None).is_some()
+        // A swap is far slower than a load, because it has to look at every thread.
+        !self.is_used.swap(false, Ordering::Relaxed)
+            && self.opened.load().is_some()
+            && self.opened.swap(None).is_some()
     }
 }
 

@@ -9,6 +9,7 @@
 //! files, does not take the directory offline (see `docs/adr/0010-full-disk.md`).
 
 mod cap;
+mod flag;
 pub mod flusher;
 mod work_queue;
 
@@ -22,6 +23,7 @@ use klamm_protocol::ids::DirectoryId;
 use tokio::sync::Notify;
 
 pub use cap::{CapState, CapUsage};
+pub use flag::ChangeFlag;
 use flusher::DirFlusher;
 use klamm_host::DirPressure;
 use work_queue::WorkQueue;
@@ -46,7 +48,11 @@ pub struct DirState {
     is_full: AtomicBool,
     /// Whether the high watermark of a replicated partition has moved since the checkpoints were last
     /// written.
-    has_watermark_moved: AtomicBool,
+    pub(crate) has_watermark_moved: ChangeFlag,
+    /// Whether a log has grown since the recovery points were last prepared.
+    pub(crate) has_appended: ChangeFlag,
+    /// Whether an acknowledgement may be waiting, so that it can time out.
+    pub has_waiting_acks: ChangeFlag,
     /// Notified when a directory fails. All directories of a broker share it.
     failure_notify: Arc<Notify>,
 }
@@ -73,7 +79,9 @@ impl DirState {
             failure,
             has_space_error: AtomicBool::new(false),
             is_full: AtomicBool::new(false),
-            has_watermark_moved: AtomicBool::new(false),
+            has_watermark_moved: ChangeFlag::default(),
+            has_appended: ChangeFlag::default(),
+            has_waiting_acks: ChangeFlag::default(),
             failure_notify,
         })
     }
@@ -133,16 +141,5 @@ impl DirState {
         self.has_space_error.store(false, Ordering::Relaxed);
         let is_full = !self.reserve.has_spare_space();
         self.is_full.swap(is_full, Ordering::Relaxed) != is_full
-    }
-
-    pub(crate) fn mark_watermark_moved(&self) {
-        // Read first, so that the partitions of a directory do not contend for one cache line.
-        if !self.has_watermark_moved.load(Ordering::Relaxed) {
-            self.has_watermark_moved.store(true, Ordering::Release);
-        }
-    }
-
-    pub(crate) fn take_watermark_moved(&self) -> bool {
-        self.has_watermark_moved.swap(false, Ordering::Acquire)
     }
 }

@@ -213,7 +213,7 @@ impl LogDirs {
             let rounds = dir.state.round_count();
             let mut checkpoints = dir.checkpoints();
             let has_flushed = std::mem::replace(&mut checkpoints.rounds, rounds) != rounds;
-            let has_committed = dir.state.take_watermark_moved();
+            let has_committed = dir.state.has_watermark_moved.take();
             if !has_flushed && !has_committed && !checkpoints.is_dirty() {
                 continue;
             }

@@ -118,16 +118,17 @@ impl ParkedAcks {
         complete_all(due, |ack| Ok(ack.append_info));
     }
 
-    /// Fails the acknowledgements whose deadline has passed.
-    pub(crate) fn time_out(&self, now: MonoMs) {
-        let expired = {
+    /// Fails the acknowledgements whose deadline has passed, and returns whether any others are waiting.
+    pub(crate) fn time_out(&self, now: MonoMs) -> bool {
+        let (expired, has_others) = {
             let mut queue = self.lock_queue();
             let (expired, rest): (Vec<_>, Vec<_>) =
                 queue.drain(..).partition(|ack| ack.ticket.deadline <= now);
             queue.extend(rest);
-            expired
+            (expired, !queue.is_empty())
         };
         complete_all(expired, |_| Err(AppendFailure::TimedOut));
+        has_others
     }
 
     /// Completes every acknowledgement with the given failure.

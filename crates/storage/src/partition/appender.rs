@@ -81,6 +81,10 @@ impl Partition {
                     job(Some(log));
                     self.after_job();
                 }
+                Work::Upkeep(job) => {
+                    self.write_pending(host, log, &mut pending);
+                    job(Some(log));
+                }
             }
         }
         self.write_pending(host, log, &mut pending);
@@ -214,6 +218,8 @@ impl Partition {
                 let advice = if error.is_full() {
                     "delete topics or records, lower their retention, or move partitions to another \
                      log directory; all of these work on a full disk"
+                } else if error.lacks_descriptors() {
+                    "raise the hard limit on open files (`ulimit -Hn`)"
                 } else {
                     "check the disk"
                 };

@@ -82,6 +82,7 @@ impl Partition {
     /// Records that `bytes` were appended to the log.
     pub(super) fn on_appended<H: Host>(self: &Arc<Self>, host: &H, bytes: u64) {
         self.unflushed_bytes.fetch_add(bytes, Ordering::SeqCst);
+        self.dir.load().has_appended.set();
         if !self.is_sole_replica() {
             self.replica_waiters.advanced(bytes);
         }
@@ -106,6 +107,7 @@ impl Partition {
     ) -> Vec<Option<AppendResult>> {
         let immediate = self.watermark.park(tickets, results, owner, self.is_flush_due());
         if immediate.iter().any(Option::is_none) {
+            self.dir.load().has_waiting_acks.set();
             // A flush may have completed or failed before these acknowledgements were parked.
             self.release_acks();
         }

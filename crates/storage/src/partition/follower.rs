@@ -52,9 +52,14 @@ impl Partition {
         }
         let partition = self.clone();
         let job_host = host.clone();
+        // Producers are waiting for an in-sync replica, so it appends on this thread, as its leader does. A replica that
+        // is catching up writes much more at a time, and moving the log start offset may wait for the disk.
+        let is_quick =
+            self.is_in_isr() && !self.is_slow(host) && fetched.log_start <= self.view.limits().log_start;
+        let job = move |log: &mut Log| partition.append_fetched(&job_host, log, &fetched);
         let result =
-            self.with_log_offloaded(host, move |log| partition.append_fetched(&job_host, log, &fetched));
-        result.await.unwrap_or(Err(AppendFailure::Closed))
+            if is_quick { self.with_log(host, job).await } else { self.with_log_offloaded(host, job).await };
+        result.unwrap_or(Err(AppendFailure::Closed))
     }
 
     fn append_fetched<H: Host>(

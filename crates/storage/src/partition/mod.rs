@@ -22,6 +22,7 @@ mod error_throttle;
 pub mod follower;
 pub mod registry;
 mod replicated;
+pub mod resting;
 mod role;
 #[cfg(test)]
 mod stress;
@@ -112,8 +113,13 @@ pub enum AppendOutcome {
 type Job = Box<dyn FnOnce(Option<&mut Log>) + Send>;
 
 enum Work {
-    Append { group: AppendGroup, owner: Arc<dyn AppendOwner> },
+    Append {
+        group: AppendGroup,
+        owner: Arc<dyn AppendOwner>,
+    },
     Job(Job),
+    /// A job whose effects readers cannot see, so that it does not wake them.
+    Upkeep(Job),
 }
 
 impl Work {
@@ -127,7 +133,7 @@ impl Work {
     /// Fails the work because the log is closed.
     fn reject(self) {
         match self {
-            Self::Job(job) => job(None),
+            Self::Job(job) | Self::Upkeep(job) => job(None),
             Self::Append { group, owner } => {
                 owner.subtract_queued(group.batches.iter().map(|batch| batch.bytes.len()).sum());
                 for Ticket { slot, response_index, .. } in group.tickets {
@@ -389,13 +395,27 @@ impl Partition {
 
     /// Submits `job` to run with the log, in order with other queued work, without waiting for it. The job
     /// does not run if the partition is closed.
-    pub(crate) fn submit<H: Host>(self: &Arc<Self>, host: &H, job: impl FnOnce(&mut Log) + Send + 'static) {
-        let job = |log: Option<&mut Log>| {
-            if let Some(log) = log {
-                job(log);
+    pub fn submit<H: Host>(self: &Arc<Self>, host: &H, job: impl FnOnce(&mut Log) + Send + 'static) {
+        self.enqueue(host, Box::new(|log| log.map_or((), job)));
+    }
+
+    /// Like [`Partition::submit`], for a job that changes nothing that a reader can see. Such jobs go through all
+    /// partitions, and waking their readers would cost much more than the job.
+    pub(crate) fn submit_upkeep<H: Host>(
+        self: &Arc<Self>,
+        host: &H,
+        job: impl FnOnce(&mut Log) + Send + 'static,
+    ) {
+        match self.log.take() {
+            TakeResult::Free(mut log) => {
+                let guard = PanicGuard(self);
+                job(&mut log);
+                drop(guard);
+                self.drain_and_release(host, log);
             }
-        };
-        self.enqueue(host, Box::new(job));
+            TakeResult::Taken(queue) => queue.push(Work::Upkeep(Box::new(|log| log.map_or((), job)))),
+            TakeResult::Closed => {}
+        }
     }
 
     /// Like [`Partition::with_log`], for a job that accesses the disk. The job is submitted from a thread

@@ -54,16 +54,20 @@ impl Partition {
 
     /// The latest time at which some follower is known to have been following this node.
     pub fn followed_at(&self) -> Option<MonoMs> {
-        match &*self.replication() {
-            ReplicationState::Leading(followers) => followers.leader.followed_at(),
+        match &mut *self.replication() {
+            ReplicationState::Leading(followers) => {
+                followers.record_skipped_fetches();
+                followers.leader.followed_at()
+            }
             ReplicationState::Unreplicated | ReplicationState::Following(_) => None,
         }
     }
 
     /// True if every replica that could succeed this node as the leader still followed it at `since`.
     pub fn is_leadership_confirmed_since(&self, since: MonoMs) -> bool {
-        match &*self.replication() {
+        match &mut *self.replication() {
             ReplicationState::Leading(followers) => {
+                followers.record_skipped_fetches();
                 followers.leader.is_confirmed_since(since, self.flush_policy.min_isr())
             }
             ReplicationState::Unreplicated => true,
@@ -74,9 +78,10 @@ impl Partition {
     /// Takes over the follower state of `previous`, which is the same partition before it was closed and
     /// reopened.
     pub fn continue_from(&self, previous: &Self, now: MonoMs) {
-        let ReplicationState::Leading(previous) = std::mem::take(&mut *previous.replication()) else {
+        let ReplicationState::Leading(mut previous) = std::mem::take(&mut *previous.replication()) else {
             return;
         };
+        previous.record_skipped_fetches();
         if let ReplicationState::Leading(followers) = &mut *self.replication() {
             followers.leader.continue_from(previous.leader, now);
         }
@@ -154,7 +159,7 @@ impl Partition {
         }
         if !role.is_sole_replica() {
             // The high watermark is not checkpointed while a partition has one replica.
-            self.dir.load().mark_watermark_moved();
+            self.dir.load().has_watermark_moved.set();
         }
         self.leader_epoch.store(epoch.0, Ordering::Release);
         self.is_sole_replica.store(role.is_sole_replica(), Ordering::Release);
@@ -178,6 +183,7 @@ impl Partition {
             ends,
             lag_ms_max: role.lag_ms_max,
             now: role.since,
+            resting: Vec::new(),
         }
     }
 
@@ -206,7 +212,7 @@ impl Partition {
             ReplicationState::Unreplicated | ReplicationState::Following(_) => None,
         };
         if to.and_then(|to| self.view.raise_high_watermark(to)).is_some() {
-            self.dir.load().mark_watermark_moved();
+            self.dir.load().has_watermark_moved.set();
             self.waiters.changed();
             self.watermark.release();
         }
@@ -252,6 +258,7 @@ impl Partition {
     pub fn isr_change(&self, now: MonoMs, may_shrink: bool) -> Option<IsrChange> {
         let ReplicationState::Leading(followers) = &mut *self.replication() else { return None };
         followers.now = now;
+        followers.record_skipped_fetches();
         let lag_ms_max = followers.lag_ms_max;
         followers.leader.isr_change(now, lag_ms_max, may_shrink)
     }
@@ -272,6 +279,8 @@ impl Partition {
             ReplicationState::Unreplicated | ReplicationState::Following(_) => false,
         };
         self.raise_watermark_from_isr();
+        // A follower that has left the ISR must not rest, because only its fetches can bring it back.
+        self.replica_waiters.changed();
         should_retry
     }
 
@@ -315,8 +324,8 @@ impl Partition {
 
     /// Fails the acknowledgements that were not replicated before their deadline.
     pub fn time_out(&self, now: MonoMs) {
-        if !self.is_sole_replica() {
-            self.watermark.time_out(now);
+        if !self.is_sole_replica() && self.watermark.time_out(now) {
+            self.dir.load().has_waiting_acks.set();
         }
     }
 
@@ -355,7 +364,7 @@ impl Partition {
             ReplicationState::Unreplicated | ReplicationState::Leading(_) => None,
         };
         if to.and_then(|to| self.view.raise_high_watermark(to)).is_some() {
-            self.dir.load().mark_watermark_moved();
+            self.dir.load().has_watermark_moved.set();
         }
     }
 

@@ -1,12 +1,15 @@
 //! This node's role for a partition according to the cluster metadata, and its state about the other
 //! replicas.
 
+use std::sync::Arc;
+
 use klamm_log::LogPosition;
 use klamm_protocol::ids::{LeaderEpoch, NodeId, Offset};
 use klamm_protocol::time::MonoMs;
 use klamm_replication::leader::{Assignment, Leader, UnjoinedReplicas};
 
 use super::append_ends::AppendEnds;
+use super::resting::SharedFetchTimes;
 
 /// This node's role for a partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -85,9 +88,19 @@ pub(super) struct LeaderState {
     pub(super) lag_ms_max: u64,
     /// The most recent time that a caller passed in.
     pub(super) now: MonoMs,
+    /// The followers for which the partition is resting, each with the times of its fetches.
+    pub(super) resting: Vec<(NodeId, Arc<SharedFetchTimes>)>,
 }
 
 impl LeaderState {
+    /// Records the fetches that have not touched the partition because it is resting. Call this before any decision
+    /// that depends on when a member of the ISR has fetched.
+    pub(super) fn record_skipped_fetches(&mut self) {
+        for (node, times) in &self.resting {
+            self.leader.repeat_fetch(*node, *times.lock());
+        }
+    }
+
     /// Returns the new high watermark if it advanced. `local_end` is the offset up to which the local log may
     /// be committed.
     pub(super) fn advance(

@@ -12,19 +12,56 @@ use std::sync::{Arc, Mutex, Weak};
 use tokio::sync::Notify;
 
 /// Lists below this length are not searched for dropped waiters.
-const CLEANUP_LENGTH_MIN: usize = 16;
+const CLEANUP_LENGTH_MIN: usize = 4;
 
 /// The wait state of one fetch, shared by all its partitions.
 #[derive(Debug)]
 pub struct FetchWait {
     missing_bytes: AtomicI64,
     ready: Notify,
+    /// The list that is notified instead of `ready`, and the token that is added to it.
+    list: Option<(Arc<WakeList>, u64)>,
+}
+
+/// Collects the tokens of the waits that have ended, for a task that has one wait per partition.
+#[derive(Debug, Default)]
+pub struct WakeList {
+    tokens: Mutex<Vec<u64>>,
+    changed: Notify,
+}
+
+impl WakeList {
+    /// Takes the tokens that were added since the last call. A token may be repeated.
+    pub fn take(&self) -> Vec<u64> {
+        std::mem::take(&mut self.tokens.lock().expect("the lock is not poisoned"))
+    }
+
+    /// Resolves when the list is not empty.
+    pub async fn filled(&self) {
+        loop {
+            let changed = self.changed.notified();
+            if !self.tokens.lock().expect("the lock is not poisoned").is_empty() {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    fn push(&self, token: u64) {
+        self.tokens.lock().expect("the lock is not poisoned").push(token);
+        self.changed.notify_waiters();
+    }
 }
 
 impl FetchWait {
     /// Creates a wait that ends once `missing_bytes` more bytes have arrived.
     pub fn new(missing_bytes: i64) -> Arc<Self> {
-        Arc::new(Self { missing_bytes: AtomicI64::new(missing_bytes), ready: Notify::new() })
+        Arc::new(Self { missing_bytes: AtomicI64::new(missing_bytes), ready: Notify::new(), list: None })
+    }
+
+    /// Creates a wait that adds `token` to `list` at the first change.
+    pub(super) fn reporting_to(list: Arc<WakeList>, token: u64) -> Arc<Self> {
+        Arc::new(Self { missing_bytes: AtomicI64::new(0), ready: Notify::new(), list: Some((list, token)) })
     }
 
     /// Resolves when the fetch should check its partitions again.
@@ -39,13 +76,16 @@ impl FetchWait {
 
     /// Wakes the fetch regardless of how many bytes are missing.
     pub fn wake(&self) {
-        self.ready.notify_one();
+        match &self.list {
+            Some((list, token)) => list.push(*token),
+            None => self.ready.notify_one(),
+        }
     }
 
     fn subtract(&self, bytes: i64) -> bool {
         let is_enough = self.missing_bytes.fetch_sub(bytes, Ordering::AcqRel) <= bytes;
         if is_enough {
-            self.ready.notify_one();
+            self.wake();
         }
         is_enough
     }
@@ -81,7 +121,7 @@ impl Waiters {
     /// Wakes every waiter, because something other than the size has changed.
     pub fn changed(&self) {
         self.notify(|wait| {
-            wait.ready.notify_one();
+            wait.wake();
             true
         });
     }

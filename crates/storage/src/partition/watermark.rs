@@ -95,9 +95,9 @@ impl Watermark {
         self.acks.release(self.progress());
     }
 
-    /// Fails the acknowledgements whose deadline has passed.
-    pub(super) fn time_out(&self, now: MonoMs) {
-        self.acks.time_out(now);
+    /// Fails the acknowledgements whose deadline has passed, and returns whether any others are waiting.
+    pub(super) fn time_out(&self, now: MonoMs) -> bool {
+        self.acks.time_out(now)
     }
 
     fn progress(&self) -> LogProgress {

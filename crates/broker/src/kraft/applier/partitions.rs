@@ -70,6 +70,7 @@ impl<H: Host> Applier<H> {
                 LocalReplica::Open(partition) if is_assigned && !partition.is_offline() => {
                     let role = self.role(state);
                     let replication_role = role.replication_role();
+                    self.published.replicated_partitions.begin_change();
                     partition.update_role(&self.host, role).await;
                     self.published.replicated_partitions.set(partition, replication_role);
                 }

@@ -47,10 +47,16 @@ struct State {
 }
 
 impl Lanes {
-    /// Returns the share of `lane` among `all` partitions of the leader, or `None` if the fetcher must exit. The fetcher
-    /// must have no request in flight.
-    pub(super) fn share(&self, lane: Lane, all: &Partitions) -> Option<Share> {
+    /// Returns all partitions of the leader and the share of `lane` among them, or `None` if the fetcher must exit. The
+    /// fetcher must have no request in flight.
+    pub(super) fn share(
+        &self,
+        lane: Lane,
+        followed: impl FnOnce() -> Partitions,
+    ) -> Option<(Partitions, Share)> {
         let mut state = self.state();
+        // With an older list than the other fetcher's, this one would drop a partition that it has just been given.
+        let all = followed();
         state.is_finished |= lane == Lane::InSync && all.is_empty();
         if state.is_finished {
             self.changed.notify_waiters();
@@ -58,13 +64,19 @@ impl Lanes {
         }
         let count_before = state.catching_up.len();
         let share = match lane {
-            Lane::InSync => state.in_sync_share(all),
-            Lane::CatchUp => state.catch_up_share(all),
+            Lane::InSync => state.in_sync_share(&all),
+            Lane::CatchUp => state.catch_up_share(&all),
         };
         if state.catching_up.len() != count_before {
             self.changed.notify_waiters();
         }
-        Some(share)
+        Some((all, share))
+    }
+
+    /// Returns whether a partition is ready to return to the in-sync fetcher.
+    pub(super) fn has_caught_up(&self, all: &Partitions) -> bool {
+        let state = self.state();
+        state.catching_up.iter().any(|key| all.get(key).is_some_and(|partition| !partition.is_catching_up()))
     }
 
     fn state(&self) -> MutexGuard<'_, State> {

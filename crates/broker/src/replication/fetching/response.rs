@@ -16,7 +16,7 @@ use klamm_storage::shared::{Key, Partitions};
 
 use super::{FetchState, Fetcher, Round};
 use crate::broker::Broker;
-use crate::broker::throttles::Throttles;
+use crate::broker::throttles::Side;
 
 /// The retry delay when the leader has not yet learned that it leads the partition.
 const NOT_LEADER_RETRY_MS: u64 = 20;
@@ -30,13 +30,15 @@ enum PartitionOutcome {
 }
 
 impl<H: Host> Fetcher<H> {
+    /// Applies a response, and returns the partitions that it has mentioned.
     pub(super) async fn handle_response(
         &mut self,
         partitions: &Partitions,
         round: &Round,
-        throttles: Option<&Throttles>,
         response: FetchResponse,
-    ) {
+    ) -> Vec<(Key, Arc<Partition>)> {
+        let throttles = self.broker.throttles(Side::Follower);
+        let throttles = throttles.as_ref();
         let mut results = Vec::new();
         for topic in response.responses {
             for data in topic.partitions {
@@ -48,6 +50,7 @@ impl<H: Host> Fetcher<H> {
                 }
             }
         }
+        let received = results.iter().map(|(key, partition, ..)| (*key, partition.clone())).collect();
         let mut out_of_range = Vec::new();
         let work = results.into_iter().map(|(key, partition, fetch_state, data)| {
             let broker = self.broker.clone();
@@ -91,6 +94,7 @@ impl<H: Host> Fetcher<H> {
                 self.pause_one(key, fetch_state, self.backoff_ms);
             }
         }
+        received
     }
 
     fn pause_one(&mut self, key: Key, fetch_state: FetchState, pause_ms: u64) {

@@ -116,3 +116,21 @@ fn consumers_return_to_the_leader_when_their_follower_leaves_the_isr() {
         assert_eq!(cluster.fetch_from(1, request_from("r3", topic, 1)).await.1, ["b"]);
     });
 }
+
+#[test]
+fn consumers_return_to_the_leader_when_their_follower_has_deleted_their_offset() {
+    run(1, &SETTINGS, async |cluster| {
+        let retention = ["log.retention.ms=10000", "log.retention.check.interval.ms=500"];
+        cluster.machine(3).settings.extend(retention.map(str::to_owned));
+        let topic = cluster.start_in_racks().await;
+        assert_eq!(cluster.fetch_from(1, request_from("r3", topic, 0)).await.0.preferred_read_replica, 3);
+        cluster
+            .wait_until("node 3 has deleted the record", async |cluster| {
+                let (data, _) = cluster.fetch_from(3, request_from("r3", topic, 0)).await;
+                ErrorCode::of(data.error_code) == ErrorCode::OffsetOutOfRange
+            })
+            .await;
+        cluster.sleep(600).await;
+        assert_eq!(cluster.fetch_from(1, request_from("r3", topic, 0)).await.1, ["a"]);
+    });
+}

@@ -37,7 +37,9 @@ fn dead_leader_is_replaced_within_a_second_even_if_it_was_the_controller() {
             cluster.kill(1);
             let elapsed_ms = cluster
                 .wait_until("a record is acknowledged", async |cluster| {
+                    // A new controller prefers the replica that it has heard from first.
                     cluster.produce(2, topic, "a").await == SUCCESS
+                        || cluster.produce(3, topic, "a").await == SUCCESS
                 })
                 .await;
             assert!(elapsed_ms < 1_000, "seed {seed}: {elapsed_ms} ms");
