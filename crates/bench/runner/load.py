@@ -70,9 +70,9 @@ class Admin:
         except KafkaException:
             return 0
 
-    def partitions(self, topic: str | None = None) -> list[PartitionMetadata]:
+    def partitions(self) -> list[PartitionMetadata]:
         try:
-            topics = self.client.list_topics(topic, timeout=10).topics.values()
+            topics = self.client.list_topics(timeout=10).topics.values()
         except KafkaException:
             return []
         return [partition for it in topics for partition in it.partitions.values()]
@@ -86,7 +86,6 @@ class Admin:
     def topic(self, name: str, partition_count: int) -> Iterator[str]:
         """Create a topic that is ready for records, and delete it at the end of the block."""
         self.create(name, partition_count)
-        self.cluster.wait_until(name, lambda: len(self.partitions(name)) == partition_count)
         write_to_each(self.cluster, [name], partition_count)
         yield name
         self.client.delete_topics([name])[name].result()
@@ -143,14 +142,12 @@ class TimedProducer:
 
 def write_to_each(cluster: Cluster, topics: Sequence[str], partition_count: int) -> None:
     """Write one record to each partition, and wait for all acknowledgements."""
+    # librdkafka fails its records if one node does not know a topic that another one has described.
+    cluster.wait_until(topics[-1], lambda: all(it.knows(topics[-1]) for it in cluster.running()), 0.02)
     producer = TimedProducer(cluster, 5)
     for topic in topics:
-        # A producer that is told that a topic does not exist takes seconds to ask again.
-        def is_known(topic: str = topic) -> bool:
-            described = producer.client.list_topics(topic, STEP_TIMEOUT_S).topics[topic]
-            return len(described.partitions) == partition_count
-
-        cluster.wait_until(topic, is_known)
+        # Otherwise the producer would look the topic up only at its next scan, once a second.
+        producer.client.list_topics(topic, STEP_TIMEOUT_S)
         for partition in range(partition_count):
             producer.client.produce(topic, b"first", partition=partition)
         producer.client.poll(0)

@@ -4,6 +4,7 @@ import json
 import re
 import shutil
 import socket
+import struct
 import subprocess
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -56,6 +57,18 @@ class Node:
         self.pid()
         with socket.socket() as probe:
             return probe.connect_ex(("127.0.0.1", self.port)) == 0
+
+    def knows(self, topic: str) -> bool:
+        """Ask this node for a topic's metadata. A client library would choose the node itself."""
+        name = struct.pack(">h", len(topic)) + topic.encode()
+        # This is Metadata, version 1, without a client id.
+        request = struct.pack(">hhihi", 3, 1, 0, -1, 1) + name
+        with socket.create_connection(("127.0.0.1", self.port), STEP_TIMEOUT_S) as connection:
+            connection.sendall(struct.pack(">i", len(request)) + request)
+            with connection.makefile("rb") as stream:
+                response = stream.read(int.from_bytes(stream.read(4), "big"))
+        # The error code precedes the name.
+        return bytes(2) + name in response
 
     def cpu_s(self) -> float:
         """Return the user and system time of all threads, which excludes the kernel's own threads."""
