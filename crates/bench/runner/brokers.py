@@ -19,10 +19,10 @@ from report import CPU, Results, Row, number
 from tools import BenchmarkError
 from workloads import DISK_P99, P99, Bulk, Samples, Steady
 
-NODE_WORKLOADS = ["1k", "100b", "unbatched", "spread", "lz4", "zstd", "tls", "steady", "beside"]
+NODE_WORKLOADS = ["1k", "100b", "unbatched", "spread", "lz4", "zstd", "tls", "nagle", "steady", "beside"]
 CLUSTER_WORKLOADS = ["1k", "100b", "spread", "steady"]
-# Kafka keeps a file open for each partition, and takes too long to create more than this many.
-KAFKA_PARTITIONS_MAX = 3_000
+# With more partitions only the first product runs, because each takes ten minutes or longer.
+COMPARED_PARTITIONS_MAX = 3_000
 
 Workload = Callable[[Admin], Samples]
 
@@ -105,6 +105,10 @@ class Suite:
             case "tls":
                 labels = [f"{prefix}: {verb} 1 KiB, TLS" for verb in ("produce", "fetch")]
                 return Bulk(labels[0], large, fetch_label=labels[1], certificate=self.certificate)
+            case "nagle":
+                # Over TLS, kcat writes each record separately. Nagle's algorithm combines those writes.
+                label = f"{prefix}: produce 1 KiB, TLS with Nagle's algorithm"
+                return Bulk(label, large, 1, ["socket.nagle.disable=false"], certificate=self.certificate)
             case "steady":
                 return Steady(f"{prefix}: 500 records/s", self.steady_s)
             case _:
@@ -170,8 +174,8 @@ class Suite:
     def measure_partitions(self) -> None:
         for count in self.options.partitions or ([1_000] if self.options.quick else [3_000, 30_000]):
             for product in self.options.product:
-                if product == "kafka" and count > KAFKA_PARTITIONS_MAX:
-                    tools.progress(f"Kafka is left out with more than {KAFKA_PARTITIONS_MAX} partitions")
+                if product != self.options.product[0] and count > COMPARED_PARTITIONS_MAX:
+                    tools.progress(f"{product} is left out with {count:,} partitions")
                     continue
                 with nodes.prepare(product, self.klamm, self.directory, 3) as cluster:
                     cluster.start()
@@ -180,10 +184,10 @@ class Suite:
 
     def add_quotients(self) -> None:
         """Add the rows that compare two workloads of the same product."""
-        for verb in ("produce", "fetch"):
+        for verb, variant in [("produce", "TLS"), ("produce", "TLS with Nagle's algorithm"), ("fetch", "TLS")]:
             plain = f"One node: {verb} 1 KiB"
-            row = Row(f"{plain}, TLS", "CPU relative to plaintext")
-            self.results.add_quotient(row, Row(f"{plain}, TLS", CPU), Row(plain, CPU))
+            row = Row(f"{plain}, {variant}", "CPU relative to plaintext")
+            self.results.add_quotient(row, Row(row.workload, CPU), Row(plain, CPU))
         three = "Three nodes: produce 1 KiB"
         one = Row("One node: produce 1 KiB", CPU)
         self.results.add_quotient(Row(three, "CPU relative to one node"), Row(three, CPU), one)
