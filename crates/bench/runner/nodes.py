@@ -144,7 +144,7 @@ class Klamm:
     """The binary under test, and the settings that it gets in addition to those of all products."""
 
     binary: Path
-    settings: Sequence[str]
+    settings: Sequence[str] = ()
 
 
 @contextmanager

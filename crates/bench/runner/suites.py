@@ -88,14 +88,14 @@ def queues(run: Run) -> None:
     with ExitStack() as stack:
         brokers = []
         for product in ("flushed", "page-cache", "kafka"):
-            cluster = stack.enter_context(nodes.prepare(product, run.klamm, run.directory, 1))
+            cluster = stack.enter_context(nodes.prepare(product, nodes.Klamm(run.klamm), run.directory, 1))
             cluster.start()
             brokers.append(f"{product}={cluster.bootstrap()}={cluster.nodes[0].pid()}")
         run.execute(SCRIPTS / "queues.sh", *run.arguments, *brokers)
 
 
 def clients(run: Run) -> None:
-    with nodes.prepare("page-cache", run.klamm, run.directory, 1) as cluster:
+    with nodes.prepare("page-cache", nodes.Klamm(run.klamm), run.directory, 1) as cluster:
         cluster.start()
         command = ["cargo", "run", "--release", "--", cluster.bootstrap(), *run.arguments]
         run.execute(*command, cwd=tools.ROOT / "crates/bench/clients")

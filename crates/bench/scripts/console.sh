@@ -1,8 +1,11 @@
 #!/bin/bash
 # The console's pages at 10 topics and 10 groups, and at 10,000 and 1,000, in turn; the figures are in docs/performance.md.
-# In an empty directory, with klamm and curl on the PATH. A command as arguments is run at the end, with both URLs.
+#
+#   cargo xtask bench console [COMMAND]...
+#
+# It needs curl. The command is run at the end, with both URLs.
 set -eu
-trap 'kill $(jobs -p) 2>/dev/null' EXIT
+trap 'kill $(jobs -p) 2>/dev/null; wait' EXIT
 
 # cluster TOPICS GROUPS
 cluster() {

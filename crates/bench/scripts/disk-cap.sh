@@ -2,7 +2,7 @@
 # Writes ten times the disk cap, and reports the peak size of the log directory and the throughput with and without
 # the cap.
 #
-#   disk-cap.sh KLAMM [KEY=VALUE]...
+#   cargo xtask bench disk-cap [KEY=VALUE]...
 #
 # The settings are passed to the broker. The environment can set CAP_MIB (256), PARTITIONS (8) and ROUNDS (5). With
 # ROUNDS=0, only the peak size is measured. An uncapped run needs ten times the cap in free space under TMPDIR.

@@ -1,9 +1,10 @@
 #!/bin/bash
 # What the lag monitor costs, with 10,000 partitions and 1,000 groups of ten each; the figures are in docs/performance.md.
-# In an empty directory, with klamm, kcat and Kafka's own kafka-consumer-groups.sh on the PATH.
+#
+#   cargo xtask bench lag [PORT]
 set -eu
 export KLAMM_BOOTSTRAP_SERVER=127.0.0.1:${1:-19092}
-trap 'kill $(jobs -p) 2>/dev/null' EXIT
+trap 'kill $(jobs -p) 2>/dev/null; wait' EXIT
 
 serve() {
   klamm serve --set listeners=PLAINTEXT://$KLAMM_BOOTSTRAP_SERVER --set klamm.http.listener=127.0.0.1:0 \

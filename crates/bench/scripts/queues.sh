@@ -1,10 +1,9 @@
 #!/bin/bash
-# Share groups on two running brokers in turn; the figures are in docs/performance.md.
+# Measures share groups on each broker in turn; the figures are in docs/performance.md.
 #
-#   queues.sh throughput|latency|first|memory|beside NAME=HOST:PORT=PID...
+#   cargo xtask bench queues throughput|latency|first|memory|beside
 #
-# With klamm, queue_bench and Kafka's kafka-share-consumer-perf-test.sh on the PATH, and jcmd for a broker named kafka.
-# Start the brokers with `taskset -c 0`, and this with `taskset -c 1`.
+# That command starts the brokers, and appends NAME=HOST:PORT=PID for each of them.
 set -eu
 what=$1; shift
 brokers=("$@")

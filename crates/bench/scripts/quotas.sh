@@ -1,6 +1,7 @@
 #!/bin/bash
 # What quotas cost that are not reached, and /metrics with 20,000 partitions; the figures are in docs/performance.md.
-# In an empty directory, with klamm and kcat on the PATH.
+#
+#   cargo xtask bench quotas [KAFKA_PORT [HTTP_PORT]]
 set -eu
 export KLAMM_BOOTSTRAP_SERVER=127.0.0.1:${1:-19092}
 http=127.0.0.1:${2:-18080}

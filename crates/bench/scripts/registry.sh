@@ -2,7 +2,7 @@
 # What the schema registry costs with 10,000 schemas of 2 KB: time to load, memory, and the CPU of a lookup by id against
 # that of a Metadata request for one topic, each over one connection and one at a time. Takes half a minute.
 #
-#   crates/bench/scripts/registry.sh target/release/klamm
+#   cargo xtask bench registry
 set -eu
 klamm=$(realpath "${1:?the path of a release binary}")
 folder=$(mktemp -d)
