@@ -231,12 +231,13 @@ fn merged_repartitions_give_the_same_tables_through_fewer_topics() {
 
 #[test]
 fn topologies_that_cannot_work_are_refused_with_the_fix() {
-    let error_of = |add: fn(&StreamsBuilder)| {
+    type AddOperators = fn(&StreamsBuilder);
+    let error_of = |add: AddOperators| {
         let builder = StreamsBuilder::new();
         add(&builder);
         builder.build().unwrap_err().to_string()
     };
-    let cases: [(fn(&StreamsBuilder), &str); 5] = [
+    let cases: [(AddOperators, &str); 5] = [
         (
             |b| _ = b.stream::<i64, i64>("in").join_with_grace(&b.table::<i64, i64>("t"), ms(1), |_, _| ()),
             "use `Stored::versioned`",

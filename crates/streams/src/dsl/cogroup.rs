@@ -18,6 +18,8 @@ use crate::windows::{FixedWindows, SessionWindows, Windowing};
 
 type Initializer<A> = Arc<dyn Fn() -> A + Send + Sync>;
 type OperatorFactory<K, A> = Box<dyn Fn(Option<Windowing>, Initializer<A>, Option<Merger<K, A>>) -> Operator>;
+/// A stream, its aggregation, and the way to repartition it.
+type Input<'b, K, A> = (Handle<'b>, OperatorFactory<K, A>, fn() -> Repartition);
 
 /// Grouped streams that are aggregated into one table with values of type `A`. It corresponds to Java's
 /// `CogroupedKStream`, and [`GroupedStream::cogroup`] returns it.
@@ -26,7 +28,7 @@ type OperatorFactory<K, A> = Box<dyn Fn(Option<Windowing>, Initializer<A>, Optio
 /// must have the same number of partitions. If more than one stream needs a repartition topic, name their groupings.
 #[must_use]
 pub struct CogroupedStream<'b, K, A> {
-    inputs: Vec<(Handle<'b>, OperatorFactory<K, A>, fn() -> Repartition)>,
+    inputs: Vec<Input<'b, K, A>>,
 }
 
 debug_as_name!(CogroupedStream);

@@ -36,7 +36,9 @@ pub(crate) trait ProcessorInstance: Send {
 }
 
 /// Something that a node does once the asynchronous calls before it have finished.
-pub(crate) struct Work(Box<dyn FnOnce(&mut NodeContext<'_>) -> Result<(), BoxError> + Send>);
+pub(crate) struct Work(Box<WorkFn>);
+
+type WorkFn = dyn FnOnce(&mut NodeContext<'_>) -> Result<(), BoxError> + Send;
 
 impl Work {
     pub(crate) fn new(

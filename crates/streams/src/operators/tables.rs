@@ -89,12 +89,14 @@ pub(crate) fn emit<K: Data, V: Data>(
     Ok(())
 }
 
+type EncodedRow = Record<Vec<u8>, Option<Vec<u8>>>;
+
 /// Converts a record of a table's topic to the bytes of its row. This is the table's `RowReader`.
 pub(crate) fn read_row<K: Data, V: Data>(
     record: &SourceRecord,
     topic: &str,
     services: &Services,
-) -> Result<Option<Record<Vec<u8>, Option<Vec<u8>>>>, BoxError> {
+) -> Result<Option<EncodedRow>, BoxError> {
     let record = super::topics::decode::<Option<K>, Option<V>>(record, topic, services)?;
     let key = services.keys(topic, None).encode(&record.key)?;
     let value = services.values(topic, None).encode(&record.value)?;

@@ -22,13 +22,16 @@ const RETRY_PAUSES_MS: [u64; 8] = [100, 400, 1_500, 4_000, 8_000, 8_000, 8_000, 
 /// The number of entries at which a cache is emptied. Only dynamic topics or hostile input can reach it.
 const CACHED_MAX: usize = 10_000;
 
+/// A type, and whether it is that of the keys.
+type Usage = (TypeId, bool);
+
 #[derive(Debug)]
 pub(crate) struct Registry {
     client: SchemaRegistry,
     runtime: BackgroundRuntime,
     schemas: RwLock<BTreeMap<SchemaId, Arc<Schema>>>,
     /// For each topic, the serializer of each type as a key or as a value.
-    serializers: RwLock<BTreeMap<String, Vec<((TypeId, bool), Serializer)>>>,
+    serializers: RwLock<BTreeMap<String, Vec<(Usage, Serializer)>>>,
 }
 
 impl Registry {
@@ -72,7 +75,7 @@ impl Registry {
     pub(crate) fn serializer(
         &self,
         topic: &str,
-        (type_id, is_key): (TypeId, bool),
+        (type_id, is_key): Usage,
         configure: fn(SerializerBuilder) -> SerializerBuilder,
     ) -> Result<Serializer, RegistryError> {
         let serializers = self.serializers.read().unwrap_or_else(PoisonError::into_inner);
