@@ -197,8 +197,8 @@ mod tests {
             let servers = Servers::from_urls("http://localhost:8081", &Properties::new().set(key, value))?;
             Ok::<_, String>(servers.all[0].authorization.clone())
         };
-        let token = authorization("schema.registry.bearer.auth.token", "${env:CARGO_PKG_NAME}");
-        assert_eq!(token.unwrap().as_deref(), Some("Bearer klamm-client"));
+        let token = authorization("schema.registry.bearer.auth.token", "${env:CARGO}");
+        assert_eq!(token.unwrap(), Some(format!("Bearer {}", std::env::var("CARGO").unwrap())));
         let error = authorization("basic.auth.user.info", "${env:KLAMM_UNSET}").unwrap_err();
         assert!(error.contains("KLAMM_UNSET is not set"), "{error}");
     }
