@@ -84,7 +84,7 @@ impl Signer {
     #[must_use]
     pub fn random_token() -> String {
         let mut bytes = [0; 32];
-        // AWS-LC would first collect entropy from CPU jitter, which is slower than all the rest of a broker's start.
+        // AWS-LC's generator would first collect entropy from CPU jitter, at every start of a broker.
         getrandom::fill(&mut bytes).expect("the system's random number generator is available");
         BASE64_URL_SAFE_NO_PAD.encode(bytes)
     }

@@ -9,7 +9,8 @@ use std::sync::Arc;
 use klamm_protocol::time::Clocks;
 use tokio::sync::watch;
 
-use crate::partition::ErrorThrottle;
+use crate::log_dir::ChangeFlag;
+use crate::partition::{ErrorThrottle, Readers};
 use crate::storage::Storage;
 use klamm_host::{Host, Pool};
 
@@ -24,7 +25,7 @@ const EXPIRATION_INTERVAL_MS: u64 = 600_000;
 
 /// Prepares the logs that have grown, so that recovery can start quickly at the checkpointed offsets.
 async fn prepare_recovery_points<H: Host>(storage: &Storage<H>, error_throttle: &Arc<ErrorThrottle>) {
-    if storage.dirs.states().filter(|dir| dir.has_appended.take()).count() == 0 {
+    if !ChangeFlag::take_all(storage.dirs.states().map(|dir| &dir.has_appended)) {
         return;
     }
     let topics = storage.topics.load_full();
@@ -40,7 +41,7 @@ async fn prepare_recovery_points<H: Host>(storage: &Storage<H>, error_throttle: 
         for partition in grown {
             let job_host = host.clone();
             let error_throttle = error_throttle.clone();
-            partition.submit_upkeep(&host, move |log| {
+            partition.submit(&host, Readers::LeaveWaiting, move |log| {
                 // Throttle the warning, because the same error is likely to affect thousands of partitions.
                 if let Err(error) = log.prepare_recovery_point()
                     && error_throttle.should_log_error(job_host.mono())
@@ -81,7 +82,9 @@ pub async fn run<H: Host>(storage: Arc<Storage<H>>, mut stop: watch::Receiver<bo
             let partitions: Vec<_> = topics.topics().map(|topic| topic.partitions.load_full()).collect();
             for partition in partitions.iter().flat_map(|topic_partitions| topic_partitions.iter().flatten())
             {
-                partition.submit_upkeep(&storage.host, move |log| _ = log.expire_producers(clocks));
+                partition.submit(&storage.host, Readers::LeaveWaiting, move |log| {
+                    _ = log.expire_producers(clocks)
+                });
                 tokio::task::coop::consume_budget().await;
             }
         }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
+use crate::partition::Readers;
 use crate::storage::Storage;
 use klamm_host::Host;
 
@@ -35,7 +36,7 @@ pub async fn run<H: Host>(storage: Arc<Storage<H>>, mut stop: watch::Receiver<bo
         for topic in storage.topics.load_full().topics() {
             for partition in topic.partitions.load_full().iter().flatten() {
                 // Take exclusive access to the log, so that no append is using a handle that is dropped here.
-                partition.submit_upkeep(&storage.host, |log| log.close_idle_files());
+                partition.submit(&storage.host, Readers::LeaveWaiting, |log| log.close_idle_files());
                 tokio::task::coop::consume_budget().await;
             }
         }

@@ -354,7 +354,9 @@ impl SessionState {
 
     /// Counts a request as a fetch of the partitions that are still resting after it.
     fn record_request(&mut self, follower: Option<FollowerId>, now: MonoMs) {
-        self.take_woken();
+        for position in self.woken_positions() {
+            self.wake(position);
+        }
         match &self.follower {
             Some((id, session)) if Some(*id) == follower => session.record_fetch(now),
             _ => {
@@ -375,11 +377,15 @@ impl SessionState {
         }
     }
 
+    /// Takes the positions of the resting partitions that have changed.
+    fn woken_positions(&self) -> Vec<u64> {
+        self.follower.as_ref().map_or_else(Vec::new, |(_, follower)| follower.woken().take())
+    }
+
     fn take_woken(&mut self) -> Vec<(FetchKey, FetchParams)> {
-        let positions = self.follower.as_ref().map(|(_, follower)| follower.woken().take());
-        let mut wake =
-            |position| self.wake(position).map(|cached| (cached.key.clone(), cached.params.clone()));
-        positions.into_iter().flatten().filter_map(&mut wake).collect()
+        let positions = self.woken_positions();
+        let wake = |position| self.wake(position).map(|cached| (cached.key.clone(), cached.params.clone()));
+        positions.into_iter().filter_map(wake).collect()
     }
 
     /// Ends the rest of a partition, and returns that partition. Returns `None` if it is not resting.

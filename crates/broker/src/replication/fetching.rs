@@ -46,7 +46,7 @@ const FETCH_VERSION_MIN: i16 = 13;
 /// How long a fetch waits for records while a partition changes lanes.
 const HANDOVER_WAIT_MS: u64 = 5;
 
-/// How long a request may be repeated before the fetcher looks at all its partitions again, even without a reason.
+/// How long a request may be repeated. The fetcher then looks at all its partitions again, in case it has missed a change.
 const REPEAT_MS_MAX: u64 = 30_000;
 
 /// Spawns the fetchers for each leader, until the broker stops.
@@ -99,7 +99,7 @@ impl FetchState {
     }
 }
 
-/// Numbers that change with the events that can affect a partition which is in no response.
+/// Counts the local events after which the fetcher must look at all its partitions again.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Versions {
     /// This is `None` while a role is changing.
@@ -289,7 +289,7 @@ impl<H: Host> Fetcher<H> {
         }
     }
 
-    /// Returns whether the next request has the same partitions as the last one, whose response had `received`.
+    /// Returns whether the last request can be repeated. `received` has the partitions of its response.
     fn may_repeat(&self, all: &Partitions, versions: Versions, received: &[(Key, Arc<Partition>)]) -> bool {
         self.session.is_open()
             && self.pauses.is_empty()

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use klamm_host::Host;
+use klamm_storage::log_dir::ChangeFlag;
 use tokio::sync::watch;
 
 use crate::broker::Broker;
@@ -27,7 +28,8 @@ pub(crate) async fn run<H: Host>(broker: Arc<Broker<H>>, mut stop: watch::Receiv
         // A partition that has just gained followers may have had its acknowledgements parked before it was listed.
         let version = broker.replicated_partitions.version();
         let have_roles_changed = std::mem::replace(&mut swept_version, version) != version;
-        if broker.dirs.states().filter(|dir| dir.has_waiting_acks.take()).count() > 0 || have_roles_changed {
+        let has_waiting_acks = ChangeFlag::take_all(broker.dirs.states().map(|dir| &dir.has_waiting_acks));
+        if has_waiting_acks || have_roles_changed {
             for partition in broker.replicated_partitions.led().values() {
                 partition.time_out(now);
             }

@@ -19,4 +19,9 @@ impl ChangeFlag {
     pub fn take(&self) -> bool {
         self.0.swap(false, Ordering::SeqCst)
     }
+
+    /// Clears all the flags, and returns whether any of them was set.
+    pub fn take_all<'a>(flags: impl Iterator<Item = &'a Self>) -> bool {
+        flags.fold(false, |was_set, flag| was_set | flag.take())
+    }
 }

@@ -76,14 +76,9 @@ impl Partition {
                     pending.batches.extend(group.batches);
                     pending.owners.extend(group.tickets.into_iter().map(|ticket| (owner.clone(), ticket)));
                 }
-                Work::Job(job) => {
+                Work::Job(job, readers) => {
                     self.write_pending(host, log, &mut pending);
-                    job(Some(log));
-                    self.after_job();
-                }
-                Work::Upkeep(job) => {
-                    self.write_pending(host, log, &mut pending);
-                    job(Some(log));
+                    self.run_job(log, job, readers);
                 }
             }
         }

@@ -82,18 +82,19 @@ impl Partition {
     /// Records that `bytes` were appended to the log.
     pub(super) fn on_appended<H: Host>(self: &Arc<Self>, host: &H, bytes: u64) {
         self.unflushed_bytes.fetch_add(bytes, Ordering::SeqCst);
-        self.dir.load().has_appended.set();
+        let dir = self.dir.load();
+        dir.has_appended.set();
         if !self.is_sole_replica() {
             self.replica_waiters.advanced(bytes);
         }
         if self.watermark.follows_flushes() {
-            self.dir.load().add_for_commit(host, self);
+            dir.add_for_commit(host, self);
         } else {
             if self.raise_watermark() {
                 self.waiters.advanced(bytes);
             }
             let delay_ms = self.flush_policy.flush_ms.load(Ordering::Relaxed);
-            self.dir.load().add_for_write_back(host, self, bytes, delay_ms);
+            dir.add_for_write_back(host, self, bytes, delay_ms);
         }
     }
 

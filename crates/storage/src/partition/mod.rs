@@ -113,13 +113,17 @@ pub enum AppendOutcome {
 type Job = Box<dyn FnOnce(Option<&mut Log>) + Send>;
 
 enum Work {
-    Append {
-        group: AppendGroup,
-        owner: Arc<dyn AppendOwner>,
-    },
-    Job(Job),
-    /// A job whose effects readers cannot see, so that it does not wake them.
-    Upkeep(Job),
+    Append { group: AppendGroup, owner: Arc<dyn AppendOwner> },
+    Job(Job, Readers),
+}
+
+/// Whether the waiting fetches are woken after a job.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Readers {
+    Wake,
+    /// The job changes nothing that they can see. If it runs in every partition, waking them would cost much more than
+    /// the job itself.
+    LeaveWaiting,
 }
 
 impl Work {
@@ -133,7 +137,7 @@ impl Work {
     /// Fails the work because the log is closed.
     fn reject(self) {
         match self {
-            Self::Job(job) | Self::Upkeep(job) => job(None),
+            Self::Job(job, _) => job(None),
             Self::Append { group, owner } => {
                 owner.subtract_queued(group.batches.iter().map(|batch| batch.bytes.len()).sum());
                 for Ticket { slot, response_index, .. } in group.tickets {
@@ -389,33 +393,25 @@ impl Partition {
             Box::new(move |log| {
                 let _ = sender.send(log.map(job));
             }),
+            Readers::Wake,
         );
         receiver.await.ok().flatten()
     }
 
     /// Submits `job` to run with the log, in order with other queued work, without waiting for it. The job
     /// does not run if the partition is closed.
-    pub fn submit<H: Host>(self: &Arc<Self>, host: &H, job: impl FnOnce(&mut Log) + Send + 'static) {
-        self.enqueue(host, Box::new(|log| log.map_or((), job)));
-    }
-
-    /// Like [`Partition::submit`], for a job that changes nothing that a reader can see. Such jobs go through all
-    /// partitions, and waking their readers would cost much more than the job.
-    pub(crate) fn submit_upkeep<H: Host>(
+    pub(crate) fn submit<H: Host>(
         self: &Arc<Self>,
         host: &H,
+        readers: Readers,
         job: impl FnOnce(&mut Log) + Send + 'static,
     ) {
-        match self.log.take() {
-            TakeResult::Free(mut log) => {
-                let guard = PanicGuard(self);
-                job(&mut log);
-                drop(guard);
-                self.drain_and_release(host, log);
+        let job = |log: Option<&mut Log>| {
+            if let Some(log) = log {
+                job(log);
             }
-            TakeResult::Taken(queue) => queue.push(Work::Upkeep(Box::new(|log| log.map_or((), job)))),
-            TakeResult::Closed => {}
-        }
+        };
+        self.enqueue(host, Box::new(job), readers);
     }
 
     /// Like [`Partition::with_log`], for a job that accesses the disk. The job is submitted from a thread
@@ -431,7 +427,7 @@ impl Partition {
         let job: Job = Box::new(move |log| {
             let _ = sender.send(log.map(job));
         });
-        host.offload(Pool::Flush, move || partition.enqueue(&job_host, job)).await;
+        host.offload(Pool::Flush, move || partition.enqueue(&job_host, job, Readers::Wake)).await;
         receiver.await.ok().flatten()
     }
 
@@ -479,17 +475,23 @@ impl Partition {
         }
     }
 
-    fn enqueue<H: Host>(self: &Arc<Self>, host: &H, job: Job) {
+    fn enqueue<H: Host>(self: &Arc<Self>, host: &H, job: Job, readers: Readers) {
         match self.log.take() {
             TakeResult::Free(mut log) => {
                 let guard = PanicGuard(self);
-                job(Some(&mut log));
-                self.after_job();
+                self.run_job(&mut log, job, readers);
                 drop(guard);
                 self.drain_and_release(host, log);
             }
-            TakeResult::Taken(queue) => queue.push(Work::Job(job)),
+            TakeResult::Taken(queue) => queue.push(Work::Job(job, readers)),
             TakeResult::Closed => job(None),
+        }
+    }
+
+    fn run_job(&self, log: &mut Log, job: Job, readers: Readers) {
+        job(Some(log));
+        if readers == Readers::Wake {
+            self.after_job();
         }
     }
 

@@ -25,8 +25,8 @@ use super::RetentionTask;
 use super::usage::{self, Scan};
 use crate::eviction::{self, EvictionPlan, Hold, LogSummary, SegmentSummary};
 use crate::log_dir::{CapUsage, DirState};
-use crate::partition::Partition;
 use crate::partition::registry::Topic;
+use crate::partition::{Partition, Readers};
 
 /// The interval between scans of a directory in which little happens.
 const SCAN_INTERVAL_MS: u64 = 10_000;
@@ -250,7 +250,7 @@ impl<H: Host> RetentionTask<H> {
             for Replica { partition, .. } in replicas {
                 let now = host.wall();
                 let dir = partition.dir();
-                partition.submit(&host, move |log| {
+                partition.submit(&host, Readers::Wake, move |log| {
                     if log.active_segment_age_ms(now) >= age_ms_min
                         && let Err(error) = log.roll_now(now)
                     {
