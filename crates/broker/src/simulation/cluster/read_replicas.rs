@@ -120,7 +120,12 @@ fn consumers_return_to_the_leader_when_their_follower_leaves_the_isr() {
 #[test]
 fn consumers_return_to_the_leader_when_their_follower_has_deleted_their_offset() {
     run(1, &SETTINGS, async |cluster| {
-        let retention = ["log.retention.ms=10000", "log.retention.check.interval.ms=500"];
+        // The record is deleted well before the follower would look at all its partitions anyway.
+        let retention = [
+            "log.retention.ms=10000",
+            "log.retention.check.interval.ms=500",
+            "log.initial.task.delay.ms=5000",
+        ];
         cluster.machine(3).settings.extend(retention.map(str::to_owned));
         let topic = cluster.start_in_racks().await;
         assert_eq!(cluster.fetch_from(1, request_from("r3", topic, 0)).await.0.preferred_read_replica, 3);
