@@ -273,3 +273,20 @@ fn topologies_that_cannot_work_are_refused_with_the_fix() {
         assert!(error_of(add).contains(expected), "{}", error_of(add));
     }
 }
+
+#[test]
+fn a_null_value_does_not_expire_the_records_of_a_stream_join() {
+    let topology = topology(|b| {
+        let right = b.stream::<i64, i64>("right");
+        let left = b.stream::<i64, Option<i64>>("left");
+        left.join_stream(&right, JoinWindows::within(ms(10)), |_, right| *right).to("out");
+    });
+    let mut driver = TestDriver::new(&topology).unwrap();
+    driver.input("left").at(0).send(1_i64, 7_i64).unwrap();
+    driver.input("left").at(100_000).send(2_i64, ()).unwrap();
+    driver.input("right").at(5).send(1_i64, 8_i64).unwrap();
+    assert_eq!(driver.values::<i64>("out").unwrap(), [8]);
+    driver.input("left").at(1_000_000).send(3_i64, 9_i64).unwrap();
+    driver.input("left").at(0).send(2_i64, ()).unwrap();
+    assert_eq!(driver.dropped_records(), 2, "a late null value is counted once");
+}

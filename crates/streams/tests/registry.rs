@@ -83,3 +83,17 @@ fn ordering_calls_by_key_registers_no_schema() {
     driver.input("in").send((), 7_i64).unwrap();
     assert_eq!(driver.values::<i64>("out").unwrap(), [7]);
 }
+
+#[test]
+fn a_foreign_key_join_finds_a_key_whose_schema_id_was_in_a_header() {
+    let topology = topology(|b| {
+        let right = b.table::<i64, i64>("right");
+        let left = b.table::<Registered<Amount<0>>, i64>("left");
+        left.join_by_foreign_key(&right, |_, _| Some(1), |left, right| left + right).to_stream().to("out");
+    });
+    let mut driver = TestDriver::builder(&topology).set("schema.registry.url", "mock://").build().unwrap();
+    driver.input("right").send(1_i64, 100_i64).unwrap();
+    driver.input("left").send(Registered(Amount::<0> { cents: 2 }), 1_i64).unwrap();
+    driver.input("left").header("__key_schema_id", b"\0\0\0\0\x01").send(b"\x06".to_vec(), 2_i64).unwrap();
+    assert_eq!(driver.values::<i64>("out").unwrap(), [101, 102]);
+}

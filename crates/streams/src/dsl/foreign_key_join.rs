@@ -55,6 +55,7 @@ impl<'b, K: Data, V: Data> Table<'b, K, V> {
                 subscriber: left.clone().subscriber(),
                 responder: foreign_key::responder(topics, right_rows),
                 notifier: foreign_key::notifier::<F, W>(topics),
+                response_sink: foreign_key::response_sink(K::HAS_SCHEMA_ID),
                 response_source: topics::source::<K, Vec<u8>>(),
                 resolver: left.resolver(left_rows, joiner),
                 result: source_table_operator::<K, Option<R>, K, R>(Some, |value| value),
@@ -72,6 +73,7 @@ struct Operators {
     subscriber: Operator,
     responder: Operator,
     notifier: Operator,
+    response_sink: Operator,
     response_source: Operator,
     resolver: Operator,
     result: Operator,
@@ -136,7 +138,7 @@ fn plan(
     let responded = planner.connect_through(
         &[responder, notifier],
         responses,
-        (response_sink, foreign_key::response_sink()),
+        (response_sink, operators.response_sink),
         (response_source, operators.response_source),
     );
     let sources = planner.copartition(&left, &responded);

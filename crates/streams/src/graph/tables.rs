@@ -127,7 +127,9 @@ impl<'a> NodeContext<'a> {
             return self.write_version(id, key, value, self.timestamp).map(drop);
         }
         self.check_logged_size(id, key.size_bytes() + value.map_or(0, <[u8]>::len) + headers.size_bytes())?;
-        self.count_if_expired(id, &key);
+        if value.is_some() || !self.store(id).ignores_nulls() {
+            self.count_if_expired(id, &key);
+        }
         self.send_to_changelog(id, &key, value, Some(self.timestamp), headers);
         self.task.state.store_mut(id).put(key, value.map(|value| Row::new(self.timestamp, value)));
         Ok(())

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use super::tables::Getter;
-use super::topics::sink_topic;
+use super::topics::{sink_topic, without_outdated_ids};
 use crate::data::{BoxError, Data};
 use crate::formats::foreign_key::{Instruction, Response, Subscription, ValueHash, store_key};
 use crate::formats::murmur3;
@@ -256,16 +256,17 @@ fn respond(cx: &mut NodeContext<'_>, subscription: &Subscription<'_>, row: &Reco
     });
 }
 
-/// Returns the operator that writes a response to the partition of its left row.
-pub(crate) fn response_sink() -> Operator {
-    operator(|Record { key, value: (partition, value), timestamp, headers }: RoutedResponse, cx| {
+/// Returns the operator that writes a response to the partition of its left row. `has_key_id` says whether the left
+/// table's encoded keys contain their schema id.
+pub(crate) fn response_sink(has_key_id: bool) -> Operator {
+    operator(move |Record { key, value: (partition, value), timestamp, headers }: RoutedResponse, cx| {
         cx.send(OutputRecord {
             topic: sink_topic(cx),
             route: partition.map_or(Route::Key, Route::Partition),
             timestamp: Some(timestamp),
             key: Some(&key),
             value: Some(&value),
-            headers: &headers,
+            headers: &without_outdated_ids(&headers, has_key_id, false),
         })
     })
 }

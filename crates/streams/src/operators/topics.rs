@@ -92,7 +92,11 @@ pub(crate) fn send<K: Data, V: Data>(
 }
 
 /// Removes the schema id headers of the parts that are encoded again, which have their new ids in their own bytes.
-fn without_outdated_ids(headers: &Headers, has_key_id: bool, has_value_id: bool) -> Cow<'_, Headers> {
+pub(super) fn without_outdated_ids(
+    headers: &Headers,
+    has_key_id: bool,
+    has_value_id: bool,
+) -> Cow<'_, Headers> {
     let mut headers = Cow::Borrowed(headers);
     for (name, has_id) in [(KEY_SCHEMA_ID_HEADER, has_key_id), (VALUE_SCHEMA_ID_HEADER, has_value_id)] {
         if has_id && headers.get(name).is_some() {

@@ -314,9 +314,17 @@ impl Store {
         (counters.time.min(self.time_max).saturating_sub(retention_ms) + 1).max(0)
     }
 
+    /// Returns whether a null value neither advances the store's time nor counts as expired. As in Java, this holds for
+    /// the stores of a stream-stream join.
+    pub(crate) fn ignores_nulls(&self) -> bool {
+        matches!(self.definition.kind, StoreKind::Window { retains_duplicates: true, .. })
+    }
+
     fn note_window(&mut self, key: &StoreKey, exists: bool) {
         let Some((time, suffix)) = self.keys.window_of(key) else { return };
-        self.counters.time = self.counters.time.max(time);
+        if exists || !self.ignores_nulls() {
+            self.counters.time = self.counters.time.max(time);
+        }
         if let Some(filters) = &mut self.filters {
             filters.add(self.keys.segment_of(time), self.keys.without_window(&key.0));
         }

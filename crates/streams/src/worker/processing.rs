@@ -104,9 +104,11 @@ impl Worker {
             // This time is read first, so that the progress is at least as recent.
             let fetched_at =
                 task.queues().iter().map(|queue| self.consumer.fetched_at_ms(&queue.partition)).min();
+            // This is also read before the progress. Otherwise a transaction that commits in between would be in neither.
+            let has_open_transaction =
+                task.queues().iter().any(|queue| self.consumer.has_open_transaction(&queue.partition));
             refresh_progress(task, &self.consumer);
-            let is_quiet = task.is_caught_up()
-                && !task.queues().iter().any(|queue| self.consumer.has_open_transaction(&queue.partition));
+            let is_quiet = task.is_caught_up() && !has_open_transaction;
             if let Some(confirmed_ms) = fetched_at.flatten().filter(|_| is_quiet) {
                 task.follow_clock(confirmed_ms, gap_ms_max, self.instance.now(), &mut self.sender)?;
                 self.may_need_commit |= task.needs_commit();
