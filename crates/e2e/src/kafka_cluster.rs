@@ -168,17 +168,24 @@ impl<'a> KafkaCluster<'a> {
         (child, stderr)
     }
 
-    /// Waits until the metadata lists exactly the running Kafka nodes. Klamm brokers in the metadata are
+    /// Waits until the metadata of every running Kafka node lists exactly those nodes. Klamm brokers in the metadata are
     /// ignored.
+    ///
+    /// One node's metadata is not enough, because librdkafka fails its admin requests to a broker that another node does
+    /// not list.
     fn wait_for_nodes(&self) {
         let running: Vec<usize> = (1..=NODES).filter(|id| self.nodes[id - 1].is_some()).collect();
-        let is_up = crate::wait::until_by(Instant::now() + TIMEOUT, || {
-            let consumer = clients::consumer(&self.bootstrap(), &[("log_level", "0")]);
+        let listed_by = |node: usize| {
+            let address = format!("127.0.0.1:{}", self.ports[node - 1].0);
+            let consumer = clients::consumer(&address, &[("log_level", "0")]);
             let metadata = consumer.fetch_metadata(None, Duration::from_secs(2)).ok()?;
             let ids = metadata.brokers().iter().filter_map(|broker| usize::try_from(broker.id()).ok());
             let mut known: Vec<usize> = ids.filter(|id| *id <= NODES).collect();
             known.sort_unstable();
-            (known == running).then_some(())
+            Some(known)
+        };
+        let is_up = crate::wait::until_by(Instant::now() + TIMEOUT, || {
+            running.iter().all(|node| listed_by(*node).as_ref() == Some(&running)).then_some(())
         });
         assert!(is_up.is_some(), "the metadata does not list exactly the nodes {running:?}");
     }
