@@ -7,6 +7,7 @@ import json
 import os
 import random
 import subprocess
+import threading
 import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import Future, ProcessPoolExecutor
@@ -96,17 +97,30 @@ def kcat(bootstrap: str, topic: str, settings: Sequence[str], *arguments: object
     return [*command, *map(str, arguments)]
 
 
+def run_client(command: Sequence[str]) -> None:
+    """Run a client, and return as soon as it exits. `subprocess.run` polls every 50 ms if it has a timeout."""
+    with subprocess.Popen(command) as client:
+        watchdog = threading.Timer(STEP_TIMEOUT_S, client.kill)
+        watchdog.start()
+        try:
+            status = client.wait()
+        finally:
+            watchdog.cancel()
+    if status != 0:
+        raise subprocess.CalledProcessError(status, command)
+
+
 def produce(bootstrap: str, topic: str, records: Input, settings: Sequence[str] = ()) -> None:
     """Send all records. kcat fails if one of them is not acknowledged."""
     command = kcat(bootstrap, topic, [*BULK_SETTINGS, *settings], "-P", "-l", records.path)
-    subprocess.run(command, check=True, timeout=STEP_TIMEOUT_S)
+    run_client(command)
 
 
 def fetch(bootstrap: str, topic: str, count: int, settings: Sequence[str] = ()) -> None:
     """Read records from the beginning. kcat ends only when it has received `count` of them."""
     arguments = ["-C", "-o", "beginning", "-c", count, "-f", ""]
     command = kcat(bootstrap, topic, [*FETCH_SETTINGS, *settings], *arguments)
-    subprocess.run(command, check=True, timeout=STEP_TIMEOUT_S)
+    run_client(command)
 
 
 @contextmanager

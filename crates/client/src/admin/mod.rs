@@ -87,6 +87,8 @@ type Call<'a, T> = BoxFuture<'a, Result<T, Error>>;
 #[derive(Clone, Debug)]
 pub struct Admin {
     cluster: Arc<Cluster>,
+    /// The time that a call may take in addition to the configured timeouts.
+    extra_timeout_ms: u64,
 }
 
 impl Admin {
@@ -106,7 +108,17 @@ impl Admin {
     }
 
     pub(crate) fn from_cluster(cluster: Arc<Cluster>) -> Self {
-        Self { cluster }
+        Self { cluster, extra_timeout_ms: 0 }
+    }
+
+    /// Returns a handle on the same connections whose calls may take `extra` longer than `request.timeout.ms`
+    /// and `default.api.timeout.ms` allow.
+    ///
+    /// Use it for calls with large responses, such as [`fetch`](Self::fetch), if the timeouts are short.
+    #[must_use]
+    pub fn with_extra_timeout(&self, extra: std::time::Duration) -> Self {
+        let extra_timeout_ms = u32::try_from(extra.as_millis()).unwrap_or(u32::MAX).into();
+        Self { cluster: self.cluster.clone(), extra_timeout_ms }
     }
 
     /// Returns a handle whose calls the broker validates but does not carry out.

@@ -18,6 +18,7 @@ use crate::core::api::ClientRequest;
 use crate::core::metadata::{Address, Hints};
 use crate::core::promise::lock;
 use crate::driver::cluster::{ConnectionKind, KeyType, Target};
+use crate::driver::dialer::RequestLimits;
 use crate::driver::runtime::BoxFuture;
 use crate::error::Error;
 use crate::partition::{TopicPartition, to_wire_str};
@@ -50,6 +51,15 @@ impl Admin {
         self.cluster.values.text("isolation.level") == "read_committed"
     }
 
+    fn send<R: ClientRequest>(
+        &self,
+        target: Target,
+        request: R,
+    ) -> BoxFuture<'static, Result<R::Response, Error>> {
+        let limits = RequestLimits { extra_timeout_ms: self.extra_timeout_ms, ..RequestLimits::NONE };
+        self.cluster.send_with_limits(target, ConnectionKind::Other, request, limits)
+    }
+
     /// Runs a call that has a separate result for each key.
     ///
     /// `route` picks the broker for a key. `build` creates the request for one broker and `read` decodes its
@@ -65,7 +75,7 @@ impl Admin {
         let routes: Vec<_> = items.keys.iter().map(route).collect();
         let attempt = |target, indexes: Vec<usize>| -> BoxFuture<'_, _> {
             let keys = items.keys_at(&indexes);
-            let response = self.cluster.send(target, ConnectionKind::Other, build(&keys));
+            let response = self.send(target, build(&keys));
             let items = &items;
             let read = &read;
             Box::pin(async move {
@@ -86,7 +96,7 @@ impl Admin {
     ) -> Result<T, Error> {
         let value = Mutex::new(None);
         let attempt = |target, _| -> BoxFuture<'_, _> {
-            let response = self.cluster.send(target, ConnectionKind::Other, request.clone());
+            let response = self.send(target, request.clone());
             let value = &value;
             let read = &read;
             Box::pin(async move {
@@ -132,7 +142,8 @@ impl Admin {
     ) -> BoxFuture<'a, Result<BTreeMap<usize, Error>, Error>> {
         Box::pin(async move {
             let runtime = &self.cluster.runtime;
-            let limit_ms = self.cluster.values.number("default.api.timeout.ms");
+            let limit_ms =
+                self.cluster.values.number::<u64>("default.api.timeout.ms") + self.extra_timeout_ms;
             let pending = Mutex::new((0..routes.len()).map(|index| (index, None)).collect_ordered());
             runtime
                 .timeout_at(runtime.mono().plus_ms(limit_ms), self.run_rounds(routes, attempt, &pending))
@@ -254,7 +265,7 @@ impl Admin {
         let request = metadata_request(
             partitions.iter().map(|topic_partition| &topic_partition.topic).collect_ordered::<BTreeSet<_>>(),
         );
-        let response = self.cluster.send(Target::Any, ConnectionKind::Other, request).await;
+        let response = self.send(Target::Any, request).await;
         let topics = response.iter().flat_map(|response| &response.topics).map(|topic| {
             let leaders: BTreeMap<_, _> =
                 topic.partitions.iter().map(|it| (it.partition_index, it.leader_id)).collect_ordered();
@@ -288,7 +299,7 @@ impl Admin {
             coordinator_keys: keys.iter().map(to_wire_str).collect(),
             ..Default::default()
         };
-        let response = self.cluster.send(Target::Any, ConnectionKind::Other, request).await;
+        let response = self.send(Target::Any, request).await;
         let coordinators: BTreeMap<_, _> = response
             .iter()
             .flat_map(|response| &response.coordinators)

@@ -13,6 +13,7 @@ use crate::core::promise::{Promise, lock};
 use crate::core::timing::{NEVER, Timer};
 use crate::driver::calls::{Calls, Signal};
 use crate::driver::cluster::{Cluster, ConnectionKind, KeyType, Target};
+use crate::driver::dialer::RequestLimits;
 use crate::error::Error;
 
 /// How long closing waits for the fetch sessions to end. Ending them is only a courtesy to the brokers.
@@ -224,7 +225,7 @@ impl Task {
         handle: impl FnOnce(&mut Core, MonoMs, Result<R::Response, Error>) + Send + 'static,
     ) {
         self.calls.start(
-            self.shared.cluster.send_with_max_version(target, kind, request, version_max),
+            self.shared.cluster.send_with_limits(target, kind, request, RequestLimits::up_to(version_max)),
             |core, now, response| {
                 core.record_request_outcome(now, response.as_ref().err());
                 handle(core, now, response);

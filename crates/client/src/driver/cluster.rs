@@ -9,7 +9,7 @@ use klamm_protocol::messages::metadata::MetadataRequest;
 use klamm_protocol::wire::WireStr;
 
 use super::calls::Signal;
-use super::dialer::{Dialer, ReadyConnection};
+use super::dialer::{Dialer, ReadyConnection, RequestLimits};
 use super::runtime::{BoxFuture, Runtime, TokenSource};
 use crate::config::ConfigValues;
 use crate::core::api::ClientRequest;
@@ -155,7 +155,7 @@ impl Cluster {
         let response = async {
             let ready = self.connect_to_address(&address, ConnectionKind::Other).await?;
             let has_epochs = ready.api_versions.choose(&request, i16::MAX)? >= 9;
-            Ok((ready.send(request, i16::MAX).await?, has_epochs))
+            Ok((ready.send(request, RequestLimits::NONE).await?, has_epochs))
         };
         let response = response.await;
         lock(&self.metadata).handle_response(self.runtime.mono(), response);
@@ -169,23 +169,21 @@ impl Cluster {
         kind: ConnectionKind,
         request: R,
     ) -> BoxFuture<'static, Result<R::Response, Error>> {
-        self.send_with_max_version(target, kind, request, i16::MAX)
+        self.send_with_limits(target, kind, request, RequestLimits::NONE)
     }
 
-    pub(crate) fn send_with_max_version<R: ClientRequest>(
+    pub(crate) fn send_with_limits<R: ClientRequest>(
         self: &Arc<Self>,
         target: Target,
         kind: ConnectionKind,
         request: R,
-        version_max: i16,
+        limits: RequestLimits,
     ) -> BoxFuture<'static, Result<R::Response, Error>> {
         let this = self.clone();
         Box::pin(async move {
             let (address, ready) = this.connect_to_target(&target, kind).await?;
-            let response = ready
-                .send(request, version_max)
-                .await
-                .inspect_err(|error| this.invalidate(&address, error))?;
+            let response =
+                ready.send(request, limits).await.inspect_err(|error| this.invalidate(&address, error))?;
             if let Some(Code::NotCoordinator | Code::CoordinatorNotAvailable) =
                 R::coordinator_code(&response).map(Code::of)
             {

@@ -179,26 +179,43 @@ impl Dialer {
     }
 }
 
+/// The limits of a single request.
+#[derive(Clone, Copy)]
+pub(crate) struct RequestLimits {
+    pub(crate) version_max: i16,
+    /// The time that the response may take in addition to `request.timeout.ms`.
+    pub(crate) extra_timeout_ms: u64,
+}
+
+impl RequestLimits {
+    /// Any version, and the configured timeout.
+    pub(crate) const NONE: Self = Self::up_to(i16::MAX);
+
+    pub(crate) const fn up_to(version_max: i16) -> Self {
+        Self { version_max, extra_timeout_ms: 0 }
+    }
+}
+
 impl ReadyConnection {
     pub(crate) fn is_ready(&self, now: MonoMs) -> bool {
         now < self.reauthenticate_at && self.connection.is_open()
     }
 
-    /// Sends `request` immediately, in the highest version that both sides support, up to `version_max`.
+    /// Sends `request` immediately, in the highest version that both sides support and `limits` allows.
     pub(crate) fn send<R: ClientRequest>(
         &self,
         mut request: R,
-        version_max: i16,
+        limits: RequestLimits,
     ) -> impl Future<Output = Result<R::Response, Error>> + use<R> {
         let connection = self.connection.clone();
-        let sent = self.api_versions.choose(&request, version_max).map(|version| {
+        let sent = self.api_versions.choose(&request, limits.version_max).map(|version| {
             request.downgrade(version);
             (
                 version,
                 connection.call_with_extra_timeout(
                     &request,
                     version,
-                    request.extra_timeout_ms().max(0) as u64,
+                    request.extra_timeout_ms().max(0) as u64 + limits.extra_timeout_ms,
                 ),
             )
         });

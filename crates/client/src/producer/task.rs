@@ -16,7 +16,7 @@ use crate::core::promise::lock;
 use crate::core::timing::{NEVER, Timer};
 use crate::driver::calls::Calls;
 use crate::driver::cluster::{Cluster, ConnectionKind, KeyType, Target};
-use crate::driver::dialer::ReadyConnection;
+use crate::driver::dialer::{ReadyConnection, RequestLimits};
 use crate::record::EncodedRecord;
 
 type Interceptor = Box<dyn Fn(&EncodedRecord<'_>, &mut Vec<(String, Vec<u8>)>) + Send + Sync>;
@@ -193,7 +193,7 @@ fn start_action(
                     .map(|version| ready.connection.send_without_response(&request, version));
                 calls.start(async { sent?.await.map(|()| ProduceResponse::default()) }, handle);
             } else {
-                calls.start(ready.send(request, version_max), handle);
+                calls.start(ready.send(request, RequestLimits::up_to(version_max)), handle);
             }
         }
         Action::Transaction(request) => start_transactional(cluster.clone(), calls, request, is_v2),
@@ -235,12 +235,12 @@ fn start_transactional(
         TransactionRequest::Offsets(request) => {
             let group = Target::Coordinator(KeyType::Group, request.group_id.clone());
             calls.start(
-                cluster.send_with_max_version(group, kind, request, version_max),
+                cluster.send_with_limits(group, kind, request, RequestLimits::up_to(version_max)),
                 |state, now, response| state.sender.transactions.handle_offsets(now, response),
             );
         }
         TransactionRequest::End(request) => calls.start(
-            cluster.send_with_max_version(target, kind, request, version_max),
+            cluster.send_with_limits(target, kind, request, RequestLimits::up_to(version_max)),
             |state, now, response| state.sender.transactions.handle_end(now, response),
         ),
     }

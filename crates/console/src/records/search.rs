@@ -25,6 +25,9 @@ use super::filter::Filter;
 const FETCH_BYTES: Range<i32> = 32 << 10..2 << 20;
 /// The limit on bytes fetched from all partitions in one step.
 const STEP_BYTES_MAX: i32 = 8 << 20;
+/// The time that a fetch may take in addition to the console's short timeout. A broker always returns a whole
+/// batch, and one of 100 MiB needs 17 seconds at 50 Mbit/s.
+pub(crate) const TRANSFER_TIME_MAX: Duration = Duration::from_secs(25);
 const WINDOW_BYTES: i64 = 4 << 20;
 /// The cost of a record in addition to its key and value.
 const RECORD_OVERHEAD_BYTES: i64 = 16;
@@ -186,7 +189,8 @@ impl Search<'_> {
             );
             cursor.fetch_bytes = FETCH_BYTES.end.min(cursor.fetch_bytes * 4);
         }
-        let mut responses = self.admin.fetch(requests, self.reads_committed).await?.0;
+        let admin = self.admin.with_extra_timeout(TRANSFER_TIME_MAX);
+        let mut responses = admin.fetch(requests, self.reads_committed).await?.0;
         for cursor in cursors {
             match responses.remove(&TopicPartition::new(self.topic, cursor.partition)) {
                 Some(Ok(_)) if self.is_budget_spent(result) => {}

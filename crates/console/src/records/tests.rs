@@ -86,6 +86,32 @@ proptest! {
 }
 
 #[test]
+fn a_batch_may_take_longer_to_arrive_than_other_responses() {
+    Cluster::builder().simulate(1, async |cluster| {
+        produce(&cluster, &[(true, vec![(0, true, 5)])]).await;
+        let impatient =
+            Bootstrap::from(&cluster).set("request.timeout.ms", 5_000).set("default.api.timeout.ms", 5_000);
+        let admin = klamm_client::Admin::connect(impatient).await.unwrap();
+        let search = Search {
+            admin: &admin,
+            registry: None,
+            topic: "t",
+            filter: Filter::from_input(&Input::parse("", &[])).unwrap(),
+            is_backward: false,
+            reads_committed: false,
+            first_partition: None,
+            hits_max: 1,
+            bytes_max: i64::MAX,
+            deadline: tokio::time::Instant::now() + std::time::Duration::from_hours(1),
+        };
+        let range = BTreeMap::from([(0, 0..1)]);
+        search.run(range.clone()).await.unwrap();
+        cluster.set_delay(std::time::Duration::from_secs(6));
+        assert_eq!(search.run(range).await.unwrap().hits.len(), 1);
+    });
+}
+
+#[test]
 fn pretty_printing_preserves_key_order_numbers_and_strings() {
     let shown = pretty_json(r#" {"b": 1.50e400,"a":[ ], "\",{ ":[{},"\\"]}"#).unwrap();
     assert_eq!(

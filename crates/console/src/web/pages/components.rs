@@ -302,6 +302,7 @@ impl RequestContext<'_> {
         while offset < i64::MAX {
             let mut fetched = self
                 .admin
+                .with_extra_timeout(crate::records::search::TRANSFER_TIME_MAX)
                 .fetch(
                     singleton((topic_partition.clone(), (offset..i64::MAX, 64 << 10))),
                     !self.input.is_set("aborted"),
