@@ -143,7 +143,7 @@ impl CappedBroker {
     /// it got a response.
     fn try_all_versions<R: Request>(&self, rng: &mut Rng, served: &[i16]) -> Vec<bool> {
         let mut responded = Vec::new();
-        // The SASL APIs are valid only during authentication, and would end this session.
+        // The SASL APIs are valid only during authentication, and would close the connection.
         let is_sasl = [ApiKey::SaslHandshake, ApiKey::SaslAuthenticate].contains(&R::API_KEY);
         if is_sasl || !served.contains(&R::API_KEY.code()) {
             return responded;

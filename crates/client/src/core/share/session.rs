@@ -152,8 +152,8 @@ impl Session {
         self.buffered.clear();
     }
 
-    /// Queues the acknowledgement of one record. Returns `false` if this session does not hold the record or
-    /// its lock has expired.
+    /// Queues the acknowledgement of one record. Returns `false` if the record is not acquired or its lock
+    /// has expired.
     pub(super) fn acknowledge(
         &mut self,
         now: MonoMs,
