@@ -17,7 +17,7 @@ pub use crate::core::parallel::progress::decode as parallel_progress;
 pub use crate::core::producer::partitioner::partition_of;
 pub use crate::driver::connection::Connection;
 use crate::driver::dialer::Dialer;
-pub use crate::driver::http::HttpClient;
+pub use crate::driver::http::{HttpClient, HttpResponse};
 use crate::driver::runtime::TokioRuntime;
 #[doc(hidden)]
 pub use crate::driver::runtime::{BoxFuture, Runtime, SocketBuffers, Stream};

@@ -8,9 +8,9 @@
 
 mod attempts;
 mod authenticator;
+mod client;
 mod connections;
 mod credential;
-mod get;
 mod port;
 mod server;
 mod slots;
@@ -20,8 +20,8 @@ mod tls;
 pub use klamm_client::wire::HttpClient;
 
 pub use crate::authenticator::{AuthError, AuthRequirements, AuthenticatedUser, Authenticator};
+pub use crate::client::{get, send};
 pub use crate::credential::{Credential, Signer};
-pub use crate::get::get;
 pub use crate::port::{Admission, Anonymous, Peer, Port, PortSettings};
 pub use crate::server::{HttpLimits, HttpPort, ListenError};
 pub use crate::slots::{HoldsSlot, Slot, Slots};

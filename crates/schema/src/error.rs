@@ -47,7 +47,7 @@ const REASON_BYTES_MAX: usize = 600;
 /// The crate's internal error for an invalid schema or record. It collects its path as it propagates, and is
 /// boxed to keep recursive stack frames small.
 #[derive(Debug)]
-pub(crate) struct InputError(Box<ErrorDetails>);
+pub struct InputError(Box<ErrorDetails>);
 
 #[derive(Debug, Default)]
 struct ErrorDetails {

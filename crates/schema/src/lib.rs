@@ -26,7 +26,7 @@ mod logical;
 mod tags;
 
 mod comparison;
-mod json;
+pub mod json;
 mod wire;
 
 pub mod limits;

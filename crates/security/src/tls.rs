@@ -193,10 +193,21 @@ impl Ciphers {
         trust: &Store,
         checks_name: bool,
     ) -> Result<Arc<ClientConfig>, Error> {
+        self.client_with(identity, self.verifier(trust, checks_name)?)
+    }
+
+    /// Builds the configuration for outgoing connections whose servers `verifier` checks.
+    ///
+    /// # Errors
+    /// Returns an error if no cipher suite fits the protocol versions.
+    pub fn client_with(
+        &self,
+        identity: Option<&Identity>,
+        verifier: Arc<dyn ServerCertVerifier>,
+    ) -> Result<Arc<ClientConfig>, Error> {
         let builder = ClientConfig::builder_with_provider(self.provider.clone())
             .with_protocol_versions(&self.versions)?;
-        let builder =
-            builder.dangerous().with_custom_certificate_verifier(self.verifier(trust, checks_name)?);
+        let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
         let mut config = match identity {
             Some(identity) => {
                 builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity.key.clone())))

@@ -16,8 +16,8 @@ pub(crate) type Provider<'a> = &'a dyn Fn(&str, &str) -> Option<Result<String, S
 ///
 /// Java uses `config.providers` to declare providers that are built in here. The other keys belong to the
 /// command line and the serializers.
-const IGNORED_PREFIXES: [&str; 5] =
-    ["config.providers", "klamm.monitor", "schema.registry.", "basic.auth.", "bearer.auth."];
+const IGNORED_PREFIXES: [&str; 6] =
+    ["config.providers", "connect.url", "klamm.monitor", "schema.registry.", "basic.auth.", "bearer.auth."];
 
 #[derive(Clone, Default)]
 pub(crate) struct ConfigValues {

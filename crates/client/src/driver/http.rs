@@ -8,9 +8,10 @@ use std::sync::{Arc, Mutex};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
-use http_body_util::{BodyExt, Limited};
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::body::Incoming;
 use hyper::client::conn::http1::SendRequest;
-use hyper::{Request, Uri};
+use hyper::{Request, Response, Uri};
 use klamm_protocol::time::WallMs;
 
 use super::runtime::{BoxFuture, Runtime, SocketBuffers};
@@ -37,8 +38,35 @@ pub struct HttpClient {
     idle: Arc<Mutex<Vec<IdleConnection>>>,
 }
 
+/// A response whose body has not been read.
+pub struct HttpResponse {
+    sender: SendRequest<Full<Bytes>>,
+    response: Response<Incoming>,
+}
+
+impl std::fmt::Debug for HttpResponse {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("HttpResponse").field("status", &self.status()).finish_non_exhaustive()
+    }
+}
+
+impl HttpResponse {
+    /// Returns the status code.
+    #[must_use]
+    pub fn status(&self) -> u16 {
+        self.response.status().as_u16()
+    }
+
+    /// Returns the first header with this name, if its value is text.
+    #[cfg(feature = "wire")]
+    #[must_use]
+    pub fn header(&self, name: &str) -> Option<&str> {
+        self.response.headers().get(name)?.to_str().ok()
+    }
+}
+
 struct IdleConnection {
-    sender: SendRequest<String>,
+    sender: SendRequest<Full<Bytes>>,
     /// Identifies this period of idleness, for the task that ends it.
     id: u128,
     /// The tokio runtime that drives the connection. Other runtimes must not use the connection, because its
@@ -127,6 +155,53 @@ impl HttpClient {
         body: Option<&str>,
         response_bytes_max: usize,
     ) -> Result<(u16, Bytes), Error> {
+        let body = Bytes::copy_from_slice(body.unwrap_or_default().as_bytes());
+        let response = self.request(runtime, (method, target), headers, body).await?;
+        Ok((response.status(), self.read_body(runtime, response, response_bytes_max).await?))
+    }
+
+    /// Sends a POST request, and returns when the head of the response has arrived. The caller must apply its own
+    /// timeout.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no response arrives.
+    #[cfg(feature = "wire")]
+    pub async fn post(
+        &self,
+        runtime: &dyn Runtime,
+        headers: &[(&str, &str)],
+        body: Bytes,
+    ) -> Result<HttpResponse, Error> {
+        let target = self.url.path_and_query().map_or("/", |it| it.as_str());
+        self.request(runtime, ("POST", target), headers, body).await
+    }
+
+    /// Reads the body of a response, after which its connection can be reused.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the body is incomplete or larger than `bytes_max`.
+    pub async fn read_body(
+        &self,
+        runtime: &dyn Runtime,
+        response: HttpResponse,
+        bytes_max: usize,
+    ) -> Result<Bytes, Error> {
+        let HttpResponse { sender, response } = response;
+        let body = Limited::new(response.into_body(), bytes_max).collect().await;
+        let body = body.map_err(|error| self.network_error(&error))?.to_bytes();
+        self.put_idle(runtime, sender);
+        Ok(body)
+    }
+
+    async fn request(
+        &self,
+        runtime: &dyn Runtime,
+        (method, target): (&str, &str),
+        headers: &[(&str, &str)],
+        body: Bytes,
+    ) -> Result<HttpResponse, Error> {
         let authority = self.url.authority().map_or("", |authority| authority.as_str());
         let mut request = Request::builder().method(method).uri(target);
         request = match authority.rsplit_once('@') {
@@ -138,43 +213,35 @@ impl HttpClient {
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
-        let request = request.body(body.unwrap_or_default().to_owned());
-        let response = async { self.exchange(runtime, request?, response_bytes_max).await };
-        response
-            .await
-            .map_err(|error| Error::Network { address: self.address.to_string(), reason: error.to_string() })
+        let request = request.body(Full::new(body));
+        let response = async { self.exchange(runtime, request?).await };
+        response.await.map_err(|error| self.network_error(&error))
+    }
+
+    fn network_error(&self, error: &AnyError) -> Error {
+        Error::Network { address: self.address.to_string(), reason: error.to_string() }
     }
 
     fn exchange<'a>(
         &'a self,
         runtime: &'a dyn Runtime,
-        request: Request<String>,
-        response_bytes_max: usize,
-    ) -> BoxFuture<'a, Result<(u16, Bytes), AnyError>> {
+        request: Request<Full<Bytes>>,
+    ) -> BoxFuture<'a, Result<HttpResponse, AnyError>> {
         Box::pin(async move {
-            let mut reused = None;
             if let Some(mut sender) = self.take_idle()
                 && sender.ready().await.is_ok()
+                && let Ok(response) = sender.send_request(request.clone()).await
             {
-                reused = sender.send_request(request.clone()).await.ok().map(|response| (sender, response));
+                return Ok(HttpResponse { sender, response });
             }
-            let (sender, response) = match reused {
-                Some(reused) => reused,
-                None => {
-                    let mut sender = self.connect(runtime).await?;
-                    let response = sender.send_request(request).await?;
-                    (sender, response)
-                }
-            };
-            let (head, body) = response.into_parts();
-            let body = Limited::new(body, response_bytes_max).collect().await?.to_bytes();
-            self.put_idle(runtime, sender);
-            Ok((head.status.as_u16(), body))
+            let mut sender = self.connect(runtime).await?;
+            let response = sender.send_request(request).await?;
+            Ok(HttpResponse { sender, response })
         })
     }
 
     /// Takes the most recently used idle connection.
-    fn take_idle(&self) -> Option<SendRequest<String>> {
+    fn take_idle(&self) -> Option<SendRequest<Full<Bytes>>> {
         let mut idle = lock(&self.idle);
         let owner = current_tokio_runtime();
         let index = idle.iter().rposition(|connection| connection.owner == owner)?;
@@ -182,7 +249,7 @@ impl HttpClient {
     }
 
     /// Keeps a connection until it is reused or has been idle for too long.
-    fn put_idle(&self, runtime: &dyn Runtime, sender: SendRequest<String>) {
+    fn put_idle(&self, runtime: &dyn Runtime, sender: SendRequest<Full<Bytes>>) {
         let id = runtime.random();
         let mut idle = lock(&self.idle);
         if idle.len() == IDLE_CONNECTIONS_MAX {
@@ -200,7 +267,7 @@ impl HttpClient {
         }));
     }
 
-    async fn connect(&self, runtime: &dyn Runtime) -> Result<SendRequest<String>, AnyError> {
+    async fn connect(&self, runtime: &dyn Runtime) -> Result<SendRequest<Full<Bytes>>, AnyError> {
         let mut stream =
             runtime.connect(&self.address.host, self.address.port, SocketBuffers::default()).await?;
         if let Some(tls) = &self.tls {

@@ -144,7 +144,24 @@ impl SchemaRegistry {
     ///
     /// Fails if the URL is invalid or a key store cannot be read.
     pub fn with_properties(url: &str, properties: &Properties) -> Result<Self, RegistryError> {
-        Servers::from_urls(url, properties).map(Self::from_servers).map_err(RegistryError::Config)
+        Servers::from_urls(url, properties, None).map(Self::from_servers).map_err(RegistryError::Config)
+    }
+
+    /// Like [`with_properties`](Self::with_properties), but makes its connections with `runtime`. This method is not
+    /// covered by semantic versioning.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the URL is invalid or a key store cannot be read.
+    #[cfg(feature = "wire")]
+    pub fn with_runtime(
+        url: &str,
+        properties: &Properties,
+        runtime: &Arc<dyn crate::runtime::Runtime>,
+    ) -> Result<Self, RegistryError> {
+        Servers::from_urls(url, properties, Some(runtime))
+            .map(Self::from_servers)
+            .map_err(RegistryError::Config)
     }
 
     /// Creates a client that sends its requests through `transport`. This method is not covered by semantic

@@ -57,7 +57,12 @@ struct Server {
 }
 
 impl Servers {
-    pub(super) fn from_urls(urls: &str, properties: &Properties) -> Result<Self, String> {
+    /// Without a `runtime`, each request uses the caller's tokio runtime.
+    pub(super) fn from_urls(
+        urls: &str,
+        properties: &Properties,
+        runtime: Option<&Arc<dyn Runtime>>,
+    ) -> Result<Self, String> {
         let get = |key: &str| {
             let prefixed = format!("{PREFIX}{key}");
             let key = if properties.get(&prefixed).is_some() { &prefixed } else { key };
@@ -86,8 +91,12 @@ impl Servers {
             }
             let http = HttpClient::new(&url, &ssl)
                 .map_err(|error| format!("invalid schema registry URL: {error}"))?;
+            let transport: Arc<dyn RegistryTransport> = match runtime {
+                Some(runtime) => Arc::new(OnRuntime { http, runtime: runtime.clone() }),
+                None => Arc::new(http),
+            };
             all.push(Server {
-                transport: Arc::new(http),
+                transport,
                 authorization: url_authorization.or(default_authorization.clone()),
             });
         }
@@ -155,21 +164,31 @@ impl Servers {
 
 impl RegistryTransport for HttpClient {
     fn send<'a>(&'a self, request: RegistryRequest<'a>) -> BoxFuture<'a, RegistryResponse> {
-        Box::pin(async move {
-            let RegistryRequest { method, target, headers, body, response_bytes_max } = request;
-            let target = format!("{}{target}", self.path().trim_end_matches('/'));
-            let response = HttpClient::send(
-                self,
-                &TokioRuntime::current(),
-                (method, &target),
-                headers,
-                body,
-                response_bytes_max,
-            )
-            .await;
-            response.map_err(|error| error.to_string())
-        })
+        Box::pin(async move { send_over_http(self, &TokioRuntime::current(), request).await })
     }
+}
+
+/// A transport that makes its connections with a given runtime.
+struct OnRuntime {
+    http: HttpClient,
+    runtime: Arc<dyn Runtime>,
+}
+
+impl RegistryTransport for OnRuntime {
+    fn send<'a>(&'a self, request: RegistryRequest<'a>) -> BoxFuture<'a, RegistryResponse> {
+        Box::pin(send_over_http(&self.http, &*self.runtime, request))
+    }
+}
+
+async fn send_over_http(
+    http: &HttpClient,
+    runtime: &dyn Runtime,
+    request: RegistryRequest<'_>,
+) -> RegistryResponse {
+    let RegistryRequest { method, target, headers, body, response_bytes_max } = request;
+    let target = format!("{}{target}", http.path().trim_end_matches('/'));
+    let response = http.send(runtime, (method, &target), headers, body, response_bytes_max).await;
+    response.map_err(|error| error.to_string())
 }
 
 impl std::fmt::Debug for RegistryRequest<'_> {

@@ -13,5 +13,6 @@ mod write;
 
 pub(crate) use decimal::Decimal;
 pub(crate) use read::{parse, parse_with_comments};
-pub(crate) use value::{Json, Object};
-pub(crate) use write::{Quoted, java_float, push};
+pub use value::{Json, Object};
+pub(crate) use write::push;
+pub use write::{Quoted, java_float};

@@ -7,37 +7,58 @@ use std::fmt;
 
 /// A JSON value. It is displayed without whitespace.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Json {
+pub enum Json {
+    /// `null`.
     Null,
+    /// `true` or `false`.
     Bool(bool),
     /// The number's original text.
     Number(String),
+    /// A string, with its escapes resolved.
     String(String),
+    /// An array.
     Array(Vec<Json>),
+    /// An object.
     Object(Object),
 }
 
 /// The members of an object, in source order. A duplicate name keeps its first position and its last value.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Object {
+pub struct Object {
     members: Box<[(String, Json)]>,
     indexes_by_name: Box<[usize]>,
 }
 
 impl Json {
-    pub(crate) fn as_str(&self) -> Option<&str> {
+    /// Parses a JSON document.
+    ///
+    /// # Errors
+    /// Returns the position and the reason if the text is not valid JSON, or is nested too deeply.
+    pub fn parse(text: &str) -> Result<Self, String> {
+        super::read::parse(text).map_err(|error| error.to_string())
+    }
+
+    /// Returns the text if this is a string.
+    #[must_use]
+    pub fn as_str(&self) -> Option<&str> {
         if let Self::String(text) = self { Some(text) } else { None }
     }
 
-    pub(crate) fn as_array(&self) -> Option<&[Json]> {
+    /// Returns the items if this is an array.
+    #[must_use]
+    pub fn as_array(&self) -> Option<&[Json]> {
         if let Self::Array(items) = self { Some(items) } else { None }
     }
 
-    pub(crate) fn as_object(&self) -> Option<&Object> {
+    /// Returns the members if this is an object.
+    #[must_use]
+    pub fn as_object(&self) -> Option<&Object> {
         if let Self::Object(object) = self { Some(object) } else { None }
     }
 
-    pub(crate) fn as_number<Number: std::str::FromStr>(&self) -> Option<Number> {
+    /// Returns the value if this is a number that `Number` can hold.
+    #[must_use]
+    pub fn as_number<Number: std::str::FromStr>(&self) -> Option<Number> {
         if let Self::Number(text) = self { text.parse().ok() } else { None }
     }
 
@@ -132,7 +153,9 @@ impl fmt::Display for Json {
 }
 
 impl Object {
-    pub(crate) fn get(&self, name: &str) -> Option<&Json> {
+    /// Returns the member with this name.
+    #[must_use]
+    pub fn get(&self, name: &str) -> Option<&Json> {
         let found = self.indexes_by_name.binary_search_by(|index| self.members[*index].0.as_str().cmp(name));
         Some(&self.members[self.indexes_by_name[found.ok()?]].1)
     }
@@ -155,11 +178,14 @@ impl Object {
         *self = members.into_iter().collect();
     }
 
-    pub(crate) fn get_str(&self, name: &str) -> Option<&str> {
+    /// Returns the member with this name, if it is a string.
+    #[must_use]
+    pub fn get_str(&self, name: &str) -> Option<&str> {
         self.get(name)?.as_str()
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, &Json)> {
+    /// Returns the members in source order.
+    pub fn iter(&self) -> impl Iterator<Item = (&str, &Json)> {
         self.members.iter().map(|(name, value)| (name.as_str(), value))
     }
 

@@ -4,7 +4,7 @@
 use std::fmt::{self, Write};
 
 /// Displays a string as a JSON string literal.
-pub(crate) struct Quoted<'a>(pub(crate) &'a str);
+pub struct Quoted<'a>(pub &'a str);
 
 impl fmt::Display for Quoted<'_> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -36,7 +36,7 @@ pub(crate) fn push(out: &mut String, value: impl fmt::Display) {
 
 /// Formats a float as JSON, such as `1.0` or `1.5E-7`. Special values are the strings `"NaN"`, `"Infinity"`
 /// and `"-Infinity"`.
-pub(crate) fn java_float<Float: Copy + Into<f64> + fmt::Debug + fmt::UpperExp>(value: Float) -> String {
+pub fn java_float<Float: Copy + Into<f64> + fmt::Debug + fmt::UpperExp>(value: Float) -> String {
     let wide: f64 = value.into();
     if wide.is_nan() {
         "\"NaN\"".to_owned()

@@ -13,20 +13,38 @@ use crate::credential::Credential;
 
 /// Sends a GET request and returns the status and the body of the response.
 ///
-/// `ssl` holds the TLS properties for an `https://` URL. The caller must apply its own timeout.
-///
 /// # Errors
-/// Fails if there is no response, or if the server requests a credential that would cross the network
-/// unencrypted.
+/// See [`send`].
 pub async fn get(
     url: &str,
     ssl: &Properties,
     credential: Option<&Credential>,
     body_bytes_max: usize,
 ) -> Result<(u16, String), Error> {
+    send(("GET", url), None, ssl, credential, body_bytes_max).await
+}
+
+/// Sends a request, with a JSON body if there is one, and returns the status and the body of the response.
+///
+/// `ssl` holds the TLS properties for an `https://` URL. The caller must apply its own timeout.
+///
+/// # Errors
+/// Fails if there is no response, or if the server requests a credential that would cross the network
+/// unencrypted.
+pub async fn send(
+    (method, url): (&str, &str),
+    json: Option<&str>,
+    ssl: &Properties,
+    credential: Option<&Credential>,
+    body_bytes_max: usize,
+) -> Result<(u16, String), Error> {
     let http = HttpClient::new(url, ssl)?;
     let runtime = TokioRuntime::current();
-    let (mut status, mut body) = http.call(&runtime, &[], None, body_bytes_max).await?;
+    let target = url.parse::<axum::http::Uri>().ok().and_then(|url| url.into_parts().path_and_query);
+    let request_line = (method, target.as_ref().map_or("/", |target| target.as_str()));
+    let content_type = json.map(|_| ("content-type", "application/json"));
+    let (mut status, mut body) =
+        http.send(&runtime, request_line, content_type.as_slice(), json, body_bytes_max).await?;
     let is_challenge = status == 401 && String::from_utf8_lossy(&body).contains(LOGIN_CHALLENGE);
     if is_challenge && let Some(credential) = credential {
         if !is_private(url) {
@@ -36,8 +54,10 @@ pub async fn get(
                     .to_owned(),
             ));
         }
-        let headers = [("authorization", &*credential.authorization())];
-        (status, body) = http.call(&runtime, &headers, None, body_bytes_max).await?;
+        let authorization = credential.authorization();
+        let headers =
+            Vec::from_iter(content_type.into_iter().chain([("authorization", authorization.as_str())]));
+        (status, body) = http.send(&runtime, request_line, &headers, json, body_bytes_max).await?;
     }
     Ok((status, String::from_utf8_lossy(&body).into_owned()))
 }
