@@ -36,6 +36,9 @@ pub struct ConsoleArgs {
     /// URL of that cluster's schema registry, used to decode messages (schema.registry.url).
     #[arg(long, value_name = "URL", conflicts_with = "contexts")]
     schema_registry: Option<String>,
+    /// URL of that cluster's Kafka Connect worker, whose connectors are listed (connect.url).
+    #[arg(long, value_name = "URL", conflicts_with = "contexts")]
+    connect: Option<String>,
     /// Monitor the cluster of a saved context, under the context's name. May be repeated.
     #[arg(long = "context", value_name = "NAME")]
     contexts: Vec<String>,
@@ -118,6 +121,9 @@ impl ConsoleArgs {
             }
             if let Some(url) = &self.schema_registry {
                 properties = properties.set("schema.registry.url", url);
+            }
+            if let Some(url) = &self.connect {
+                properties = properties.set("connect.url", url);
             }
             settings.add_cluster(None, properties).map_err(|reason| anyhow!(reason))?;
         }

@@ -3,6 +3,7 @@
 
 mod banner;
 mod configuration;
+mod connect;
 mod console;
 mod debug;
 mod dev_cluster;
@@ -48,6 +49,9 @@ enum Command {
     Console(console::ConsoleArgs),
     /// Run the schema registry for any Kafka cluster, without starting a broker.
     Registry(registry::RegistryArgs),
+    /// Run a Kafka Connect worker with built-in connectors for PostgreSQL and webhooks.
+    #[command(disable_help_flag = true)]
+    Connect(connect::ConnectArgs),
     /// Repair the controller quorum of a stopped cluster.
     #[command(subcommand)]
     Quorum(quorum::QuorumCommand),
@@ -113,6 +117,7 @@ fn run_command() -> anyhow::Result<ExitCode> {
         Command::Config(command) => configuration::run(command),
         Command::Console(args) => console::run(args),
         Command::Registry(args) => registry::run(args),
+        Command::Connect(args) => connect::run(&args),
         Command::Quorum(command) => quorum::run(command),
         Command::Debug(command) => debug::run(command),
         Command::Probe(args) => probe::run(&args),

@@ -4,6 +4,7 @@ use std::io::Write;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
+use klamm_admin::connect::ConnectError;
 use klamm_client::Error;
 use klamm_client::schema_registry::RegistryError;
 use tokio::signal::unix::{SignalKind, signal};
@@ -52,6 +53,13 @@ pub(crate) fn finish(outcome: anyhow::Result<u8>) -> ExitCode {
             _ if matches!(
                 error.downcast_ref(),
                 Some(RegistryError::Unreachable(_) | RegistryError::Refused { code: 401 | 40101, .. })
+            ) =>
+            {
+                CONNECTION_FAILED
+            }
+            _ if matches!(
+                error.downcast_ref(),
+                Some(ConnectError::Unreachable(_) | ConnectError::Refused { status: 401, .. })
             ) =>
             {
                 CONNECTION_FAILED

@@ -9,6 +9,7 @@ mod acl;
 mod bench;
 mod cluster;
 mod config;
+mod connector;
 mod consume;
 mod context;
 mod contexts;
@@ -58,6 +59,9 @@ pub enum Command {
     /// List, print, register, check and delete the schemas in a schema registry.
     #[command(after_help = schema::EXAMPLES)]
     Schema(schema::SchemaCommand),
+    /// Create, inspect, pause, move and delete the connectors of Klamm's or Java's Kafka Connect.
+    #[command(after_help = connector::EXAMPLES)]
+    Connector(connector::ConnectorCommand),
     /// Inspect transactions and abort hanging ones.
     Transaction(WithOptions<transaction::TransactionCommand>),
     /// Inspect the cluster, check its health, balance it, and remove nodes.
@@ -94,6 +98,7 @@ impl Command {
             Self::Topic(args) => Session::run(args.options, args.command, topic::run),
             Self::Group(args) => Session::run(args.options, args.command, group::run),
             Self::Schema(args) => Session::run(args.options.clone(), args, schema::run),
+            Self::Connector(args) => Session::run(args.options.clone(), args, connector::run),
             Self::Transaction(args) => Session::run(args.options, args.command, transaction::run),
             Self::Cluster(args) => Session::run(args.options, args.command, cluster::run),
             Self::Acl(args) => Session::run(args.options, args.command, acl::run),

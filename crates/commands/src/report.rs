@@ -152,7 +152,7 @@ fn cell(value: &Value) -> String {
 
 /// Escapes control characters. Group and client names are untrusted and must not be able to control the
 /// terminal.
-fn printable(text: &str) -> String {
+pub(crate) fn printable(text: &str) -> String {
     text.chars()
         .map(|it| if it.is_control() { it.escape_default().to_string() } else { it.to_string() })
         .collect()

@@ -43,7 +43,7 @@ pub struct Options {
     /// How long to keep retrying, such as 5s [default: 3s to reach a broker, 15s for a request, 2m to deliver
     /// a record]
     #[arg(long, global = true, value_name = "DURATION", value_parser = spec::duration)]
-    timeout: Option<Duration>,
+    pub(crate) timeout: Option<Duration>,
     /// Do not print hints, progress or warnings.
     #[arg(short, long, global = true)]
     quiet: bool,

@@ -85,7 +85,16 @@ impl Console {
             let lag = SharedLag::new(ClusterLag { timing: settings.timing, ..Default::default() });
             let registry = registries.remove(name).or(routes
                 .map(|it| Registry { client: RegistryClient::in_process(it), auth: RegistryAuth::Caller }));
-            clusters.insert(name.clone(), Cluster::new(lag, authenticator, needs_filtering, registry));
+            clusters.insert(
+                name.clone(),
+                Cluster::new(
+                    lag,
+                    authenticator,
+                    needs_filtering,
+                    registry,
+                    settings.workers.get(name).cloned(),
+                ),
+            );
         };
         for (name, (_, authenticator)) in &settings.remote_clusters {
             add(name, authenticator.clone(), authenticator.requires_credential(), None);

@@ -1,8 +1,10 @@
 //! Reads the console's settings from a server's properties.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use axum::http::{HeaderName, HeaderValue};
+use klamm_admin::connect::{ConnectApi, URL_KEY};
 use klamm_client::{Bootstrap, Properties};
 use klamm_http::HttpClient;
 use klamm_http::{Authenticator, PortSettings};
@@ -30,12 +32,16 @@ const KEYS: [(&str, &str); 11] = [
     ("klamm.lag.notify.url", ""),
 ];
 
+const WORKER_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// Which clusters the console monitors, how it monitors them, and where it sends notifications.
 pub struct ConsoleSettings {
     pub(crate) local_name: String,
     pub(crate) remote_clusters: BTreeMap<String, (Bootstrap, Authenticator)>,
     /// The schema registries by cluster name, including the local cluster.
     pub(crate) registries: BTreeMap<String, Registry>,
+    /// The Kafka Connect workers by cluster name, including the local cluster.
+    pub(crate) workers: BTreeMap<String, ConnectApi>,
     /// An interval of 0 disables monitoring.
     pub(crate) timing: Timing,
     pub(crate) follows_log: bool,
@@ -133,6 +139,7 @@ impl ConsoleSettings {
             local_name: validated_name(reader.text("klamm.cluster.name"))?,
             remote_clusters: BTreeMap::new(),
             registries: BTreeMap::new(),
+            workers: BTreeMap::new(),
             timing: Timing {
                 interval_ms,
                 grace_ms: reader.ms("klamm.lag.patience.ms")?.max(3 * interval_ms),
@@ -171,14 +178,17 @@ impl ConsoleSettings {
         }
         let local = clusters.remove(local_name).unwrap_or_default();
         if let Some((key, _)) = local.iter().find(|(key, _)| {
-            !["schema.registry.", "basic.auth.", "bearer.auth."].iter().any(|prefix| key.starts_with(prefix))
+            !["schema.registry.", "basic.auth.", "bearer.auth.", URL_KEY]
+                .iter()
+                .any(|prefix| key.starts_with(prefix))
         }) {
             return Err(format!(
-                "klamm.cluster.{local_name}.{key}: only schema registry settings, such as \
+                "klamm.cluster.{local_name}.{key}: only {URL_KEY} and schema registry settings, such as \
                  schema.registry.url, can be set for the local cluster"
             ));
         }
         settings.add_registry(local_name, &local)?;
+        settings.add_worker(local_name, &local)?;
         clusters
             .into_iter()
             .try_for_each(|(name, properties)| settings.add_cluster(Some(name), properties))?;
@@ -212,6 +222,7 @@ impl ConsoleSettings {
             .get("bootstrap.servers")
             .ok_or_else(|| format!("cluster {name}: bootstrap.servers is not set"))?;
         self.add_registry(&name, &properties)?;
+        self.add_worker(&name, &properties)?;
         let authenticator = Bootstrap::from(&properties)
             .check()
             .and_then(|_| Authenticator::from_properties(&properties))
@@ -219,6 +230,16 @@ impl ConsoleSettings {
         if self.remote_clusters.insert(name.clone(), (properties.into(), authenticator)).is_some() {
             return Err(format!("cluster {name} is configured twice"));
         }
+        Ok(())
+    }
+
+    fn add_worker(&mut self, cluster: &str, properties: &Properties) -> Result<(), String> {
+        let Some(url) = properties.get(URL_KEY).filter(|it| !it.trim().is_empty()) else { return Ok(()) };
+        let connection =
+            Bootstrap::from(properties).common().map_err(|error| format!("cluster {cluster}: {error}"))?;
+        let api = ConnectApi::new(url, connection, WORKER_TIMEOUT)
+            .map_err(|error| format!("cluster {cluster}: {error}"))?;
+        self.workers.insert(cluster.to_owned(), api);
         Ok(())
     }
 

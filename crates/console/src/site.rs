@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
+use klamm_admin::connect::ConnectApi;
 use klamm_http::{Admission, Anonymous, Authenticator, Credential, Port, Signer, Slots};
 use klamm_registry::RegistryClient;
 
@@ -40,6 +41,7 @@ pub(crate) struct Cluster {
     /// filtered.
     pub(crate) needs_filtering: bool,
     pub(crate) registry: Option<Registry>,
+    pub(crate) connect: Option<ConnectApi>,
     pub(crate) snapshots: UserCache<ClusterSnapshot>,
     pub(crate) filtered_lags: UserCache<ClusterLag>,
     pub(crate) requests: Slots,
@@ -70,12 +72,14 @@ impl Cluster {
         authenticator: Authenticator,
         needs_filtering: bool,
         registry: Option<Registry>,
+        connect: Option<ConnectApi>,
     ) -> Self {
         Self {
             lag,
             authenticator,
             needs_filtering,
             registry,
+            connect,
             snapshots: UserCache::new(true),
             filtered_lags: UserCache::new(false),
             requests: Slots::new(REQUESTS_MAX, REQUESTS_MAX / 2),

@@ -5,7 +5,7 @@ use std::process::Command;
 use std::sync::OnceLock;
 
 /// Returns the path of the binary: `KLAMM_BIN` if it is set, and otherwise the binary of the current profile,
-/// which cargo rebuilds if necessary.
+/// which cargo rebuilds if necessary. `klamm-connect` is in the same directory.
 ///
 /// # Panics
 /// Panics if the build fails.
@@ -34,7 +34,9 @@ fn build() -> PathBuf {
     let profile_folder = test.ancestors().nth(2).expect("the profile directory is the parent of deps");
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut command = Command::new(cargo);
-    command.args(["build", "--quiet", "--locked", "--package", "klamm"]).current_dir(workspace_root());
+    command
+        .args(["build", "--quiet", "--locked", "--package", "klamm", "--package", "klamm-connect"])
+        .current_dir(workspace_root());
     if profile_folder.file_name().is_some_and(|name| name == "release") {
         command.arg("--release");
     }

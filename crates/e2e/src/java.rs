@@ -12,6 +12,7 @@ pub const KAFKA_VERSION: &str = "4.4.0";
 /// The previous Kafka release, whose data directories Klamm must also open.
 pub const PREVIOUS_KAFKA_VERSION: &str = "4.3.1";
 const AVRO_VERSION: &str = "1.12.1";
+const DEBEZIUM_VERSION: &str = "3.7.1.Final";
 
 /// Long enough for a tool's JVM to start on a machine that is busy with other tests.
 const TOOL_TIMEOUT: Duration = Duration::from_secs(90);
@@ -67,6 +68,29 @@ impl Tools {
     /// Panics under the same conditions as [`Tools::require`].
     pub fn class_path_with_streams(&self, name: &str) -> Option<String> {
         self.class_path_with(name, "org.apache.kafka", "kafka-streams", KAFKA_VERSION)
+    }
+
+    /// Returns the directory with Kafka's jars, which include Kafka Connect.
+    #[must_use]
+    pub fn libs(&self) -> PathBuf {
+        self.home.join("libs")
+    }
+
+    /// Returns a plugin path for Kafka Connect with Debezium's connector for PostgreSQL, or `None` if the test is
+    /// skipped.
+    ///
+    /// # Panics
+    /// Panics under the same conditions as [`Tools::require`].
+    pub fn debezium_plugins(&self, name: &str) -> Option<PathBuf> {
+        let home = cache::folder().join(format!("debezium-{DEBEZIUM_VERSION}"));
+        cache::fill_once(&home, || {
+            let connector = ("io.debezium", "debezium-connector-postgres", DEBEZIUM_VERSION);
+            let options =
+                ["-DoutputDirectory=plugins/debezium", "-DexcludeGroupIds=org.apache.kafka,org.slf4j"];
+            download(&skip::require(name, "mvn")?, &home, &[connector], &options);
+            Some(())
+        })?;
+        Some(home.join("plugins"))
     }
 
     fn class_path_with(&self, name: &str, group: &str, artifact: &str, version: &str) -> Option<String> {
@@ -141,36 +165,37 @@ impl Tools {
     }
 }
 
-/// Downloads Kafka's jars into `home/libs`, replacing whatever an interrupted download has left.
+/// Downloads Kafka's jars into `home/libs`.
 fn fetch(mvn: &Path, home: &Path, version: &str) {
+    let artifacts = [
+        ("org.apache.kafka", "kafka_2.13", version),
+        ("org.apache.kafka", "kafka-tools", version),
+        ("org.apache.logging.log4j", "log4j-slf4j-impl", "2.25.3"),
+        ("org.apache.logging.log4j", "log4j-core", "2.25.3"),
+    ];
+    download(mvn, home, &artifacts, &["-DoutputDirectory=libs"]);
+    let log = "Configuration:\n  Appenders:\n    Console: {name: STDERR, target: SYSTEM_ERR}\n  \
+               Loggers:\n    Root: {level: WARN, AppenderRef: {ref: STDERR}}\n";
+    std::fs::write(home.join("log4j2.yaml"), log).expect("write log4j2.yaml");
+}
+
+/// Downloads artifacts with their dependencies into `home`, replacing whatever an interrupted download has left. Each
+/// artifact is a group, a name and a version.
+fn download(mvn: &Path, home: &Path, artifacts: &[(&str, &str, &str)], options: &[&str]) {
     let _ = std::fs::remove_dir_all(home);
-    std::fs::create_dir_all(home).expect("create a folder for Kafka");
-    let dependency = |group: &str, name: &str, version: &str| {
+    std::fs::create_dir_all(home).expect("create a folder for the jars");
+    let dependencies = artifacts.iter().map(|(group, name, version)| {
         format!(
             "<dependency><groupId>{group}</groupId><artifactId>{name}</artifactId><version>{version}</version></dependency>"
         )
-    };
+    });
     let pom = format!(
         "<project xmlns=\"http://maven.apache.org/POM/4.0.0\"><modelVersion>4.0.0</modelVersion>\
-         <groupId>test</groupId><artifactId>tools</artifactId><version>1</version><dependencies>{}{}{}{}</dependencies></project>",
-        dependency("org.apache.kafka", "kafka_2.13", version),
-        dependency("org.apache.kafka", "kafka-tools", version),
-        dependency("org.apache.logging.log4j", "log4j-slf4j-impl", "2.25.3"),
-        dependency("org.apache.logging.log4j", "log4j-core", "2.25.3"),
+         <groupId>test</groupId><artifactId>tools</artifactId><version>1</version><dependencies>{}</dependencies></project>",
+        dependencies.collect::<String>(),
     );
-    let log = "Configuration:\n  Appenders:\n    Console: {name: STDERR, target: SYSTEM_ERR}\n  \
-               Loggers:\n    Root: {level: WARN, AppenderRef: {ref: STDERR}}\n";
     std::fs::write(home.join("pom.xml"), pom).expect("write pom.xml");
-    std::fs::write(home.join("log4j2.yaml"), log).expect("write log4j2.yaml");
     let mut command = Command::new(mvn);
-    command
-        .args([
-            "-q",
-            "-B",
-            "dependency:copy-dependencies",
-            "-DoutputDirectory=libs",
-            "-DincludeScope=runtime",
-        ])
-        .current_dir(home);
-    run(&mut command, b"", FETCH_TIMEOUT).success();
+    command.args(["-q", "-B", "dependency:copy-dependencies", "-DincludeScope=runtime"]).args(options);
+    run(command.current_dir(home), b"", FETCH_TIMEOUT).success();
 }

@@ -49,6 +49,7 @@ fn check_archive(package: &Path, folder: &Path) {
     for name in ["LICENSE", "README.md", "THIRD-PARTY-LICENSES", "docs/configuration.md"] {
         assert_eq!(fs::metadata(unpacked.join(name)).expect(name).mtime(), EPOCH, "{name}");
     }
+    check_worker(&unpacked);
     let properties = unpacked.join("server.properties");
     replace_lines(
         &properties,
@@ -74,6 +75,7 @@ fn check_debian_package(package: &Path, folder: &Path) {
     let data = new_folder(folder, "data");
     unpack(&folder.join("control.tar.gz"), &control);
     unpack(&folder.join("data.tar.gz"), &data);
+    check_worker(&data.join("usr/bin"));
     for script in ["postinst", "prerm", "postrm"] {
         run(Command::new("sh").arg("-n").arg(control.join(script)), b"", TIMEOUT).success();
     }
@@ -144,6 +146,7 @@ fn check_container_image(package: &Path, folder: &Path) {
 
     let files = new_folder(folder, "files");
     unpack(&folder.join(&layer_path), &files);
+    check_worker(&files.join("usr/bin"));
     let config = &config["config"];
     for volume in config["Volumes"].as_object().expect("volumes").keys() {
         assert!(files.join(volume.trim_start_matches('/')).is_dir(), "{volume} is not in the layer");
@@ -163,6 +166,13 @@ fn check_container_image(package: &Path, folder: &Path) {
     let broker = Broker::start(command);
     broker.round_trip_record();
     broker.stop();
+}
+
+fn check_worker(folder: &Path) {
+    let help =
+        run(Command::new(folder.join("klamm")).args(["connect", "--help"]).env("PATH", ""), b"", TIMEOUT)
+            .success();
+    assert!(help.contains("Worker properties"), "{help}");
 }
 
 /// Builds a package's command line, with absolute paths resolved under `folder`.

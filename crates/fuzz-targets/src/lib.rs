@@ -5,6 +5,7 @@
 //! libFuzzer.
 
 pub mod client;
+pub mod connect;
 pub mod record_batch;
 pub mod recovery;
 pub mod registry;
@@ -28,8 +29,9 @@ pub struct Target {
 }
 
 /// Every target.
-pub const TARGETS: [Target; 10] = [
+pub const TARGETS: [Target; 11] = [
     Target { name: "client", run: client::run, generated_seeds: client::seeds },
+    Target { name: "connect", run: connect::run, generated_seeds: connect::seeds },
     Target { name: "record_batch", run: record_batch::run, generated_seeds: Vec::new },
     Target { name: "recovery", run: recovery::run, generated_seeds: recovery::seeds },
     Target { name: "registry", run: registry::run, generated_seeds: Vec::new },

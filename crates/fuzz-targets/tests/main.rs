@@ -28,6 +28,7 @@ macro_rules! fuzz_tests {
 // The counts keep each target under about 20 seconds in the test build.
 fuzz_tests! {
     client: 20_000,
+    connect: 20_000,
     record_batch: 20_000,
     recovery: 2_000,
     registry: 2_000,

@@ -38,7 +38,7 @@ enum Command {
     },
     /// Build the release packages: a .tar.gz, a .deb and the container images
     Package {
-        /// Package this binary instead of building a static one
+        /// Package this binary, and the klamm-connect beside it, instead of building static ones
         #[arg(long, value_name = "FILE")]
         binary: Option<PathBuf>,
         /// Write to FOLDER instead of target/package

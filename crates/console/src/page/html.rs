@@ -16,12 +16,13 @@ use super::model::{Block, Cell, Label, Page, Table, Tone};
 use crate::display::{format_bytes, format_duration, format_number};
 
 /// The path and name of each section, and the key that opens it after `g`.
-const SECTIONS: [(&str, &str, &str); 7] = [
+const SECTIONS: [(&str, &str, &str); 8] = [
     ("", "Overview", "o"),
     ("topics", "Topics", "t"),
     ("groups", "Groups", "g"),
     ("brokers", "Brokers", "b"),
     ("schemas", "Schemas", "s"),
+    ("connectors", "Connectors", "c"),
     ("acls", "ACLs", "a"),
     ("users", "Users", "u"),
 ];

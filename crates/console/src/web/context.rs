@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use bytes::Bytes;
+use klamm_admin::connect::ConnectApi;
 use klamm_client::{Admin, Class, Error, ErrorCode};
 use klamm_registry::{RegistryClient, RegistryError};
 
@@ -29,6 +30,8 @@ pub(super) struct RequestContext<'a> {
     pub(super) input: &'a Input,
     pub(super) admin: &'a Admin,
     pub(super) registry: Option<RegistryClient>,
+    /// The Connect worker, with the user's credentials.
+    pub(super) connect: Option<ConnectApi>,
     pub(super) user: &'a str,
     /// The key under which the user's requests count towards the concurrency limits.
     pub(super) caller: &'a str,

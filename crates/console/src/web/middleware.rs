@@ -173,6 +173,7 @@ impl RequestHandler<'_> {
             input: &self.input,
             admin: &user.admin,
             registry,
+            connect: cluster.connect.as_ref().map(|api| api.clone().with_credential(credential.clone())),
             user: &user.name,
             caller: &user.caller,
             ip: self.ip,

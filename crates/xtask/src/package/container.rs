@@ -1,6 +1,6 @@
 //! The contents of the two container images.
 //!
-//! `klamm` contains only the binary. Its defaults are in a file rather than in the image's environment, so that any `KAFKA_*`
+//! `klamm` contains only the binaries. Its defaults are in a file rather than in the image's environment, so that any `KAFKA_*`
 //! variable that a user sets overrides them.
 //!
 //! `klamm-kafka` adds a layer with a shell, and with the paths at which the images of Apache Kafka, Confluent and Bitnami keep
@@ -61,7 +61,7 @@ const WRITABLE: [&str; 13] = [
 /// Returns the layer that both images have, which contains no shell and no libraries. `tools` are the names of Kafka's tools.
 pub fn base_layer(release: &Release, tools: &[String]) -> Result<Layer> {
     let mut tree = Tree::default();
-    tree.file(&BINARY[1..], 0o755, release.binary.clone());
+    release.add_binaries(&mut tree, "usr/bin/");
     for tool in tools {
         tree.link(&format!("usr/bin/{tool}"), BINARY);
     }

@@ -16,7 +16,7 @@ const DOCUMENTS: &str = "usr/share/doc/klamm/";
 /// Builds the `.deb` file.
 pub fn write(release: &Release) -> Result<Vec<u8>> {
     let mut data = Tree::default();
-    data.file("usr/bin/klamm", 0o755, release.binary.clone());
+    release.add_binaries(&mut data, "usr/bin/");
     data.file(CONFIGURATION, 0o644, release.server_properties("/var/lib/klamm")?);
     data.file(
         "usr/lib/systemd/system/klamm.service",

@@ -11,7 +11,7 @@ use std::path::Path;
 use std::process::Command;
 
 const PREAMBLE: &str = "\
-The klamm binary contains the libraries listed below. Each licence text follows the names of the libraries that it
+Klamm's binaries contain the libraries listed below. Each licence text follows the names of the libraries that it
 applies to.
 
 The binary also contains the Rust standard library, under Apache-2.0 or MIT (see LICENSE for the Apache License), and
@@ -63,13 +63,14 @@ fn metadata(root: &Path) -> Result<Value> {
     serde_json::from_slice(&output.stdout).context("cannot parse cargo metadata")
 }
 
-/// The third-party packages that are linked into `klamm`. Build dependencies, dev-dependencies and procedural
+/// The third-party packages that are linked into the binaries. Build dependencies, dev-dependencies and procedural
 /// macros are excluded.
 fn linked_packages(metadata: &Value) -> Vec<&Value> {
     let packages = list(&metadata["packages"]);
     let nodes = list(&metadata["resolve"]["nodes"]);
-    let mut pending: Vec<&Value> =
-        packages.iter().filter(|package| package["name"] == "klamm").map(|package| &package["id"]).collect();
+    let binaries =
+        packages.iter().filter(|package| package["name"] == "klamm" || package["name"] == "klamm-connect");
+    let mut pending: Vec<&Value> = binaries.map(|package| &package["id"]).collect();
     let mut seen = Vec::new();
     let mut linked = Vec::new();
     while let Some(id) = pending.pop() {

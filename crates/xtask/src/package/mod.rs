@@ -1,6 +1,6 @@
 //! `cargo xtask package`: builds the release packages in `target/package`.
 //!
-//! It produces a `.tar.gz` for any Linux, a `.deb` and two container images, all with the same static binary.
+//! It produces a `.tar.gz` for any Linux, a `.deb` and two container images, all with the same static binaries.
 //! This module writes each format itself, so neither Debian's tools nor a container engine is needed. The
 //! other files that go into the packages are in `packaging/`.
 //!
@@ -30,7 +30,9 @@ struct Release {
     /// The timestamp of every file, in seconds since the Unix epoch.
     epoch: u64,
     binary: Vec<u8>,
-    /// The licence notices of everything that is linked into the binary.
+    /// The Connect worker, which `klamm` looks for in its own directory.
+    connect_binary: Vec<u8>,
+    /// The licence notices of everything that is linked into the binaries.
     licences: String,
 }
 
@@ -42,18 +44,20 @@ struct Architecture {
     debian: &'static str,
 }
 
-/// Writes all packages to `folder`, which defaults to `target/package`. Packages `binary` if it is given, and
-/// builds a static binary otherwise.
+/// Writes all packages to `folder`, which defaults to `target/package`. Packages `binary` and the `klamm-connect` beside it
+/// if it is given, and builds static binaries otherwise.
 pub fn run(root: &Path, binary: Option<&Path>, folder: Option<&Path>) -> Result<()> {
     let arch = Architecture::host()?;
     let binary = match binary {
         Some(binary) => binary.to_owned(),
         None => static_binary::build(root, arch.rust)?,
     };
+    let read = |path: &Path| std::fs::read(path).with_context(|| format!("cannot read {}", path.display()));
     let release = Release {
         version: env!("CARGO_PKG_VERSION"),
         epoch: source_date_epoch(root)?,
-        binary: std::fs::read(&binary).with_context(|| format!("cannot read {}", binary.display()))?,
+        binary: read(&binary)?,
+        connect_binary: read(&binary.with_file_name("klamm-connect"))?,
         licences: licences::notices_for_binary(root)?,
         root: root.to_owned(),
         arch,
@@ -103,7 +107,7 @@ fn tool_names(binary: &Path) -> Result<Vec<String>> {
 /// Builds the `.tar.gz`, which contains one directory that can be unpacked anywhere and run in place.
 fn archive(release: &Release) -> Result<Vec<u8>> {
     let mut tree = Tree::default();
-    tree.file("klamm", 0o755, release.binary.clone());
+    release.add_binaries(&mut tree, "");
     tree.file("server.properties", 0o644, release.server_properties("klamm-data")?);
     release.add_documents(&mut tree, "")?;
     tree.file("LICENSE", 0o644, release.read_text("LICENSE")?);
@@ -118,6 +122,11 @@ impl Release {
 
     fn server_properties(&self, log_dirs: &str) -> Result<String> {
         Ok(self.read_text("packaging/server.properties")?.replace("@LOG_DIRS@", log_dirs))
+    }
+
+    fn add_binaries(&self, tree: &mut Tree, folder: &str) {
+        tree.file(&format!("{folder}klamm"), 0o755, self.binary.clone());
+        tree.file(&format!("{folder}klamm-connect"), 0o755, self.connect_binary.clone());
     }
 
     /// Adds the documentation and the licence notices under `folder`.

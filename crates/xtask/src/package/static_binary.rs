@@ -1,13 +1,13 @@
-//! Builds the binary for all packages. It uses the `dist` profile and is statically linked, including glibc.
+//! Builds the binaries for all packages. They use the `dist` profile and are statically linked, including glibc.
 //!
-//! It uses glibc rather than musl, because glibc comes with the platform's C compiler and Klamm is tuned for
+//! They use glibc rather than musl, because glibc comes with the platform's C compiler and Klamm is tuned for
 //! its allocator.
 
 use anyhow::{Context, Result, ensure};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Builds the binary and returns its path. `arch` is Rust's name for the architecture.
+/// Builds the binaries and returns the path of `klamm`. `arch` is Rust's name for the architecture.
 pub fn build(root: &Path, arch: &str) -> Result<PathBuf> {
     let target = format!("{arch}-unknown-linux-gnu");
     let names = root.join("target/package-names.o");
@@ -25,7 +25,8 @@ pub fn build(root: &Path, arch: &str) -> Result<PathBuf> {
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     // With an explicit target, the flags do not apply to build scripts and procedural macros, which cannot be
     // static.
-    cargo.args(["build", "--profile", "dist", "--locked", "--package", "klamm", "--target", &target]);
+    cargo.args(["build", "--profile", "dist", "--locked", "--target", &target]);
+    cargo.args(["--package", "klamm", "--package", "klamm-connect"]);
     cargo.arg("--target-dir").arg(root.join("target")).current_dir(root);
     cargo.env_remove("RUSTFLAGS").env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"));
     // Without this, the build would link any copy of AWS-LC that is installed on this machine.

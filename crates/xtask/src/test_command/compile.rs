@@ -1,4 +1,4 @@
-//! Builds the test executables, and the `klamm` binary if the end-to-end tests need it.
+//! Builds the test executables, and the binaries if the end-to-end tests need it.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -30,8 +30,8 @@ pub fn build(root: &Path, selection: &Selection) -> Result<Build> {
     let mut arguments = vec!["build", "--tests", "--message-format=json-render-diagnostics"];
     let needs_klamm = selection.crates.iter().any(|item| item.name == END_TO_END);
     if needs_klamm {
-        packages.push("klamm");
-        arguments.extend(["--bin", "klamm"]);
+        packages.extend(["klamm", "klamm-connect"]);
+        arguments.extend(["--bin", "klamm", "--bin", "klamm-connect"]);
     }
     let output = selection
         .cargo(root, &arguments, &packages)

@@ -8,6 +8,7 @@ mod acls;
 mod brokers;
 mod components;
 mod configs;
+mod connectors;
 mod groups;
 mod messages;
 pub(super) mod overview;

@@ -4,7 +4,8 @@ use axum::http::StatusCode;
 use futures_util::future::{BoxFuture, FutureExt as _, err};
 
 use super::{
-    acls, brokers, configs, groups, messages, overview, produce, reset, schemas, topic_changes, topics, users,
+    acls, brokers, configs, connectors, groups, messages, overview, produce, reset, schemas, topic_changes,
+    topics, users,
 };
 use crate::page::model::Page;
 use crate::web::context::{EarlyExit, PageResult, RequestContext};
@@ -26,6 +27,7 @@ pub(in crate::web) fn route<'a>(
         ["brokers"] => brokers::list(context, page).boxed(),
         ["brokers", id] => brokers::detail(context, page, id).boxed(),
         ["configs", kind, name] => configs::list(context, page, kind, name).boxed(),
+        ["connectors"] => connectors::list(context, page).boxed(),
         ["acls"] => acls::list(context, page).boxed(),
         ["acls", "check"] => acls::check(context, page).boxed(),
         ["users"] => users::list(context, page).boxed(),

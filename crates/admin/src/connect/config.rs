@@ -1,0 +1,121 @@
+//! Reads a connector's configuration from JSON or from a properties file.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use klamm_protocol::ordered::CollectOrdered;
+use klamm_protocol::properties::{decode_text, parse_properties};
+use serde_json::Value;
+
+/// What Klamm's worker shows in place of a secret. In a request, it stands for the stored value.
+pub const HIDDEN: &str = "[hidden]";
+
+/// A connector's settings.
+pub type ConnectorConfig = BTreeMap<String, String>;
+
+/// The contents of a file that defines a connector.
+pub struct ConfigFile {
+    /// The name in the file, or else the file's name without its extension.
+    pub name: String,
+    /// The settings.
+    pub config: ConnectorConfig,
+}
+
+/// Converts a JSON object to settings. Numbers and booleans become text, and null values are left out.
+///
+/// # Errors
+/// Fails if `json` is not an object, or if a value is an array or an object.
+pub fn config_from_json(json: &Value) -> Result<ConnectorConfig, String> {
+    let mut config = ConnectorConfig::new();
+    for (key, value) in json.as_object().ok_or("The configuration must be a JSON object")? {
+        match value {
+            Value::Null => None,
+            Value::String(text) => config.insert(key.clone(), text.clone()),
+            Value::Bool(_) | Value::Number(_) => config.insert(key.clone(), value.to_string()),
+            Value::Array(_) | Value::Object(_) => {
+                return Err(format!(
+                    "The value of {key} must be a string; separate the items of a list with commas"
+                ));
+            }
+        };
+    }
+    Ok(config)
+}
+
+impl ConfigFile {
+    /// Parses properties, a JSON object of settings, or a JSON object with `name` and `config`.
+    ///
+    /// # Errors
+    /// Returns a message that names the file and the fault.
+    pub fn parse(path: &Path, bytes: &[u8]) -> Result<Self, String> {
+        let text = decode_text(bytes);
+        let parsed =
+            if text.trim_start().starts_with(['{', '[']) { parse_json(&text) } else { parse_lines(&text) };
+        let config = parsed.map_err(|error| format!("{}: {error}", path.display()))?;
+        let stem = || path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
+        Ok(Self { name: config.get("name").map_or_else(stem, |name| name.trim().to_owned()), config })
+    }
+}
+
+fn parse_json(text: &str) -> Result<ConnectorConfig, String> {
+    let json: Value = serde_json::from_str(text).map_err(|error| format!("invalid JSON: {error}"))?;
+    if !json["config"].is_object() {
+        return config_from_json(&json);
+    }
+    let mut keys = json.as_object().into_iter().flat_map(|object| object.keys());
+    if let Some(key) = keys.find(|key| !["name", "config", "tasks", "type"].contains(&key.as_str())) {
+        return Err(format!("{key} is not supported beside name and config; settings belong in config"));
+    }
+    let mut config = config_from_json(&json["config"])?;
+    if let Some(name) = json["name"].as_str()
+        && config.insert("name".to_owned(), name.to_owned()).is_some_and(|inner| inner != name)
+    {
+        return Err("the name in config differs from the connector's name".to_owned());
+    }
+    Ok(config)
+}
+
+/// Spaces at the end of a line are invisible in an editor, so they are removed, except from a password.
+fn parse_lines(text: &str) -> Result<ConnectorConfig, String> {
+    let properties = parse_properties(text).map_err(|error| error.to_string())?.into_iter();
+    let entries = properties.map(|property| {
+        let value =
+            if property.key.ends_with("password") { &property.value } else { property.value.trim_end() };
+        (property.key.clone(), value.to_owned())
+    });
+    Ok(entries.collect_ordered())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(text: &str) -> Result<(String, String), String> {
+        let file = ConfigFile::parse(Path::new("dir/shop.json"), text.as_bytes())?;
+        Ok((file.name, file.config["tasks.max"].clone()))
+    }
+
+    #[test]
+    fn all_customary_forms_give_the_same_settings() {
+        let forms = [
+            "\u{feff}# a comment\r\ntasks.max = 2 \r\n",
+            "\u{feff} {\"tasks.max\": 2, \"unset\": null}",
+            r#"{"name": "shop", "config": {"tasks.max": "2"}, "tasks": []}"#,
+        ];
+        for text in forms {
+            assert_eq!(parse(text), Ok(("shop".to_owned(), "2".to_owned())), "{text}");
+        }
+        assert_eq!(parse("name=other\ntasks.max=2").unwrap().0, "other");
+    }
+
+    #[test]
+    fn a_fault_is_reported_with_the_file() {
+        assert!(
+            parse(r#"{"a": 1,}"#)
+                .unwrap_err()
+                .starts_with("dir/shop.json: invalid JSON: trailing comma at line 1")
+        );
+        assert!(parse(r#"{"topics": ["a"]}"#).unwrap_err().contains("separate the items"));
+        assert!(parse(r#"{"topics": "a", "config": {}}"#).unwrap_err().contains("settings belong in config"));
+    }
+}

@@ -1,0 +1,10 @@
+//! Connectors' configurations and statuses, and a client for Kafka Connect's REST API. It works with Klamm's worker and
+//! with Java's.
+
+mod api;
+mod config;
+mod status;
+
+pub use self::api::{ConnectApi, ConnectError, URL_KEY, connector_path};
+pub use self::config::{ConfigFile, ConnectorConfig, HIDDEN, config_from_json};
+pub use self::status::{ConnectorStatus, TaskStatus};

@@ -1,0 +1,103 @@
+//! Summarizes the status that a worker reports for a connector.
+
+use serde_json::Value;
+
+/// The status of a connector and its tasks.
+#[derive(Debug, PartialEq, Eq)]
+pub struct ConnectorStatus {
+    /// The connector's name.
+    pub name: String,
+    /// `source`, `sink` or `unknown`.
+    pub kind: String,
+    /// The status of the connector itself.
+    pub connector: TaskStatus,
+    /// The statuses of its tasks, with their ids.
+    pub tasks: Vec<(i64, TaskStatus)>,
+}
+
+/// The status of a task, or of a connector without its tasks.
+#[derive(Debug, PartialEq, Eq)]
+pub struct TaskStatus {
+    /// Kafka Connect's state, or `RETRYING` for a running task that reports an error.
+    pub state: String,
+    /// The worker that runs it.
+    pub worker: String,
+    /// The last error. For a Java stack trace, this is its innermost cause.
+    pub error: Option<String>,
+}
+
+impl ConnectorStatus {
+    /// Reads the body of `GET /connectors/NAME/status`.
+    #[must_use]
+    pub fn from_json(json: &Value) -> Self {
+        let tasks = json["tasks"].as_array().into_iter().flatten();
+        Self {
+            name: json["name"].as_str().unwrap_or_default().to_owned(),
+            kind: json["type"].as_str().unwrap_or("unknown").to_owned(),
+            connector: TaskStatus::from_json(&json["connector"]),
+            tasks: tasks
+                .map(|task| (task["id"].as_i64().unwrap_or(0), TaskStatus::from_json(task)))
+                .collect(),
+        }
+    }
+
+    /// Returns the status that needs attention most. A connector is `RUNNING` even if all its tasks have failed.
+    #[must_use]
+    pub fn worst(&self) -> &TaskStatus {
+        let with_state = |state: &str| self.all().find(|status| status.state == state);
+        ["FAILED", "RETRYING", "UNASSIGNED", "RESTARTING"]
+            .into_iter()
+            .find_map(with_state)
+            .unwrap_or(&self.connector)
+    }
+
+    /// Returns the number of running tasks and the number of all tasks, such as `1/2`.
+    #[must_use]
+    pub fn task_counts(&self) -> String {
+        format!(
+            "{}/{}",
+            self.tasks.iter().filter(|(_, task)| task.state == "RUNNING").count(),
+            self.tasks.len()
+        )
+    }
+
+    fn all(&self) -> impl Iterator<Item = &TaskStatus> {
+        [&self.connector].into_iter().chain(self.tasks.iter().map(|(_, task)| task))
+    }
+}
+
+impl TaskStatus {
+    fn from_json(json: &Value) -> Self {
+        let error = json["trace"].as_str().map(innermost_cause);
+        let state = match json["state"].as_str().unwrap_or("UNASSIGNED") {
+            "RUNNING" if error.is_some() => "RETRYING",
+            state => state,
+        };
+        Self {
+            state: state.to_owned(),
+            worker: json["worker_id"].as_str().unwrap_or_default().to_owned(),
+            error,
+        }
+    }
+}
+
+fn innermost_cause(trace: &str) -> String {
+    let cause = trace.rsplit("\nCaused by: ").next().unwrap_or(trace);
+    cause.lines().take_while(|line| !line.starts_with('\t')).collect::<Vec<_>>().join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_worst_task_stands_for_the_connector() {
+        let trace = "ConnectException: wrapped\n\tat a.B\nCaused by: PSQLException: no slot\n\tat c.D\n\t... 3 more\n";
+        let tasks = json!([{"state": "RUNNING"}, {"state": "RUNNING", "trace": "down"}, {"state": "FAILED", "trace": trace}]);
+        let status = ConnectorStatus::from_json(&json!({"connector": {"state": "RUNNING"}, "tasks": tasks}));
+        assert_eq!(status.worst().error.as_deref(), Some("PSQLException: no slot"));
+        assert_eq!((status.tasks[1].1.state.as_str(), status.task_counts().as_str()), ("RETRYING", "1/3"));
+    }
+}

@@ -1,0 +1,250 @@
+//! `klamm connector move`, which hands a connector over to another Connect cluster.
+//!
+//! **Invariant:** the connector is resumed on one side only while it is stopped on the other. An interrupted move leaves
+//! it stopped on both, and the same command then completes the move.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use clap::Args;
+use klamm_admin::connect::{ConnectorConfig, HIDDEN, connector_path};
+use serde_json::{Value, json};
+
+use super::worker::{Worker, describe_problems};
+use crate::exit::usage_error;
+use crate::report::row;
+use crate::session::{Session, key_value};
+
+/// Java's worker can report a connector as stopped just before its last offsets become visible.
+const SETTLE_TIME: Duration = Duration::from_secs(1);
+
+#[derive(Args)]
+pub(super) struct Move {
+    name: String,
+    /// URL of the worker that has the connector.
+    #[arg(long, value_name = "URL")]
+    from: String,
+    /// URL of the worker that takes it over [default: as for --worker]
+    #[arg(long, value_name = "URL")]
+    to: Option<String>,
+    /// Set one of the connector's settings on the new worker, such as a password. May be repeated.
+    #[arg(short, long = "config", value_name = "KEY=VALUE", value_parser = key_value)]
+    configs: Vec<(String, String)>,
+    /// Leave out one of the connector's settings on the new worker. May be repeated.
+    #[arg(long, value_name = "KEY")]
+    unset: Vec<String>,
+    /// Confirm that both workers have the same default converters, if the connector does not name its own.
+    #[arg(long)]
+    same_converters: bool,
+    /// Check the configuration on the new worker without moving anything.
+    #[arg(long)]
+    dry_run: bool,
+}
+
+impl Move {
+    pub(super) async fn run(
+        self,
+        worker: Option<&str>,
+        timeout: Option<Duration>,
+        session: &mut Session,
+    ) -> Result<()> {
+        let name = &self.name;
+        let from = Worker::new(Some(&self.from), session, timeout)?;
+        let to = Worker::new(self.to.as_deref().or(worker), session, timeout)?;
+        let original = from
+            .find(name)
+            .await?
+            .with_context(|| format!("{} has no connector {name}", from.api.address()))?;
+        let existing = to.find(name).await?;
+        if existing.is_some() {
+            check_is_stopped_elsewhere(name, &from, &to).await?;
+        }
+        let config = self.new_config(&original, existing.as_ref()).map_err(usage_error)?;
+        let mut problems = to.validate(&config).await?;
+        // The replication slot is in use until the connector has been stopped.
+        problems.retain(|(key, message)| !(key == "slot.name" && message.contains("active")));
+        ensure!(
+            problems.is_empty(),
+            "nothing was changed, because the new worker rejects the configuration:\n{}",
+            describe_problems(&problems)
+        );
+        check_is_not_in_snapshot(&from.offsets(name).await?)?;
+        if self.dry_run {
+            session.report.done_one("can be moved:", name);
+            return Ok(());
+        }
+        let state = from.api.status(name).await?.connector.state;
+        from.set_state(name, "STOPPED").await?;
+        let offsets = match copy(name, &config, &from, &to, existing.is_some()).await {
+            Ok(offsets) => offsets,
+            Err(error) if state == "RUNNING" => {
+                let is_resumed = from.set_state(name, "RUNNING").await.is_ok();
+                let outcome = if is_resumed { "has been resumed" } else { "is still stopped" };
+                return Err(
+                    error.context(format!("{name} was not moved, and {outcome} on {}", from.api.address()))
+                );
+            }
+            Err(error) => return Err(error),
+        };
+        session.report.table(
+            "offsets",
+            "partition offset",
+            offsets.iter().map(|it| row![it["partition"], it["offset"]]),
+        );
+        let status = to.set_state(name, if state == "PAUSED" { "PAUSED" } else { "RUNNING" }).await?;
+        session.hint(format_args!(
+            "{name} remains on {} in the state STOPPED. Do not resume it there; move it back instead.",
+            from.api.address()
+        ));
+        super::show_status(&status, session)
+    }
+
+    /// Returns the configuration for the new worker, which already has `existing` if the connector is moving back.
+    fn new_config(
+        &self,
+        original: &ConnectorConfig,
+        existing: Option<&ConnectorConfig>,
+    ) -> Result<ConnectorConfig, String> {
+        let mut config = original.clone();
+        config.retain(|key, _| !self.unset.contains(key));
+        config.extend(self.configs.iter().cloned());
+        for (key, value) in config.iter_mut().filter(|(_, value)| *value == HIDDEN) {
+            let stored = existing.and_then(|existing| existing.get(key));
+            value.clone_from(
+                stored
+                    .ok_or_else(|| format!("the worker does not reveal {key}; pass --config {key}=VALUE"))?,
+            );
+        }
+        if let Some(key) =
+            ["key.converter", "value.converter"].into_iter().find(|key| !config.contains_key(*key))
+            && !self.same_converters
+        {
+            return Err(format!(
+                "the connector uses its worker's {key}, so its records could change their format; pass --config {key}=CLASS \
+                 with that converter's settings, or --same-converters if both workers have the same"
+            ));
+        }
+        let is_own_source = |config: &ConnectorConfig| {
+            config.get("connector.class").is_some_and(|class| class.trim() == "postgres-source")
+        };
+        if is_own_source(original) != is_own_source(&config)
+            && let Some(key) =
+                ["slot.name", "publication.name"].into_iter().find(|key| !config.contains_key(*key))
+        {
+            return Err(format!(
+                "the two classes have different defaults for {key}; pass --config {key}=NAME with the name that is in use"
+            ));
+        }
+        Ok(config)
+    }
+}
+
+async fn check_is_stopped_elsewhere(name: &str, from: &Worker, to: &Worker) -> Result<()> {
+    let [old, new] = [from.api.status(name).await?.connector, to.api.status(name).await?.connector];
+    ensure!(old.worker != new.worker, "both URLs lead to the same Connect cluster");
+    ensure!(new.state == "STOPPED", "{name} is already {} on {}", new.state, to.api.address());
+    Ok(())
+}
+
+/// Neither side can continue the other's snapshot.
+fn check_is_not_in_snapshot(offsets: &[Value]) -> Result<()> {
+    for offset in offsets.iter().map(|it| &it["offset"]) {
+        let has_begun = !matches!(offset["snapshot"], Value::Null | Value::Bool(false));
+        if has_begun && offset["snapshot_completed"] != true && offset["last_snapshot_record"] != true {
+            bail!("the connector is taking a snapshot; move it when that has finished");
+        }
+    }
+    Ok(())
+}
+
+/// Defines the connector on the new worker, in the state `STOPPED`, and returns the offsets that it has been given.
+async fn copy(
+    name: &str,
+    config: &ConnectorConfig,
+    from: &Worker,
+    to: &Worker,
+    exists: bool,
+) -> Result<Vec<Value>> {
+    let mut offsets = from.offsets(name).await?;
+    loop {
+        tokio::time::sleep(SETTLE_TIME).await;
+        let previous = std::mem::replace(&mut offsets, from.offsets(name).await?);
+        if offsets.iter().all(|offset| previous.contains(offset)) {
+            break;
+        }
+    }
+    check_is_not_in_snapshot(&offsets)?;
+    if exists {
+        to.api.call("PUT", &connector_path(name, "/config"), Some(&json!(config))).await?;
+    } else {
+        to.api
+            .call(
+                "POST",
+                "/connectors",
+                Some(&json!({ "name": name, "config": config, "initial_state": "STOPPED" })),
+            )
+            .await?;
+    }
+    to.wait_for(name, "STOPPED").await?;
+    // The new worker may have offsets from an earlier time, even if the connector has been deleted since.
+    let stale = to
+        .offsets(name)
+        .await?
+        .into_iter()
+        .filter(|old| offsets.iter().all(|new| new["partition"] != old["partition"]));
+    let deletions = stale.map(|old| json!({ "partition": old["partition"], "offset": null }));
+    let changes: Vec<Value> = deletions.chain(offsets.iter().cloned()).collect();
+    if !changes.is_empty() {
+        to.api.call("PATCH", &connector_path(name, "/offsets"), Some(&json!({ "offsets": changes }))).await?;
+    }
+    Ok(offsets)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn config(text: &str) -> ConnectorConfig {
+        text.split(' ').filter_map(|pair| key_value(pair).ok()).collect()
+    }
+
+    fn new_config(original: &str, existing: &str, configs: &str) -> Result<ConnectorConfig, String> {
+        let configs = config(configs).into_iter().collect();
+        let (name, from) = Default::default();
+        let handover = Move {
+            name,
+            from,
+            to: None,
+            configs,
+            unset: vec!["old".into()],
+            same_converters: false,
+            dry_run: false,
+        };
+        handover.new_config(&config(original), Some(&config(existing)))
+    }
+
+    #[test]
+    fn nothing_that_changes_the_records_is_left_to_a_default() {
+        let converters = "key.converter=k value.converter=v";
+        assert!(new_config("a=1", "", "").unwrap_err().contains("--same-converters"));
+        assert!(new_config("secret=[hidden]", "", converters).unwrap_err().contains("--config secret=VALUE"));
+        assert_eq!(
+            new_config("secret=[hidden] old=1", "secret=s", converters),
+            Ok(config(&format!("secret=s {converters}")))
+        );
+        let to_java = format!("connector.class=PostgresConnector {converters}");
+        assert!(
+            new_config("connector.class=postgres-source", "", &to_java).unwrap_err().contains("slot.name")
+        );
+    }
+
+    #[test]
+    fn only_an_unfinished_snapshot_prevents_a_move() {
+        let is_movable = |offset| check_is_not_in_snapshot(&[json!({ "offset": offset })]).is_ok();
+        assert!(
+            is_movable(json!({ "lsn": 1 }))
+                && is_movable(json!({ "snapshot": "INITIAL", "snapshot_completed": true }))
+        );
+        assert!(!is_movable(json!({ "snapshot": "INITIAL", "snapshot_completed": false })));
+    }
+}

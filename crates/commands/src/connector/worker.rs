@@ -1,0 +1,116 @@
+//! The operations on a worker that take more than one request.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail};
+use klamm_admin::connect::{
+    ConnectApi, ConnectError, ConnectorConfig, ConnectorStatus, URL_KEY, config_from_json, connector_path,
+};
+use klamm_client::Bootstrap;
+use klamm_client::schema_registry::escape;
+use klamm_http::Credential;
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use crate::exit::usage_error;
+use crate::report::printable;
+use crate::session::Session;
+
+const DEFAULT_URL: &str = "http://127.0.0.1:8083";
+/// This is longer than the 90 s after which a worker gives up on a request.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A setting, and what is wrong with it.
+pub(super) type Problem = (String, String);
+
+pub(super) struct Worker {
+    pub(super) api: ConnectApi,
+    timeout: Duration,
+}
+
+impl Worker {
+    pub(super) fn new(url: Option<&str>, session: &Session, timeout: Option<Duration>) -> Result<Self> {
+        let url = url.or(session.properties.get(URL_KEY)).unwrap_or(DEFAULT_URL);
+        let properties = Bootstrap::from(&session.properties).common()?;
+        let credential = Credential::from_client_properties(&properties);
+        let timeout = timeout.unwrap_or(DEFAULT_TIMEOUT);
+        let api = ConnectApi::new(url, properties, timeout).map_err(usage_error)?.with_credential(credential);
+        Ok(Self { api, timeout })
+    }
+
+    /// Returns a connector's configuration, or `None` if the connector does not exist.
+    pub(super) async fn find(&self, name: &str) -> Result<Option<ConnectorConfig>> {
+        match self.api.call("GET", &connector_path(name, "/config"), None).await {
+            Err(ConnectError::Refused { status: 404, .. }) => Ok(None),
+            config => Ok(Some(config_from_json(&config?).map_err(anyhow::Error::msg)?)),
+        }
+    }
+
+    pub(super) async fn offsets(&self, name: &str) -> Result<Vec<Value>> {
+        let response = self.api.call("GET", &connector_path(name, "/offsets"), None).await?;
+        response["offsets"].as_array().cloned().context("the worker's response has no offsets")
+    }
+
+    pub(super) async fn validate(&self, config: &ConnectorConfig) -> Result<Vec<Problem>> {
+        let class = config
+            .get("connector.class")
+            .ok_or_else(|| usage_error("the configuration has no connector.class"))?;
+        let path = format!("/connector-plugins/{}/config/validate", escape(class.trim()));
+        let response = self.api.call("PUT", &path, Some(&json!(config))).await?;
+        let mut problems = Vec::new();
+        for value in response["configs"].as_array().into_iter().flatten().map(|entry| &entry["value"]) {
+            let messages = value["errors"].as_array().into_iter().flatten().filter_map(Value::as_str);
+            problems.extend(
+                messages.map(|message| {
+                    (value["name"].as_str().unwrap_or_default().to_owned(), message.to_owned())
+                }),
+            );
+        }
+        Ok(problems)
+    }
+
+    /// Requests the state `RUNNING`, `PAUSED` or `STOPPED`, and waits for it.
+    pub(super) async fn set_state(&self, name: &str, state: &str) -> Result<ConnectorStatus> {
+        let suffix = match state {
+            "PAUSED" => "/pause",
+            "STOPPED" => "/stop",
+            _ => "/resume",
+        };
+        self.api.call("PUT", &connector_path(name, suffix), None).await?;
+        self.wait_for(name, state).await
+    }
+
+    /// Waits until the connector and its tasks have reached a state, or cannot reach it because they have failed.
+    pub(super) async fn wait_for(&self, name: &str, state: &str) -> Result<ConnectorStatus> {
+        let deadline = Instant::now() + self.timeout;
+        loop {
+            let current = match self.api.status(name).await {
+                // Java's worker has no status for a connector that it has not started yet.
+                Err(ConnectError::Refused { status: 404, .. }) => "UNASSIGNED".to_owned(),
+                Ok(status) if has_settled(&status, state) => return Ok(status),
+                status => status?.worst().state.clone(),
+            };
+            if Instant::now() >= deadline {
+                bail!("{} is still {current} instead of {state} on {}", printable(name), self.api.address());
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+fn has_settled(status: &ConnectorStatus, state: &str) -> bool {
+    if state == "STOPPED" {
+        return status.connector.state == state && status.tasks.is_empty();
+    }
+    let is_settled = |current: &str| [state, "FAILED", "RETRYING"].contains(&current);
+    let are_tasks_settled = status.tasks.iter().all(|(_, task)| is_settled(&task.state));
+    let has_enough_tasks = !status.tasks.is_empty() || status.connector.state != "RUNNING";
+    is_settled(&status.connector.state) && are_tasks_settled && has_enough_tasks
+}
+
+/// Returns one line for each problem.
+pub(super) fn describe_problems(problems: &[Problem]) -> String {
+    let lines = problems.iter().map(|(key, message)| printable(&format!("  {key}: {message}")));
+    lines.collect::<Vec<_>>().join("\n")
+}

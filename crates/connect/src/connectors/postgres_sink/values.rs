@@ -1,0 +1,195 @@
+//! Maps Connect's schemas to column types, and its values to the text that PostgreSQL parses. This module is pure.
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+
+use crate::convert::plain_json;
+use crate::data::{DateTime, Decimal, Kind, MICROS_PER_DAY, Schema, Value, encode_hex, java_text};
+use crate::postgres::literals::{array_text, date_time_text};
+
+/// Debezium's infinite timestamps are beyond this many milliseconds or microseconds.
+const INFINITE_FROM: u64 = 9_223_372_036_825_200_000;
+/// PostgreSQL's limit for the length of a bit string.
+const BITS_MAX: usize = 83_886_080;
+
+/// Returns the type for a new column. Without a schema it is inferred from the value, which is impossible for a null.
+pub fn column_type(schema: Option<&Schema>, value: &Value) -> Option<String> {
+    let Some(schema) = schema else {
+        let name = match value {
+            Value::Null => return None,
+            Value::Boolean(_) => "boolean",
+            // A later record may have a fraction where this one has none.
+            Value::Int(_) | Value::Float32(_) | Value::Float64(_) | Value::Decimal(_) => "numeric",
+            Value::String(_) => "text",
+            Value::Bytes(_) => "bytea",
+            Value::Array(_) | Value::Map(_) | Value::Struct(_) => "jsonb",
+        };
+        return Some(name.to_owned());
+    };
+    let name = match (logical_type(schema), &schema.kind) {
+        ("Decimal" | "VariableScaleDecimal", _) => "numeric",
+        ("Date", _) => "date",
+        ("Time" | "MicroTime" | "NanoTime", _) => "time",
+        ("ZonedTime", _) => "timetz",
+        ("Timestamp" | "MicroTimestamp" | "NanoTimestamp", _) => "timestamp",
+        ("ZonedTimestamp", _) => "timestamptz",
+        ("MicroDuration" | "Interval", _) => "interval",
+        ("Uuid", _) => "uuid",
+        ("Json", _) => "jsonb",
+        ("Xml", _) => "xml",
+        ("Point", _) => "point",
+        ("Bits", _) => {
+            return Some(bit_length(schema).map_or("varbit".to_owned(), |length| format!("bit({length})")));
+        }
+        (_, Kind::Boolean) => "boolean",
+        (_, Kind::Int8 | Kind::Int16) => "smallint",
+        (_, Kind::Int32) => "integer",
+        (_, Kind::Int64) => "bigint",
+        (_, Kind::Float32) => "real",
+        (_, Kind::Float64) => "double precision",
+        (_, Kind::String) => "text",
+        (_, Kind::Bytes) => "bytea",
+        (_, Kind::Array(items)) if !matches!(items.kind, Kind::Array(_)) => {
+            return Some(column_type(Some(items), value)? + "[]");
+        }
+        _ => "jsonb",
+    };
+    Some(name.to_owned())
+}
+
+/// Returns the text of a value for a column of the type `target`, or `None` for a null.
+pub fn column_text(schema: Option<&Schema>, value: &Value, target: &str) -> Result<Option<String>, String> {
+    let logical = schema.map_or("", logical_type);
+    let is_json = matches!(target, "json" | "jsonb");
+    let text = match (value, logical) {
+        (Value::Null, _) => return Ok(None),
+        (Value::Array(items), _) if target.ends_with("[]") => {
+            let item_schema =
+                schema.and_then(|it| if let Kind::Array(items) = &it.kind { Some(&**items) } else { None });
+            let items =
+                items.iter().map(|item| column_text(item_schema, item, target.trim_end_matches("[]")));
+            array_text(items.collect::<Result<Vec<_>, _>>()?)
+        }
+        (Value::String(_), _) if is_json && schema.is_none() => plain_json(None, value)?,
+        (Value::String(text), "ZonedTimestamp") => zoned_timestamp(text),
+        (Value::String(text), _) if target == "numeric" => {
+            text.replace("POSITIVE_", "").replace("NEGATIVE_", "-")
+        }
+        (Value::String(text), _) => text.to_string(),
+        (Value::Boolean(value), _) if target.contains("bit") => u8::from(*value).to_string(),
+        (Value::Int(number), _) => temporal_text(logical, *number).unwrap_or_else(|| number.to_string()),
+        (Value::Bytes(bytes), "Bits") => {
+            bits(bytes, schema.and_then(bit_length).filter(|_| target != "bit varying"))
+        }
+        (Value::Bytes(bytes), _) if target == "bytea" => format!("\\x{}", encode_hex(bytes)),
+        (Value::Bytes(bytes), _) => BASE64_STANDARD.encode(bytes),
+        (Value::Struct(fields), "VariableScaleDecimal") => {
+            variable_decimal(fields).ok_or("the decimal is invalid")?.to_string()
+        }
+        (Value::Struct(fields), "Point") if fields.len() >= 2 => {
+            format!("({},{})", java_text(None, &fields[0]), java_text(None, &fields[1]))
+        }
+        (Value::Array(_) | Value::Map(_) | Value::Struct(_), _) => plain_json(schema, value)?,
+        _ => java_text(None, value),
+    };
+    Ok(Some(text))
+}
+
+/// Returns whether the value stands for a large value that an update did not change.
+pub fn is_placeholder(value: &Value, placeholder: &str) -> bool {
+    match value {
+        Value::String(text) => *text == placeholder,
+        Value::Bytes(bytes) => bytes == placeholder.as_bytes(),
+        Value::Map(entries) => matches!(&entries[..], [(key, _)] if is_placeholder(key, placeholder)),
+        // Debezium spells the placeholder as numbers in an array of integers.
+        Value::Array(items) => {
+            let is_spelled = items.len() == placeholder.len()
+                && items.iter().zip(placeholder.bytes()).all(|(item, byte)| *item == Value::Int(byte.into()));
+            is_spelled || matches!(&items[..], [item] if is_placeholder(item, placeholder))
+        }
+        _ => false,
+    }
+}
+
+/// Returns the simple name of one of Connect's or Debezium's logical types.
+fn logical_type(schema: &Schema) -> &str {
+    let (package, name) = schema.logical_name().rsplit_once('.').unwrap_or_default();
+    if package == "org.apache.kafka.connect.data" || package.starts_with("io.debezium.") { name } else { "" }
+}
+
+fn temporal_text(logical: &str, number: i64) -> Option<String> {
+    let infinity = || if number < 0 { "-infinity" } else { "infinity" }.to_owned();
+    let time_of_day = |micros| {
+        if micros == MICROS_PER_DAY { "24:00:00".to_owned() } else { DateTime::from_micros(micros).time(6) }
+    };
+    Some(match logical {
+        "Date" if number.unsigned_abs() >= i32::MAX as u64 => infinity(),
+        "Timestamp" | "MicroTimestamp" | "MicroDuration" if number.unsigned_abs() >= INFINITE_FROM => {
+            infinity()
+        }
+        "Date" => date_time_text(DateTime { days: number, micros_of_day: 0 }, false),
+        "Time" => time_of_day(number.saturating_mul(1_000)),
+        "MicroTime" => time_of_day(number),
+        "NanoTime" => time_of_day(number / 1_000),
+        "Timestamp" => date_time_text(DateTime::from_millis(number), true),
+        "MicroTimestamp" => date_time_text(DateTime::from_micros(number), true),
+        "NanoTimestamp" => date_time_text(DateTime::from_micros(number.div_euclid(1_000)), true),
+        "MicroDuration" => {
+            format!("{} days {} microseconds", number / MICROS_PER_DAY, number % MICROS_PER_DAY)
+        }
+        _ => return None,
+    })
+}
+
+/// PostgreSQL does not accept ISO 8601's signed years, or its year 0.
+fn zoned_timestamp(text: &str) -> String {
+    let end_of_year =
+        text.char_indices().skip(1).find(|(_, character)| *character == '-').map_or(0, |(index, _)| index);
+    let (year, rest) = text.split_at(end_of_year);
+    match year.parse::<i32>() {
+        Ok(year @ 10_000..) => format!("{year}{rest}"),
+        Ok(year @ ..=0) => format!("{:04}{rest} BC", 1 - i64::from(year)),
+        _ => text.to_owned(),
+    }
+}
+
+fn bit_length(schema: &Schema) -> Option<usize> {
+    schema.parameter("length")?.parse().ok().filter(|length| *length <= BITS_MAX)
+}
+
+/// Writes a little-endian number in binary, padded to `length` or else without leading zeros.
+fn bits(bytes: &[u8], length: Option<usize>) -> String {
+    let digits: String = bytes.iter().rev().map(|byte| format!("{byte:08b}")).collect();
+    let digits = digits.trim_start_matches('0');
+    "0".repeat(length.unwrap_or(0).saturating_sub(digits.len())) + digits
+}
+
+fn variable_decimal(fields: &[Value]) -> Option<Decimal> {
+    let [Value::Int(scale), Value::Bytes(bytes)] = fields else { return None };
+    Decimal::from_bytes(bytes, (*scale).try_into().ok()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn logical_types_become_the_text_of_their_column_type() {
+        for (name, value, expected_type, expected) in [
+            ("time.Date", Value::Int(-719_163), "date", "0001-12-31 BC"),
+            ("time.MicroTimestamp", Value::Int(i64::MIN), "timestamp", "-infinity"),
+            ("time.Timestamp", Value::Int(-1), "timestamp", "1969-12-31 23:59:59.999000+00"),
+            (
+                "time.ZonedTimestamp",
+                Value::string("+10000-01-01T00:00:00Z"),
+                "timestamptz",
+                "10000-01-01T00:00:00Z",
+            ),
+            ("time.ZonedTimestamp", Value::string("-infinity"), "timestamptz", "-infinity"),
+            ("data.Bits", Value::Bytes(vec![3, 2].into()), "varbit", "1000000011"),
+        ] {
+            let schema = Schema::logical(Kind::String, &format!("io.debezium.{name}"));
+            assert_eq!(column_type(Some(&schema), &value).unwrap(), expected_type);
+            assert_eq!(column_text(Some(&schema), &value, expected_type).unwrap().unwrap(), expected);
+        }
+    }
+}

@@ -1,0 +1,342 @@
+//! Reads Avro's schemas and values as Connect's. This module is pure.
+//!
+//! `klamm-schema` decodes the bytes into Avro's JSON encoding, within its limits for untrusted input. This module
+//! only maps the types.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use klamm_schema::json::{Json, Object};
+
+use super::avro_write::MAP_ENTRY;
+use super::json_read::{parameters, scalar};
+use crate::data::{DATE, DECIMAL, Datum, Decimal, Field, Kind, Schema, SchemaRef, TIME, TIMESTAMP, Value};
+
+const UNION: &str = "io.confluent.connect.avro.Union";
+/// Each reference to a named type is a copy in Connect's model, so a short Avro schema can be huge or very deep.
+const EXPANDED_TYPES_MAX: usize = 100_000;
+const DEPTH_MAX: usize = 100;
+
+/// An Avro type, with its Connect schema.
+#[derive(Clone)]
+pub struct AvroType {
+    schema: SchemaRef,
+    /// The name that identifies this type as a branch of a union.
+    label: String,
+    shape: Shape,
+    /// The types of the fields, items, values or branches.
+    children: Arc<[AvroType]>,
+    expanded_types: usize,
+    depth: usize,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Shape {
+    Plain,
+    /// A union with one branch that is not null.
+    Optional,
+    /// Any other union. It becomes a struct with one optional field for each branch.
+    Union,
+    /// An array of key and value records, which is how Avro holds a map whose keys are not strings.
+    Entries,
+}
+
+impl AvroType {
+    pub fn new(schema: &klamm_schema::Schema) -> Result<Self, String> {
+        let text = schema.formatted("resolved").ok_or("the schema is not Avro")?;
+        Parser::default().parse(&Json::parse(&text)?, "")
+    }
+
+    /// Converts a record from Avro's JSON encoding.
+    pub fn datum(&self, json: &Json) -> Result<Datum, String> {
+        Ok(Datum::new(&self.schema, self.value(json).ok_or("the data does not match its Connect schema")?))
+    }
+
+    fn of(schema: Schema, label: &str, shape: Shape, children: Vec<Self>) -> Result<Self, String> {
+        let expanded_types = 1 + children.iter().map(|child| child.expanded_types).sum::<usize>();
+        let depth = 1 + children.iter().map(|child| child.depth).max().unwrap_or(0);
+        if expanded_types > EXPANDED_TYPES_MAX || depth > DEPTH_MAX {
+            return Err(format!("the schema has more than {EXPANDED_TYPES_MAX} types or {DEPTH_MAX} levels"));
+        }
+        Ok(Self {
+            schema: Arc::new(schema),
+            label: label.to_owned(),
+            shape,
+            children: children.into(),
+            expanded_types,
+            depth,
+        })
+    }
+
+    fn value(&self, json: &Json) -> Option<Value> {
+        let branch = || json.as_object()?.iter().next();
+        match (self.shape, &self.schema.kind, json) {
+            (_, _, Json::Null) => Some(Value::Null),
+            (Shape::Optional, ..) => self.children[0].value(branch()?.1),
+            (Shape::Union, ..) => {
+                let (label, json) = branch()?;
+                let values = self
+                    .children
+                    .iter()
+                    .map(|it| if it.label == label { it.value(json) } else { Some(Value::Null) });
+                values.collect::<Option<_>>().map(Value::Struct)
+            }
+            (Shape::Entries, _, Json::Array(items)) => {
+                let entries = items.iter().map(|item| match self.children[0].value(item)? {
+                    Value::Struct(pair) => <[Value; 2]>::try_from(pair).ok().map(Into::into),
+                    _ => None,
+                });
+                entries.collect::<Option<_>>().map(Value::Map)
+            }
+            (_, Kind::Array(_), Json::Array(items)) => {
+                items.iter().map(|item| self.children[0].value(item)).collect::<Option<_>>().map(Value::Array)
+            }
+            (_, Kind::Map(..), Json::Object(object)) => {
+                let entries = object
+                    .iter()
+                    .map(|(key, value)| Some((Value::string(key), self.children[0].value(value)?)));
+                entries.collect::<Option<_>>().map(Value::Map)
+            }
+            (_, Kind::Struct(fields), Json::Object(object)) => {
+                let values = fields
+                    .iter()
+                    .zip(&*self.children)
+                    .map(|(field, child)| child.value(object.get(&field.name)?));
+                values.collect::<Option<_>>().map(Value::Struct)
+            }
+            _ => simple_value(&self.schema, json),
+        }
+    }
+}
+
+fn simple_value(schema: &Schema, json: &Json) -> Option<Value> {
+    if schema.kind != Kind::Bytes {
+        return scalar(&schema.kind, json);
+    }
+    let bytes = json.as_str()?.chars().map(|it| u8::try_from(it).ok()).collect::<Option<Vec<u8>>>()?;
+    match schema.decimal_scale() {
+        Some(scale) => Decimal::from_bytes(&bytes, scale).map(|number| Value::Decimal(Box::new(number))),
+        None => Some(Value::Bytes(bytes.into())),
+    }
+}
+
+#[derive(Default)]
+struct Parser {
+    named: BTreeMap<String, AvroType>,
+}
+
+impl Parser {
+    fn parse(&mut self, json: &Json, namespace: &str) -> Result<AvroType, String> {
+        match json {
+            Json::Array(branches) => self.union(branches, namespace),
+            Json::Object(object) => self.definition(object, namespace),
+            _ => self.reference(json.as_str().unwrap_or_default(), namespace),
+        }
+    }
+
+    fn reference(&self, name: &str, namespace: &str) -> Result<AvroType, String> {
+        let schema = match name {
+            "null" => Schema::new(Kind::String).optional(true),
+            "int" => Schema::new(Kind::Int32),
+            "long" => Schema::new(Kind::Int64),
+            "boolean" | "float" | "double" | "string" | "bytes" => {
+                Schema::new(Kind::primitive(name).expect("the names are the same"))
+            }
+            _ => {
+                let known = self.named.get(&full_name(name, namespace)).or(self.named.get(name));
+                return known
+                    .cloned()
+                    .ok_or_else(|| format!("the type {name} contains itself, which is not supported"));
+            }
+        };
+        AvroType::of(schema, name, Shape::Plain, Vec::new())
+    }
+
+    fn union(&mut self, branches: &[Json], namespace: &str) -> Result<AvroType, String> {
+        let mut children =
+            branches.iter().map(|branch| self.parse(branch, namespace)).collect::<Result<Vec<_>, _>>()?;
+        children.retain(|child| child.label != "null");
+        let is_optional = children.len() < branches.len();
+        if let [child] = &children[..] {
+            return AvroType::of(
+                Schema::clone(&child.schema).optional(is_optional),
+                "",
+                Shape::Optional,
+                children,
+            );
+        }
+        let field = |child: &AvroType| {
+            Field::new(
+                child.label.rsplit('.').next().unwrap_or_default(),
+                Schema::clone(&child.schema).optional(true),
+            )
+        };
+        let schema = Schema::new(Kind::Struct(children.iter().map(field).collect()))
+            .named(UNION)
+            .optional(is_optional);
+        AvroType::of(schema, "", Shape::Union, children)
+    }
+
+    fn definition(&mut self, object: &Object, namespace: &str) -> Result<AvroType, String> {
+        let member = |key: &str| object.get(key).unwrap_or(&Json::Null);
+        let keyword = object.get_str("type").unwrap_or_default();
+        let name =
+            object.get_str("name").filter(|_| matches!(keyword, "record" | "error" | "enum" | "fixed"));
+        let name = name.map(|name| full_name(name, object.get_str("namespace").unwrap_or(namespace)));
+        let mut shape = Shape::Plain;
+        let mut children = Vec::new();
+        let kind = match keyword {
+            "record" | "error" => {
+                let inner_namespace =
+                    name.as_deref().and_then(|it| it.rsplit_once('.')).map_or("", |it| it.0);
+                let mut fields = Vec::new();
+                for field in
+                    member("fields").as_array().unwrap_or_default().iter().filter_map(Json::as_object)
+                {
+                    let child = self.parse(field.get("type").unwrap_or(&Json::Null), inner_namespace)?;
+                    let default =
+                        field.get("default").and_then(|default| simple_value(&child.schema, default));
+                    let schema = Schema { default, ..Schema::clone(&child.schema) };
+                    fields.push(Field::new(field.get_str("name").unwrap_or_default(), schema));
+                    children.push(child);
+                }
+                Kind::Struct(fields)
+            }
+            "array" => {
+                children.push(self.parse(member("items"), namespace)?);
+                match children[0].schema.fields() {
+                    [key, value] if children[0].label.starts_with(MAP_ENTRY) => {
+                        shape = Shape::Entries;
+                        Kind::Map(key.schema.clone(), value.schema.clone())
+                    }
+                    _ => Kind::Array(children[0].schema.clone()),
+                }
+            }
+            "map" => {
+                children.push(self.parse(member("values"), namespace)?);
+                Kind::Map(Arc::new(Schema::new(Kind::String)), children[0].schema.clone())
+            }
+            "enum" => Kind::String,
+            "fixed" => Kind::Bytes,
+            "int" => object
+                .get_str("connect.type")
+                .and_then(Kind::primitive)
+                .filter(Kind::is_integer)
+                .unwrap_or(Kind::Int32),
+            "long" | "boolean" | "float" | "double" | "string" | "bytes" => {
+                self.reference(keyword, namespace)?.schema.kind.clone()
+            }
+            _ => return self.reference(keyword, namespace),
+        };
+        let schema = with_attributes(Schema { name: name.clone(), ..Schema::new(kind) }, object);
+        let avro_type = AvroType::of(schema, name.as_deref().unwrap_or(keyword), shape, children)?;
+        self.named.extend(name.map(|name| (name, avro_type.clone())));
+        Ok(avro_type)
+    }
+}
+
+fn with_attributes(mut schema: Schema, object: &Object) -> Schema {
+    schema.version = object.get("connect.version").and_then(Json::as_number);
+    schema.doc = object.get_str("connect.doc").map(str::to_owned);
+    schema.parameters = parameters(object.get("connect.parameters"));
+    if let Some(name) = object.get_str("connect.name") {
+        return schema.named(name);
+    }
+    // Debezium's names stand in for the logical types that Connect does not have.
+    let name = match (object.get_str("logicalType"), &schema.kind) {
+        (Some("decimal"), Kind::Bytes) => {
+            let number = |key| object.get(key).and_then(Json::as_number::<i32>).unwrap_or(0);
+            schema = schema.with_parameter("scale", number("scale"));
+            schema = schema.with_parameter("connect.decimal.precision", number("precision"));
+            DECIMAL
+        }
+        (Some("date"), Kind::Int32) => DATE,
+        (Some("time-millis"), Kind::Int32) => TIME,
+        (Some("time-micros"), Kind::Int64) => "io.debezium.time.MicroTime",
+        (Some("timestamp-millis" | "local-timestamp-millis"), Kind::Int64) => TIMESTAMP,
+        (Some("timestamp-micros" | "local-timestamp-micros"), Kind::Int64) => {
+            "io.debezium.time.MicroTimestamp"
+        }
+        (Some("uuid"), Kind::String) => "io.debezium.data.Uuid",
+        _ => return schema,
+    };
+    Schema { version: Some(1), ..schema.named(name) }
+}
+
+fn full_name(name: &str, namespace: &str) -> String {
+    if name.contains('.') || namespace.is_empty() { name.to_owned() } else { format!("{namespace}.{name}") }
+}
+
+#[cfg(test)]
+mod tests {
+    use klamm_schema::{SchemaType, Validation};
+    use proptest::prelude::*;
+    use proptest::strategy::LazyJust;
+
+    use super::super::avro_write::{encode, schema_text};
+    use super::*;
+
+    fn parse(text: &str) -> klamm_schema::Schema {
+        klamm_schema::Schema::parse(SchemaType::Avro, text, &[], Validation::Strict).unwrap()
+    }
+
+    fn any_datum() -> impl Strategy<Value = (Schema, Value)> {
+        let decimal = |number: i64| {
+            let schema = Schema::logical(Kind::Bytes, DECIMAL).with_parameter("scale", 2);
+            (schema, Value::Decimal(Box::new(Decimal::from_bytes(&number.to_be_bytes(), 2).unwrap())))
+        };
+        let leaf = prop_oneof![
+            any::<i8>().prop_map(|it| (Schema::new(Kind::Int8), Value::Int(it.into()))),
+            any::<i64>().prop_map(|it| (Schema::logical(Kind::Int64, TIMESTAMP), Value::Int(it))),
+            any::<f32>().prop_map(|it| (Schema::new(Kind::Float32), Value::Float32(it))),
+            any::<String>().prop_map(|it| (Schema::new(Kind::String), Value::string(it))),
+            any::<Vec<u8>>().prop_map(|it| (Schema::new(Kind::Bytes), Value::Bytes(it.into()))),
+            any::<i64>().prop_map(decimal),
+            LazyJust::new(|| (Schema::new(Kind::Boolean).optional(true), Value::Null)),
+        ];
+        leaf.prop_recursive(3, 20, 4, |inner| {
+            prop_oneof![
+                inner.clone().prop_map(|(schema, value)| (schema.optional(true), value)),
+                inner.clone().prop_map(|(schema, value)| (
+                    Schema::new(Kind::Array(schema.into())),
+                    Value::Array(vec![value])
+                )),
+                (inner.clone(), inner.clone()).prop_map(|(key, value)| {
+                    (Schema::new(Kind::Map(key.0.into(), value.0.into())), Value::Map(vec![(key.1, value.1)]))
+                }),
+                prop::collection::vec(inner, 0..4).prop_map(|members| {
+                    let (schemas, values): (Vec<_>, _) = members.into_iter().unzip();
+                    let fields = schemas
+                        .into_iter()
+                        .enumerate()
+                        .map(|(index, it)| Field::new(format!("f{index}"), it));
+                    (Schema::new(Kind::Struct(fields.collect())), Value::Struct(values))
+                }),
+            ]
+        })
+    }
+
+    proptest! {
+        #[test]
+        fn every_value_survives_avro((schema, value) in any_datum()) {
+            prop_assume!(!value.is_null());
+            let avro = parse(&schema_text(&schema).unwrap());
+            let mut bytes = Vec::new();
+            encode(&schema, &value, false, &mut bytes).unwrap();
+            let json = Json::parse(&avro.decode(&bytes).unwrap()).unwrap();
+            prop_assert_eq!(AvroType::new(&avro).unwrap().datum(&json).unwrap().value, value);
+        }
+    }
+
+    #[test]
+    fn a_union_is_a_struct_and_recursion_is_rejected() {
+        let union =
+            AvroType::new(&parse(r#"["null", "long", {"type": "enum", "name": "a.E", "symbols": ["X"]}]"#))
+                .unwrap();
+        let datum = union.datum(&Json::parse(r#"{"a.E": "X"}"#).unwrap()).unwrap();
+        assert_eq!(datum.member("E").unwrap().1.as_str(), Some("X"));
+        let list =
+            parse(r#"{"type": "record", "name": "L", "fields": [{"name": "next", "type": ["null", "L"]}]}"#);
+        assert!(AvroType::new(&list).err().unwrap().contains("contains itself"));
+    }
+}

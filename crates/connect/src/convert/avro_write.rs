@@ -1,0 +1,226 @@
+//! Writes Connect's schemas and values as Avro. The attributes `connect.*` preserve what Avro cannot express,
+//! under the names that Confluent's converter uses. This module is pure.
+
+use serde_json::{Map, Value as Json, json};
+
+use crate::data::{DATE, Kind, Schema, TIME, TIMESTAMP, Value};
+
+pub(super) const MAP_ENTRY: &str = "io.confluent.connect.avro.MapEntry";
+const UNNAMED_RECORD: &str = "io.confluent.connect.avro.ConnectDefault";
+
+/// Returns the Avro schema of a key or value. It is never a union, because a null is a null record.
+pub fn schema_text(schema: &Schema) -> Result<String, String> {
+    Ok(Definitions::default().required_type(schema)?.to_string())
+}
+
+/// Appends the binary encoding of a value that is not null.
+pub fn encode(
+    schema: &Schema,
+    value: &Value,
+    replaces_null_with_default: bool,
+    out: &mut Vec<u8>,
+) -> Result<(), String> {
+    // Serializers write a record of the type `bytes` without its length.
+    match value {
+        Value::Bytes(bytes) => out.extend_from_slice(bytes),
+        Value::Decimal(number) => out.extend(number.to_bytes()),
+        _ => Encoder { replaces_null_with_default, out }.required(schema, value)?,
+    }
+    Ok(())
+}
+
+/// The records that a schema has defined so far. Avro defines a name once, and refers to it afterwards.
+#[derive(Default)]
+struct Definitions<'a> {
+    records: Vec<(String, &'a Kind)>,
+}
+
+impl<'a> Definitions<'a> {
+    fn any_type(&mut self, schema: &'a Schema) -> Result<Json, String> {
+        let required = self.required_type(schema)?;
+        Ok(match schema.is_optional {
+            // A default must have the type of the union's first branch.
+            true if default_of(schema).is_some() => json!([required, "null"]),
+            true => json!(["null", required]),
+            false => required,
+        })
+    }
+
+    fn required_type(&mut self, schema: &'a Schema) -> Result<Json, String> {
+        let mut avro = match &schema.kind {
+            Kind::Int8 | Kind::Int16 => json!({ "type": "int", "connect.type": schema.kind.name() }),
+            Kind::Int32 => json!({ "type": "int" }),
+            Kind::Int64 => json!({ "type": "long" }),
+            Kind::Array(items) => json!({ "type": "array", "items": self.any_type(items)? }),
+            Kind::Map(keys, values) if is_avro_map(keys) => {
+                json!({ "type": "map", "values": self.any_type(values)? })
+            }
+            Kind::Map(keys, values) => {
+                let name = self.define(MAP_ENTRY, &schema.kind);
+                let fields = [self.field("key", keys)?, self.field("value", values)?];
+                let entry = json!({ "type": "record", "name": name, "fields": fields, "connect.internal.type": "MapEntry" });
+                json!({ "type": "array", "items": entry })
+            }
+            Kind::Struct(fields) => {
+                let name = schema.name.as_deref().unwrap_or(UNNAMED_RECORD);
+                if self.records.iter().any(|(known, kind)| known == name && **kind == schema.kind) {
+                    return Ok(name.into());
+                }
+                name.split('.').try_for_each(|part| check_name(part, "schema.name.adjustment.mode"))?;
+                let name = self.define(name, &schema.kind);
+                let fields = fields.iter().map(|field| self.field(&field.name, &field.schema));
+                json!({ "type": "record", "fields": fields.collect::<Result<Vec<_>, _>>()?, "name": name })
+            }
+            other => json!({ "type": other.name() }),
+        };
+        add_attributes(schema, avro.as_object_mut().expect("the type is an object"));
+        Ok(if avro.as_object().is_some_and(|it| it.len() == 1) { avro["type"].take() } else { avro })
+    }
+
+    fn field(&mut self, name: &str, schema: &'a Schema) -> Result<Json, String> {
+        check_name(name, "field.name.adjustment.mode")?;
+        let mut field = json!({ "name": name, "type": self.any_type(schema)? });
+        if let Some(default) = default_of(schema).or(schema.is_optional.then_some(Json::Null)) {
+            field["default"] = default;
+        }
+        Ok(field)
+    }
+
+    /// Returns `name`, with a number appended if another record already has it.
+    fn define(&mut self, name: &str, kind: &'a Kind) -> String {
+        let is_taken = self.records.iter().any(|(known, _)| known == name);
+        let unique = if is_taken { format!("{name}{}", self.records.len() + 1) } else { name.to_owned() };
+        self.records.push((unique.clone(), kind));
+        unique
+    }
+}
+
+fn add_attributes(schema: &Schema, avro: &mut Map<String, Json>) {
+    let mut set = |key: &str, value: Option<Json>| avro.extend(value.map(|value| (key.to_owned(), value)));
+    set("connect.name", schema.name.clone().map(Json::from));
+    set("connect.version", schema.version.map(Json::from));
+    set("connect.doc", schema.doc.clone().map(Json::from));
+    set("connect.default", default_of(schema));
+    set(
+        "connect.parameters",
+        (!schema.parameters.is_empty()).then(|| schema.parameters.iter().cloned().collect()),
+    );
+    if let Some(scale) = schema.decimal_scale() {
+        let precision =
+            schema.parameter("connect.decimal.precision").and_then(|it| it.parse().ok()).unwrap_or(64);
+        // Avro's decimal type allows no other scales.
+        if (0..=precision).contains(&scale) {
+            set("logicalType", Some("decimal".into()));
+            set("scale", Some(scale.into()));
+            set("precision", Some(precision.into()));
+        }
+    }
+    let logical_type = match schema.logical_name() {
+        DATE => Some("date"),
+        TIME => Some("time-millis"),
+        TIMESTAMP => Some("timestamp-millis"),
+        _ => None,
+    };
+    set("logicalType", logical_type.map(Json::from));
+}
+
+/// Returns the default in Avro's JSON encoding. Only defaults of simple types are preserved.
+fn default_of(schema: &Schema) -> Option<Json> {
+    let latin1 = |bytes: &[u8]| Json::from(bytes.iter().copied().map(char::from).collect::<String>());
+    match schema.default.as_ref()? {
+        Value::Boolean(value) => Some((*value).into()),
+        Value::Int(number) => Some((*number).into()),
+        Value::Float32(number) => number.is_finite().then(|| (*number).into()),
+        Value::Float64(number) => number.is_finite().then(|| (*number).into()),
+        Value::Decimal(number) => Some(latin1(&number.to_bytes())),
+        Value::String(text) => Some((**text).into()),
+        Value::Bytes(bytes) => Some(latin1(bytes)),
+        _ => None,
+    }
+}
+
+fn is_avro_map(keys: &Schema) -> bool {
+    keys.kind == Kind::String && !keys.is_optional
+}
+
+fn check_name(name: &str, setting: &str) -> Result<(), String> {
+    let has_valid_start = name.starts_with(|it: char| it.is_ascii_alphabetic() || it == '_');
+    if has_valid_start && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_') {
+        return Ok(());
+    }
+    Err(format!("{name:?} is not a valid name in Avro; set {setting}=avro"))
+}
+
+struct Encoder<'a> {
+    replaces_null_with_default: bool,
+    out: &'a mut Vec<u8>,
+}
+
+impl Encoder<'_> {
+    fn any(&mut self, schema: &Schema, value: &Value) -> Result<(), String> {
+        let value = if self.replaces_null_with_default { value.or_default(schema) } else { value };
+        if schema.is_optional {
+            self.long((value.is_null() == default_of(schema).is_some()).into());
+            if value.is_null() {
+                return Ok(());
+            }
+        }
+        self.required(schema, value)
+    }
+
+    fn required(&mut self, schema: &Schema, value: &Value) -> Result<(), String> {
+        match (&schema.kind, value) {
+            (Kind::Boolean, Value::Boolean(value)) => self.out.push((*value).into()),
+            (kind, Value::Int(number)) if kind.is_integer() => self.long(*number),
+            (Kind::Float32, Value::Float32(number)) => self.out.extend(number.to_le_bytes()),
+            (Kind::Float64, Value::Float64(number)) => self.out.extend(number.to_le_bytes()),
+            (Kind::String, Value::String(text)) => self.bytes(text.as_bytes()),
+            (Kind::Bytes, Value::Bytes(bytes)) => self.bytes(bytes),
+            (Kind::Bytes, Value::Decimal(number)) => self.bytes(&number.to_bytes()),
+            (Kind::Array(schema), Value::Array(items)) => {
+                self.block(items, |this, item| this.any(schema, item))?
+            }
+            // A map and an array of entries have the same encoding.
+            (Kind::Map(keys, values), Value::Map(entries)) => self.block(entries, |this, (key, value)| {
+                this.any(keys, key)?;
+                this.any(values, value)
+            })?,
+            (Kind::Struct(fields), Value::Struct(values)) => {
+                for (field, value) in fields.iter().zip(values) {
+                    self.any(&field.schema, value).map_err(|error| format!("{}: {error}", field.name))?;
+                }
+            }
+            (kind, value) => {
+                return Err(format!("expected {}, but found {}", kind.name(), value.type_name()));
+            }
+        }
+        Ok(())
+    }
+
+    fn block<T>(
+        &mut self,
+        items: &[T],
+        write: impl Fn(&mut Self, &T) -> Result<(), String>,
+    ) -> Result<(), String> {
+        if !items.is_empty() {
+            self.long(items.len() as i64);
+            items.iter().try_for_each(|item| write(self, item))?;
+        }
+        self.long(0);
+        Ok(())
+    }
+
+    fn bytes(&mut self, bytes: &[u8]) {
+        self.long(bytes.len() as i64);
+        self.out.extend_from_slice(bytes);
+    }
+
+    fn long(&mut self, number: i64) {
+        let mut zigzag = ((number << 1) ^ (number >> 63)) as u64;
+        while zigzag >= 0x80 {
+            self.out.push(zigzag as u8 | 0x80);
+            zigzag >>= 7;
+        }
+        self.out.push(zigzag as u8);
+    }
+}

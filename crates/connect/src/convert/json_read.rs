@@ -1,0 +1,263 @@
+//! Reads the format of Kafka's `JsonConverter`. This module is pure.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use bytes::Bytes;
+use klamm_schema::json::{Json, Object};
+
+use crate::data::{DECIMAL, Datum, Decimal, Field, Kind, Schema, SchemaRef, Value};
+
+const KNOWN_SCHEMAS_MAX: usize = 64;
+
+/// Whether values are wrapped in `{"schema": …, "payload": …}`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Envelope {
+    Required,
+    Absent,
+    /// Both forms are accepted, and data that is not JSON is read as a string or as bytes.
+    Detected,
+}
+
+pub struct JsonReader {
+    envelope: Envelope,
+    replaces_null_with_default: bool,
+    /// The recent schemas, each with the start of a compact envelope up to the payload. A schema is usually much
+    /// longer than its payload, and comparing it is much faster than parsing it.
+    known_schemas: VecDeque<(String, SchemaRef)>,
+}
+
+impl Default for JsonReader {
+    fn default() -> Self {
+        Self::new(Envelope::Detected, false)
+    }
+}
+
+impl JsonReader {
+    pub(super) fn new(envelope: Envelope, replaces_null_with_default: bool) -> Self {
+        Self { envelope, replaces_null_with_default, known_schemas: VecDeque::new() }
+    }
+
+    pub fn read(&mut self, data: &[u8]) -> Result<Datum, String> {
+        let is_lenient = self.envelope == Envelope::Detected;
+        let text = match std::str::from_utf8(data) {
+            Ok(text) => text.trim_start_matches('\u{feff}'),
+            Err(_) if is_lenient => return Ok(Datum::schemaless(Value::Bytes(Bytes::copy_from_slice(data)))),
+            Err(_) => return Err("the data is not JSON, because it is not valid UTF-8".to_owned()),
+        };
+        let known =
+            self.known_schemas.iter().find_map(|(start, schema)| Some((text.strip_prefix(start)?, schema)));
+        if let Some((rest, schema)) = known
+            && let Some(Ok(payload)) = rest.strip_suffix('}').map(Json::parse)
+        {
+            return Ok(Datum::new(schema, self.value(schema, &payload)?));
+        }
+        let json = match Json::parse(text) {
+            Ok(json) => json,
+            Err(_) if is_lenient => return Ok(Datum::schemaless(Value::string(text))),
+            Err(_) if text.trim().is_empty() => return Ok(Datum::default()),
+            Err(error) => return Err(format!("the data is not JSON: {error}")),
+        };
+        let object =
+            json.as_object().filter(|object| object.iter().count() == 2 && self.envelope != Envelope::Absent);
+        match object.and_then(|object| object.get("schema").zip(object.get("payload"))) {
+            Some((Json::Null, payload)) => Ok(Datum::schemaless(schemaless(payload))),
+            Some((schema, payload)) => match self.known_schema(schema) {
+                Ok(schema) => Ok(Datum::new(&schema, self.value(&schema, payload)?)),
+                Err(_) if is_lenient => Ok(Datum::schemaless(schemaless(&json))),
+                Err(error) => Err(format!("invalid schema: {error}")),
+            },
+            None if self.envelope == Envelope::Required => Err(
+                "the JSON does not consist of \"schema\" and \"payload\"; to read plain JSON, set the converter's \
+                 schemas.enable to false"
+                    .to_owned(),
+            ),
+            None => Ok(Datum::schemaless(schemaless(&json))),
+        }
+    }
+
+    fn known_schema(&mut self, json: &Json) -> Result<SchemaRef, String> {
+        let start = format!("{{\"schema\":{json},\"payload\":");
+        if let Some((_, schema)) = self.known_schemas.iter().find(|(known, _)| *known == start) {
+            return Ok(schema.clone());
+        }
+        let schema = self.schema(json)?;
+        self.known_schemas.truncate(KNOWN_SCHEMAS_MAX - 1);
+        self.known_schemas.push_front((start, schema.clone()));
+        Ok(schema)
+    }
+
+    fn schema(&self, json: &Json) -> Result<SchemaRef, String> {
+        let object = json.as_object().ok_or("a schema must be an object")?;
+        let member = |name: &str| object.get(name).ok_or_else(|| format!("\"{name}\" is missing"));
+        let kind = match member("type")?.as_str().unwrap_or_default() {
+            "array" => Kind::Array(self.schema(member("items")?)?),
+            "map" => Kind::Map(self.schema(member("keys")?)?, self.schema(member("values")?)?),
+            "struct" => {
+                let fields =
+                    member("fields")?.as_array().ok_or("\"fields\" must be an array")?.iter().map(|field| {
+                        let name = field
+                            .as_object()
+                            .and_then(|it| it.get_str("field"))
+                            .ok_or("a field has no name")?;
+                        Ok(Field::new(name, self.schema(field)?))
+                    });
+                Kind::Struct(fields.collect::<Result<_, String>>()?)
+            }
+            name => Kind::primitive(name).ok_or_else(|| format!("{name:.50} is not a type"))?,
+        };
+        let mut schema = Schema {
+            kind,
+            is_optional: object.get("optional") == Some(&Json::Bool(true)),
+            name: object.get_str("name").map(str::to_owned),
+            version: object.get("version").and_then(Json::as_number),
+            doc: object.get_str("doc").map(str::to_owned),
+            parameters: parameters(object.get("parameters")),
+            default: None,
+        };
+        if let Some(default) = object.get("default").filter(|default| **default != Json::Null) {
+            schema.default = Some(self.value(&schema, default)?);
+        }
+        Ok(Arc::new(schema))
+    }
+
+    fn value(&self, schema: &Schema, json: &Json) -> Result<Value, String> {
+        let value = match (&schema.kind, json) {
+            (_, Json::Null) => match &schema.default {
+                Some(default) if self.replaces_null_with_default || !schema.is_optional => {
+                    Some(default.clone())
+                }
+                _ => schema.is_optional.then_some(Value::Null),
+            },
+            (Kind::Bytes, _) if schema.logical_name() == DECIMAL => {
+                decimal(schema, json).map(|it| Value::Decimal(Box::new(it)))
+            }
+            (Kind::Bytes, Json::String(text)) => {
+                BASE64_STANDARD.decode(text).ok().map(|it| Value::Bytes(it.into()))
+            }
+            (Kind::Array(items), Json::Array(values)) => Some(Value::Array(
+                values.iter().map(|value| self.value(items, value)).collect::<Result<_, _>>()?,
+            )),
+            (Kind::Map(_, values), Json::Object(object)) => {
+                let entries =
+                    object.iter().map(|(key, value)| Ok((Value::string(key), self.value(values, value)?)));
+                Some(Value::Map(entries.collect::<Result<_, String>>()?))
+            }
+            (Kind::Map(keys, values), Json::Array(pairs)) => {
+                let entries = pairs.iter().map(|pair| match pair.as_array() {
+                    Some([key, value]) => Ok((self.value(keys, key)?, self.value(values, value)?)),
+                    _ => Err("a map entry must be an array of a key and a value".to_owned()),
+                });
+                Some(Value::Map(entries.collect::<Result<_, _>>()?))
+            }
+            (Kind::Struct(fields), Json::Object(object)) => Some(self.fields(fields, object)?),
+            (kind, _) => scalar(kind, json),
+        };
+        value.ok_or_else(|| format!("the value does not match its type, {}", schema.kind.name()))
+    }
+
+    fn fields(&self, fields: &[Field], object: &Object) -> Result<Value, String> {
+        let values = fields.iter().map(|field| {
+            let json = object.get(&field.name).unwrap_or(&Json::Null);
+            self.value(&field.schema, json).map_err(|error| format!("{}: {error}", field.name))
+        });
+        Ok(Value::Struct(values.collect::<Result<_, _>>()?))
+    }
+}
+
+/// Reads a boolean, a number or a string. Connect's JSON and Avro's JSON encode these in the same way.
+pub(super) fn scalar(kind: &Kind, json: &Json) -> Option<Value> {
+    match (kind, json) {
+        (Kind::Boolean, Json::Bool(value)) => Some(Value::Boolean(*value)),
+        (Kind::Int8, _) => json.as_number::<i8>().map(|number| Value::Int(number.into())),
+        (Kind::Int16, _) => json.as_number::<i16>().map(|number| Value::Int(number.into())),
+        (Kind::Int32, _) => json.as_number::<i32>().map(|number| Value::Int(number.into())),
+        (Kind::Int64, _) => json.as_number().map(Value::Int),
+        // NaN and the infinities are strings.
+        (Kind::Float32, Json::Number(text) | Json::String(text)) => text.parse().ok().map(Value::Float32),
+        (Kind::Float64, Json::Number(text) | Json::String(text)) => text.parse().ok().map(Value::Float64),
+        (Kind::String, Json::String(text)) => Some(Value::string(text.as_str())),
+        _ => None,
+    }
+}
+
+pub(super) fn parameters(json: Option<&Json>) -> Vec<(String, String)> {
+    let entries = json.and_then(Json::as_object).into_iter().flat_map(Object::iter);
+    entries
+        .map(|(key, value)| (key.to_owned(), value.as_str().map_or_else(|| value.to_string(), str::to_owned)))
+        .collect()
+}
+
+/// Converts JSON that has no schema. A number that neither an `i64` nor an `f64` holds exactly becomes a decimal.
+pub(super) fn schemaless(json: &Json) -> Value {
+    /// An `f64` preserves every number with this many digits.
+    const EXACT_DIGITS_MAX: usize = 15;
+    match json {
+        Json::Null => Value::Null,
+        Json::Bool(value) => Value::Boolean(*value),
+        Json::Number(text) => text.parse().map(Value::Int).unwrap_or_else(|_| {
+            let is_long = text.len() > EXACT_DIGITS_MAX && !text.contains(['e', 'E']);
+            match is_long.then(|| Decimal::parse(text)).flatten() {
+                Some(decimal) => Value::Decimal(Box::new(decimal)),
+                None => Value::Float64(text.parse().unwrap_or(f64::NAN)),
+            }
+        }),
+        Json::String(text) => Value::string(text.as_str()),
+        Json::Array(items) => Value::Array(items.iter().map(schemaless).collect()),
+        Json::Object(object) => {
+            Value::Map(object.iter().map(|(key, value)| (Value::string(key), schemaless(value))).collect())
+        }
+    }
+}
+
+fn decimal(schema: &Schema, json: &Json) -> Option<Decimal> {
+    let scale = schema.decimal_scale()?;
+    match json {
+        Json::Number(text) => Decimal::parse(text)?.with_scale(scale),
+        _ => Decimal::from_bytes(&BASE64_STANDARD.decode(json.as_str()?).ok()?, scale),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::json_write::{JsonOptions, JsonWriter, plain_json};
+    use super::*;
+
+    #[test]
+    fn an_envelope_is_written_back_unchanged() {
+        let text = concat!(
+            r#"{"schema":{"type":"struct","fields":[{"type":"bytes","optional":false,"#,
+            r#""name":"org.apache.kafka.connect.data.Decimal","version":1,"parameters":{"scale":"2"},"field":"price"},"#,
+            r#"{"type":"map","keys":{"type":"int8","optional":false},"values":{"type":"float","optional":true},"#,
+            r#""optional":false,"field":"pairs"},{"type":"string","optional":true,"default":"x","field":"note"}],"#,
+            r#""optional":false,"name":"Row"},"payload":{"price":"/w==","pairs":[[1,"NaN"],[2,null]],"note":null}}"#,
+        );
+        let options = JsonOptions {
+            has_envelope: true,
+            has_numeric_decimals: false,
+            replaces_null_with_default: false,
+        };
+        let mut reader = JsonReader::new(Envelope::Required, false);
+        let [first, second] = [(); 2].map(|()| reader.read(text.as_bytes()).unwrap());
+        assert!(Arc::ptr_eq(first.schema.as_ref().unwrap(), second.schema.as_ref().unwrap()));
+        assert_eq!(JsonWriter::new(options).write(&second).unwrap(), text);
+        assert!(reader.read(text.replace("[1,", "[128,").as_bytes()).unwrap_err().starts_with("pairs: "));
+        assert!(reader.read(b"{}").unwrap_err().contains("schemas.enable"));
+        let replaced = JsonReader::new(Envelope::Required, true).read(text.as_bytes()).unwrap();
+        assert_eq!(replaced.member("note").unwrap().1.as_str(), Some("x"));
+    }
+
+    #[test]
+    fn the_default_reader_accepts_plain_json_and_text() {
+        for (text, expected) in [
+            (r#"{"b":12345678901234567890.12,"a":[1,0.5,"7"]}"#, None),
+            (r#"{"schema":"public","payload":1}"#, None),
+            (r#"{"schema":null,"payload":1}"#, Some("1")),
+            ("order-7", Some("\"order-7\"")),
+        ] {
+            let datum = JsonReader::default().read(text.as_bytes()).unwrap();
+            assert_eq!(plain_json(None, &datum.value).unwrap(), expected.unwrap_or(text));
+        }
+    }
+}

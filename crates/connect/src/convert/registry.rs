@@ -1,0 +1,153 @@
+//! The converters that use a schema registry. Avro is read and written. Protobuf and JSON Schema are read as
+//! values without a schema.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use klamm_client::Properties;
+use klamm_client::runtime::Runtime;
+use klamm_client::schema_registry::{SchemaRegistry, SubjectNameStrategy};
+use klamm_schema::json::Json;
+use klamm_schema::{SchemaId, SchemaType};
+
+use super::avro_read::AvroType;
+use super::avro_write;
+use super::json_read::schemaless;
+use crate::data::{Datum, SchemaCache, SchemaRef};
+use crate::error::{TaskError, TaskResult};
+use crate::settings::Settings;
+
+/// The limit for each of the two caches.
+const CACHED_ENTRIES_MAX: usize = 4_096;
+
+pub struct RegistryConverter {
+    registry: SchemaRegistry,
+    is_key: bool,
+    subjects: SubjectNameStrategy,
+    registers: bool,
+    normalizes: bool,
+    replaces_null_with_default: bool,
+    /// The ids of the schemas that have been written, by topic.
+    ids: BTreeMap<Arc<str>, SchemaCache<SchemaId>>,
+    /// The schemas that have been read.
+    schemas: BTreeMap<SchemaId, (Arc<klamm_schema::Schema>, Option<AvroType>)>,
+    buffer: Vec<u8>,
+}
+
+impl RegistryConverter {
+    pub fn from_settings(settings: &Settings<'_>, is_key: bool, runtime: &Arc<dyn Runtime>) -> Option<Self> {
+        settings.ignore(&["schemas.cache.config", "max.schemas.per.subject", "enhanced.avro.schema.support"]);
+        settings.choice("connect.meta.data", &["true"]);
+        settings.choice("use.latest.version", &["false"]);
+        settings.choice("basic.auth.credentials.source", &["USER_INFO", "URL"]);
+        settings.choice("bearer.auth.credentials.source", &["STATIC_TOKEN"]);
+        let strategy_key = if is_key { "key.subject.name.strategy" } else { "value.subject.name.strategy" };
+        let subjects = match settings.text(strategy_key, "TopicNameStrategy").rsplit('.').next() {
+            Some("RecordNameStrategy") => SubjectNameStrategy::Record,
+            Some("TopicRecordNameStrategy") => SubjectNameStrategy::TopicRecord,
+            Some("TopicNameStrategy") => SubjectNameStrategy::Topic,
+            _ => {
+                settings.problem(
+                    strategy_key,
+                    "must be TopicNameStrategy, RecordNameStrategy or TopicRecordNameStrategy",
+                );
+                SubjectNameStrategy::Topic
+            }
+        };
+        let registers = settings.flag("auto.register.schemas", true);
+        let normalizes = settings.flag("normalize.schemas", false);
+        let replaces_null_with_default = !settings.flag("ignore.default.for.nullables", false);
+        Some(Self {
+            registry: registry_client(settings, runtime)?,
+            is_key,
+            subjects,
+            registers,
+            normalizes,
+            replaces_null_with_default,
+            ids: BTreeMap::new(),
+            schemas: BTreeMap::new(),
+            buffer: Vec::new(),
+        })
+    }
+
+    pub async fn encode(&mut self, topic: &Arc<str>, datum: &Datum) -> TaskResult<&[u8]> {
+        let schema = datum
+            .schema
+            .as_ref()
+            .ok_or_else(|| TaskError::BadRecord("Avro needs a schema, but the data has none".to_owned()))?;
+        let id = match self.ids.get(topic).and_then(|ids| ids.get(schema)) {
+            Some(id) => *id,
+            None => Box::pin(self.register(topic, schema)).await?,
+        };
+        self.buffer.clear();
+        self.buffer.extend(id.prefix());
+        avro_write::encode(schema, &datum.value, self.replaces_null_with_default, &mut self.buffer)
+            .map_err(TaskError::BadRecord)?;
+        Ok(&self.buffer)
+    }
+
+    pub async fn decode(&mut self, topic: &str, id_header: Option<&[u8]>, data: &[u8]) -> TaskResult<Datum> {
+        let (id, payload) = klamm_schema::split_record(id_header, data).ok_or_else(|| {
+            TaskError::BadRecord("the data does not begin with a schema id; check the converter".to_owned())
+        })?;
+        if !self.schemas.contains_key(&id) {
+            Box::pin(self.fetch(topic, id)).await?;
+        }
+        let (schema, avro_type) = &self.schemas[&id];
+        let json =
+            schema.decode(&payload).map_err(|error| error.to_string()).and_then(|text| Json::parse(&text));
+        let datum = json.and_then(|json| match avro_type {
+            Some(avro_type) => avro_type.datum(&json),
+            None => Ok(Datum::schemaless(schemaless(&json))),
+        });
+        datum.map_err(|error| TaskError::BadRecord(format!("schema {id}: {error}")))
+    }
+
+    async fn register(&mut self, topic: &Arc<str>, schema: &SchemaRef) -> TaskResult<SchemaId> {
+        let text = avro_write::schema_text(schema).map_err(TaskError::Fatal)?;
+        let builder = self.registry.serializer().avro(text).subject_name_strategy(self.subjects.clone());
+        let builder = builder.auto_register(self.registers).normalize(self.normalizes);
+        let serializer =
+            if self.is_key { builder.for_keys(topic).await? } else { builder.for_values(topic).await? };
+        if self.ids.len() == CACHED_ENTRIES_MAX {
+            self.ids.clear();
+        }
+        Ok(*self
+            .ids
+            .entry(topic.clone())
+            .or_default()
+            .get_or(schema, || SchemaId::Id(serializer.schema_id())))
+    }
+
+    async fn fetch(&mut self, topic: &str, id: SchemaId) -> TaskResult<()> {
+        let subject = format!("{topic}-{}", if self.is_key { "key" } else { "value" });
+        let schema = self.registry.schema(&subject, id).await?;
+        let avro_type =
+            (schema.schema_type() == SchemaType::Avro).then(|| AvroType::new(&schema)).transpose();
+        let avro_type = avro_type.map_err(|error| TaskError::BadRecord(format!("schema {id}: {error}")))?;
+        if self.schemas.len() == CACHED_ENTRIES_MAX {
+            self.schemas.clear();
+        }
+        self.schemas.insert(id, (schema, avro_type));
+        Ok(())
+    }
+}
+
+fn registry_client(settings: &Settings<'_>, runtime: &Arc<dyn Runtime>) -> Option<SchemaRegistry> {
+    const URL: &str = "schema.registry.url";
+    let mut properties = Properties::new();
+    for key in ["basic.auth.user.info", "schema.registry.basic.auth.user.info", "bearer.auth.token"] {
+        if let Some(value) = settings.password(key) {
+            properties = properties.set_verbatim(key, value);
+        }
+    }
+    for (key, value) in settings.all_within("schema.registry.ssl.") {
+        properties = properties.set_verbatim(&format!("ssl.{key}"), value);
+    }
+    properties =
+        properties.set("http.read.timeout.ms", settings.number("http.read.timeout.ms", 10_000, 1..=600_000));
+    let url = Some(settings.required(URL)).filter(|url| !url.is_empty())?;
+    SchemaRegistry::with_runtime(&url, &properties, runtime)
+        .map_err(|error| settings.problem(URL, error))
+        .ok()
+}

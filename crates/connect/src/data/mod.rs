@@ -1,0 +1,12 @@
+//! Kafka Connect's data model: schemas, values, and the records that pass between connectors, transforms and
+//! converters. This module is pure.
+
+mod decimal;
+mod schema;
+mod text;
+mod value;
+
+pub use self::decimal::Decimal;
+pub use self::schema::{DATE, DECIMAL, Field, Kind, Schema, SchemaCache, SchemaRef, TIME, TIMESTAMP};
+pub use self::text::{DateTime, MICROS_PER_DAY, decode_hex, encode_hex, header_text, java_text};
+pub use self::value::{Datum, Header, Origin, Record, Value};

@@ -1,0 +1,59 @@
+//! The entry point for fuzzing the parsers that read data from outside. It is not part of the API.
+
+use bytes::Bytes;
+use klamm_schema::json::Json;
+use klamm_schema::{SchemaType, Validation};
+
+use crate::connectors::{Codec, Position};
+use crate::convert::{AvroType, JsonReader, plain_json};
+use crate::postgres::{Row, pgoutput};
+use crate::rest::{Request, offset_changes};
+
+/// Passes `data` to every parser. None of them may panic.
+pub fn parse_all(data: &[u8]) {
+    let _ = pgoutput::decode(Bytes::copy_from_slice(data));
+    let _ = Row::decode(Bytes::copy_from_slice(data));
+    if let Ok(datum) = JsonReader::default().read(data) {
+        let _ = plain_json(datum.schema.as_deref(), &datum.value);
+    }
+    let text = String::from_utf8_lossy(data);
+    if let Ok(request) = Request::parse("PUT", &text, data) {
+        let _ = request.config();
+        let _ = offset_changes(&request.body);
+        let _ = Position::from_json(&request.body);
+    }
+    parse_column(&text);
+    parse_avro(data);
+}
+
+fn parse_column(text: &str) {
+    let codecs = [
+        Codec::Binary("bytes"),
+        Codec::Bits,
+        Codec::Money(Box::new(Codec::Decimal(2))),
+        Codec::VariableDecimal,
+        Codec::Date,
+        Codec::ZonedTime,
+        Codec::Timestamp(1),
+        Codec::ZonedTimestamp(3),
+        Codec::IntervalMicros,
+        Codec::IntervalText,
+        Codec::Point,
+        Codec::HstoreJson,
+        Codec::Array(Box::new(Codec::Time(1)), ','),
+    ];
+    codecs.iter().for_each(|codec| _ = codec.parse(&text.into()));
+}
+
+/// The input is a schema, a line feed, and a payload.
+fn parse_avro(data: &[u8]) -> Option<()> {
+    let (text, payload) = data.split_at(data.iter().position(|byte| *byte == b'\n')?);
+    let schema = klamm_schema::Schema::parse(
+        SchemaType::Avro,
+        std::str::from_utf8(text).ok()?,
+        &[],
+        Validation::Strict,
+    )
+    .ok()?;
+    AvroType::new(&schema).ok()?.datum(&Json::parse(&schema.decode(&payload[1..]).ok()?).ok()?).ok().map(drop)
+}

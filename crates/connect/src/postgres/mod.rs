@@ -1,0 +1,21 @@
+//! A PostgreSQL client: queries with parameters, logical replication, and the text forms of values.
+//!
+//! `postgres-protocol` supplies authentication and escaping. The connection is ours, because no maintained client
+//! supports replication on a socket that the caller provides.
+
+mod connection;
+mod endpoint;
+mod error;
+pub mod literals;
+pub mod pgoutput;
+mod startup;
+mod tls;
+mod wire;
+
+pub use postgres_protocol::escape::escape_identifier as quote;
+
+pub use self::connection::{Connection, Parameter};
+pub use self::endpoint::Endpoint;
+pub use self::error::{PgError, PgResult};
+pub use self::startup::connect;
+pub use self::wire::{Lsn, Row};

@@ -1,0 +1,62 @@
+//! The metrics of this worker's tasks, in Prometheus's text format.
+
+use std::fmt::Write as _;
+use std::sync::atomic::Ordering::Relaxed;
+
+use crate::task::{Phase, Progress};
+use crate::worker::Roster;
+
+struct Metric {
+    name: &'static str,
+    help: &'static str,
+    read: fn(&Progress) -> u64,
+}
+
+const METRICS: [Metric; 6] = [
+    Metric {
+        name: "failed",
+        help: "1 if the task has failed.",
+        read: |it| (it.phase() == Phase::Failed).into(),
+    },
+    Metric {
+        name: "retrying",
+        help: "1 if the task is waiting for an error to pass.",
+        read: |it| (it.phase() == Phase::Active && it.trace().is_some()).into(),
+    },
+    Metric { name: "records_total", help: "Records that were written.", read: |it| it.records.load(Relaxed) },
+    Metric {
+        name: "skipped_records_total",
+        help: "Records that were skipped or sent to the dead letter queue.",
+        read: |it| it.skipped_records.load(Relaxed),
+    },
+    Metric {
+        name: "retries_total",
+        help: "Attempts that ended with a transient error.",
+        read: |it| it.retries.load(Relaxed),
+    },
+    Metric {
+        name: "retained_wal_bytes",
+        help: "The WAL that PostgreSQL keeps for a source's replication slot.",
+        read: |it| it.retained_wal_bytes.load(Relaxed),
+    },
+];
+
+pub fn render(roster: &Roster) -> String {
+    let mut text = String::new();
+    for Metric { name, help, read } in METRICS {
+        let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
+        let _ = writeln!(
+            text,
+            "# HELP klamm_connect_task_{name} {help}\n# TYPE klamm_connect_task_{name} {kind}"
+        );
+        for ((connector, task), (_, progress)) in &roster.tasks {
+            let connector = connector.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
+            let _ = writeln!(
+                text,
+                "klamm_connect_task_{name}{{connector=\"{connector}\",task=\"{task}\"}} {}",
+                read(progress)
+            );
+        }
+    }
+    text
+}

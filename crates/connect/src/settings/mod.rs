@@ -1,0 +1,9 @@
+//! Reads and validates configurations, and keeps their secrets out of responses and logs.
+
+mod providers;
+mod reader;
+mod secrets;
+
+pub use self::providers::Providers;
+pub use self::reader::{Config, Definition, Pattern, Problem, Settings, check_topic_name};
+pub use self::secrets::{Secrets, hide_secrets, restore_secrets};

@@ -1,0 +1,238 @@
+//! The config topic, which holds each connector's configuration, its target state and its restart requests.
+//!
+//! Workers have no leader. A change is a conditional append, as in the schema registry (ADR 0023): a decision on the
+//! view that ends at offset N is the first batch of the producer `FIRST_PRODUCER_ID + N`, and a partition accepts only
+//! one such batch. A worker that loses makes its decision again.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use klamm_protocol::ids::{ProducerEpoch, ProducerId};
+use klamm_protocol::records::BatchBuilder;
+use serde_json::{Value as Json, json};
+use tokio::sync::watch;
+
+use super::log::{CompactedLog, View};
+use super::topic::{Cluster, TopicSpec};
+use crate::error::{TaskError, TaskResult};
+use crate::settings::Config;
+
+/// A cluster assigns producer ids from 0 upwards, and never reaches this value.
+const FIRST_PRODUCER_ID: i64 = 1 << 62;
+const RETRY_MS: u64 = 20;
+const LAYOUT_KEY: &str = "klamm-layout";
+
+pub struct ConfigStore {
+    log: CompactedLog,
+    latest: watch::Sender<Arc<Configs>>,
+}
+
+/// The contents of the config topic at one offset.
+#[derive(Default)]
+pub struct Configs {
+    pub connectors: BTreeMap<String, StoredConnector>,
+    /// The number of partitions of the offsets topic that are in use. It never changes, even if the topic grows.
+    pub offset_partitions: Option<i32>,
+    view: Arc<View>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StoredConnector {
+    pub config: Config,
+    /// The offset of the configuration's record.
+    pub revision: i64,
+    pub target: TargetState,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TargetState {
+    Running,
+    Paused,
+    Stopped,
+}
+
+/// The latest request to restart a task.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Restart {
+    pub offset: i64,
+    pub is_only_for_failed: bool,
+}
+
+pub enum Change<'a> {
+    Configure(&'a str, &'a Config),
+    SetTarget(&'a str, TargetState),
+    RestartTask { connector: &'a str, task: u32, is_only_for_failed: bool },
+    Delete(&'a str),
+    PinOffsetPartitions(i32),
+}
+
+impl ConfigStore {
+    pub fn new(cluster: &Cluster, topic: &TopicSpec) -> Self {
+        Self { log: CompactedLog::new(cluster, topic, 0), latest: watch::Sender::default() }
+    }
+
+    pub fn topic(&self) -> &str {
+        &self.log.topic.name
+    }
+
+    /// Returns a receiver of the newest state that any caller has read.
+    pub fn subscribe(&self) -> watch::Receiver<Arc<Configs>> {
+        self.latest.subscribe()
+    }
+
+    pub async fn read(&self) -> TaskResult<Arc<Configs>> {
+        let view = self.log.read().await?;
+        self.latest.send_if_modified(|latest| {
+            let is_newer = view.topic_id != latest.view.topic_id || view.end > latest.view.end;
+            if is_newer {
+                *latest = Arc::new(Configs::parse(view, &latest.view));
+            }
+            is_newer
+        });
+        Ok(self.latest.borrow().clone())
+    }
+
+    /// Writes the changes that `decide` returns for the current state, atomically, and returns the state that the
+    /// decision was made on. The caller must apply a timeout.
+    pub async fn update<'a, E: From<TaskError>>(
+        &self,
+        decide: &(dyn Fn(&Configs) -> Result<Vec<Change<'a>>, E> + Sync),
+    ) -> Result<Arc<Configs>, E> {
+        loop {
+            let configs = self.read().await?;
+            let records: Vec<_> =
+                decide(&configs)?.iter().flat_map(|change| change.records(&configs)).collect();
+            if records.is_empty() || self.append(&configs.view, &records).await? {
+                return Ok(configs);
+            }
+        }
+    }
+
+    /// Returns whether the records were written directly after `view`.
+    async fn append(&self, view: &View, records: &[(String, Option<String>)]) -> TaskResult<bool> {
+        let CompactedLog { cluster, partition, .. } = &self.log;
+        let mut batch =
+            BatchBuilder::new().producer(ProducerId(FIRST_PRODUCER_ID | view.end), ProducerEpoch(0), 0);
+        for (key, value) in records {
+            batch.push(
+                cluster.runtime.wall().0,
+                Some(key.as_bytes()),
+                value.as_deref().map(str::as_bytes),
+                &[],
+            );
+        }
+        let batch = batch.build();
+        loop {
+            // Only the log shows who has won, because a broker acknowledges an apparent duplicate.
+            if let Err(error @ TaskError::Fatal(_)) =
+                cluster.admin.append_batch(partition, batch.clone()).await.map_err(TaskError::from)
+            {
+                return Err(error);
+            }
+            let current = self.read().await?;
+            if current.view.topic_id != view.topic_id {
+                return Ok(false);
+            }
+            if current.view.end > view.end {
+                let (written, _) = cluster.admin.read_batches(partition, view.end).await?;
+                let expected = records
+                    .iter()
+                    .map(|(key, value)| (Some(key.as_bytes()), value.as_deref().map(str::as_bytes)));
+                return Ok(written.iter().take(records.len()).map(|it| (it.key(), it.value())).eq(expected));
+            }
+            cluster.sleep(RETRY_MS).await;
+        }
+    }
+}
+
+impl Configs {
+    /// Damaged records are skipped. Those that are newer than `previous` are logged.
+    fn parse(view: Arc<View>, previous: &View) -> Self {
+        let mut connectors = BTreeMap::new();
+        for (key, entry) in &view.entries {
+            let Some(name) = key.strip_prefix("connector-") else { continue };
+            let Some(properties) = entry.value["properties"].as_object() else {
+                if entry.offset >= previous.end {
+                    tracing::warn!(
+                        "skipping the damaged record {key} at offset {} of the config topic",
+                        entry.offset
+                    );
+                }
+                continue;
+            };
+            let config =
+                properties.iter().filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned())));
+            let state = view.entries.get(&format!("target-state-{name}")).map(|entry| &entry.value);
+            let state = state.and_then(|it| it["state.v2"].as_str().or(it["state"].as_str()));
+            let target = state.and_then(TargetState::parse).unwrap_or(TargetState::Running);
+            connectors.insert(
+                name.to_owned(),
+                StoredConnector { config: config.collect(), revision: entry.offset, target },
+            );
+        }
+        let partitions =
+            view.entries.get(LAYOUT_KEY).and_then(|entry| entry.value["offset.partitions"].as_i64());
+        let offset_partitions =
+            partitions.and_then(|count| i32::try_from(count).ok()).filter(|count| *count > 0);
+        Self { connectors, offset_partitions, view }
+    }
+
+    pub fn restart(&self, connector: &str, task: u32) -> Restart {
+        let entry = self.view.entries.get(&restart_key(connector, task));
+        entry.map_or_else(Restart::default, |it| Restart {
+            offset: it.offset,
+            is_only_for_failed: it.value["only-failed"] == true,
+        })
+    }
+}
+
+impl TargetState {
+    pub fn parse(name: &str) -> Option<Self> {
+        match name.to_uppercase().as_str() {
+            "RUNNING" | "STARTED" => Some(Self::Running),
+            "PAUSED" => Some(Self::Paused),
+            "STOPPED" => Some(Self::Stopped),
+            _ => None,
+        }
+    }
+}
+
+impl Change<'_> {
+    fn records(&self, configs: &Configs) -> Vec<(String, Option<String>)> {
+        let record = |key: String, value: Json| vec![(key, Some(value.to_string()))];
+        match *self {
+            Self::Configure(name, config) => {
+                record(format!("connector-{name}"), json!({ "properties": config }))
+            }
+            Self::SetTarget(name, target) => {
+                let [old_name, new_name] = match target {
+                    TargetState::Running => ["STARTED"; 2],
+                    TargetState::Paused => ["PAUSED"; 2],
+                    TargetState::Stopped => ["PAUSED", "STOPPED"],
+                };
+                record(format!("target-state-{name}"), json!({ "state": old_name, "state.v2": new_name }))
+            }
+            Self::RestartTask { connector, task, is_only_for_failed } => {
+                record(restart_key(connector, task), json!({ "only-failed": is_only_for_failed }))
+            }
+            Self::Delete(name) => {
+                let is_own_restart = |key: &&String| {
+                    key.strip_prefix("klamm-restart-")
+                        .and_then(|it| it.rsplit_once('-'))
+                        .is_some_and(|it| it.0 == name)
+                };
+                let restarts = configs.view.entries.keys().filter(is_own_restart).cloned();
+                let keys =
+                    [format!("connector-{name}"), format!("target-state-{name}")].into_iter().chain(restarts);
+                keys.map(|key| (key, None)).collect()
+            }
+            Self::PinOffsetPartitions(count) => {
+                record(LAYOUT_KEY.to_owned(), json!({ "offset.partitions": count }))
+            }
+        }
+    }
+}
+
+fn restart_key(connector: &str, task: u32) -> String {
+    format!("klamm-restart-{connector}-{task}")
+}

@@ -1,0 +1,126 @@
+//! The offsets topic, in which sources record their positions. Its partitions also divide the tasks among workers.
+
+use klamm_client::{Bootstrap, Producer, Record, Transaction, TransactionalProducer, partition_of};
+use serde_json::{Value as Json, json};
+
+use super::configs::{Change, ConfigStore};
+use super::log::CompactedLog;
+use super::topic::{Cluster, TopicSpec};
+use crate::error::{TaskError, TaskResult};
+
+pub struct OffsetStore {
+    group: String,
+    /// One log for each partition that is in use.
+    logs: Vec<CompactedLog>,
+}
+
+impl OffsetStore {
+    /// Creates the topic if it is missing. The first worker fixes the number of partitions in the config topic, because
+    /// a different number would move offsets and tasks to other partitions.
+    pub async fn open(
+        cluster: &Cluster,
+        topic: &TopicSpec,
+        group: &str,
+        configs: &ConfigStore,
+    ) -> TaskResult<Self> {
+        let partitions = match configs.read().await?.offset_partitions {
+            Some(count) => count,
+            None => pin_partitions(configs, topic.ensure(cluster).await?.partitions.len() as i32).await?,
+        };
+        let topic = TopicSpec { partitions, ..topic.clone() };
+        let logs = (0..partitions).map(|partition| CompactedLog::new(cluster, &topic, partition)).collect();
+        let store = Self { group: group.to_owned(), logs };
+        store.ensure_topic().await?;
+        Ok(store)
+    }
+
+    pub fn topic(&self) -> &str {
+        &self.logs[0].topic.name
+    }
+
+    /// Records the number of partitions again, if the config topic has been deleted.
+    pub async fn pin(&self, configs: &ConfigStore) -> TaskResult<()> {
+        pin_partitions(configs, self.logs.len() as i32).await.map(drop)
+    }
+
+    pub async fn ensure_topic(&self) -> TaskResult<()> {
+        let CompactedLog { cluster, topic, .. } = &self.logs[0];
+        if topic.ensure(cluster).await?.partitions.len() < self.logs.len() {
+            return Err(TaskError::Fatal(format!(
+                "{} must have at least {} partitions",
+                topic.name,
+                self.logs.len()
+            )));
+        }
+        topic.check_policy(cluster).await
+    }
+
+    /// Returns the partition whose owner runs a task.
+    pub fn slot_of(&self, connector: &str, task: u32) -> i32 {
+        let count = self.logs.len() as i32;
+        ((i64::from(partition_of(connector.as_bytes(), count)) + i64::from(task)) % i64::from(count)) as i32
+    }
+
+    /// Connects the only producer that may write a source's records and offsets. Earlier producers are fenced.
+    pub async fn take_over(
+        &self,
+        bootstrap: Bootstrap,
+        connector: &str,
+    ) -> TaskResult<TransactionalProducer> {
+        Ok(Producer::builder(bootstrap)
+            .connect_transactional(&format!("{}-{connector}-0", self.group))
+            .await?)
+    }
+
+    /// Returns the offset of one source partition.
+    pub async fn read(&self, connector: &str, partition: &Json) -> TaskResult<Option<Json>> {
+        let key = json!([connector, partition]).to_string();
+        Ok(self.log_of(&key).read().await?.entries.get(&key).map(|entry| entry.value.clone()))
+    }
+
+    /// Returns all of a connector's source partitions, with their offsets.
+    pub async fn read_all(&self, connector: &str) -> TaskResult<Vec<(Json, Json)>> {
+        let mut offsets = Vec::new();
+        for log in &self.logs {
+            for (key, entry) in &log.read().await?.entries {
+                if let Ok((name, partition)) = serde_json::from_str::<(String, Json)>(key)
+                    && name == connector
+                {
+                    offsets.push((partition, entry.value.clone()));
+                }
+            }
+        }
+        Ok(offsets)
+    }
+
+    /// Adds an offset to a transaction. A null offset deletes it.
+    pub async fn write(
+        &self,
+        transaction: &Transaction<'_>,
+        connector: &str,
+        partition: &Json,
+        offset: &Json,
+    ) -> TaskResult<()> {
+        let key = json!([connector, partition]).to_string();
+        let value = (!offset.is_null()).then(|| offset.to_string());
+        let record = Record::to(self.topic()).partition(self.log_of(&key).partition.partition);
+        transaction.enqueue(record.key(key.as_bytes()).value(value.as_deref().map(str::as_bytes))).await?;
+        Ok(())
+    }
+
+    fn log_of(&self, key: &str) -> &CompactedLog {
+        &self.logs[partition_of(key.as_bytes(), self.logs.len() as i32) as usize]
+    }
+}
+
+/// Records `count` unless a number has been recorded before, and returns the recorded number.
+async fn pin_partitions(configs: &ConfigStore, count: i32) -> TaskResult<i32> {
+    let before = configs
+        .update::<TaskError>(&|configs| {
+            Ok(Vec::from_iter(
+                configs.offset_partitions.is_none().then_some(Change::PinOffsetPartitions(count)),
+            ))
+        })
+        .await?;
+    Ok(before.offset_partitions.unwrap_or(count))
+}

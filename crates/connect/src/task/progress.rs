@@ -1,0 +1,139 @@
+//! What a task reports to the worker, and how the worker stops it.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use tokio::sync::{Notify, watch};
+
+use crate::settings::Secrets;
+use crate::store::{Cluster, OffsetStore};
+
+const TRACE_CHARACTERS_MAX: usize = 8_000;
+
+/// What the loops need for one attempt.
+pub struct Attempt<'a> {
+    pub name: &'a str,
+    pub cluster: &'a Cluster,
+    pub offsets: &'a OffsetStore,
+    pub task: u32,
+    pub progress: &'a Arc<Progress>,
+    pub secrets: &'a Secrets,
+    pub stop: &'a Stop,
+}
+
+/// Becomes true when the task must end.
+#[derive(Clone)]
+pub struct Stop(pub watch::Receiver<bool>);
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Phase {
+    #[default]
+    Active,
+    Failed,
+    Ended,
+}
+
+pub struct Progress {
+    state: Mutex<State>,
+    changed: Arc<Notify>,
+    pub records: AtomicU64,
+    pub skipped_records: AtomicU64,
+    pub retries: AtomicU64,
+    pub retained_wal_bytes: AtomicU64,
+}
+
+#[derive(Default)]
+struct State {
+    phase: Phase,
+    trace: Option<String>,
+    recent_topics: BTreeSet<Arc<str>>,
+}
+
+impl Stop {
+    pub async fn requested(&self) {
+        // A closed channel means that the worker is gone.
+        let _ = self.0.clone().wait_for(|is_requested| *is_requested).await;
+    }
+
+    /// Returns `None` if the task must end before `work` completes.
+    pub async fn unless_requested<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            biased;
+            () = self.requested() => None,
+            result = work => Some(result),
+        }
+    }
+}
+
+impl Progress {
+    /// `changed` is notified whenever the phase or the trace changes.
+    pub fn new(changed: Arc<Notify>) -> Self {
+        Self {
+            state: Mutex::default(),
+            changed,
+            records: 0.into(),
+            skipped_records: 0.into(),
+            retries: 0.into(),
+            retained_wal_bytes: 0.into(),
+        }
+    }
+
+    pub fn phase(&self) -> Phase {
+        self.lock().phase
+    }
+
+    /// Returns the error that the task is retrying or has failed with.
+    pub fn trace(&self) -> Option<String> {
+        self.lock().trace.clone()
+    }
+
+    pub fn set_phase(&self, phase: Phase) {
+        self.lock().phase = phase;
+        self.changed.notify_one();
+    }
+
+    /// Returns whether the trace has changed. The caller must have removed secrets from it.
+    pub fn set_trace(&self, trace: Option<&str>) -> bool {
+        let trace = trace.map(|trace| format!("{trace:.TRACE_CHARACTERS_MAX$}"));
+        let is_changed = std::mem::replace(&mut self.lock().trace, trace.clone()) != trace;
+        if is_changed {
+            self.changed.notify_one();
+        }
+        is_changed
+    }
+
+    pub fn note_topic(&self, topic: &Arc<str>) {
+        self.lock().recent_topics.insert(topic.clone());
+    }
+
+    /// Returns the topics that the task has used since the last call.
+    pub fn take_topics(&self) -> BTreeSet<Arc<str>> {
+        std::mem::take(&mut self.lock().recent_topics)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Attempt<'_> {
+    /// Clears the last error, because the task is working again.
+    pub(super) fn mark_healthy(&self) {
+        if self.progress.set_trace(None) {
+            tracing::info!("task {}-{} has recovered", self.name, self.task);
+        }
+    }
+
+    pub(super) fn count_skipped(&self, error: &str, is_logged: bool) {
+        // The first one is always logged, so that no task drops records without a word.
+        if self.progress.skipped_records.fetch_add(1, Relaxed) == 0 || is_logged {
+            tracing::warn!(
+                "task {}-{} skipped a record: {}",
+                self.name,
+                self.task,
+                self.secrets.redact(error)
+            );
+        }
+    }
+}

@@ -1,0 +1,249 @@
+//! Writes a source's records to Kafka, exactly once.
+//!
+//! **Invariants:** records and the offset that follows them are committed in one transaction. The offset is read only
+//! after earlier producers have been fenced.
+
+use std::collections::BTreeSet;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use klamm_client::{NewTopic, Transaction, TransactionalProducer};
+use serde_json::Value as Json;
+use tokio::sync::{mpsc, watch};
+
+use super::connector::{Batch, Source, SourceOutput};
+use super::pipeline::Pipeline;
+use super::progress::Attempt;
+use crate::data::Record;
+use crate::error::{TaskError, TaskResult};
+use crate::settings::{Settings, check_topic_name};
+
+/// While more records are waiting, a transaction stays open this long.
+const COMMIT_INTERVAL_MS: u64 = 100;
+const TRANSACTION_TIMEOUT_MS: u64 = 60_000;
+/// A source that has started and has had nothing to write for this long counts as healthy.
+const HEALTHY_AFTER_IDLE_MS: u64 = 1_000;
+const ABORT_MS_MAX: u64 = 5_000;
+const DEFAULT_REQUEST_BYTES_MAX: usize = 1 << 20;
+/// The space that a record needs in a batch, apart from its key, value and headers.
+const RECORD_OVERHEAD_BYTES: usize = 128;
+
+/// How to create the topics that a source writes to.
+pub struct SourceSettings {
+    partitions: Option<i32>,
+    replication_factor: Option<i16>,
+    topic_configs: Vec<(String, String)>,
+}
+
+struct Writer<'a> {
+    attempt: &'a Attempt<'a>,
+    settings: SourceSettings,
+    pipeline: Pipeline,
+    partition: Json,
+    batches: mpsc::Receiver<Batch>,
+    committed: watch::Sender<Option<Json>>,
+    known_topics: BTreeSet<Arc<str>>,
+    record_bytes_max: usize,
+    /// A transaction that has been open for this long is committed even without a boundary.
+    open_ms_max: u64,
+}
+
+impl SourceSettings {
+    pub fn from_settings(settings: &Settings<'_>) -> Self {
+        settings.choice("exactly.once.support", &["required", "requested"]);
+        settings.ignore(&["transaction.boundary", "transaction.boundary.interval.ms"]);
+        let creation = settings.within("topic.creation.default.");
+        let count = |key| Some(creation.number(key, -1, -1..=i16::MAX.into())).filter(|count| *count > 0);
+        let partitions = count("partitions").map(|count| count as i32);
+        let replication_factor = count("replication.factor").map(|count| count as i16);
+        let configs = creation
+            .all_within("")
+            .into_iter()
+            .filter(|(key, _)| !["partitions", "replication.factor"].contains(key));
+        Self {
+            partitions,
+            replication_factor,
+            topic_configs: configs.map(|(key, value)| (key.to_owned(), value.trim().to_owned())).collect(),
+        }
+    }
+}
+
+/// Runs one attempt. Returns `Ok` when the task has been stopped.
+pub async fn run_source(
+    attempt: &Attempt<'_>,
+    source: &dyn Source,
+    settings: SourceSettings,
+    pipeline: Pipeline,
+) -> TaskResult<()> {
+    let partition = source.partition();
+    let bootstrap =
+        attempt.cluster.bootstrap.clone().set("client.id", format!("connector-producer-{}-0", attempt.name));
+    let bootstrap = bootstrap.set("buffer.memory", pipeline.memory_bytes / 4).set("batch.size", 256 << 10);
+    let bootstrap =
+        bootstrap.set("transaction.timeout.ms", TRANSACTION_TIMEOUT_MS).and(&pipeline.producer_overrides);
+    let starting = async {
+        let producer = attempt.offsets.take_over(bootstrap, attempt.name).await?;
+        Ok::<_, TaskError>((producer, attempt.offsets.read(attempt.name, &partition).await?))
+    };
+    let Some(started) = attempt.stop.unless_requested(starting).await else { return Ok(()) };
+    let (mut producer, offset) = started?;
+    let (sender, batches) = mpsc::channel(1);
+    let committed = watch::Sender::new(offset.clone());
+    let output = SourceOutput {
+        batches: sender,
+        committed: committed.subscribe(),
+        progress: attempt.progress.clone(),
+    };
+    let overridden = |key| pipeline.producer_overrides.get(key).and_then(|text| text.parse::<u64>().ok());
+    let mut writer = Writer {
+        record_bytes_max: overridden("max.request.size")
+            .map_or(DEFAULT_REQUEST_BYTES_MAX, |bytes| bytes as usize),
+        open_ms_max: overridden("transaction.timeout.ms").unwrap_or(TRANSACTION_TIMEOUT_MS) / 2,
+        attempt,
+        settings,
+        pipeline,
+        partition,
+        batches,
+        committed,
+        known_topics: BTreeSet::new(),
+    };
+    let mut writing = pin!(writer.run(&mut producer));
+    // When the source fails, its output is dropped. The writer then commits what is complete, and aborts the rest.
+    let reading = async move { source.run(offset, &output).await };
+    tokio::select! {
+        biased;
+        result = &mut writing => result,
+        Err(error) = reading => writing.await.and(Err(error)),
+    }
+}
+
+impl Writer<'_> {
+    async fn run(&mut self, producer: &mut TransactionalProducer) -> TaskResult<()> {
+        let runtime = &self.attempt.cluster.runtime;
+        let mut next = self.receive().await;
+        while let Some(first) = next {
+            let transaction = producer.begin().await?;
+            let (offset, count) = match self.fill(&transaction, first).await {
+                Ok(Some(filled)) => filled,
+                unfinished => {
+                    // An open transaction would hold up consumers until it times out.
+                    runtime.timeout_at(runtime.mono().plus_ms(ABORT_MS_MAX), transaction.abort()).await;
+                    return unfinished.map(drop);
+                }
+            };
+            transaction.commit().await.map_err(klamm_client::Error::from)?;
+            self.committed.send_replace(Some(offset));
+            self.attempt.progress.records.fetch_add(count, Relaxed);
+            let in_time = match count {
+                0 => runtime.timeout_at(runtime.mono().plus_ms(HEALTHY_AFTER_IDLE_MS), self.receive()).await,
+                _ => None,
+            };
+            next = match in_time {
+                Some(batch) => batch,
+                None => {
+                    self.attempt.mark_healthy();
+                    self.receive().await
+                }
+            };
+        }
+        Ok(())
+    }
+
+    /// Returns `None` if the task must end, or if the source has failed.
+    async fn receive(&mut self) -> Option<Batch> {
+        self.attempt.stop.unless_requested(self.batches.recv()).await.flatten()
+    }
+
+    /// Adds batches to the transaction until it should be committed, and then their offset. Returns that offset and
+    /// the number of records, or `None` if the source ended before a boundary.
+    async fn fill(
+        &mut self,
+        transaction: &Transaction<'_>,
+        mut batch: Batch,
+    ) -> TaskResult<Option<(Json, u64)>> {
+        let runtime = &self.attempt.cluster.runtime;
+        let started = runtime.mono();
+        let mut count = 0;
+        loop {
+            for record in std::mem::take(&mut batch.records) {
+                count += u64::from(self.write(transaction, record).await?);
+            }
+            // This lets the source, which runs in the same task, read what has arrived in the meantime.
+            tokio::task::yield_now().await;
+            let is_due = self.batches.is_empty() || runtime.mono().since_ms(started) >= COMMIT_INTERVAL_MS;
+            let deadline = started.plus_ms(self.open_ms_max);
+            if batch.is_boundary && is_due || runtime.mono() >= deadline {
+                break;
+            }
+            match runtime.timeout_at(deadline, self.receive()).await {
+                Some(Some(next)) => batch = next,
+                Some(None) if !batch.is_boundary => return Ok(None),
+                _ => break,
+            }
+        }
+        self.attempt.offsets.write(transaction, self.attempt.name, &self.partition, &batch.offset).await?;
+        self.known_topics
+            .iter()
+            .filter(|_| count > 0)
+            .for_each(|topic| self.attempt.progress.note_topic(topic));
+        Ok(Some((batch.offset, count)))
+    }
+
+    /// Returns whether the record was written.
+    async fn write(&mut self, transaction: &Transaction<'_>, mut record: Record) -> TaskResult<bool> {
+        match self.try_write(transaction, &mut record).await {
+            Err(TaskError::BadRecord(error)) if self.pipeline.tolerates_errors => {
+                self.attempt.count_skipped(&format!("{}: {error}", record.topic), self.pipeline.logs_errors);
+                Ok(false)
+            }
+            Err(TaskError::BadRecord(error)) => Err(TaskError::Fatal(format!(
+                "cannot write a record to {}: {error}. Fix the cause and restart the connector, or set errors.tolerance=all \
+                 to skip such records",
+                record.topic
+            ))),
+            result => result,
+        }
+    }
+
+    async fn try_write(&mut self, transaction: &Transaction<'_>, record: &mut Record) -> TaskResult<bool> {
+        if !self.pipeline.transforms.apply(record).map_err(TaskError::BadRecord)? {
+            return Ok(false);
+        }
+        if !self.known_topics.contains(&record.topic) {
+            Box::pin(self.prepare_topic(&record.topic)).await?;
+        }
+        let key = self.pipeline.key_converter.encode(&record.topic, &record.key).await?;
+        let value = self.pipeline.value_converter.encode(&record.topic, &record.value).await?;
+        let headers: Vec<_> =
+            record.headers.iter().map(|header| (header.name.as_bytes(), header.value.as_deref())).collect();
+        let header_parts = headers.iter().flat_map(|(name, value)| [Some(*name), *value]);
+        let parts = [key.as_deref(), value.as_deref()].into_iter().chain(header_parts).flatten();
+        let size_bytes = RECORD_OVERHEAD_BYTES + parts.map(<[u8]>::len).sum::<usize>();
+        if size_bytes > self.record_bytes_max {
+            return Err(TaskError::BadRecord(format!(
+                "it has {size_bytes} bytes; raise producer.override.max.request.size and the topic's max.message.bytes"
+            )));
+        }
+        let encoded = klamm_client::Record::to(&record.topic).key(key.as_deref()).value(value.as_deref());
+        transaction.enqueue(encoded.headers(&headers).timestamp(record.timestamp_ms)).await?;
+        Ok(true)
+    }
+
+    async fn prepare_topic(&mut self, name: &Arc<str>) -> TaskResult<()> {
+        check_topic_name(name).map_err(TaskError::BadRecord)?;
+        if self.attempt.cluster.describe(name).await?.is_none() {
+            let topic = NewTopic::new(name)
+                .partitions(self.settings.partitions)
+                .replication_factor(self.settings.replication_factor);
+            let topic = self
+                .settings
+                .topic_configs
+                .iter()
+                .fold(topic, |topic, (key, value)| topic.config(key, value));
+            self.attempt.cluster.create(topic).await?;
+        }
+        self.known_topics.insert(name.clone());
+        Ok(())
+    }
+}

@@ -1,0 +1,147 @@
+//! Turns a connector's configuration into the objects that run it. Validation takes the same path, so a
+//! configuration that is valid can be run.
+
+use std::collections::BTreeMap;
+
+use super::shared::Shared;
+use crate::connectors::Class;
+use crate::settings::{Config, Definition, Problem, Secrets, Settings};
+use crate::task::{Connector, Environment, Pipeline, Sink, SinkSettings, Source, SourceSettings};
+
+const TASKS_MAX: i64 = 256;
+const CHECK_MS_MAX: u64 = 20_000;
+
+pub struct Plan {
+    pub role: Role,
+    pub pipeline: Pipeline,
+}
+
+pub enum Role {
+    Source(Box<dyn Source>, SourceSettings),
+    Sink(Box<dyn Sink>, SinkSettings),
+}
+
+/// The result of reading a configuration.
+#[derive(Default)]
+pub struct Validation {
+    /// `None` if there are problems.
+    pub plan: Option<Plan>,
+    pub problems: Vec<Problem>,
+    pub definitions: BTreeMap<String, Definition>,
+    pub ignored_keys: Vec<String>,
+    pub secrets: Secrets,
+}
+
+/// Returns how many tasks a connector has while it is not stopped.
+pub fn task_count(config: &Config) -> u32 {
+    match Class::of(config) {
+        Some(class) if !class.is_source => Settings::new(config).number("tasks.max", 1, 1..=TASKS_MAX) as u32,
+        _ => 1,
+    }
+}
+
+pub(super) fn memory_bytes(settings: &Settings<'_>) -> usize {
+    settings.number("klamm.task.memory.bytes", 64 << 20, 8 << 20..=4 << 30) as usize
+}
+
+impl Validation {
+    /// Reads a configuration without connecting to anything.
+    pub fn offline(worker: &Shared, name: &str, config: &Config) -> Self {
+        let mut secrets = worker.settings.secrets.clone();
+        secrets.add_from(config);
+        let resolved = worker.settings.providers.resolve(config, &mut secrets);
+        let class = Class::of(config).ok_or_else(|| Class::unknown(config));
+        let mut validation = match class.and_then(|class| Ok((class, resolved?))) {
+            Ok((class, resolved)) => Self::read(worker, name, class, resolved),
+            Err(problem) => Self { problems: vec![problem], ..Self::default() },
+        };
+        validation.secrets = secrets;
+        validation.finish()
+    }
+
+    /// Also lets the connector examine its external system.
+    pub async fn online(worker: &Shared, name: &str, config: &Config) -> Self {
+        let mut validation = Self::offline(worker, name, config);
+        let checking = match validation.plan.as_ref().map(|plan| &plan.role) {
+            Some(Role::Source(source, _)) => source.check(),
+            Some(Role::Sink(sink, _)) => sink.check(),
+            None => return validation,
+        };
+        let runtime = &worker.cluster.runtime;
+        let problems = runtime.timeout_at(runtime.mono().plus_ms(CHECK_MS_MAX), checking).await;
+        let timed_out = || {
+            vec![Problem::new(
+                "connector.class",
+                format!("the checks did not finish within {CHECK_MS_MAX} ms"),
+            )]
+        };
+        validation.problems = problems.unwrap_or_else(timed_out);
+        validation.finish()
+    }
+
+    fn read(worker: &Shared, name: &str, class: &Class, mut config: Config) -> Self {
+        let own_keys: Vec<String> = config.keys().cloned().collect();
+        for (key, value) in &worker.settings.defaults {
+            // A connector that names a converter does not inherit the settings of the worker's converter.
+            let has_own_converter = ["key.converter", "value.converter"]
+                .iter()
+                .any(|it| key.starts_with(it) && own_keys.iter().any(|own| own == it));
+            if !has_own_converter {
+                config.entry(key.clone()).or_insert_with(|| value.clone());
+            }
+        }
+        let problems = check_tls_files(worker, own_keys.iter().map(|key| (key, &config[key])));
+        if !problems.is_empty() {
+            return Self { problems, ..Self::default() };
+        }
+        let settings = Settings::new(&config);
+        settings.optional("name");
+        settings.required("connector.class");
+        settings.number("tasks.max", 1, 1..=TASKS_MAX);
+        let environment = Environment {
+            name: name.to_owned(),
+            runtime: worker.connector_runtime.clone(),
+            cluster: worker.cluster.clone(),
+            providers: worker.settings.providers.clone(),
+            memory_bytes: memory_bytes(&settings),
+        };
+        let pipeline = Pipeline::from_settings(&settings, &environment, class.is_source);
+        let role = match (class.build)(&settings, environment) {
+            Connector::Source(source) => Role::Source(source, SourceSettings::from_settings(&settings)),
+            Connector::Sink(sink) => Role::Sink(sink, SinkSettings::from_settings(&settings, name)),
+        };
+        for key in settings.unread_keys().into_iter().filter(|key| own_keys.iter().any(|own| own == key)) {
+            settings.reject_unknown(key);
+        }
+        Self {
+            plan: Some(Plan { role, pipeline }),
+            problems: settings.problems(),
+            definitions: settings.definitions(),
+            ignored_keys: settings.ignored_keys(),
+            secrets: Secrets::default(),
+        }
+    }
+
+    fn finish(mut self) -> Self {
+        for problem in &mut self.problems {
+            problem.message = self.secrets.redact(&problem.message);
+        }
+        self.plan = self.plan.filter(|_| self.problems.is_empty());
+        self
+    }
+}
+
+/// Checks a connector's TLS settings before any of their files is opened. The client would resolve a reference with its
+/// own providers, and a key store must be among the files that the worker allows.
+fn check_tls_files<'a>(
+    worker: &Shared,
+    entries: impl Iterator<Item = (&'a String, &'a String)>,
+) -> Vec<Problem> {
+    let check = |key: &str, value: &str| match key.ends_with(".location") && !key.contains("truststore") {
+        _ if value.contains("${") => Err("must not contain ${".to_owned()),
+        true => worker.settings.providers.check_key_file(value.trim()),
+        false => Ok(()),
+    };
+    let entries = entries.filter(|(key, _)| key.contains(".ssl."));
+    entries.filter_map(|(key, value)| Some(Problem::new(key, check(key, value).err()?))).collect()
+}

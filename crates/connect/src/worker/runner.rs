@@ -1,0 +1,114 @@
+//! The life of one task: attempts, the delays between them, and its end.
+
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use futures_util::FutureExt as _;
+
+use super::plan::{Plan, Role, Validation};
+use super::shared::{Shared, TaskId};
+use crate::connectors::Class;
+use crate::error::{TaskError, TaskResult};
+use crate::settings::Problem;
+use crate::store::{StoredConnector, TargetState};
+use crate::task::{Attempt, Phase, Progress, Stop, run_sink, run_source};
+
+const RETRY_MS_MIN: u64 = 500;
+const RETRY_MS_MAX: u64 = 30_000;
+/// How long a task may take to finish its current write after it has been told to stop.
+const STOP_MS_MAX: u64 = 10_000;
+
+pub async fn run(
+    worker: Arc<Shared>,
+    id: TaskId,
+    connector: StoredConnector,
+    progress: Arc<Progress>,
+    stop: Stop,
+) {
+    let overdue = async {
+        stop.requested().await;
+        worker.cluster.sleep(STOP_MS_MAX).await;
+    };
+    let outcome = tokio::select! {
+        biased;
+        outcome = AssertUnwindSafe(retry(&worker, &id, &connector, &progress, &stop)).catch_unwind() => outcome,
+        () = overdue => Ok(Ok(())),
+    };
+    match outcome.unwrap_or_else(|_| {
+        Err("the task panicked, which is a bug; the worker's log has the details".to_owned())
+    }) {
+        Ok(()) => {
+            progress.set_trace(None);
+            progress.set_phase(Phase::Ended);
+        }
+        Err(message) => {
+            tracing::error!("task {}-{} has failed: {message}", id.0, id.1);
+            progress.set_trace(Some(&message));
+            progress.set_phase(Phase::Failed);
+        }
+    }
+}
+
+async fn retry(
+    worker: &Shared,
+    id: &TaskId,
+    connector: &StoredConnector,
+    progress: &Arc<Progress>,
+    stop: &Stop,
+) -> Result<(), String> {
+    let (name, task) = id;
+    let mut delay_ms = RETRY_MS_MIN;
+    loop {
+        // References are resolved for each attempt, so a task picks up a rotated password when it reconnects.
+        let mut validation = Validation::offline(worker, name, &connector.config);
+        let secrets = std::mem::take(&mut validation.secrets);
+        let attempt = Attempt {
+            name,
+            cluster: &worker.cluster,
+            offsets: &worker.offsets,
+            task: *task,
+            progress,
+            secrets: &secrets,
+            stop,
+        };
+        let outcome = match connector.target {
+            TargetState::Running => Box::pin(run_attempt(&attempt, validation)).await,
+            TargetState::Paused => Ok(()),
+            TargetState::Stopped => stop.unless_requested(fence(&attempt, connector)).await.unwrap_or(Ok(())),
+        };
+        let (message, retry_after_ms) = match outcome {
+            Ok(()) => return Ok(()),
+            Err(TaskError::Transient { message, retry_after_ms }) => {
+                (secrets.redact(&message), retry_after_ms)
+            }
+            Err(error) => return Err(secrets.redact(&error.to_string())),
+        };
+        let has_recovered = progress.trace().is_none();
+        delay_ms = if has_recovered { RETRY_MS_MIN } else { (delay_ms * 2).min(RETRY_MS_MAX) };
+        progress.retries.fetch_add(1, Relaxed);
+        if progress.set_trace(Some(&message)) {
+            tracing::warn!("task {name}-{task} will try again: {message}");
+        }
+        if stop.unless_requested(worker.cluster.sleep(delay_ms.max(retry_after_ms))).await.is_none() {
+            return Ok(());
+        }
+    }
+}
+
+async fn run_attempt(attempt: &Attempt<'_>, validation: Validation) -> TaskResult<()> {
+    let Plan { role, pipeline } =
+        validation.plan.ok_or_else(|| TaskError::Fatal(Problem::join(&validation.problems)))?;
+    match role {
+        Role::Source(source, settings) => run_source(attempt, &*source, settings, pipeline).await,
+        Role::Sink(mut sink, settings) => run_sink(attempt, &mut *sink, settings, pipeline).await,
+    }
+}
+
+/// Makes a stopped source's offset final, even if its last run was on a worker that no longer responds.
+async fn fence(attempt: &Attempt<'_>, connector: &StoredConnector) -> TaskResult<()> {
+    if Class::of(&connector.config).is_some_and(|class| class.is_source) {
+        attempt.offsets.take_over(attempt.cluster.bootstrap.clone(), attempt.name).await?;
+    }
+    Ok(())
+}

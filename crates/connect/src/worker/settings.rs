@@ -1,0 +1,217 @@
+//! The worker's settings, which have the names of Kafka Connect's.
+
+use std::sync::Arc;
+
+use klamm_client::runtime::Runtime;
+use klamm_client::{Bootstrap, Properties};
+use klamm_http::PortSettings;
+
+use crate::convert::Converter;
+use crate::settings::{Config, Problem, Providers, Secrets, Settings, check_topic_name};
+use crate::store::TopicSpec;
+
+/// The defaults differ from the customary names, so that a first try does not run a Java cluster's connectors again.
+const DEFAULT_GROUP: &str = "klamm-connect";
+const DEFAULT_LISTENER: &str = "http://127.0.0.1:8083";
+const JAVA_ONLY: [&str; 13] = [
+    "plugin.",
+    "offset.flush.",
+    "offset.storage.file.filename",
+    "task.shutdown.graceful.timeout.ms",
+    "connect.protocol",
+    "scheduled.rebalance.max.delay.ms",
+    "rebalance.timeout.ms",
+    "worker.sync.timeout.ms",
+    "worker.unsync.backoff.ms",
+    "inter.worker.",
+    "exactly.once.source.support",
+    "rest.advertised.listener",
+    "status.storage.partitions",
+];
+
+/// The settings of a worker.
+#[derive(Clone)]
+pub struct WorkerSettings {
+    /// The properties with which the worker and its tasks connect to Kafka.
+    pub client: Properties,
+    /// The host and port of the REST API.
+    pub listener: (String, u16),
+    /// The TLS settings and access rules of the REST API.
+    pub port: PortSettings,
+    /// The name under which this worker reports its tasks.
+    pub id: String,
+    pub(crate) group: String,
+    pub(crate) config_topic: TopicSpec,
+    pub(crate) offset_topic: TopicSpec,
+    pub(crate) status_topic: TopicSpec,
+    pub(crate) providers: Providers,
+    /// Settings that apply to each connector that does not have its own.
+    pub(crate) defaults: Config,
+    pub(crate) secrets: Secrets,
+    pub(crate) session_timeout_ms: i64,
+    pub(crate) heartbeat_interval_ms: i64,
+}
+
+impl WorkerSettings {
+    /// Reads the settings from Kafka Connect's worker properties.
+    ///
+    /// # Errors
+    /// Returns one line for each setting that is invalid or unknown.
+    pub fn from_config(config: &Config, runtime: &Arc<dyn Runtime>) -> Result<Self, String> {
+        let mut secrets = Secrets::default();
+        let providers = Providers::from_settings(&Settings::new(config)).for_worker();
+        let config = providers.resolve(config, &mut secrets).map_err(|problem| Problem::join(&[problem]))?;
+        let settings = Settings::new(&config);
+        settings.ignore(&JAVA_ONLY);
+        let group = settings.text("group.id", DEFAULT_GROUP);
+        let listener = listener(&settings);
+        let session_timeout_ms = settings.number("session.timeout.ms", 10_000, 100..=3_600_000);
+        let offset_partitions = settings.number("offset.storage.partitions", 25, 1..=1_000) as i32;
+        let worker = Self {
+            id: format!(
+                "{}:{}",
+                settings.text("rest.advertised.host.name", &listener.0),
+                settings.number("rest.advertised.port", listener.1.into(), 0..=65_535)
+            ),
+            port: port_settings(&settings),
+            config_topic: topic(&settings.within("config.storage."), &format!("{group}-configs"), 1),
+            offset_topic: topic(
+                &settings.within("offset.storage."),
+                &format!("{group}-offsets"),
+                offset_partitions,
+            ),
+            status_topic: topic(&settings.within("status.storage."), &format!("{group}-status"), 1),
+            providers: Providers::from_settings(&settings),
+            heartbeat_interval_ms: settings.number(
+                "heartbeat.interval.ms",
+                session_timeout_ms / 5,
+                1..=session_timeout_ms - 1,
+            ),
+            defaults: defaults(&settings, &config, runtime),
+            client: client(&settings, &config),
+            listener,
+            group,
+            secrets,
+            session_timeout_ms,
+        };
+        let names =
+            [&worker.config_topic, &worker.offset_topic, &worker.status_topic].map(|topic| &topic.name);
+        if names[0] == names[1] || names[0] == names[2] || names[1] == names[2] {
+            settings.problem(
+                "config.storage.topic",
+                "the config, offset and status topics must have different names",
+            );
+        }
+        let ignored = settings.ignored_keys();
+        if !ignored.is_empty() {
+            tracing::info!(
+                "these settings apply only to Java's worker, and have no effect: {}",
+                ignored.join(", ")
+            );
+        }
+        match settings.problems() {
+            problems if problems.is_empty() => Ok(worker),
+            problems => Err(worker.secrets.redact(&Problem::join(&problems))),
+        }
+    }
+
+    /// Puts the port that the system has chosen into the worker's id, if the listener's port is 0.
+    pub fn set_address(&mut self, address: std::net::SocketAddr) {
+        if let Some(host) = self.id.strip_suffix(":0") {
+            self.id = format!("{host}:{}", address.port());
+        }
+    }
+}
+
+fn listener(settings: &Settings<'_>) -> (String, u16) {
+    let old_style = format!(
+        "http://{}:{}",
+        settings.text("rest.host.name", "127.0.0.1"),
+        settings.text("rest.port", "8083")
+    );
+    settings.text("listeners", DEFAULT_LISTENER);
+    let url = settings.optional("listeners").unwrap_or(&old_style).to_lowercase();
+    let (scheme, address) = url.split_once("://").unwrap_or(("http", &url));
+    if scheme == "https" && settings.optional("klamm.http.ssl.keystore.location").is_none() {
+        settings.problem("listeners", "an https listener needs klamm.http.ssl.keystore.location");
+    }
+    let parts = address.trim_end_matches('/').rsplit_once(':').filter(|_| !url.contains(','));
+    let Some((host, port)) =
+        parts.and_then(|(host, port)| Some((host.trim_matches(['[', ']']), port.parse().ok()?)))
+    else {
+        settings.problem("listeners", format!("must be one URL, such as {DEFAULT_LISTENER}"));
+        return Default::default();
+    };
+    (if host.is_empty() { "0.0.0.0" } else { host }.to_owned(), port)
+}
+
+fn port_settings(settings: &Settings<'_>) -> PortSettings {
+    let properties = PortSettings::KEYS
+        .iter()
+        .filter_map(|key| Some(((*key).to_owned(), settings.verbatim(key)?.to_owned())));
+    PortSettings::from_properties(&properties.collect())
+        .map_err(|error| settings.problem("listeners", error))
+        .unwrap_or_default()
+}
+
+fn topic(settings: &Settings<'_>, default_name: &str, partitions: i32) -> TopicSpec {
+    let name = settings.text("topic", default_name);
+    check_topic_name(&name).unwrap_or_else(|error| settings.problem("topic", error));
+    let replication_factor = settings.number("replication.factor", 0, -1..=i16::MAX.into()) as i16;
+    let own_keys = ["topic", "replication.factor", "partitions", "file.filename"];
+    let configs = settings.all_within("").into_iter().filter(|(key, _)| !own_keys.contains(key));
+    TopicSpec {
+        name,
+        partitions,
+        replication_factor: Some(replication_factor).filter(|factor| *factor != 0),
+        configs: configs.map(|(key, value)| (key.to_owned(), value.trim().to_owned())).collect(),
+    }
+}
+
+fn defaults(settings: &Settings<'_>, config: &Config, runtime: &Arc<dyn Runtime>) -> Config {
+    Converter::from_settings(settings, true, false, runtime);
+    Converter::from_settings(settings, false, false, runtime);
+    super::plan::memory_bytes(settings);
+    let is_default = |key: &str| {
+        ["key.converter", "value.converter", "klamm.task."].iter().any(|prefix| key.starts_with(prefix))
+    };
+    let mut defaults: Config = config
+        .iter()
+        .filter(|(key, _)| is_default(key))
+        .map(|(key, value)| (key.clone(), value.clone()))
+        .collect();
+    for client in ["producer", "consumer", "admin"] {
+        for (key, value) in settings.all_within(&format!("{client}.")) {
+            // Java needs the connection settings once for each kind of client.
+            if config.get(key).is_some_and(|shared| shared == value) {
+                continue;
+            }
+            if !crate::task::Pipeline::can_override(client, key) || key == "group.id" {
+                settings.problem(
+                    &format!("{client}.{key}"),
+                    "is not supported; all clients use the worker's connection settings",
+                );
+            }
+            defaults.insert(format!("{client}.override.{key}"), value.to_owned());
+        }
+    }
+    defaults
+}
+
+/// Passes the remaining settings to the Kafka client, and rejects those that it does not know either.
+fn client(settings: &Settings<'_>, config: &Config) -> Properties {
+    let mut properties =
+        Properties::new().set("bootstrap.servers", settings.text("bootstrap.servers", "127.0.0.1:9092"));
+    for key in settings.unread_keys() {
+        let property = Properties::new().set_verbatim(key, config[key].trim());
+        let is_connection_setting =
+            ["ssl.", "sasl.", "security."].iter().any(|prefix| key.starts_with(prefix));
+        match Bootstrap::from(&property).common() {
+            Ok(common) if common.iter().next().is_some() => properties = properties.and(&property),
+            // These are only valid together, so they are checked when the worker connects.
+            _ if is_connection_setting => properties = properties.and(&property),
+            _ => settings.reject_unknown(key),
+        }
+    }
+    properties
+}

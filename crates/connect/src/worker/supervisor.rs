@@ -1,0 +1,94 @@
+//! Starts and stops tasks, so that they match the configurations and the worker's slots.
+//!
+//! **Invariant:** on one worker, a task is started only after its previous run has ended.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use tokio::sync::{Notify, watch};
+
+use super::plan::task_count;
+use super::runner;
+use super::shared::{Roster, Shared, TaskId};
+use crate::store::{Configs, StoredConnector, TargetState};
+use crate::task::{Phase, Progress, Stop};
+
+struct Task {
+    connector: StoredConnector,
+    /// The offset of the last restart request that has been handled.
+    restart_offset: i64,
+    stop: watch::Sender<bool>,
+    progress: Arc<Progress>,
+}
+
+/// Runs until it is dropped, which also stops the tasks.
+pub async fn run(worker: &Arc<Shared>) {
+    let mut slots = worker.slots.subscribe();
+    let mut configs = worker.configs.subscribe();
+    let changed = Arc::new(Notify::new());
+    let mut tasks = BTreeMap::new();
+    loop {
+        let current_slots = slots.borrow_and_update().clone();
+        let current_configs = configs.borrow_and_update().clone();
+        reconcile(worker, &mut tasks, &current_configs, &current_slots, &changed);
+        let listed =
+            tasks.iter().map(|(id, task)| (id.clone(), (task.connector.target, task.progress.clone())));
+        worker.roster.send_replace(Arc::new(Roster {
+            slots: current_slots,
+            configs: current_configs,
+            tasks: listed.collect(),
+        }));
+        tokio::select! {
+            biased;
+            _ = slots.changed() => {}
+            _ = configs.changed() => {}
+            () = changed.notified() => {}
+        }
+    }
+}
+
+fn reconcile(
+    worker: &Arc<Shared>,
+    tasks: &mut BTreeMap<TaskId, Task>,
+    configs: &Configs,
+    slots: &BTreeSet<i32>,
+    changed: &Arc<Notify>,
+) {
+    let mut wanted = BTreeMap::new();
+    for (name, connector) in &configs.connectors {
+        // A stopped connector has no tasks, but the owner of its first slot still reports its state.
+        let count = if connector.target == TargetState::Stopped { 1 } else { task_count(&connector.config) };
+        let owned = (0..count).filter(|task| slots.contains(&worker.offsets.slot_of(name, *task)));
+        wanted.extend(owned.map(|task| ((name.clone(), task), connector)));
+    }
+    tasks.retain(|id, task| {
+        let phase = task.progress.phase();
+        let restart = configs.restart(&id.0, id.1);
+        let is_new_request = std::mem::replace(&mut task.restart_offset, restart.offset) != restart.offset;
+        let must_restart = is_new_request && (phase == Phase::Failed || !restart.is_only_for_failed);
+        if must_restart || wanted.get(id) != Some(&&task.connector) {
+            task.stop.send_replace(true);
+        }
+        phase == Phase::Active || !*task.stop.borrow()
+    });
+    for (id, connector) in wanted {
+        tasks.entry(id).or_insert_with_key(|id| {
+            let stop = watch::Sender::new(false);
+            let progress = Arc::new(Progress::new(changed.clone()));
+            let running = runner::run(
+                worker.clone(),
+                id.clone(),
+                connector.clone(),
+                progress.clone(),
+                Stop(stop.subscribe()),
+            );
+            worker.cluster.runtime.spawn(Box::pin(running));
+            Task {
+                connector: connector.clone(),
+                restart_offset: configs.restart(&id.0, id.1).offset,
+                stop,
+                progress,
+            }
+        });
+    }
+}

@@ -1,0 +1,65 @@
+//! Tests `klamm connect` with PostgreSQL, Java's Kafka Connect and Debezium. The scenarios are the Python scripts in
+//! `connect/`.
+
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use klamm_e2e::java::Tools;
+use klamm_e2e::process::run;
+use klamm_e2e::{binary, broker, python, skip};
+
+const PYTHON_PACKAGES: [&str; 2] = ["confluent-kafka==2.16.2", "fastavro==1.14.0"];
+/// Each wait in a script has a shorter limit. This one allows for a long run of `crashes.py`.
+const TIMEOUT: Duration = Duration::from_secs(3_600);
+
+/// Runs a script in an empty directory. `prepare` returns `None` if the test is skipped.
+fn scenario(script: &str, prepare: impl FnOnce(&str, &mut Command) -> Option<()>) {
+    let name = format!("connect/{script}");
+    let Some(python) = python::require_with(&name, &PYTHON_PACKAGES) else { return };
+    let folder = broker::temp_dir();
+    let mut command = Command::new(python);
+    command.arg("-B").arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests").join(&name));
+    command.env("KLAMM", binary::klamm()).current_dir(folder.path());
+    if prepare(&name, &mut command).is_some() {
+        print!("{}", run(&mut command, b"", TIMEOUT).success());
+    }
+}
+
+fn require_postgres(name: &str) -> Option<()> {
+    // Debian keeps the server's programs off the `PATH`.
+    if Path::new("/usr/lib/postgresql").exists() { Some(()) } else { skip::require(name, "initdb").map(drop) }
+}
+
+#[test]
+#[ignore = "interop: needs Python"]
+fn a_webhook_receives_records() {
+    scenario("webhook.py", |_, _| Some(()));
+}
+
+#[test]
+#[ignore = "interop: needs Python, PostgreSQL and OpenSSL"]
+fn tables_are_followed_and_copied() {
+    let manual = std::fs::read_to_string(binary::workspace_root().join("docs/connect.md")).unwrap();
+    let example = manual.split("```properties\n").nth(1).and_then(|rest| rest.split("```").next()).unwrap();
+    scenario("postgres.py", |name, command| {
+        command.arg(example);
+        require_postgres(name)
+    });
+}
+
+#[test]
+#[ignore = "interop: needs Python and PostgreSQL"]
+fn each_change_arrives_once_despite_crashes() {
+    scenario("crashes.py", |name, _| require_postgres(name));
+}
+
+#[test]
+#[ignore = "interop: needs Python, PostgreSQL and Java"]
+fn records_and_responses_equal_those_of_java() {
+    scenario("beside_java.py", |name, command| {
+        let tools = Tools::require(name)?;
+        command.env("JAVA_LIBS", tools.libs()).env("JAVA_PLUGINS", tools.debezium_plugins(name)?);
+        require_postgres(name)
+    });
+}

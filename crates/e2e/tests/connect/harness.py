@@ -1,0 +1,321 @@
+"""Starts the real components of the connector tests on loopback: a broker, PostgreSQL, and workers of both kinds.
+
+The scripts run in an empty directory. KLAMM is the binary, and JAVA_LIBS and JAVA_PLUGINS are the directories with
+the jars of Kafka and of Debezium.
+"""
+
+import atexit
+import glob
+import json
+import os
+import pathlib
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+import urllib.error
+import urllib.request
+import uuid
+
+import confluent_kafka
+
+KLAMM = os.environ["KLAMM"]
+DEBEZIUM = "io.debezium.connector.postgresql.PostgresConnector"
+JSON = "org.apache.kafka.connect.json.JsonConverter"
+STRING = "org.apache.kafka.connect.storage.StringConverter"
+AVRO = "io.confluent.connect.avro.AvroConverter"
+PASSWORD = "pass word's SECRET"
+
+opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+reserved_sockets = []
+signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
+
+
+def wait_until(what, check, seconds=180):
+    deadline = time.monotonic() + seconds
+    while not (result := check()):
+        assert time.monotonic() < deadline, f"timed out waiting until {what() if callable(what) else what}"
+        time.sleep(0.1)
+    return result
+
+
+def free_port():
+    """The port stays bound, so that the system gives it to no other test."""
+    reserved = socket.socket()
+    reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    reserved.bind(("127.0.0.1", 0))
+    reserved_sockets.append(reserved)
+    return reserved.getsockname()[1]
+
+
+def is_open(port):
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
+def write_properties(path, properties):
+    pathlib.Path(path).write_text("".join(f"{key}={value}\n" for key, value in properties.items()))
+    return path
+
+
+def klamm(*arguments, check=True, stdin=None):
+    result = subprocess.run([KLAMM, *arguments], input=stdin, capture_output=True, text=True, timeout=200, check=False)
+    assert not check or result.returncode == 0, result
+    return result
+
+
+class Process:
+    """A server that can be killed and started again. Its output is appended to NAME.log."""
+
+    def __init__(self, name, command, port):
+        self.log = pathlib.Path(f"{name}.log")
+        self.command = command
+        self.port = port
+        self.process = None
+        atexit.register(self.kill)
+
+    def start(self):
+        with self.log.open("a") as log:
+            self.process = subprocess.Popen(self.command, stdout=log, stderr=log)
+        return self
+
+    def ready(self):
+        def is_ready():
+            assert self.process.poll() is None, self.log.read_text()[-3000:]
+            return is_open(self.port)
+
+        wait_until(f"the port of {self.log.stem} is open", is_ready)
+        return self
+
+    def kill(self):
+        if self.process:
+            self.process.kill()
+            self.process.wait()
+
+    def stop(self):
+        self.process.terminate()
+        return self.process.wait(60)
+
+
+class Broker(Process):
+    def __init__(self, settings=None):
+        port, registry_port = free_port(), free_port()
+        self.address = f"127.0.0.1:{port}"
+        self.registry = f"http://127.0.0.1:{registry_port}"
+        defaults = {
+            "listeners": f"PLAINTEXT://{self.address}",
+            "log.dirs": "broker-data",
+            "klamm.http.listener": "127.0.0.1:0",
+            "klamm.registry.listener": f"127.0.0.1:{registry_port}",
+            "group.initial.rebalance.delay.ms": 0,
+            "group.min.session.timeout.ms": 1000,
+            "offsets.topic.num.partitions": 2,
+            "transaction.state.log.num.partitions": 2,
+        }
+        file = write_properties("server.properties", defaults | (settings or {}))
+        super().__init__("broker", [KLAMM, "serve", "--config", file], port)
+        self.start().ready()
+
+    def produce(self, topic, records):
+        """Each record is a dictionary of arguments for librdkafka's `produce`."""
+        producer = confluent_kafka.Producer({"bootstrap.servers": self.address})
+        for record in records:
+            producer.produce(topic, **record)
+        assert producer.flush(60) == 0
+
+    def reader(self, *topics):
+        return Reader(self.address, topics)
+
+
+class Reader:
+    """Reads the committed records of topics with one partition, which need not exist yet."""
+
+    def __init__(self, address, topics):
+        settings = {"bootstrap.servers": address, "group.id": str(uuid.uuid4()), "enable.auto.commit": False}
+        quick = {"topic.metadata.refresh.interval.ms": 300, "fetch.wait.max.ms": 100, "log_level": 0}
+        self.consumer = confluent_kafka.Consumer(settings | quick)
+        self.missing = set(topics)
+        self.records = []
+
+    def poll_once(self):
+        for topic in self.missing and self.missing & set(self.consumer.list_topics(timeout=30).topics):
+            self.consumer.incremental_assign([confluent_kafka.TopicPartition(topic, 0, confluent_kafka.OFFSET_BEGINNING)])
+            self.missing.remove(topic)
+        self.records += [record for record in self.consumer.consume(10_000, 0.1) if not record.error()]
+        return self.records
+
+    def poll(self):
+        """Reads until no record has arrived for a moment."""
+        while len(self.records) < len(self.poll_once()):
+            pass
+        return self.records
+
+    def read(self, count):
+        wait_until(lambda: f"{count} records arrive, not {len(self.records)}", lambda: len(self.poll_once()) >= count)
+        return self.records
+
+
+def parse(data):
+    return None if data is None else json.loads(data)
+
+
+class Worker(Process):
+    def call(self, method, path, body=None, headers=None):
+        """Returns the status and the parsed body."""
+        data = body if body is None or isinstance(body, bytes) else json.dumps(body).encode()
+        headers = {"Content-Type": "application/json"} | (headers or {})
+        try:
+            response = opener.open(urllib.request.Request(self.url + path, data, headers, method=method), timeout=100)
+        except urllib.error.HTTPError as error:
+            response = error
+        text = response.read().decode()
+        return response.status, json.loads(text) if text[:1] in ("{", "[") else text
+
+    def create(self, name, config):
+        status, body = self.call("PUT", f"/connectors/{name}/config", config)
+        assert status in (200, 201), body
+
+    def task(self, name):
+        """Returns the status of the first task, or an empty dictionary."""
+        status, body = self.call("GET", f"/connectors/{name}/status")
+        return body["tasks"][0] if status == 200 and body["tasks"] else {}
+
+    def wait_for(self, name, state):
+        wait_until(lambda: f"{name} is {state}: {self.task(name)}", lambda: self.task(name).get("state") == state)
+        return self.task(name)
+
+    def stop_connector(self, name):
+        assert self.call("PUT", f"/connectors/{name}/stop")[0] == 204
+        stopped = {"state": "STOPPED", "tasks": []}
+
+        def status():
+            body = self.call("GET", f"/connectors/{name}/status")[1]
+            return {"state": body["connector"]["state"], "tasks": body["tasks"]}
+
+        wait_until(f"{name} has stopped", lambda: status() == stopped)
+
+    def errors(self, config):
+        """Returns the validation errors of a configuration, by key."""
+        status, body = self.call("PUT", f"/connector-plugins/{config['connector.class']}/config/validate", config)
+        assert status == 200, body
+        return {it["value"]["name"]: " ".join(it["value"]["errors"]) for it in body["configs"] if it["value"]["errors"]}
+
+
+class KlammWorker(Worker):
+    def __init__(self, broker, name="worker", settings=None, files=()):
+        port = free_port()
+        self.url = f"http://127.0.0.1:{port}"
+        file = write_properties(f"{name}.properties", {"listeners": self.url} | (settings or {}))
+        super().__init__(name, [KLAMM, "connect", "-b", broker.address, file, *files], port)
+        self.start().ready()
+
+
+class JavaWorker(Worker):
+    def __init__(self, broker, jvm_options=("-Xmx400m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1")):
+        port = free_port()
+        self.url = f"http://127.0.0.1:{port}"
+        settings = {
+            "bootstrap.servers": broker.address,
+            "listeners": self.url,
+            "group.id": "java",
+            "key.converter": JSON,
+            "value.converter": JSON,
+            "plugin.discovery": "service_load",
+            "plugin.path": os.environ["JAVA_PLUGINS"],
+            "exactly.once.source.support": "enabled",
+            "offset.storage.partitions": 1,
+            "status.storage.partitions": 1,
+        }
+        for topic in "config", "offset", "status":
+            settings |= {f"{topic}.storage.topic": f"java-{topic}", f"{topic}.storage.replication.factor": 1}
+        file = write_properties("java.properties", settings)
+        java = ["java", *jvm_options, "-Duser.timezone=UTC", "-cp", os.environ["JAVA_LIBS"] + "/*"]
+        super().__init__("java", [*java, "org.apache.kafka.connect.cli.ConnectDistributed", file], port)
+        self.start()
+
+    def ready(self):
+        super().ready()
+        wait_until("the Java worker is healthy", lambda: self.call("GET", "/health")[0] == 200)
+        return self
+
+
+class Postgres:
+    """A server with `wal_level=logical`. It runs as the user postgres if the test runs as root."""
+
+    def __init__(self, settings=None):
+        self.port = free_port()
+        self.bin = max(glob.glob("/usr/lib/postgresql/*/bin"), default=None) or os.path.dirname(shutil.which("initdb"))
+        self.folder = pathlib.Path(tempfile.mkdtemp())
+        self.user = "postgres" if os.geteuid() == 0 else None
+        self.process = None
+        atexit.register(self.remove)
+        (self.folder / "password").write_text(PASSWORD)
+        if self.user:
+            shutil.chown(self.folder, self.user)
+        options = ["-U", "postgres", "-A", "scram-sha-256", "--pwfile=password", "-E", "UTF8", "--locale=C.UTF-8", "--no-sync"]
+        subprocess.run([f"{self.bin}/initdb", "-D", "data", *options], stdout=subprocess.DEVNULL, check=True, cwd=self.folder, user=self.user)
+        defaults = {"port": self.port, "listen_addresses": "127.0.0.1", "unix_socket_directories": "", "wal_level": "logical"}
+        self.settings = defaults | {"fsync": "off", "max_replication_slots": 40, "max_wal_senders": 40} | (settings or {})
+        self.start()
+
+    def start(self):
+        options = [f"--{key}={value}" for key, value in self.settings.items()]
+        with open("postgres.log", "a") as log:
+            self.process = subprocess.Popen([f"{self.bin}/postgres", "-D", "data", *options], stdout=log, stderr=log, cwd=self.folder, user=self.user)
+        wait_until("PostgreSQL accepts connections", lambda: self.psql("select 1").returncode == 0)
+
+    def crash(self):
+        """Ends the server without a checkpoint, so that it recovers from its log when it starts."""
+        self.process.send_signal(signal.SIGQUIT)
+        self.process.wait()
+
+    def remove(self):
+        if self.process:
+            self.crash()
+        shutil.rmtree(self.folder, ignore_errors=True)
+
+    def environment(self, database="postgres"):
+        variables = {"PGHOST": "127.0.0.1", "PGPORT": str(self.port), "PGUSER": "postgres", "PGPASSWORD": PASSWORD}
+        return os.environ | variables | {"PGDATABASE": database, "PGCLIENTENCODING": "UTF8", "PGTZ": "UTC"}
+
+    def psql(self, script, database="postgres"):
+        command = [f"{self.bin}/psql", "-XAtq", "-v", "ON_ERROR_STOP=1"]
+        return subprocess.run(command, input=script, capture_output=True, text=True, env=self.environment(database), check=False)
+
+    def sql(self, script, database="postgres"):
+        result = self.psql(script, database)
+        assert result.returncode == 0, result.stderr
+        return result.stdout.strip()
+
+    def source(self, prefix, more=None):
+        """Returns a configuration that Debezium and postgres-source both accept."""
+        return {
+            "connector.class": DEBEZIUM,
+            "database.hostname": "127.0.0.1",
+            "database.port": str(self.port),
+            "database.user": "postgres",
+            "database.password": PASSWORD,
+            "database.dbname": "postgres",
+            "plugin.name": "pgoutput",
+            "topic.prefix": prefix,
+            "slot.name": prefix,
+            "publication.name": prefix,
+            "publication.autocreate.mode": "filtered",
+        } | (more or {})
+
+    def sink(self, topics, more=None, database="copy"):
+        return {
+            "connector.class": "postgres-sink",
+            "connection.url": f"jdbc:postgresql://127.0.0.1:{self.port}/{database}",
+            "connection.user": "postgres",
+            "connection.password": PASSWORD,
+            "topics": topics,
+            "insert.mode": "upsert",
+            "pk.mode": "record_key",
+            "delete.enabled": "true",
+            "auto.create": "true",
+            "auto.evolve": "true",
+        } | (more or {})
