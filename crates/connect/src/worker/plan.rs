@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use super::settings::task_memory_bytes;
 use super::shared::Shared;
 use crate::connectors::Class;
 use crate::settings::{Config, Definition, Problem, Secrets, Settings};
@@ -38,10 +39,6 @@ pub fn task_count(config: &Config) -> u32 {
         Some(class) if !class.is_source => Settings::new(config).number("tasks.max", 1, 1..=TASKS_MAX) as u32,
         _ => 1,
     }
-}
-
-pub(super) fn memory_bytes(settings: &Settings<'_>) -> usize {
-    settings.number("klamm.task.memory.bytes", 64 << 20, 8 << 20..=4 << 30) as usize
 }
 
 impl Validation {
@@ -103,7 +100,7 @@ impl Validation {
             runtime: worker.connector_runtime.clone(),
             cluster: worker.cluster.clone(),
             providers: worker.settings.providers.clone(),
-            memory_bytes: memory_bytes(&settings),
+            memory_bytes: task_memory_bytes(&settings),
         };
         let pipeline = Pipeline::from_settings(&settings, &environment, class.is_source);
         let role = match (class.build)(&settings, environment) {

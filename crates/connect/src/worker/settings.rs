@@ -123,6 +123,10 @@ impl WorkerSettings {
     }
 }
 
+pub(super) fn task_memory_bytes(settings: &Settings<'_>) -> usize {
+    settings.number("klamm.task.memory.bytes", 64 << 20, 8 << 20..=4 << 30) as usize
+}
+
 fn listener(settings: &Settings<'_>) -> (String, u16) {
     let old_style = format!(
         "http://{}:{}",
@@ -171,7 +175,7 @@ fn topic(settings: &Settings<'_>, default_name: &str, partitions: i32) -> TopicS
 fn defaults(settings: &Settings<'_>, config: &Config, runtime: &Arc<dyn Runtime>) -> Config {
     Converter::from_settings(settings, true, false, runtime);
     Converter::from_settings(settings, false, false, runtime);
-    super::plan::memory_bytes(settings);
+    task_memory_bytes(settings);
     let is_default = |key: &str| {
         ["key.converter", "value.converter", "klamm.task."].iter().any(|prefix| key.starts_with(prefix))
     };
