@@ -71,6 +71,20 @@ def streams(run: Run) -> None:
     run.execute(sys.executable, SCRIPTS / "streams.py", run.klamm, application, class_path, *run.arguments)
 
 
+def connect(run: Run) -> None:
+    worker = run.klamm.with_name("klamm-connect")
+    if not worker.exists():
+        run.link(tools.build("klamm-connect", "klamm-connect"), worker.name)
+    os.environ |= {
+        "KLAMM": str(run.klamm),
+        "JAVA_LIBS": str(tools.kafka_libraries()),
+        "JAVA_PLUGINS": str(tools.debezium_plugins()),
+        "PYTHONPATH": str(tools.ROOT / "crates/e2e/tests/connect"),
+    }
+    # PostgreSQL may run as another user, who cannot enter the run's directory.
+    run.execute(sys.executable, "-B", SCRIPTS / "connect.py", *run.arguments, cwd=run.directory)
+
+
 def moves(run: Run) -> None:
     run.execute(sys.executable, SCRIPTS / "moves.py", run.klamm, tools.kafka_libraries(), *run.arguments)
 
@@ -103,6 +117,7 @@ def clients(run: Run) -> None:
 
 SUITES = {
     "streams": Suite("klamm-streams beside Kafka Streams", streams),
+    "connect": Suite("postgres-source beside Debezium", connect),
     "clients": Suite("klamm-client beside three other Rust clients", clients),
     "queues": Suite("share groups beside Kafka's", queues),
     "moves": Suite("partition moves and their throttles", moves),

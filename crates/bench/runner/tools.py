@@ -12,6 +12,7 @@ from functools import cache
 from pathlib import Path
 
 KAFKA_VERSION = "4.4.0"
+DEBEZIUM_VERSION = "3.7.1.Final"
 CLIENT_PACKAGE = "confluent-kafka==2.16.2"
 ROOT = Path(__file__).resolve().parents[3]
 TARGET = ROOT / os.environ.get("CARGO_TARGET_DIR", "target")
@@ -62,27 +63,38 @@ def build(package: str, binary: str) -> Path:
 @cache
 def kafka_libraries() -> Path:
     """Return the directory with Kafka's jars, which are downloaded on first use."""
+    return download(f"kafka-{KAFKA_VERSION}", ARTIFACTS) / "libs"
+
+
+def debezium_plugins() -> Path:
+    """Return a plugin path for Kafka Connect, in which `libs` is Debezium's connector."""
+    artifact = ("io.debezium", "debezium-connector-postgres", DEBEZIUM_VERSION)
+    return download(f"debezium-{DEBEZIUM_VERSION}", [artifact], "-DexcludeGroupIds=org.apache.kafka,org.slf4j")
+
+
+def download(name: str, artifacts: list[tuple[str, str, str]], *options: str) -> Path:
+    """Return a directory whose subdirectory `libs` has the artifacts and their dependencies."""
     require("java", "default-jdk-headless")
-    home = CACHE / f"kafka-{KAFKA_VERSION}"
+    home = CACHE / name
     if not (home / "complete").exists():
         require("mvn", "maven")
-        progress(f"downloading Kafka {KAFKA_VERSION} to {home}")
+        progress(f"downloading {name} to {home}")
         shutil.rmtree(home, ignore_errors=True)
         home.mkdir(parents=True)
         dependencies = "".join(
-            f"<dependency><groupId>{group}</groupId><artifactId>{name}</artifactId>"
+            f"<dependency><groupId>{group}</groupId><artifactId>{artifact}</artifactId>"
             f"<version>{version}</version></dependency>"
-            for group, name, version in ARTIFACTS
+            for group, artifact, version in artifacts
         )
         (home / "pom.xml").write_text(
             "<project><modelVersion>4.0.0</modelVersion><groupId>bench</groupId>"
             "<artifactId>kafka</artifactId><version>1</version>"
             f"<dependencies>{dependencies}</dependencies></project>"
         )
-        goal = ["dependency:copy-dependencies", "-DoutputDirectory=libs", "-DincludeScope=runtime"]
+        goal = ["dependency:copy-dependencies", "-DoutputDirectory=libs", "-DincludeScope=runtime", *options]
         subprocess.run(["mvn", "-q", "-B", *goal], cwd=home, stdout=sys.stderr, check=True)
         (home / "complete").touch()
-    return home / "libs"
+    return home
 
 
 def java(*options: str) -> list[str]:

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow, bail};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use clap::Parser;
 use klamm_admin::connect::ConfigFile;
 use klamm_client::runtime::Runtime;
@@ -43,7 +43,7 @@ const EXAMPLES: &str = "\
 Examples:
   klamm connect                       serve the REST API on 127.0.0.1:8083
   klamm connect shop.properties       also run the connector in that file
-  klamm connect worker.properties     use the settings of a Java worker
+  klamm connect worker.properties     read the worker's settings from that file
 
 Manage the connectors with `klamm connector`.";
 
@@ -76,9 +76,13 @@ async fn run(args: Args) -> Result<()> {
         bail!("the REST API would be {reason}");
     }
     settings.set_address(port.port().address);
-    let worker = start(&settings, &runtime).await?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
+    let worker = tokio::select! {
+        worker = start(&settings, &runtime) => worker?,
+        _ = terminate.recv() => return Ok(()),
+        _ = interrupt.recv() => return Ok(()),
+    };
     let serving = async {
         let api = Api::new(&worker, loggers);
         for ConfigFile { name, config } in connectors {
@@ -128,6 +132,13 @@ impl Args {
             let bytes = std::fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
             let file = ConfigFile::parse(path, &bytes).map_err(|error| anyhow!(error))?;
             if !file.config.contains_key("connector.class") {
+                let has_connector_keys =
+                    ["topics", "topic.prefix", "tasks.max"].iter().any(|key| file.config.contains_key(*key));
+                ensure!(
+                    !has_connector_keys,
+                    "{} seems to define a connector, but has no connector.class",
+                    path.display()
+                );
                 properties.extend(file.config);
             } else if connectors.iter().any(|other| other.name == file.name) {
                 bail!("two files define the connector {}", file.name);

@@ -98,8 +98,14 @@ impl HttpClient {
     pub fn new(url: &str, ssl: &Properties) -> Result<Self, Error> {
         let url = url.parse::<Uri>().ok().filter(|url| matches!(url.scheme_str(), Some("http" | "https")));
         let url = url.ok_or_else(|| {
-            Error::Invalid("expected a URL that begins with https:// or http://".to_owned())
+            Error::Invalid("expected a URL that begins with https:// or http:// and has no spaces".to_owned())
         })?;
+        let host_and_port = url.authority().and_then(|authority| authority.as_str().rsplit('@').next());
+        if url.port().is_none()
+            && host_and_port.is_some_and(|text| text.trim_end_matches(':') != url.host().unwrap_or_default())
+        {
+            return Err(Error::Invalid("the URL's port must be a number up to 65535".to_owned()));
+        }
         let is_tls = url.scheme_str() == Some("https");
         let now = WallMs(std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as i64);
         let address = Address::new(
@@ -212,6 +218,10 @@ impl HttpClient {
         };
         for (name, value) in headers {
             request = request.header(*name, *value);
+        }
+        // hyper omits the length of an empty body, and many servers then reject the request.
+        if body.is_empty() && matches!(method, "POST" | "PUT") {
+            request = request.header("content-length", 0);
         }
         let request = request.body(Full::new(body));
         let response = async { self.exchange(runtime, request?).await };
@@ -334,6 +344,12 @@ mod tests {
         tokio::time::sleep(std::time::Duration::from_millis(IDLE_MS_MAX + 1)).await;
         assert!(lock(&client.idle).is_empty());
         assert_eq!(connection_number(&client, &runtime, "GET").await.unwrap(), "4");
+    }
+
+    #[test]
+    fn an_invalid_port_is_not_replaced_with_the_default() {
+        let is_valid = |url| HttpClient::new(url, &Properties::new()).is_ok();
+        assert_eq!(["http://u:p@h/", "http://[::1]/", "http://h:99999/"].map(is_valid), [true, true, false]);
     }
 
     #[test]

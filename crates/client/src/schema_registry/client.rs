@@ -157,7 +157,7 @@ impl SchemaRegistry {
     pub fn with_runtime(
         url: &str,
         properties: &Properties,
-        runtime: &Arc<dyn crate::runtime::Runtime>,
+        runtime: &Arc<dyn crate::driver::runtime::Runtime>,
     ) -> Result<Self, RegistryError> {
         Servers::from_urls(url, properties, Some(runtime))
             .map(Self::from_servers)

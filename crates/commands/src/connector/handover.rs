@@ -57,7 +57,8 @@ impl Move {
             .with_context(|| format!("{} has no connector {name}", from.api.address()))?;
         let existing = to.find(name).await?;
         if existing.is_some() {
-            check_is_stopped_elsewhere(name, &from, &to).await?;
+            let state = to.api.status(name).await?.connector.state;
+            ensure!(state == "STOPPED", "{name} is already {state} on {}", to.api.address());
         }
         let config = self.new_config(&original, existing.as_ref()).map_err(usage_error)?;
         let mut problems = to.validate(&config).await?;
@@ -137,13 +138,6 @@ impl Move {
         }
         Ok(config)
     }
-}
-
-async fn check_is_stopped_elsewhere(name: &str, from: &Worker, to: &Worker) -> Result<()> {
-    let [old, new] = [from.api.status(name).await?.connector, to.api.status(name).await?.connector];
-    ensure!(old.worker != new.worker, "both URLs lead to the same Connect cluster");
-    ensure!(new.state == "STOPPED", "{name} is already {} on {}", new.state, to.api.address());
-    Ok(())
 }
 
 /// Neither side can continue the other's snapshot.

@@ -128,8 +128,7 @@ pub(crate) async fn run(command: ConnectorCommand, session: &mut Session) -> Res
         ConnectorAction::Restart { name, only_failed } => {
             let path = connector_path(&name, &format!("/restart?includeTasks=true&onlyFailed={only_failed}"));
             worker.api.call("POST", &path, None).await?;
-            session.report.done_one("restarted", name);
-            Ok(())
+            show_status(&worker.status_after_restart(&name).await?, session)
         }
         ConnectorAction::Reset { name, consent } => reset(&worker, &name, consent, session).await,
         ConnectorAction::Delete { name, consent } => delete(&worker, &name, consent, session).await,
@@ -183,8 +182,7 @@ async fn create(worker: &Worker, file: &ConfigFile, may_update: bool, session: &
     }
     if previous.is_some() {
         worker.api.call("PUT", &connector_path(name, "/config"), Some(&json!(config))).await?;
-        session.report.done_one("updated", name);
-        return Ok(());
+        return show_status(&worker.status_after_restart(name).await?, session);
     }
     worker.api.call("POST", "/connectors", Some(&json!({ "name": name, "config": config }))).await?;
     show_status(&worker.wait_for(name, "RUNNING").await?, session)

@@ -21,6 +21,9 @@ const DEFAULT_URL: &str = "http://127.0.0.1:8083";
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(100);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// A status does not say which run of a task it describes. After this time, it is that of the new run.
+const RESTART_TIME: Duration = Duration::from_secs(2);
+
 /// A setting, and what is wrong with it.
 pub(super) type Problem = (String, String);
 
@@ -68,6 +71,11 @@ impl Worker {
             );
         }
         Ok(problems)
+    }
+
+    pub(super) async fn status_after_restart(&self, name: &str) -> Result<ConnectorStatus> {
+        tokio::time::sleep(RESTART_TIME).await;
+        Ok(self.api.status(name).await?)
     }
 
     /// Requests the state `RUNNING`, `PAUSED` or `STOPPED`, and waits for it.

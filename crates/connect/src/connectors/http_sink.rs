@@ -3,9 +3,9 @@
 use aws_lc_rs::hmac;
 use axum::http::{HeaderName, HeaderValue};
 use bytes::Bytes;
-use klamm_client::Properties;
 use klamm_client::runtime::BoxFuture;
 use klamm_client::wire::HttpResponse;
+use klamm_client::{Bootstrap, Properties};
 use klamm_http::HttpClient;
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
@@ -31,6 +31,7 @@ pub struct HttpSink {
     signing_key: Option<hmac::Key>,
     batch_records_max: usize,
     timeout_ms: u64,
+    retried_statuses: Vec<u16>,
     on_null: &'static str,
 }
 
@@ -42,6 +43,9 @@ impl HttpSink {
             ssl.fold(Properties::new(), |ssl, (key, value)| ssl.set_verbatim(&format!("ssl.{key}"), value));
         let client = (!url.is_empty())
             .then(|| HttpClient::new(&url, &ssl).map_err(|error| settings.problem("http.url", error)).ok());
+        if let Err(error) = Bootstrap::from(&ssl).check() {
+            settings.problem("http.ssl", error);
+        }
         let mut headers = Vec::new();
         for (name, value) in settings.all_within("http.header.") {
             let is_reserved =
@@ -63,6 +67,7 @@ impl HttpSink {
                 .map(|secret| hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes())),
             batch_records_max: settings.number("batch.max.size", 1, 1..=100_000) as usize,
             timeout_ms: settings.number("http.timeout.ms", 30_000, 1..=240_000) as u64,
+            retried_statuses: retried_statuses(settings),
             on_null: settings.choice("behavior.on.null.values", &["ignore", "send", "fail"]),
         }
     }
@@ -147,13 +152,12 @@ impl HttpSink {
             .await
             .and_then(Result::ok)
             .unwrap_or_default();
-        let message = format!(
-            "the webhook responded with {status}: {:.QUOTED_CHARACTERS_MAX$}",
-            String::from_utf8_lossy(&body).trim()
-        );
+        // Truncating first could cut a secret in two, and leave its start.
+        let body = self.environment.secrets.redact(String::from_utf8_lossy(&body).trim());
+        let message = format!("the webhook responded with {status}: {body:.QUOTED_CHARACTERS_MAX$}");
         match status {
             200..300 => Ok(()),
-            408 | 429 | 500.. => {
+            _ if status >= 500 || self.retried_statuses.contains(&status) => {
                 Err(TaskError::Transient { message, retry_after_ms: retry_after_ms.unwrap_or(0) })
             }
             400..500 if ![401, 403, 404, 405, 407].contains(&status) => Err(TaskError::BadRecord(message)),
@@ -181,6 +185,17 @@ impl Sink for HttpSink {
     ) -> BoxFuture<'a, TaskResult<()>> {
         Box::pin(self.post(records))
     }
+}
+
+fn retried_statuses(settings: &Settings<'_>) -> Vec<u16> {
+    const KEY: &str = "http.retry.statuses";
+    let text = settings.text(KEY, "408,425,429");
+    let statuses =
+        text.split(',').map(|item| item.trim().parse().ok().filter(|status| (300..500).contains(status)));
+    statuses.collect::<Option<_>>().unwrap_or_else(|| {
+        settings.problem(KEY, "must be a list of statuses from 300 to 499");
+        Vec::new()
+    })
 }
 
 /// Returns the content type and the body. Text and bytes are sent as they are.

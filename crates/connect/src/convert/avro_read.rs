@@ -165,11 +165,12 @@ impl Parser {
                 children,
             );
         }
+        let simple_name = |child: &AvroType| child.label.rsplit('.').next().unwrap_or_default().to_owned();
         let field = |child: &AvroType| {
-            Field::new(
-                child.label.rsplit('.').next().unwrap_or_default(),
-                Schema::clone(&child.schema).optional(true),
-            )
+            let is_ambiguous =
+                children.iter().filter(|other| simple_name(other) == simple_name(child)).count() > 1;
+            let name = if is_ambiguous { child.label.replace('.', "_") } else { simple_name(child) };
+            Field::new(name, Schema::clone(&child.schema).optional(true))
         };
         let schema = Schema::new(Kind::Struct(children.iter().map(field).collect()))
             .named(UNION)

@@ -73,6 +73,7 @@ impl JsonReader {
                  schemas.enable to false"
                     .to_owned(),
             ),
+            None if is_lenient => Ok(Datum::schemaless(detected(&json, text))),
             None => Ok(Datum::schemaless(schemaless(&json))),
         }
     }
@@ -189,25 +190,46 @@ pub(super) fn parameters(json: Option<&Json>) -> Vec<(String, String)> {
         .collect()
 }
 
+/// Converts data that has not been declared as JSON, and so may be text that happens to look like a number.
+fn detected(json: &Json, text: &str) -> Value {
+    match json {
+        Json::Number(_) if !text.parse::<i64>().is_ok_and(|number| number.to_string() == text) => {
+            Value::string(text)
+        }
+        _ => convert(json, 0),
+    }
+}
+
 /// Converts JSON that has no schema. A number that neither an `i64` nor an `f64` holds exactly becomes a decimal.
 pub(super) fn schemaless(json: &Json) -> Value {
     /// An `f64` preserves every number with this many digits.
     const EXACT_DIGITS_MAX: usize = 15;
+    convert(json, EXACT_DIGITS_MAX)
+}
+
+/// A fraction with more than `float_digits_max` characters becomes a decimal, which keeps all its digits.
+fn convert(json: &Json, float_digits_max: usize) -> Value {
     match json {
         Json::Null => Value::Null,
         Json::Bool(value) => Value::Boolean(*value),
         Json::Number(text) => text.parse().map(Value::Int).unwrap_or_else(|_| {
-            let is_long = text.len() > EXACT_DIGITS_MAX && !text.contains(['e', 'E']);
-            match is_long.then(|| Decimal::parse(text)).flatten() {
+            let float: f64 = text.parse().unwrap_or(f64::NAN);
+            let is_long = text.len() > float_digits_max && !text.contains(['e', 'E']);
+            match (is_long || !float.is_finite()).then(|| Decimal::parse(text)).flatten() {
                 Some(decimal) => Value::Decimal(Box::new(decimal)),
-                None => Value::Float64(text.parse().unwrap_or(f64::NAN)),
+                None => Value::Float64(float),
             }
         }),
         Json::String(text) => Value::string(text.as_str()),
-        Json::Array(items) => Value::Array(items.iter().map(schemaless).collect()),
-        Json::Object(object) => {
-            Value::Map(object.iter().map(|(key, value)| (Value::string(key), schemaless(value))).collect())
+        Json::Array(items) => {
+            Value::Array(items.iter().map(|item| convert(item, float_digits_max)).collect())
         }
+        Json::Object(object) => Value::Map(
+            object
+                .iter()
+                .map(|(key, value)| (Value::string(key), convert(value, float_digits_max)))
+                .collect(),
+        ),
     }
 }
 
@@ -223,6 +245,16 @@ fn decimal(schema: &Schema, json: &Json) -> Option<Decimal> {
 mod tests {
     use super::super::json_write::{JsonOptions, JsonWriter, plain_json};
     use super::*;
+
+    #[test]
+    fn undeclared_data_keeps_its_digits() {
+        for (text, expected) in
+            [("123e456", r#""123e456""#), ("1.10", r#""1.10""#), ("17", "17"), ("[10.50]", "[10.50]")]
+        {
+            let datum = JsonReader::default().read(text.as_bytes()).unwrap();
+            assert_eq!(plain_json(None, &datum.value).unwrap(), expected);
+        }
+    }
 
     #[test]
     fn an_envelope_is_written_back_unchanged() {

@@ -12,6 +12,8 @@ use super::wire::{Row, server_error};
 
 const READ_BYTES: usize = 64 << 10;
 const HEADER_BYTES: usize = 5;
+/// The start of a message that is too large, which is enough to identify its table.
+const KEPT_BYTES: usize = 64;
 const TEXT_OID: u32 = 25;
 
 pub struct Connection {
@@ -20,6 +22,8 @@ pub struct Connection {
     input: BytesMut,
     output: BytesMut,
     message_bytes_max: usize,
+    /// The rest of a message that is too large, which is discarded as it arrives.
+    skipped_bytes: usize,
 }
 
 /// A value for a placeholder such as `$1`. It is sent apart from the SQL.
@@ -31,7 +35,13 @@ pub enum Parameter<'a> {
 
 impl Connection {
     pub(super) fn new(stream: Box<dyn Stream>, message_bytes_max: usize) -> Self {
-        Self { stream: stream.into(), input: BytesMut::new(), output: BytesMut::new(), message_bytes_max }
+        Self {
+            stream: stream.into(),
+            input: BytesMut::new(),
+            output: BytesMut::new(),
+            message_bytes_max,
+            skipped_bytes: 0,
+        }
     }
 
     /// Runs statements or replication commands that have no parameters, and returns their rows.
@@ -128,18 +138,22 @@ impl Connection {
 
     /// Returns whether a whole message has been received but not read yet.
     pub fn has_message(&self) -> bool {
-        self.next_message_bytes().is_some_and(|size| size <= self.input.len())
+        self.skipped_bytes == 0 && self.next_message_bytes().is_some_and(|size| size <= self.input.len())
     }
 
     /// Returns the type and the body of the next message.
     pub(super) async fn receive(&mut self) -> PgResult<(u8, Bytes)> {
         loop {
+            let skipped = self.skipped_bytes.min(self.input.len());
+            self.input.advance(skipped);
+            self.skipped_bytes -= skipped;
             match self.next_message_bytes() {
                 Some(..HEADER_BYTES) => return Err(PgError::malformed("message")),
-                Some(size) if size > self.message_bytes_max => {
-                    return Err(PgError::Unusable(format!(
-                        "a row has {size} bytes, which needs a larger klamm.task.memory.bytes"
-                    )));
+                Some(size_bytes) if size_bytes > self.message_bytes_max => {
+                    if let Some(start) = self.input.get(HEADER_BYTES..KEPT_BYTES) {
+                        self.skipped_bytes = size_bytes;
+                        return Err(PgError::TooLarge { size_bytes, start: Bytes::copy_from_slice(start) });
+                    }
                 }
                 Some(size) if size <= self.input.len() => {
                     let mut message = self.input.split_to(size).freeze();

@@ -55,11 +55,19 @@ impl Endpoint {
                 .password("connection.password")
                 .map(|password| ("database.password".to_owned(), password)),
         );
+        // The JDBC driver verifies the server for `ssl=true`, unless there is also an `sslmode`.
+        if config.remove("database.ssl").is_some_and(|value| value != "false") {
+            config.entry("database.sslmode".to_owned()).or_insert_with(|| "verify-full".to_owned());
+        }
         let parts = Settings::new(&config);
+        parts.choice("database.channel_binding", &["prefer", "disable"]);
         let mut endpoint = Self::from_database_settings(&parts, providers);
         endpoint.search_path = parts.optional("database.currentSchema").map(str::to_owned);
         parts.within("database.").ignore(&[
             "ApplicationName",
+            "application_name",
+            "connectTimeout",
+            "connect_timeout",
             "reWriteBatchedInserts",
             "stringtype",
             "tcpKeepAlive",

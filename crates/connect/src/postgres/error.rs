@@ -11,6 +11,9 @@ pub enum PgError {
     /// `code` is the SQLSTATE.
     #[error("PostgreSQL: {message} ({code})")]
     Server { code: String, message: String },
+    /// A message was too large, and has been skipped. `start` is the start of its body.
+    #[error("PostgreSQL: a row has {size_bytes} bytes, which needs a larger klamm.task.memory.bytes")]
+    TooLarge { size_bytes: usize, start: bytes::Bytes },
     /// The server cannot be used with these settings, or it has sent something invalid.
     #[error("PostgreSQL: {0}")]
     Unusable(String),
@@ -19,6 +22,15 @@ pub enum PgError {
 impl PgError {
     pub fn malformed(what: &str) -> Self {
         Self::Unusable(format!("received a malformed {what}"))
+    }
+
+    /// Adds the name of the table to an error about a large row.
+    pub fn in_table(self, table: &str) -> TaskError {
+        if matches!(self, Self::TooLarge { .. }) {
+            TaskError::Fatal(format!("{table}: {self}"))
+        } else {
+            self.into()
+        }
     }
 
     pub fn code(&self) -> &str {

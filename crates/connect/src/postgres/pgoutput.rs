@@ -100,6 +100,13 @@ pub fn decode(body: Bytes) -> PgResult<Message> {
     }
 }
 
+/// Returns the table of a changed row, from only the start of its message.
+pub fn changed_relation(start: &Bytes) -> Option<u32> {
+    const WAL_HEADER_BYTES: usize = 25;
+    let (kind, rest) = start.get(WAL_HEADER_BYTES..)?.split_first()?;
+    b"IUD".contains(kind).then_some(u32::from_be_bytes(*rest.first_chunk()?))
+}
+
 /// Encodes a status update, which lets the server discard the log before `confirmed`.
 pub fn status_update(confirmed: Lsn, now_ms: i64, wants_reply: bool) -> Vec<u8> {
     let mut body = vec![b'r'];

@@ -41,8 +41,10 @@ const METRICS: [Metric; 6] = [
     },
 ];
 
-pub fn render(roster: &Roster) -> String {
-    let mut text = String::new();
+pub fn render(roster: &Roster, is_healthy: bool) -> String {
+    let name = "klamm_connect_worker_healthy";
+    let help = "1 if the worker can reach its cluster and is in its group.";
+    let mut text = format!("# HELP {name} {help}\n# TYPE {name} gauge\n{name} {}\n", u8::from(is_healthy));
     for Metric { name, help, read } in METRICS {
         let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
         let _ = writeln!(

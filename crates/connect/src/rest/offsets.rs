@@ -142,7 +142,12 @@ async fn alter_sink(
         .filter_map(|(partition, offset)| Some((partition.clone(), (*offset)?.into())))
         .collect();
     if !altered.is_empty() {
-        admin.alter_group_offsets(group, altered).await?.all()?;
+        match admin.alter_group_offsets(group, altered).await.and_then(|results| results.all()) {
+            Err(error) if error.code() == Some(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION) => {
+                return Err(ApiError::bad_request(error));
+            }
+            outcome => _ = outcome?,
+        }
     }
     let deleted: Partitions = changes
         .iter()

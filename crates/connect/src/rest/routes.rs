@@ -32,7 +32,9 @@ pub async fn route(worker: &Shared, loggers: &Loggers, request: &Request) -> Api
                 json!({ "version": CONNECT_VERSION, "commit": concat!("klamm-", env!("CARGO_PKG_VERSION")), "kafka_cluster_id": cluster_id }),
             )
         }
-        ("GET", ["metrics"]) => Reply::ok(metrics::render(&worker.roster.borrow()).into()),
+        ("GET", ["metrics"]) => {
+            Reply::ok(metrics::render(&worker.roster.borrow(), worker.faults.borrow().is_empty()).into())
+        }
         ("GET", ["connectors"]) => connectors::list(worker, request).await,
         ("POST", ["connectors"]) => connectors::create(worker, request).await,
         ("GET", ["connectors", name]) => {

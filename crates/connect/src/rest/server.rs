@@ -85,7 +85,7 @@ impl Api {
     }
 
     async fn serve(&self, port: &Port, authenticator: &Authenticator, head: Parts, body: Body) -> ApiResult {
-        if head.method == "GET" && head.uri.path() == "/health" {
+        if matches!(head.method.as_str(), "GET" | "HEAD") && head.uri.path() == "/health" {
             return Ok(self.health());
         }
         let admission = admit(port, authenticator, &head)?;

@@ -187,6 +187,14 @@ impl<'a> Settings<'a> {
         self.findings.borrow_mut().ignored.extend(self.config.keys().filter(is_listed).cloned());
     }
 
+    /// Rejects a setting that has been replaced by another.
+    pub fn reject_replaced(&self, key: &str, replacement: &str) {
+        self.ignore(&[key]);
+        if self.config.contains_key(&self.full_key(key)) {
+            self.problem(key, format!("is obsolete; use {replacement}"));
+        }
+    }
+
     /// Returns the keys that nothing has read.
     pub fn unread_keys(&self) -> Vec<&'a str> {
         let findings = self.findings.borrow();

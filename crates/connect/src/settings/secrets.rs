@@ -1,11 +1,15 @@
 //! Decides which settings are secret, and removes their values from responses and messages.
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use klamm_admin::connect::HIDDEN;
 
 use super::reader::{Config, Problem};
 
 /// Shorter values are not removed from messages, because that would garble every word.
 const REDACTED_BYTES_MIN: usize = 4;
+
+/// A segment of a URL's path with this length is taken for a token, as in the webhooks of chat services.
+const TOKEN_BYTES_MIN: usize = 20;
 
 /// Values that must not appear in a message.
 #[derive(Clone, Default)]
@@ -24,8 +28,14 @@ impl Secrets {
     pub fn add_from(&mut self, config: &Config) {
         let is_visible =
             |secret: &str| config.iter().any(|(key, value)| value == secret && !is_secret(key, value));
-        for (_, value) in config.iter().filter(|(key, value)| is_secret(key, value) && !is_visible(value)) {
+        for (key, value) in config.iter().filter(|(key, value)| is_secret(key, value) && !is_visible(value)) {
             self.add(value);
+            // A server may repeat only a part of a header or a URL in its response.
+            if key.ends_with("url") {
+                secret_url_parts(value).iter().for_each(|part| self.add(part));
+            } else if key.starts_with("http.header.") {
+                self.add(value.split_whitespace().last().unwrap_or_default());
+            }
         }
     }
 
@@ -59,16 +69,46 @@ pub fn restore_secrets(config: &mut Config, stored: Option<&Config>) -> Result<(
 
 fn is_secret(key: &str, value: &str) -> bool {
     let endings = ["password", "secret", "token", "user.info", "jaas.config", "keystore.key", "key.pem"];
-    let is_url_with_secret = key.ends_with("url") && value.contains(['@', '?']);
+    let is_url_with_secret =
+        key.ends_with("url") && (value.contains(['@', '?']) || !secret_url_parts(value).is_empty());
     !value.is_empty()
         && (endings.iter().any(|it| key.ends_with(it))
             || key.starts_with("http.header.")
             || is_url_with_secret)
 }
 
+/// Returns a URL's credentials, and the parts of its path and query that may be tokens.
+fn secret_url_parts(url: &str) -> Vec<String> {
+    let rest = url.trim().split_once("://").map_or(url, |(_, rest)| rest);
+    let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
+    let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
+    let mut parts: Vec<String> =
+        path.split('/').filter(|it| it.len() >= TOKEN_BYTES_MIN).map(str::to_owned).collect();
+    let parameters = query.split('&').filter_map(|parameter| parameter.split_once('='));
+    let is_visible = |name: &str| ["user", "currentSchema", "sslmode", "sslrootcert", "ssl"].contains(&name);
+    parts.extend(parameters.filter(|(name, _)| !is_visible(name)).map(|(_, value)| value.to_owned()));
+    if let Some((credentials, _)) = authority.rsplit_once('@') {
+        parts.push(BASE64_STANDARD.encode(credentials));
+        parts.extend(
+            credentials.split_once(':').filter(|(user, password)| user != password).map(|it| it.1.to_owned()),
+        );
+    }
+    parts
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_parts_of_headers_and_urls_are_redacted() {
+        let url = "https://me:pass1@host/hooks/0123456789abcdefghij?token=pass2";
+        let pairs = [("http.url", url), ("http.header.Authorization", "Bearer pass3")];
+        let mut secrets = Secrets::default();
+        secrets.add_from(&Config::from(pairs.map(|(key, value)| (key.to_owned(), value.to_owned()))));
+        let message = "pass1 bWU6cGFzczE= /hooks/0123456789abcdefghij pass2 pass3";
+        assert_eq!(secrets.redact(message), "[hidden] [hidden] /hooks/[hidden] [hidden] [hidden]");
+    }
 
     #[test]
     fn a_hidden_configuration_can_be_written_back() {

@@ -20,6 +20,8 @@ use crate::settings::Config;
 /// A cluster assigns producer ids from 0 upwards, and never reaches this value.
 const FIRST_PRODUCER_ID: i64 = 1 << 62;
 const RETRY_MS: u64 = 20;
+/// A header with a random value, by which a worker recognizes its own records.
+const WRITE_ID_HEADER: &str = "klamm-write";
 const LAYOUT_KEY: &str = "klamm-layout";
 
 pub struct ConfigStore {
@@ -113,12 +115,13 @@ impl ConfigStore {
         let CompactedLog { cluster, partition, .. } = &self.log;
         let mut batch =
             BatchBuilder::new().producer(ProducerId(FIRST_PRODUCER_ID | view.end), ProducerEpoch(0), 0);
+        let write_id = cluster.runtime.random().to_be_bytes();
         for (key, value) in records {
             batch.push(
                 cluster.runtime.wall().0,
                 Some(key.as_bytes()),
                 value.as_deref().map(str::as_bytes),
-                &[],
+                &[(WRITE_ID_HEADER.as_bytes(), Some(&write_id[..]))],
             );
         }
         let batch = batch.build();
@@ -135,10 +138,10 @@ impl ConfigStore {
             }
             if current.view.end > view.end {
                 let (written, _) = cluster.admin.read_batches(partition, view.end).await?;
-                let expected = records
+                return Ok(written
                     .iter()
-                    .map(|(key, value)| (Some(key.as_bytes()), value.as_deref().map(str::as_bytes)));
-                return Ok(written.iter().take(records.len()).map(|it| (it.key(), it.value())).eq(expected));
+                    .next()
+                    .is_some_and(|first| first.header(WRITE_ID_HEADER) == Some(&write_id[..])));
             }
             cluster.sleep(RETRY_MS).await;
         }
@@ -175,6 +178,11 @@ impl Configs {
         let offset_partitions =
             partitions.and_then(|count| i32::try_from(count).ok()).filter(|count| *count > 0);
         Self { connectors, offset_partitions, view }
+    }
+
+    /// Returns whether the topic has records, but has never been used by this program.
+    pub fn is_foreign(&self) -> bool {
+        self.offset_partitions.is_none() && !self.view.entries.is_empty()
     }
 
     pub fn restart(&self, connector: &str, task: u32) -> Restart {

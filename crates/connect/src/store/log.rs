@@ -77,6 +77,12 @@ impl CompactedLog {
         }
         let now = cluster.runtime.mono();
         let is_reusable = is_same_topic && view.end <= end.offset && now.since_ms(*read_at) < VIEW_AGE_MS_MAX;
+        if !is_same_topic && !view.topic_id.is_empty() {
+            tracing::error!(
+                "{} has been deleted, so the configurations, offsets or statuses in it are lost",
+                self.topic.name
+            );
+        }
         if !is_reusable {
             self.topic.check_policy(cluster).await?;
             let start = cluster.admin.offsets([partition.clone()], Position::Beginning).await?.one()?;

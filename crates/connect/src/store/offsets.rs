@@ -57,8 +57,12 @@ impl OffsetStore {
 
     /// Returns the partition whose owner runs a task.
     pub fn slot_of(&self, connector: &str, task: u32) -> i32 {
-        let count = self.logs.len() as i32;
-        ((i64::from(partition_of(connector.as_bytes(), count)) + i64::from(task)) % i64::from(count)) as i32
+        /// A worker often owns adjacent partitions, so a connector's tasks are placed this far apart. It is prime.
+        const STRIDE: i64 = 7;
+        let count = self.logs.len() as i64;
+        let stride = if count % STRIDE == 0 { 1 } else { STRIDE };
+        ((i64::from(partition_of(connector.as_bytes(), count as i32)) + stride * i64::from(task)) % count)
+            as i32
     }
 
     /// Connects the only producer that may write a source's records and offsets. Earlier producers are fenced.

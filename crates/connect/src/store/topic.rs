@@ -7,6 +7,7 @@ use klamm_client::runtime::Runtime;
 use klamm_client::{Admin, Bootstrap, ErrorCode, NewTopic};
 
 use crate::error::{TaskError, TaskResult};
+use crate::settings::Config;
 
 const REPLICATION_FACTOR_MAX: usize = 3;
 /// The active segment is never compacted. A small one keeps the topics quick to read.
@@ -65,6 +66,12 @@ impl Cluster {
         }
     }
 
+    pub async fn configs(&self, topic: &str) -> TaskResult<Config> {
+        let configs =
+            self.admin.describe_configs([ConfigResource::new(ConfigKind::Topic, topic)]).await?.one()?;
+        Ok(configs.into_iter().filter_map(|(key, entry)| Some((key, entry.value?))).collect())
+    }
+
     /// Creates a topic, unless another client has just done so.
     pub async fn create(&self, topic: NewTopic) -> TaskResult<()> {
         match self.admin.create_topics([topic]).await?.one() {
@@ -100,9 +107,7 @@ impl TopicSpec {
 
     pub(super) async fn check_policy(&self, cluster: &Cluster) -> TaskResult<()> {
         let name = &self.name;
-        let configs =
-            cluster.admin.describe_configs([ConfigResource::new(ConfigKind::Topic, name)]).await?.one()?;
-        match configs.get("cleanup.policy").and_then(|entry| entry.value.as_deref()).unwrap_or_default() {
+        match cluster.configs(name).await?.get("cleanup.policy").map_or("", String::as_str) {
             "compact" => Ok(()),
             policy => Err(TaskError::Fatal(format!(
                 "{name} has cleanup.policy={policy}, which would lose data. To fix it, run: klamm config set topic {name} \

@@ -11,7 +11,7 @@ use tokio::sync::{mpsc, watch};
 use super::progress::Progress;
 use crate::data::Record;
 use crate::error::TaskResult;
-use crate::settings::{Problem, Providers};
+use crate::settings::{Problem, Providers, Secrets};
 use crate::store::Cluster;
 
 /// The offset of the next record to read in each partition.
@@ -30,6 +30,7 @@ pub struct Environment {
     pub runtime: Arc<dyn Runtime>,
     pub cluster: Cluster,
     pub providers: Providers,
+    pub secrets: Secrets,
     pub memory_bytes: usize,
 }
 

@@ -6,7 +6,8 @@ use super::progress::Attempt;
 use crate::error::{TaskError, TaskResult};
 use crate::settings::{Settings, check_topic_name};
 
-/// The producer accepts any record that could be consumed. The topic's `max.message.bytes` is the real limit.
+/// The producer accepts any record that could be consumed. The topic's `max.message.bytes` is the real limit, so
+/// records are compressed, as they may have been in their own topic.
 const REQUEST_BYTES_MAX: u32 = 16 << 20;
 
 pub struct DeadLetters {
@@ -81,7 +82,12 @@ impl DeadLetters {
                 .await?;
         }
         Ok(Producer::connect(
-            cluster.bootstrap.clone().set("max.request.size", REQUEST_BYTES_MAX).and(overrides),
+            cluster
+                .bootstrap
+                .clone()
+                .set("max.request.size", REQUEST_BYTES_MAX)
+                .set("compression.type", "zstd")
+                .and(overrides),
         )
         .await?)
     }

@@ -40,6 +40,15 @@ const CONSUMER_OVERRIDES: [&str; 14] = [
     "session.timeout.ms",
 ];
 
+/// Client properties that may be given with the value that they always have.
+const FIXED_PROPERTIES: [(&str, &str); 5] = [
+    ("acks", "all"),
+    ("acks", "-1"),
+    ("enable.idempotence", "true"),
+    ("enable.auto.commit", "false"),
+    ("isolation.level", "read_committed"),
+];
+
 pub struct Pipeline {
     pub(super) key_converter: Converter,
     pub(super) value_converter: Converter,
@@ -52,10 +61,24 @@ pub struct Pipeline {
 }
 
 impl Pipeline {
-    /// Returns whether a connector may set a property of its `producer` or `consumer`.
-    pub fn can_override(client: &str, key: &str) -> bool {
-        client == "producer" && PRODUCER_OVERRIDES.contains(&key)
-            || client == "consumer" && CONSUMER_OVERRIDES.contains(&key)
+    /// Checks a property that a connector or the worker sets for a `producer` or a `consumer`. Connectors run as the
+    /// worker, so they cannot override addresses, credentials or guarantees.
+    pub fn check_override(client: &str, key: &str, value: &str) -> Result<(), String> {
+        if FIXED_PROPERTIES.contains(&(key, value.trim())) {
+            return Ok(());
+        }
+        let allowed: &[&str] = match client {
+            "producer" => &PRODUCER_OVERRIDES,
+            "consumer" => &CONSUMER_OVERRIDES,
+            _ => return Err("is not supported; all clients use the worker's connection settings".to_owned()),
+        };
+        if !allowed.contains(&key) {
+            return Err(format!("cannot be overridden; these can: {}", allowed.join(", ")));
+        }
+        Bootstrap::from(&Properties::new().set_verbatim(key, value.trim()))
+            .check()
+            .map(drop)
+            .map_err(|error| error.to_string())
     }
 
     pub fn from_settings(settings: &Settings<'_>, environment: &Environment, is_source: bool) -> Self {
@@ -65,6 +88,7 @@ impl Pipeline {
             "errors.log.include.messages",
             "config.action.reload",
             "tasks.max.enforce",
+            "topic.creation.enable",
         ]);
         let header_converter = settings.text("header.converter", "SimpleHeaderConverter");
         if !header_converter.ends_with("SimpleHeaderConverter") {
@@ -76,30 +100,19 @@ impl Pipeline {
             transforms: Chain::from_settings(settings),
             tolerates_errors: settings.choice("errors.tolerance", &["none", "all"]) == "all",
             logs_errors: settings.flag("errors.log.enable", false),
-            producer_overrides: overrides(&settings.within("producer.override."), &PRODUCER_OVERRIDES),
-            consumer_overrides: if is_source {
-                Properties::new()
-            } else {
-                overrides(&settings.within("consumer.override."), &CONSUMER_OVERRIDES)
-            },
+            producer_overrides: overrides(settings, "producer"),
+            consumer_overrides: if is_source { Properties::new() } else { overrides(settings, "consumer") },
             memory_bytes: environment.memory_bytes,
         }
     }
 }
 
-/// Connectors run as the worker, so they cannot override addresses, credentials or guarantees.
-fn overrides(settings: &Settings<'_>, allowed: &[&str]) -> Properties {
+fn overrides(settings: &Settings<'_>, client: &str) -> Properties {
+    let own = settings.within(&format!("{client}.override."));
     let mut properties = Properties::new();
-    for (key, value) in settings.all_within("") {
-        if !allowed.contains(&key) {
-            settings.problem(key, format!("cannot be overridden; these can: {}", allowed.join(", ")));
-            continue;
-        }
-        let property = Properties::new().set_verbatim(key, value.trim());
-        if let Err(error) = Bootstrap::from(&property).check() {
-            settings.problem(key, error);
-        }
-        properties = properties.and(&property);
+    for (key, value) in own.all_within("") {
+        Pipeline::check_override(client, key, value).unwrap_or_else(|error| own.problem(key, error));
+        properties = properties.set_verbatim(key, value.trim());
     }
     properties
 }

@@ -118,6 +118,14 @@ impl Progress {
 }
 
 impl Attempt<'_> {
+    /// Shows the error that the task is about to retry, and logs it if it is new.
+    pub fn report_retry(&self, error: &str) {
+        let message = self.secrets.redact(error);
+        if self.progress.set_trace(Some(&message)) {
+            tracing::warn!("task {}-{} will try again: {message}", self.name, self.task);
+        }
+    }
+
     /// Clears the last error, because the task is working again.
     pub(super) fn mark_healthy(&self) {
         if self.progress.set_trace(None) {

@@ -6,8 +6,9 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
-use klamm_client::{ConsumedRecord, Consumer, ErrorCode, Event, Position, Records};
+use klamm_client::{ConsumedRecord, Consumer, ErrorCode, Event, Offsets, Partitions, Position, Records};
 use klamm_schema::{KEY_SCHEMA_ID_HEADER, VALUE_SCHEMA_ID_HEADER};
+use regex::Regex;
 
 use super::connector::{PartitionOffsets, Sink};
 use super::dead_letters::{DeadLetters, Rejection};
@@ -53,7 +54,8 @@ struct Pending<'r> {
 }
 
 impl SinkSettings {
-    pub fn from_settings(settings: &Settings<'_>, name: &str) -> Self {
+    /// `config_topic` is the worker's, which holds secrets and must not be read.
+    pub fn from_settings(settings: &Settings<'_>, name: &str, config_topic: &str) -> Self {
         let topics = settings.list("topics");
         topics
             .iter()
@@ -63,11 +65,23 @@ impl SinkSettings {
         if topics.is_empty() == pattern.is_none() {
             settings.problem("topics", "set either topics or topics.regex");
         }
-        let compiled = pattern.and_then(|text| settings.pattern("topics.regex", text));
+        // This is the consumer's engine, which has no look-around.
+        let compiled =
+            pattern.map(|text| Regex::new(text).and_then(|_| Regex::new(&format!("^(?:{text})$"))));
+        let compiled =
+            compiled.transpose().map_err(|error| settings.problem("topics.regex", error)).ok().flatten();
+        let reads = |topic: &str| {
+            topics.iter().any(|it| it == topic) || compiled.as_ref().is_some_and(|it| it.is_match(topic))
+        };
+        if reads(config_topic) {
+            let key = if pattern.is_some() { "topics.regex" } else { "topics" };
+            settings.problem(
+                key,
+                format!("must not include {config_topic}, which holds the connectors' secrets"),
+            );
+        }
         let dead_letters = DeadLetters::from_settings(settings);
-        if let Some(DeadLetters { topic, .. }) = &dead_letters
-            && (topics.contains(topic) || compiled.is_some_and(|pattern| pattern.matches(topic)))
-        {
+        if dead_letters.as_ref().is_some_and(|it| reads(&it.topic)) {
             settings.problem(
                 "errors.deadletterqueue.topic.name",
                 "must not be one of the topics that the connector reads",
@@ -107,7 +121,13 @@ pub async fn run_sink(
         None => consumer.subscribe(&settings.topics)?,
     }
     let mut reader = Reader { attempt, sink, settings, pipeline, confirmed: PartitionOffsets::new() };
-    let result = reader.run(&mut consumer).await;
+    let mut result = reader.run(&mut consumer).await;
+    if let Err(TaskError::Transient { message, retry_after_ms: delay_ms @ 1.. }) = &mut result {
+        // The task keeps its partitions while it waits, because another task would send their records at once.
+        attempt.report_retry(message);
+        reader.commit(&consumer).await;
+        attempt.stop.unless_requested(attempt.cluster.sleep(std::mem::take(delay_ms))).await;
+    }
     let runtime = &attempt.cluster.runtime;
     let closing = async {
         reader.commit(&consumer).await;
@@ -142,6 +162,7 @@ impl Reader<'_> {
                         consumer.seek(&partition, Position::Offset(offset))?;
                         self.confirmed.insert(partition, offset);
                     }
+                    self.pin_positions(consumer, &partitions).await?;
                     healthy_at = Some(runtime.mono().plus_ms(HEALTHY_AFTER_IDLE_MS));
                 }
                 Ok(Some(Event::Revoking(_))) => self.commit(consumer).await,
@@ -156,6 +177,19 @@ impl Reader<'_> {
                 Err(error) => return Err(error.into()),
             }
         }
+    }
+
+    /// Commits where newly assigned partitions start, if that depends on when they are first read. Otherwise a retry
+    /// with `auto.offset.reset=latest` would skip the records that have arrived in between.
+    async fn pin_positions(&mut self, consumer: &mut Consumer, partitions: &Partitions) -> TaskResult<()> {
+        if self.pipeline.consumer_overrides.get("auto.offset.reset").is_none_or(|reset| reset == "earliest") {
+            return Ok(());
+        }
+        let mut positions = Offsets::new();
+        for partition in partitions {
+            positions.insert(partition.clone(), consumer.position(partition).await?.into());
+        }
+        Ok(consumer.commit_offsets(positions).await?)
     }
 
     /// A failed commit only means that records may be delivered again, so the task continues.
@@ -289,14 +323,26 @@ impl Reader<'_> {
     async fn reject(&mut self, original: ConsumedRecord<'_>, rejection: Rejection) -> TaskResult<()> {
         let error =
             format!("{}, offset {}: {}", original.topic_partition(), original.offset(), rejection.message);
+        if let Some(dead_letters) = &mut self.settings.dead_letters {
+            match dead_letters
+                .send(self.attempt, &self.pipeline.producer_overrides, original, &rejection)
+                .await
+            {
+                Err(TaskError::Fatal(cause)) => {
+                    let topic = &dead_letters.topic;
+                    return Err(TaskError::Fatal(format!(
+                        "{error}. The record cannot be written to {topic} either: {cause}. Check that topic's ACLs and \
+                         max.message.bytes"
+                    )));
+                }
+                outcome => outcome?,
+            }
+        }
         if !self.pipeline.tolerates_errors {
             return Err(TaskError::Fatal(format!(
                 "{error}. Fix the cause and restart the connector, or set errors.tolerance=all and \
                  errors.deadletterqueue.topic.name to put such records aside"
             )));
-        }
-        if let Some(dead_letters) = &mut self.settings.dead_letters {
-            dead_letters.send(self.attempt, &self.pipeline.producer_overrides, original, &rejection).await?;
         }
         self.attempt.count_skipped(&error, self.pipeline.logs_errors);
         Ok(())

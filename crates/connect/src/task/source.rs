@@ -3,7 +3,7 @@
 //! **Invariants:** records and the offset that follows them are committed in one transaction. The offset is read only
 //! after earlier producers have been fenced.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -43,10 +43,16 @@ struct Writer<'a> {
     partition: Json,
     batches: mpsc::Receiver<Batch>,
     committed: watch::Sender<Option<Json>>,
-    known_topics: BTreeSet<Arc<str>>,
+    known_topics: BTreeMap<Arc<str>, TopicLimits>,
     record_bytes_max: usize,
     /// A transaction that has been open for this long is committed even without a boundary.
     open_ms_max: u64,
+}
+
+/// What a topic accepts. A broker's rejection would fail a whole transaction without naming the record.
+struct TopicLimits {
+    record_bytes_max: usize,
+    is_compacted: bool,
 }
 
 impl SourceSettings {
@@ -106,7 +112,7 @@ pub async fn run_source(
         partition,
         batches,
         committed,
-        known_topics: BTreeSet::new(),
+        known_topics: BTreeMap::new(),
     };
     let mut writing = pin!(writer.run(&mut producer));
     // When the source fails, its output is dropped. The writer then commits what is complete, and aborts the rest.
@@ -184,7 +190,7 @@ impl Writer<'_> {
         }
         self.attempt.offsets.write(transaction, self.attempt.name, &self.partition, &batch.offset).await?;
         self.known_topics
-            .iter()
+            .keys()
             .filter(|_| count > 0)
             .for_each(|topic| self.attempt.progress.note_topic(topic));
         Ok(Some((batch.offset, count)))
@@ -210,7 +216,7 @@ impl Writer<'_> {
         if !self.pipeline.transforms.apply(record).map_err(TaskError::BadRecord)? {
             return Ok(false);
         }
-        if !self.known_topics.contains(&record.topic) {
+        if !self.known_topics.contains_key(&record.topic) {
             Box::pin(self.prepare_topic(&record.topic)).await?;
         }
         let key = self.pipeline.key_converter.encode(&record.topic, &record.key).await?;
@@ -220,7 +226,12 @@ impl Writer<'_> {
         let header_parts = headers.iter().flat_map(|(name, value)| [Some(*name), *value]);
         let parts = [key.as_deref(), value.as_deref()].into_iter().chain(header_parts).flatten();
         let size_bytes = RECORD_OVERHEAD_BYTES + parts.map(<[u8]>::len).sum::<usize>();
-        if size_bytes > self.record_bytes_max {
+        let limits = &self.known_topics[&record.topic];
+        if key.is_none() && limits.is_compacted {
+            let message = "the topic is compacted, but the record has no key, as for a truncation or a table without a key";
+            return Err(TaskError::BadRecord(message.to_owned()));
+        }
+        if size_bytes > limits.record_bytes_max {
             return Err(TaskError::BadRecord(format!(
                 "it has {size_bytes} bytes; raise producer.override.max.request.size and the topic's max.message.bytes"
             )));
@@ -243,7 +254,17 @@ impl Writer<'_> {
                 .fold(topic, |topic, (key, value)| topic.config(key, value));
             self.attempt.cluster.create(topic).await?;
         }
-        self.known_topics.insert(name.clone());
+        // Without the right to read the topic's settings, only the broker checks them.
+        let configs = self.attempt.cluster.configs(name).await.unwrap_or_default();
+        let is_compressed =
+            self.pipeline.producer_overrides.get("compression.type").is_some_and(|codec| codec != "none");
+        let topic_bytes_max =
+            configs.get("max.message.bytes").and_then(|text| text.parse().ok()).filter(|_| !is_compressed);
+        let limits = TopicLimits {
+            record_bytes_max: self.record_bytes_max.min(topic_bytes_max.unwrap_or(usize::MAX)),
+            is_compacted: configs.get("cleanup.policy").is_some_and(|policy| policy.contains("compact")),
+        };
+        self.known_topics.insert(name.clone(), limits);
         Ok(())
     }
 }

@@ -1,8 +1,10 @@
 //! The patterns of Java's `SimpleDateFormat`, translated to `strftime`. All times are in UTC.
 
-use jiff::Timestamp;
+use jiff::civil::{Date, Time};
 use jiff::fmt::strtime::BrokenDownTime;
-use jiff::tz::{Offset, TimeZone};
+use jiff::tz::Offset;
+
+use crate::data::DateTime;
 
 #[derive(Default)]
 pub struct DateFormat {
@@ -30,11 +32,16 @@ impl DateFormat {
         Ok(format)
     }
 
+    /// The calculation avoids jiff's timestamps, which end before 9999-12-31, the customary date for "no end".
     pub fn format(&self, millis: i64) -> Result<String, String> {
-        let time = Timestamp::from_millisecond(millis).map_err(|_| "the time is out of range")?;
-        BrokenDownTime::from(&time.to_zoned_datetime(TimeZone::UTC))
-            .to_string(&self.for_writing)
-            .map_err(|error| error.to_string())
+        let time = DateTime::from_millis(millis);
+        let (year, month, day) = time.date();
+        let date = i16::try_from(year).ok().and_then(|year| Date::new(year, month, day).ok());
+        let time_of_day = Time::MIN.wrapping_add(std::time::Duration::from_micros(time.micros_of_day as u64));
+        let mut parts =
+            BrokenDownTime::from(date.ok_or("the time is out of range")?.to_datetime(time_of_day));
+        parts.set_offset(Some(Offset::UTC));
+        parts.to_string(&self.for_writing).map_err(|error| error.to_string())
     }
 
     /// Returns milliseconds since 1970. As in Java, missing fields are those of 1970-01-01 and trailing text is ignored.
@@ -44,14 +51,15 @@ impl DateFormat {
         let (parts, _) =
             BrokenDownTime::parse_prefix(&self.for_reading, with_offset.as_deref().unwrap_or(text)).ok()?;
         let date = parts.to_date().or_else(|_| {
-            jiff::civil::Date::new(
-                parts.year().unwrap_or(1970),
-                parts.month().unwrap_or(1),
-                parts.day().unwrap_or(1),
-            )
+            Date::new(parts.year().unwrap_or(1970), parts.month().unwrap_or(1), parts.day().unwrap_or(1))
         });
-        let time = date.ok()?.to_datetime(parts.to_time().ok()?);
-        Some(parts.offset().unwrap_or(Offset::UTC).to_timestamp(time).ok()?.as_millisecond())
+        let date = date.ok()?;
+        let time = parts.to_time().ok()?;
+        let days = DateTime::days_of(date.year().into(), date.month(), date.day())?;
+        let minutes = (days * 24 + i64::from(time.hour())) * 60 + i64::from(time.minute());
+        let seconds = minutes * 60 + i64::from(time.second())
+            - i64::from(parts.offset().unwrap_or(Offset::UTC).seconds());
+        Some(seconds * 1_000 + i64::from(time.millisecond()))
     }
 
     fn push_field(&mut self, letter: char, count: usize) -> Result<(), String> {
@@ -110,6 +118,7 @@ mod tests {
     fn patterns_are_read_and_written_as_in_java() {
         for (pattern, text, millis) in [
             ("yyyy-MM-dd'T'HH:mm:ss.SSSXXX", "2024-02-29T13:14:15.016Z", 1_709_212_455_016),
+            ("yyyy-MM-dd", "9999-12-31", 253_402_214_400_000),
             ("yyyyMMdd", "20240229", 1_709_164_800_000),
             ("d MMM yy, h:mm a '100%'", "29 Feb 24, 1:14 PM 100%", 1_709_212_440_000),
             ("HH:mm Z", "01:00 +0000", 3_600_000),

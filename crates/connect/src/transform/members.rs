@@ -1,6 +1,7 @@
 //! A common view of structs and maps as lists of named members, so that each transform is written once for data
 //! with and without a schema.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::data::{Datum, Field, Record, Schema, SchemaCache, SchemaRef, Value, java_text};
@@ -113,12 +114,12 @@ impl Editor {
         make_schema: impl FnOnce(&Schema, Vec<Field>) -> Schema,
     ) -> Result<Datum, String> {
         let Some(input_schema) = input_schema else {
-            let mut entries: Vec<(Value, Value)> = Vec::new();
-            for member in members {
-                let key = Value::string(member.name);
-                entries.retain(|(earlier, _)| *earlier != key);
-                entries.push((key, member.datum.value));
-            }
+            // The last member with a name replaces the earlier ones.
+            let mut names = BTreeSet::new();
+            let kept = members.into_iter().rev().filter(|member| names.insert(member.name.clone()));
+            let mut entries: Vec<_> =
+                kept.map(|member| (Value::string(member.name), member.datum.value)).collect();
+            entries.reverse();
             return Ok(Datum::schemaless(Value::Map(entries)));
         };
         let schema = self.schemas.get_or_try(input_schema, || {

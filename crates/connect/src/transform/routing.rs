@@ -60,6 +60,10 @@ pub fn regex_router(settings: &Settings<'_>) -> Option<Transform> {
     let template = template(&replacement, pattern.0.captures_len())
         .map_err(|error| settings.problem("replacement", error))
         .ok()?;
+    let mut named = replacement.split("${").skip(1).map(|rest| rest.split('}').next().unwrap_or_default());
+    if let Some(name) = named.find(|name| pattern.0.capture_names().all(|known| known != Some(name))) {
+        settings.problem("replacement", format!("regex has no group named {name}"));
+    }
     let mut last: Option<(Arc<str>, Arc<str>)> = None;
     Some(Box::new(move |record| {
         if last.as_ref().is_none_or(|(topic, _)| *topic != record.topic) {

@@ -24,6 +24,9 @@ struct Reference {
 
 pub fn extract_new_record_state(settings: &Settings<'_>) -> Transform {
     let modes = ["tombstone", "drop", "rewrite", "rewrite-with-tombstone", "delete-to-tombstone"];
+    for key in ["drop.tombstones", "delete.handling.mode"] {
+        settings.reject_replaced(key, "delete.tombstone.handling.mode");
+    }
     let deletes = settings.choice("delete.tombstone.handling.mode", &modes);
     let fields = references(settings, "add.fields");
     let adds_fields = !fields.is_empty() || deletes.starts_with("rewrite");

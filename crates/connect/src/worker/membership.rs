@@ -3,7 +3,7 @@
 use klamm_client::{Consumer, Event, Partitions};
 
 use super::shared::Shared;
-use crate::error::TaskResult;
+use crate::error::{TaskError, TaskResult};
 use crate::task::Stop;
 
 pub const PART: &str = "join the group of workers";
@@ -63,7 +63,10 @@ async fn participate(worker: &Shared, consumer: &mut Option<Consumer>) -> TaskRe
                 wait_for_tasks(worker).await;
             }
             Event::Lost(partitions) => {
-                tracing::warn!("this worker has lost its place in the group, and is stopping its tasks");
+                worker.report(
+                    PART,
+                    Err(TaskError::transient("its session has expired, so its tasks are being stopped")),
+                );
                 release(&partitions);
             }
             _ => {}

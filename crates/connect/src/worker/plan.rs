@@ -49,7 +49,7 @@ impl Validation {
         let resolved = worker.settings.providers.resolve(config, &mut secrets);
         let class = Class::of(config).ok_or_else(|| Class::unknown(config));
         let mut validation = match class.and_then(|class| Ok((class, resolved?))) {
-            Ok((class, resolved)) => Self::read(worker, name, class, resolved),
+            Ok((class, resolved)) => Self::read(worker, name, class, resolved, &secrets),
             Err(problem) => Self { problems: vec![problem], ..Self::default() },
         };
         validation.secrets = secrets;
@@ -76,7 +76,7 @@ impl Validation {
         validation.finish()
     }
 
-    fn read(worker: &Shared, name: &str, class: &Class, mut config: Config) -> Self {
+    fn read(worker: &Shared, name: &str, class: &Class, mut config: Config, secrets: &Secrets) -> Self {
         let own_keys: Vec<String> = config.keys().cloned().collect();
         for (key, value) in &worker.settings.defaults {
             // A connector that names a converter does not inherit the settings of the worker's converter.
@@ -100,12 +100,15 @@ impl Validation {
             runtime: worker.connector_runtime.clone(),
             cluster: worker.cluster.clone(),
             providers: worker.settings.providers.clone(),
+            secrets: secrets.clone(),
             memory_bytes: task_memory_bytes(&settings),
         };
         let pipeline = Pipeline::from_settings(&settings, &environment, class.is_source);
         let role = match (class.build)(&settings, environment) {
             Connector::Source(source) => Role::Source(source, SourceSettings::from_settings(&settings)),
-            Connector::Sink(sink) => Role::Sink(sink, SinkSettings::from_settings(&settings, name)),
+            Connector::Sink(sink) => {
+                Role::Sink(sink, SinkSettings::from_settings(&settings, name, worker.configs.topic()))
+            }
         };
         for key in settings.unread_keys().into_iter().filter(|key| own_keys.iter().any(|own| own == key)) {
             settings.reject_unknown(key);

@@ -77,20 +77,16 @@ async fn retry(
             TargetState::Paused => Ok(()),
             TargetState::Stopped => stop.unless_requested(fence(&attempt, connector)).await.unwrap_or(Ok(())),
         };
-        let (message, retry_after_ms) = match outcome {
+        let message = match outcome {
             Ok(()) => return Ok(()),
-            Err(TaskError::Transient { message, retry_after_ms }) => {
-                (secrets.redact(&message), retry_after_ms)
-            }
+            Err(TaskError::Transient { message, .. }) => message,
             Err(error) => return Err(secrets.redact(&error.to_string())),
         };
         let has_recovered = progress.trace().is_none();
         delay_ms = if has_recovered { RETRY_MS_MIN } else { (delay_ms * 2).min(RETRY_MS_MAX) };
         progress.retries.fetch_add(1, Relaxed);
-        if progress.set_trace(Some(&message)) {
-            tracing::warn!("task {name}-{task} will try again: {message}");
-        }
-        if stop.unless_requested(worker.cluster.sleep(delay_ms.max(retry_after_ms))).await.is_none() {
+        attempt.report_retry(&message);
+        if stop.unless_requested(worker.cluster.sleep(delay_ms)).await.is_none() {
             return Ok(());
         }
     }

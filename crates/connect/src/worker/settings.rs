@@ -9,11 +9,21 @@ use klamm_http::PortSettings;
 use crate::convert::Converter;
 use crate::settings::{Config, Problem, Providers, Secrets, Settings, check_topic_name};
 use crate::store::TopicSpec;
+use crate::task::Pipeline;
 
 /// The defaults differ from the customary names, so that a first try does not run a Java cluster's connectors again.
 const DEFAULT_GROUP: &str = "klamm-connect";
 const DEFAULT_LISTENER: &str = "http://127.0.0.1:8083";
-const JAVA_ONLY: [&str; 13] = [
+const JAVA_ONLY: [&str; 22] = [
+    "connector.client.config.override.policy",
+    "internal.key.converter",
+    "internal.key.converter.",
+    "internal.value.converter",
+    "internal.value.converter.",
+    "topic.creation.enable",
+    "topic.tracking.",
+    "metric.reporters",
+    "metrics.",
     "plugin.",
     "offset.flush.",
     "offset.storage.file.filename",
@@ -70,7 +80,7 @@ impl WorkerSettings {
         let worker = Self {
             id: format!(
                 "{}:{}",
-                settings.text("rest.advertised.host.name", &listener.0),
+                settings.text("rest.advertised.host.name", &own_name(&listener.0)),
                 settings.number("rest.advertised.port", listener.1.into(), 0..=65_535)
             ),
             port: port_settings(&settings),
@@ -139,7 +149,10 @@ fn listener(settings: &Settings<'_>) -> (String, u16) {
     if scheme == "https" && settings.optional("klamm.http.ssl.keystore.location").is_none() {
         settings.problem("listeners", "an https listener needs klamm.http.ssl.keystore.location");
     }
-    let parts = address.trim_end_matches('/').rsplit_once(':').filter(|_| !url.contains(','));
+    let parts = address
+        .trim_end_matches('/')
+        .rsplit_once(':')
+        .filter(|_| !url.contains(',') && matches!(scheme, "http" | "https"));
     let Some((host, port)) =
         parts.and_then(|(host, port)| Some((host.trim_matches(['[', ']']), port.parse().ok()?)))
     else {
@@ -147,6 +160,16 @@ fn listener(settings: &Settings<'_>) -> (String, u16) {
         return Default::default();
     };
     (if host.is_empty() { "0.0.0.0" } else { host }.to_owned(), port)
+}
+
+/// Returns the machine's name for a wildcard address, which would be the same for all workers.
+fn own_name(host: &str) -> String {
+    match host.parse::<std::net::IpAddr>() {
+        Ok(address) if address.is_unspecified() => {
+            rustix::system::uname().nodename().to_string_lossy().into_owned()
+        }
+        _ => host.to_owned(),
+    }
 }
 
 fn port_settings(settings: &Settings<'_>) -> PortSettings {
@@ -176,8 +199,19 @@ fn defaults(settings: &Settings<'_>, config: &Config, runtime: &Arc<dyn Runtime>
     Converter::from_settings(settings, true, false, runtime);
     Converter::from_settings(settings, false, false, runtime);
     task_memory_bytes(settings);
+    settings.optional("header.converter");
+    for key in ["access.control.allow.origin", "access.control.allow.methods"] {
+        if settings.optional(key).is_some() {
+            settings.problem(
+                key,
+                "is not supported, because the API rejects requests from pages on other sites; remove it",
+            );
+        }
+    }
     let is_default = |key: &str| {
-        ["key.converter", "value.converter", "klamm.task."].iter().any(|prefix| key.starts_with(prefix))
+        ["key.converter", "value.converter", "header.converter", "klamm.task."]
+            .iter()
+            .any(|prefix| key.starts_with(prefix))
     };
     let mut defaults: Config = config
         .iter()
@@ -190,12 +224,12 @@ fn defaults(settings: &Settings<'_>, config: &Config, runtime: &Arc<dyn Runtime>
             if config.get(key).is_some_and(|shared| shared == value) {
                 continue;
             }
-            if !crate::task::Pipeline::can_override(client, key) || key == "group.id" {
-                settings.problem(
-                    &format!("{client}.{key}"),
-                    "is not supported; all clients use the worker's connection settings",
-                );
-            }
+            let checked = match key {
+                "group.id" => Err("must be set for each connector".to_owned()),
+                "listeners" => Err("is not supported; the worker has one port".to_owned()),
+                _ => Pipeline::check_override(client, key, value),
+            };
+            checked.unwrap_or_else(|error| settings.problem(&format!("{client}.{key}"), error));
             defaults.insert(format!("{client}.override.{key}"), value.to_owned());
         }
     }

@@ -42,6 +42,7 @@ impl Worker {
             .set("heartbeat.interval.ms", settings.heartbeat_interval_ms);
         let cluster = Cluster::connect(bootstrap, connector_runtime.clone()).await?;
         let configs = ConfigStore::new(&cluster, &settings.config_topic);
+        check_java_is_absent(&cluster, &settings.group, &configs).await?;
         let offsets = OffsetStore::open(&cluster, &settings.offset_topic, &settings.group, &configs).await?;
         let statuses = StatusStore::new(&cluster, &settings.status_topic);
         statuses.read().await?;
@@ -73,6 +74,21 @@ impl Worker {
     pub async fn stop(self) {
         self.stop.send_replace(true);
         let _ = self.stopped.await;
+    }
+}
+
+/// Refuses to share a group or a config topic with running Java workers, which would then fail or run connectors twice.
+async fn check_java_is_absent(cluster: &Cluster, group: &str, configs: &ConfigStore) -> TaskResult<()> {
+    let is_foreign = configs.read().await?.is_foreign();
+    let groups = cluster.admin.list_groups().await?.successes().into_values().flatten();
+    let mut java_groups = groups.filter(|it| it.protocol_type == "connect" && it.state != "Empty");
+    match java_groups.find(|it| is_foreign || it.group_id == group) {
+        Some(java) => Err(TaskError::Fatal(format!(
+            "Java's Kafka Connect is running as the group {}. Give this worker its own group.id and its own config, offset \
+             and status topics, and take connectors over with `klamm connector move`",
+            java.group_id
+        ))),
+        None => Ok(()),
     }
 }
 

@@ -5,7 +5,18 @@ import re
 import threading
 import time
 
-from harness import DEBEZIUM, JSON, PASSWORD, Broker, JavaWorker, KlammWorker, Postgres, klamm, parse, wait_until
+from harness import (
+    DEBEZIUM,
+    JSON,
+    PASSWORD,
+    Broker,
+    JavaWorker,
+    KlammWorker,
+    Postgres,
+    klamm,
+    parse,
+    wait_until,
+)
 
 HERE = pathlib.Path(__file__).parent
 CONVERTERS = {"key.converter": JSON, "value.converter": JSON}
@@ -40,13 +51,22 @@ def without_run_details(item, prefix):
         varying = ["ts_ms", "ts_us", "ts_ns"]
     elif "lsn" in item:
         # The first item of the sequence is the last commit that the connector has seen, in any table.
-        varying = ["version", "sequence"] + ([] if item["snapshot"] == "false" else ["ts_ms", "ts_us", "ts_ns", "lsn", "txId"])
-    return {key: type(value).__name__ if key in varying else without_run_details(value, prefix) for key, value in item.items()}
+        varying = ["version", "sequence"] + (
+            [] if item["snapshot"] == "false" else ["ts_ms", "ts_us", "ts_ns", "lsn", "txId"]
+        )
+    return {
+        key: type(value).__name__ if key in varying else without_run_details(value, prefix)
+        for key, value in item.items()
+    }
 
 
 def differences(path, expected, actual):
     if isinstance(expected, dict) and isinstance(actual, dict):
-        return [it for key in expected | actual for it in differences(f"{path}.{key}", expected.get(key, "absent"), actual.get(key, "absent"))]
+        return [
+            it
+            for key in expected | actual
+            for it in differences(f"{path}.{key}", expected.get(key, "absent"), actual.get(key, "absent"))
+        ]
     if isinstance(expected, list) and isinstance(actual, list) and len(expected) == len(actual):
         return [it for index, pair in enumerate(zip(expected, actual)) for it in differences(f"{path}[{index}]", *pair)]
     return [] if expected == actual else [f"{path}: Java has {expected!r:.300}, Klamm has {actual!r:.300}"]
@@ -57,8 +77,16 @@ def records_of(prefix, table):
     reader.read(1)
     records = []
     for record in reader.poll():
-        headers = [[name, value.decode()] for name, value in record.headers() or [] if not name.startswith("__debezium.context.")]
-        records.append(without_run_details({"key": parse(record.key()), "value": parse(record.value()), "headers": headers}, prefix))
+        headers = [
+            [name, value.decode()]
+            for name, value in record.headers() or []
+            if not name.startswith("__debezium.context.")
+        ]
+        records.append(
+            without_run_details(
+                {"key": parse(record.key()), "value": parse(record.value()), "headers": headers}, prefix
+            )
+        )
     return records
 
 
@@ -67,17 +95,39 @@ def records_are_equal():
     modes = {
         "plain": {},
         "text": one_table
-        | {"decimal.handling.mode": "string", "time.precision.mode": "connect", "binary.handling.mode": "hex", "interval.handling.mode": "string"},
+        | {
+            "decimal.handling.mode": "string",
+            "time.precision.mode": "connect",
+            "binary.handling.mode": "hex",
+            "interval.handling.mode": "string",
+        },
         "double": one_table
-        | {"decimal.handling.mode": "double", "time.precision.mode": "adaptive_time_microseconds", "hstore.handling.mode": "map"},
-        "shaped": {"table.include.list": "public.defaults,public.finished", "predicates": "main", "predicates.main.pattern": ".*defaults"}
+        | {
+            "decimal.handling.mode": "double",
+            "time.precision.mode": "adaptive_time_microseconds",
+            "hstore.handling.mode": "map",
+        },
+        "shaped": {
+            "table.include.list": "public.defaults,public.finished",
+            "predicates": "main",
+            "predicates.main.pattern": ".*defaults",
+        }
         | {"predicates.main.type": TRANSFORM + "predicates.TopicNameMatches"}
         | transforms(
-            unwrap=("io.debezium.transforms.ExtractNewRecordState", {"add.fields": "op,table", "delete.tombstone.handling.mode": "rewrite"}),
+            unwrap=(
+                "io.debezium.transforms.ExtractNewRecordState",
+                {"add.fields": "op,table", "delete.tombstone.handling.mode": "rewrite"},
+            ),
             cast=("Cast$Value", {"spec": "n:string,ratio:int32", "predicate": "main"}),
             mask=("MaskField$Value", {"fields": "words", "replacement": "***", "predicate": "main"}),
-            day=("TimestampConverter$Value", {"field": "big", "target.type": "string", "format": "yyyy-MM-dd HH:mm:ss.SSS", "predicate": "main"}),
-            header=("HeaderFrom$Value", {"fields": "plain", "headers": "plain", "operation": "move", "predicate": "main"}),
+            day=(
+                "TimestampConverter$Value",
+                {"field": "big", "target.type": "string", "format": "yyyy-MM-dd HH:mm:ss.SSS", "predicate": "main"},
+            ),
+            header=(
+                "HeaderFrom$Value",
+                {"fields": "plain", "headers": "plain", "operation": "move", "predicate": "main"},
+            ),
             rename=("ReplaceField$Value", {"exclude": "doc", "renames": "short:brief"}),
             insert=("InsertField$Value", {"static.field": "origin", "static.value": "shop"}),
             key=("ValueToKey", {"fields": "id,__table"}),
@@ -133,7 +183,9 @@ def rest_script(worker):
         for request in requests.split(", "):
             call(*request.split())
 
-    call_all("GET /, GET /health, GET /connectors, GET /nowhere, DELETE /connectors, GET /connectors/a, GET /connectors/a/status")
+    call_all(
+        "GET /, GET /health, GET /connectors, GET /nowhere, DELETE /connectors, GET /connectors/a, GET /connectors/a/status"
+    )
     call_all("DELETE /connectors/a, PUT /connectors/a/pause, GET /connectors/a/offsets, GET /connectors/a/topics")
     call("POST", "/connectors", {"name": "a", "config": {}})
     call("POST", "/connectors", {"config": config})
@@ -146,17 +198,27 @@ def rest_script(worker):
     call("PATCH", "/connectors/a/config", {"tasks.max": "1"})
     call("PATCH", "/connectors/a/offsets", {"offsets": []})
     call("PATCH", "/connectors/a/offsets", offsets)
-    call_all("GET /connectors/a/offsets, DELETE /connectors/a/offsets, GET /connectors/a/offsets, GET /connectors/a/status")
+    call_all(
+        "GET /connectors/a/offsets, DELETE /connectors/a/offsets, GET /connectors/a/offsets, GET /connectors/a/status"
+    )
     call("PUT", "/connectors/a/resume")
     worker.wait_for("a", "RUNNING")
     wait_until("the topic is listed", lambda: worker.call("GET", "/connectors/a/topics")[1]["a"]["topics"])
     call_all("GET /connectors, GET /connectors?expand=status&expand=info, GET /connectors/a, GET /connectors/a/tasks")
-    call_all("GET /connectors/a/tasks/0/status, GET /connectors/a/tasks/1/status, GET /connectors/a/topics, DELETE /connectors/a/offsets")
+    call_all(
+        "GET /connectors/a/tasks/0/status, GET /connectors/a/tasks/1/status, GET /connectors/a/topics, DELETE /connectors/a/offsets"
+    )
     call("PUT", "/connectors/a/pause")
     worker.wait_for("a", "PAUSED")
-    call_all("GET /connectors/a/status, PUT /connectors/a/topics/reset, POST /connectors/a/tasks/7/restart, POST /connectors/a/tasks/0/restart")
-    call_all("POST /connectors/a/restart, POST /connectors/a/restart?includeTasks=true, DELETE /connectors/a, GET /connectors")
-    wait_until("the slot can be dropped", lambda: database.psql("select pg_drop_replication_slot('rest')").returncode == 0)
+    call_all(
+        "GET /connectors/a/status, PUT /connectors/a/topics/reset, POST /connectors/a/tasks/7/restart, POST /connectors/a/tasks/0/restart"
+    )
+    call_all(
+        "POST /connectors/a/restart, POST /connectors/a/restart?includeTasks=true, DELETE /connectors/a, GET /connectors"
+    )
+    wait_until(
+        "the slot can be dropped", lambda: database.psql("select pg_drop_replication_slot('rest')").returncode == 0
+    )
     return results
 
 
@@ -169,8 +231,12 @@ def rest_results_are_equal():
 
 def moves_lose_and_double_nothing():
     large_rows = 30_000
-    database.sql("create table moved (id bigint primary key); create sequence ids; insert into moved values (nextval('ids'));")
-    config = database.source("move", CONVERTERS | {"table.include.list": "public.moved", "exactly.once.support": "required"})
+    database.sql(
+        "create table moved (id bigint primary key); create sequence ids; insert into moved values (nextval('ids'));"
+    )
+    config = database.source(
+        "move", CONVERTERS | {"table.include.list": "public.moved", "exactly.once.support": "required"}
+    )
     lean = {"key.converter.schemas.enable": "false", "value.converter.schemas.enable": "false"}
     # Java then commits after each batch, and so within the large transaction.
     java.create("move", config | lean | {"transaction.boundary": "poll", "max.batch.size": "200"})
@@ -204,6 +270,8 @@ def moves_lose_and_double_nothing():
     assert PASSWORD not in ours.log.read_text()
 
 
+intruder = klamm("connect", "java.properties", "--set", "listeners=http://127.0.0.1:0", check=False)
+assert "Java's Kafka Connect is running" in intruder.stderr, intruder
 records_are_equal()
 rest_results_are_equal()
 moves_lose_and_double_nothing()

@@ -31,7 +31,10 @@ database.sql("create table journal (id bigserial primary key, account int); inse
 database.sql("create table journal (id bigint, account int)", "copy")
 workers[0].create("source", database.source("shop"))
 workers[0].create("accounts", database.sink("shop.public.accounts"))
-workers[0].create("journal", database.sink("shop.public.journal", {"insert.mode": "insert", "pk.mode": "none", "delete.enabled": "false"}))
+workers[0].create(
+    "journal",
+    database.sink("shop.public.journal", {"insert.mode": "insert", "pk.mode": "none", "delete.enabled": "false"}),
+)
 reader = broker.reader("shop.public.journal")
 reader.read(1)
 is_done = threading.Event()

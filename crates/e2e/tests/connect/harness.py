@@ -142,7 +142,9 @@ class Reader:
 
     def poll_once(self):
         for topic in self.missing and self.missing & set(self.consumer.list_topics(timeout=30).topics):
-            self.consumer.incremental_assign([confluent_kafka.TopicPartition(topic, 0, confluent_kafka.OFFSET_BEGINNING)])
+            self.consumer.incremental_assign(
+                [confluent_kafka.TopicPartition(topic, 0, confluent_kafka.OFFSET_BEGINNING)]
+            )
             self.missing.remove(topic)
         self.records += [record for record in self.consumer.consume(10_000, 0.1) if not record.error()]
         return self.records
@@ -255,16 +257,45 @@ class Postgres:
         (self.folder / "password").write_text(PASSWORD)
         if self.user:
             shutil.chown(self.folder, self.user)
-        options = ["-U", "postgres", "-A", "scram-sha-256", "--pwfile=password", "-E", "UTF8", "--locale=C.UTF-8", "--no-sync"]
-        subprocess.run([f"{self.bin}/initdb", "-D", "data", *options], stdout=subprocess.DEVNULL, check=True, cwd=self.folder, user=self.user)
-        defaults = {"port": self.port, "listen_addresses": "127.0.0.1", "unix_socket_directories": "", "wal_level": "logical"}
-        self.settings = defaults | {"fsync": "off", "max_replication_slots": 40, "max_wal_senders": 40} | (settings or {})
+        options = [
+            "-U",
+            "postgres",
+            "-A",
+            "scram-sha-256",
+            "--pwfile=password",
+            "-E",
+            "UTF8",
+            "--locale=C.UTF-8",
+            "--no-sync",
+        ]
+        subprocess.run(
+            [f"{self.bin}/initdb", "-D", "data", *options],
+            stdout=subprocess.DEVNULL,
+            check=True,
+            cwd=self.folder,
+            user=self.user,
+        )
+        defaults = {
+            "port": self.port,
+            "listen_addresses": "127.0.0.1",
+            "unix_socket_directories": "",
+            "wal_level": "logical",
+        }
+        self.settings = (
+            defaults | {"fsync": "off", "max_replication_slots": 40, "max_wal_senders": 40} | (settings or {})
+        )
         self.start()
 
     def start(self):
         options = [f"--{key}={value}" for key, value in self.settings.items()]
         with open("postgres.log", "a") as log:
-            self.process = subprocess.Popen([f"{self.bin}/postgres", "-D", "data", *options], stdout=log, stderr=log, cwd=self.folder, user=self.user)
+            self.process = subprocess.Popen(
+                [f"{self.bin}/postgres", "-D", "data", *options],
+                stdout=log,
+                stderr=log,
+                cwd=self.folder,
+                user=self.user,
+            )
         wait_until("PostgreSQL accepts connections", lambda: self.psql("select 1").returncode == 0)
 
     def crash(self):
@@ -283,7 +314,9 @@ class Postgres:
 
     def psql(self, script, database="postgres"):
         command = [f"{self.bin}/psql", "-XAtq", "-v", "ON_ERROR_STOP=1"]
-        return subprocess.run(command, input=script, capture_output=True, text=True, env=self.environment(database), check=False)
+        return subprocess.run(
+            command, input=script, capture_output=True, text=True, env=self.environment(database), check=False
+        )
 
     def sql(self, script, database="postgres"):
         result = self.psql(script, database)

@@ -8,7 +8,17 @@ import json
 import re
 import threading
 
-from harness import Broker, KlammWorker, Process, KLAMM, free_port, klamm, opener, wait_until, write_properties
+from harness import (
+    KLAMM,
+    Broker,
+    KlammWorker,
+    Process,
+    free_port,
+    klamm,
+    opener,
+    wait_until,
+    write_properties,
+)
 
 TOKEN = "Bearer SECRET-token"
 SIGNING_SECRET = "SECRET-signing"
@@ -62,7 +72,11 @@ def bodies(count):
 def records_arrive_signed_and_in_order():
     assert bodies(2) == [b'{"n":1}', b"text"]
     headers, body = Webhook.accepted[0]
-    assert (headers["authorization"], headers["kafka-key"], headers["idempotency-key"]) == (TOKEN, "k%201", "events-0-0"), headers
+    assert (headers["authorization"], headers["kafka-key"], headers["idempotency-key"]) == (
+        TOKEN,
+        "k%201",
+        "events-0-0",
+    ), headers
     seconds, signature = re.fullmatch(r"t=(\d+),v1=(\w+)", headers["klamm-signature"]).groups()
     assert signature == hmac.new(SIGNING_SECRET.encode(), f"{seconds}.".encode() + body, hashlib.sha256).hexdigest()
 
@@ -70,9 +84,20 @@ def records_arrive_signed_and_in_order():
 def an_outage_is_shown_and_only_delays():
     Webhook.status = 503
     broker.produce("events", [{"value": "late"}])
-    wait_until("the error is listed", lambda: re.search(r"hook +sink +RETRYING .*503: the token was \[hidden]", connector("list").stdout))
+    wait_until(
+        "the error is listed",
+        lambda: re.search(r"hook +sink +RETRYING .*503: the token was \[hidden]", connector("list").stdout),
+    )
     port = free_port()
-    arguments = ["console", "-b", broker.address, "--connect", worker.url, "--set", f"klamm.http.listener=127.0.0.1:{port}"]
+    arguments = [
+        "console",
+        "-b",
+        broker.address,
+        "--connect",
+        worker.url,
+        "--set",
+        f"klamm.http.listener=127.0.0.1:{port}",
+    ]
     console = Process("console", [KLAMM, *arguments], port).start().ready()
     page = opener.open(f"http://127.0.0.1:{port}/c/local/connectors").read().decode()
     assert "RETRYING" in page and "responded with 503" in page, page
@@ -87,7 +112,11 @@ def a_rejected_record_fails_the_task_or_becomes_a_dead_letter():
     assert "events-0, offset 3" in worker.wait_for("hook", "FAILED")["trace"]
     shown = connector("get", "hook").stdout
     assert "SECRET" not in shown
-    tolerant = ["errors.tolerance=all", "errors.deadletterqueue.topic.name=dead", "errors.deadletterqueue.context.headers.enable=true"]
+    tolerant = [
+        "errors.tolerance=all",
+        "errors.deadletterqueue.topic.name=dead",
+        "errors.deadletterqueue.context.headers.enable=true",
+    ]
     assert "add --update" in connector("create", "-", stdin=shown, check=False).stderr
     connector("create", "-", "--update", *[f"--config={it}" for it in tolerant], stdin=shown)
     assert bodies(4)[3:] == [b"after"] and Webhook.accepted[3][0]["authorization"] == TOKEN
@@ -106,11 +135,23 @@ def a_reset_sends_everything_again_in_batches():
     assert [item for body in bodies(5)[4:] for item in json.loads(body)] == [{"n": 1}, "text", "late", "bad", "after"]
 
 
+def a_retry_does_not_skip_to_the_latest_offset():
+    Webhook.status = 503
+    broker.produce("fresh", [{"value": "old"}])
+    worker.create("latest", CONFIG | {"topics": "fresh", "consumer.override.auto.offset.reset": "latest"})
+    wait_until("the start is committed", lambda: worker.call("GET", "/connectors/latest/offsets")[1]["offsets"])
+    broker.produce("fresh", [{"value": ""}])
+    wait_until("the request has failed", lambda: "503" in worker.task("latest").get("trace", ""))
+    Webhook.status = 200
+    wait_until("the record arrives", lambda: bodies(1)[-1] == b"")
+
+
 def bad_requests_are_refused():
     for body in b"{", b"[]", b"\xff", b'{"name": "a", "config": {"topics": []}}', b"[" * 100_000:
         assert worker.call("POST", "/connectors", body)[0] == 400, body[:50]
     assert worker.call("PUT", "/connectors/hook/stop", headers={"Origin": "http://elsewhere.example"})[0] == 403
     assert "did you mean http.url?" in worker.errors(CONFIG | {"http.ulr": "x"})["http.ulr"]
+    assert "secrets" in worker.errors(CONFIG | {"topics": "", "topics.regex": ".*"})["topics.regex"]
     assert "config.providers" in worker.errors(CONFIG | {"http.header.X": "${env:HOME}"})["http.header.X"]
     assert "did you mean bootstrap.servers?" in klamm("connect", "--set", "bootstrap.server=x", check=False).stderr
     assert klamm("connector", "list", "--worker", f"127.0.0.1:{free_port()}", check=False).returncode == 3
@@ -131,7 +172,11 @@ def callers_have_their_rights_on_the_config_topic():
             "super.users": "User:admin",
         }
     )
-    login = {"security.protocol": "SASL_PLAINTEXT", "sasl.mechanism": "PLAIN", "sasl.jaas.config": f'{module} username="admin" password="a";'}
+    login = {
+        "security.protocol": "SASL_PLAINTEXT",
+        "sasl.mechanism": "PLAIN",
+        "sasl.jaas.config": f'{module} username="admin" password="a";',
+    }
     guarded = KlammWorker(secured, "guarded", login)
     admin = ["-b", secured.address, "--command-config", write_properties("admin.properties", login)]
     klamm("connector", "create", "hook.properties", "--worker", guarded.url, *admin)
@@ -147,5 +192,6 @@ records_arrive_signed_and_in_order()
 an_outage_is_shown_and_only_delays()
 a_rejected_record_fails_the_task_or_becomes_a_dead_letter()
 a_reset_sends_everything_again_in_batches()
+a_retry_does_not_skip_to_the_latest_offset()
 bad_requests_are_refused()
 callers_have_their_rights_on_the_config_topic()

@@ -4,6 +4,9 @@ use super::options::Options;
 use super::values::is_placeholder;
 use crate::data::{Record, Schema, Value};
 
+const NO_SCHEMA: &str = "the change event has no schema, so its decimals, dates and times cannot be decoded. Let the source \
+    write JSON with schemas or Avro, or apply ExtractNewRecordState to write the values as they are";
+
 /// One field of a record.
 #[derive(Clone, Copy)]
 pub struct Input<'a> {
@@ -29,6 +32,7 @@ pub enum Change<'a> {
 pub fn interpret<'a>(record: &'a Record, options: &'a Options) -> Result<Option<Change<'a>>, String> {
     let (schema, row) = match record.value.change_operation() {
         Some("t") => return Ok(options.deletes.then_some(Change::Truncate)),
+        Some(_) if record.value.schema.is_none() => return Err(NO_SCHEMA.to_owned()),
         Some(_) => record.value.member("after").ok_or("the change event has no field named after")?,
         None => (record.value.schema.as_ref(), &record.value.value),
     };
@@ -43,6 +47,7 @@ pub fn interpret<'a>(record: &'a Record, options: &'a Options) -> Result<Option<
         .ok_or_else(|| format!("the value is {}, but a row needs named fields", row.type_name()))?;
     let key = match options.key_mode {
         "record_key" => record_key(record, options)?,
+        "record_value" if options.key_fields.is_empty() => others.clone(),
         "record_value" => select(&others, &options.key_fields)?,
         _ => Vec::new(),
     };

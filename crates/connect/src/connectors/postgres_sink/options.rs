@@ -42,9 +42,6 @@ impl Options {
         if key_mode == "none" && (is_upsert || !key_fields.is_empty()) {
             settings.problem("pk.mode", "must be record_key or record_value for upserts and for pk.fields");
         }
-        if key_mode == "record_value" && key_fields.is_empty() {
-            settings.problem("pk.fields", "is required if pk.mode is record_value");
-        }
         if deletes && key_mode != "record_key" {
             settings.problem("delete.enabled", "needs pk.mode=record_key");
         }

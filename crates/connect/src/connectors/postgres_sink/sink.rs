@@ -21,11 +21,14 @@ use crate::task::{Environment, PartitionOffsets, Sink};
 /// visible in the task's status.
 const SESSION_SETTINGS: &str = "set idle_in_transaction_session_timeout = '20s'; set lock_timeout = '60s'";
 
+const FOREIGN_KEY_VIOLATION: &str = "23503";
+const UNIQUE_VIOLATION: &str = "23505";
+
 pub struct PostgresSink {
     options: Options,
     environment: Environment,
     connection: Option<Connection>,
-    /// The table of each topic.
+    /// The table of each topic in the current batch.
     targets: BTreeMap<Arc<str>, Target>,
     /// What `klamm_offsets` is expected to contain.
     expected: PartitionOffsets,
@@ -65,7 +68,14 @@ impl PostgresSink {
     async fn problems(&self) -> PgResult<Vec<Problem>> {
         let sql = "select case when to_regclass('klamm_offsets') is null then has_schema_privilege(current_schema(), 'create')
             else (select bool_and(has_table_privilege('klamm_offsets', name)) from unnest(array['select', 'insert', 'update']) name) end";
-        if self.connect().await?.query_one(sql, &[]).await?.flag(0) {
+        let mut connection = self.connect().await?;
+        if connection.query_one("select current_schema() is null", &[]).await?.flag(0) {
+            return Ok(vec![Problem::new(
+                "connection.url",
+                "no schema in currentSchema or the user's search_path exists",
+            )]);
+        }
+        if connection.query_one(sql, &[]).await?.flag(0) {
             return Ok(Vec::new());
         }
         let grant = format!(
@@ -93,14 +103,9 @@ impl PostgresSink {
     }
 
     async fn apply(&mut self, records: &[Record], next: &PartitionOffsets) -> TaskResult<()> {
-        let has_cached_targets = !self.targets.is_empty();
-        let mut outcome = self.try_apply(records, next).await;
-        if has_cached_targets && matches!(outcome, Err(TaskError::Fatal(_) | TaskError::BadRecord(_))) {
-            // Someone may have altered a table since its columns were read.
-            self.targets.clear();
-            outcome = self.try_apply(records, next).await;
-        }
-        outcome.inspect(|()| self.expected.extend(next.clone()))
+        // Someone may have altered a table, and a cast to a column's former type could silently round a value.
+        self.targets.clear();
+        self.try_apply(records, next).await.inspect(|()| self.expected.extend(next.clone()))
     }
 
     async fn try_apply(&mut self, records: &[Record], next: &PartitionOffsets) -> TaskResult<()> {
@@ -123,6 +128,15 @@ impl PostgresSink {
         let error = match writing.await {
             Ok(true) => return Ok(()),
             Ok(false) => TaskError::transient("another task has changed the offsets in klamm_offsets"),
+            Err(error)
+                if matches!(error.code(), FOREIGN_KEY_VIOLATION | UNIQUE_VIOLATION)
+                    && self.options.is_upsert =>
+            {
+                TaskError::BadRecord(format!(
+                    "{error}. The record may be valid, because only the changes of one key are applied in order; a copy \
+                     should have no foreign keys, and no unique index except on its key"
+                ))
+            }
             Err(error) if PgError::is_about_data(&error) => TaskError::BadRecord(error.to_string()),
             Err(error) => error.into(),
         };

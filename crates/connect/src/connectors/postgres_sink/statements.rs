@@ -13,6 +13,8 @@ pub struct Column {
     /// The type without its length. A cast to a length would truncate a value, where an assignment reports an error.
     pub type_name: String,
     pub is_generated: bool,
+    /// A column that is `GENERATED ALWAYS AS IDENTITY` can be inserted, but not updated.
+    pub is_insert_only: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -107,6 +109,7 @@ pub fn sql(table: &str, columns: &[Column], change: &RowChange) -> String {
     let used: Vec<&Column> =
         change.key.keys().chain(change.others.keys()).map(|index| &columns[*index]).collect();
     let (key, others) = used.split_at(change.key.len());
+    let updated: Vec<&Column> = others.iter().copied().filter(|column| !column.is_insert_only).collect();
     let list = |columns: &[&Column], separator: &str, item: &dyn Fn(usize, &Column) -> String| {
         columns
             .iter()
@@ -123,7 +126,7 @@ pub fn sql(table: &str, columns: &[Column], change: &RowChange) -> String {
     );
     let is_same_row = list(key, " and ", &|_, it| format!("target.{0} = input.{0}", it.quoted_name));
     let assignments =
-        |source: &str| list(others, ", ", &|_, it| format!("{0} = {source}.{0}", it.quoted_name));
+        |source: &str| list(&updated, ", ", &|_, it| format!("{0} = {source}.{0}", it.quoted_name));
     let insert = format!("insert into {table} ({names}) overriding system value select * from {input}");
     let conflict = format!("on conflict ({})", list(key, ", ", &|_, column| column.quoted_name.clone()));
     // An insert checks NOT NULL before it looks for a conflict, so an existing row must be updated directly.
@@ -133,9 +136,9 @@ pub fn sql(table: &str, columns: &[Column], change: &RowChange) -> String {
         Action::Truncate => format!("delete from {table}"),
         Action::Delete => format!("delete from {table} as target using {input} where {is_same_row}"),
         Action::Insert => insert,
-        Action::Upsert if others.is_empty() => format!("{insert} {conflict} do nothing"),
+        Action::Upsert if updated.is_empty() => format!("{insert} {conflict} do nothing"),
         Action::Upsert => format!("{insert} {conflict} do update set {}", assignments("excluded")),
-        Action::Patch if others.is_empty() => insert_missing,
+        Action::Patch if updated.is_empty() => insert_missing,
         Action::Patch => format!(
             "with updated as (update {table} as target set {} from {input} where {is_same_row}) {insert_missing}",
             assignments("input")

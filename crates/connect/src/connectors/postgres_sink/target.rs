@@ -11,7 +11,8 @@ const NAME_BYTES_MAX: usize = 63;
 /// Concurrent `CREATE … IF NOT EXISTS` statements can fail, so all tasks take this lock first. It spells "klamm".
 const DDL_LOCK: &str = "select pg_advisory_xact_lock(x'6b6c616d6d'::bigint);";
 const COLUMNS: &str = "
-    select a.attname, format_type(case t.typtype when 'd' then t.typbasetype else t.oid end, -1), a.attgenerated <> ''
+    select a.attname, format_type(case t.typtype when 'd' then t.typbasetype else t.oid end, -1), a.attgenerated <> '',
+        a.attidentity = 'a'
     from pg_attribute a join pg_type t on t.oid = a.atttypid
     where a.attrelid = to_regclass($1) and a.attnum > 0 and not a.attisdropped
     order by a.attnum";
@@ -112,6 +113,7 @@ impl Target {
                     name,
                     type_name: row.text(1).to_owned(),
                     is_generated: row.flag(2),
+                    is_insert_only: row.flag(3),
                 });
             }
         }

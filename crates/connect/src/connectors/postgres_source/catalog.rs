@@ -25,7 +25,11 @@ const TABLES: &str = "
     published as materialized (select * from pg_publication_tables where pubname = $1)
     select c.oid, n.nspname, c.relname, c.relkind = 'p', c.relispartition, c.oid not in (select oid from without_identity),
         has_schema_privilege(n.oid, 'usage') and has_any_column_privilege(c.oid, 'select'), pg_has_role(c.relowner, 'usage'),
-        p.pubname is not null, to_jsonb(p) ->> 'rowfilter', to_jsonb(p) ->> 'attnames'
+        p.pubname is not null, to_jsonb(p) ->> 'rowfilter', to_jsonb(p) ->> 'attnames',
+        row_security_active(c.oid), c.relfilenode not in (c.oid, 0),
+        exists (select from pg_index i join pg_attribute a on a.attrelid = c.oid and a.attnum = any (i.indkey::int2[])
+            where i.indrelid = c.oid and (i.indisprimary or i.indisreplident) and a.attgenerated <> ''),
+        c.relreplident = 'i' and exists (select from pg_index i where i.indrelid = c.oid and i.indisprimary and not i.indisreplident)
     from pg_class c
         join pg_namespace n on n.oid = c.relnamespace
         left join published p on p.schemaname = n.nspname and p.tablename = c.relname
@@ -37,7 +41,10 @@ const COLUMNS: &str = "
             where i.indrelid = c.oid and i.indisprimary),
         (select array_position((i.indkey::int2[])[0:i.indnkeyatts - 1], a.attnum) from pg_index i
             where i.indrelid = c.oid and i.indisreplident),
-        c.relreplident
+        c.relreplident,
+        (select o.opcnamespace::regnamespace
+            from pg_index i join pg_opclass o on o.oid = i.indclass[array_position(i.indkey::int2[], a.attnum)]
+            where i.indrelid = c.oid and (i.indisprimary or i.indisreplident) limit 1)
     from pg_class c
         join pg_attribute a on a.attrelid = c.oid
         left join pg_attrdef d on d.adrelid = a.attrelid and d.adnum = a.attnum
@@ -65,6 +72,13 @@ pub struct TableInfo {
     pub is_readable: bool,
     pub is_owned: bool,
     pub is_published: bool,
+    /// Whether row-level security hides rows from the user.
+    pub has_hidden_rows: bool,
+    /// Whether the table's file has been replaced, as by `SET LOGGED`.
+    pub is_rewritten: bool,
+    pub has_generated_key: bool,
+    /// Whether the replica identity is an index other than the primary key.
+    pub has_other_identity: bool,
     /// The publication's condition on rows, as SQL.
     pub row_filter: Option<String>,
     published_columns: Option<Vec<String>>,
@@ -101,6 +115,25 @@ pub struct ColumnInfo {
     pub column_type: ColumnType,
     pub is_required: bool,
     pub default: Option<String>,
+    /// The quoted schema of the comparison operators of a key's column, unless they are built in.
+    pub operator_schema: Option<String>,
+}
+
+impl ColumnInfo {
+    /// Returns SQL for one of the column's own operators. Without its schema, a `citext` would be compared as text.
+    pub fn operator(&self, symbol: &str) -> String {
+        self.operator_schema
+            .as_ref()
+            .map_or_else(|| symbol.to_owned(), |schema| format!("operator({schema}.{symbol})"))
+    }
+}
+
+/// Identifies a table in the offset. It changes with the name, because a renamed table has a new topic.
+pub fn table_tag(oid: u32, schema: &str, name: &str) -> String {
+    format!(
+        "{oid}-{:04x}",
+        xxhash_rust::xxh3::xxh3_64(format!("{}.{}", quote(schema), quote(name)).as_bytes()) as u16
+    )
 }
 
 impl TableInfo {
@@ -108,9 +141,8 @@ impl TableInfo {
         format!("{}.{}", quote(&self.schema), quote(&self.name))
     }
 
-    /// Identifies the table in the offset. It changes with the name, because a renamed table has a new topic.
     pub fn tag(&self) -> String {
-        format!("{}-{:04x}", self.oid, xxhash_rust::xxh3::xxh3_64(self.sql_name().as_bytes()) as u16)
+        table_tag(self.oid, &self.schema, &self.name)
     }
 }
 
@@ -139,6 +171,10 @@ impl Catalog {
                 is_owned: row.flag(7),
                 is_published: row.flag(8),
                 row_filter: row.optional(9).map(str::to_owned),
+                has_hidden_rows: row.flag(11),
+                is_rewritten: row.flag(12),
+                has_generated_key: row.flag(13),
+                has_other_identity: row.flag(14),
                 published_columns: serde_json::from_str(row.text(10)).ok(),
             })
         };
@@ -214,6 +250,10 @@ impl Catalog {
                 is_required: row.is_some_and(|row| row.flag(3))
                     || column.is_identity && !relation.has_full_identity,
                 default: row.and_then(|row| row.optional(4)).map(str::to_owned),
+                operator_schema: row
+                    .and_then(|row| row.optional(8))
+                    .filter(|it| *it != "pg_catalog")
+                    .map(str::to_owned),
             });
         }
         Ok(Definition { key: key_of(&relation, rows), relation, columns, is_current: !rows.is_empty() })

@@ -1,5 +1,7 @@
 //! Finds what would keep the source from working, and says how to fix it.
 
+use std::collections::BTreeMap;
+
 use super::catalog::{Catalog, Publication, TableInfo};
 use super::options::Options;
 use crate::postgres::{PgError, PgResult, quote};
@@ -157,6 +159,45 @@ pub fn publishing_obstacle(
     }
 }
 
+/// Returns why a snapshot of a table cannot be taken.
+pub fn reading_obstacle(table: &TableInfo, options: &Options) -> Option<String> {
+    let [schema, user] = [&table.schema, &options.endpoint.user].map(|name| quote(name));
+    let name = table.sql_name();
+    if !table.is_readable {
+        return Some(format!(
+            "the user may not read {name}. Run: GRANT USAGE ON SCHEMA {schema} TO {user}; GRANT SELECT ON {name} TO {user};"
+        ));
+    }
+    table.has_hidden_rows.then(|| {
+        format!("row-level security hides rows of {name} from the user. Run: ALTER ROLE {user} BYPASSRLS;")
+    })
+}
+
+/// Returns the reasons why the records of some tables would have wrong keys or topics.
+pub fn record_flaws(tables: &[&TableInfo], options: &Options) -> Vec<String> {
+    let mut flaws = Vec::new();
+    let mut names_by_topic = BTreeMap::new();
+    for table in tables {
+        let name = table.sql_name();
+        if table.has_generated_key {
+            flaws.push(format!("the key of {name} has a generated column, which PostgreSQL does not replicate; exclude the table"));
+        }
+        if table.has_other_identity && !options.is_native {
+            flaws.push(format!(
+                "the records of {name} would have its replica identity as their key, where Debezium's have its primary key. To \
+                 accept that, use the class postgres-source. Otherwise run: ALTER TABLE {name} REPLICA IDENTITY FULL;"
+            ));
+        }
+        let topic = options.topic_of(&table.schema, &table.name);
+        if let Some(other) = names_by_topic.insert(topic.clone(), name.clone()) {
+            flaws.push(format!(
+                "{other} and {name} would share the topic {topic}; capture them with different connectors"
+            ));
+        }
+    }
+    flaws
+}
+
 fn table_problems(all: &[TableInfo], publication: Option<&Publication>, options: &Options) -> Vec<Problem> {
     let mut selected = selected_tables(all, publication, options);
     // Without an include list, a publication that someone else maintains decides which tables are captured.
@@ -179,12 +220,9 @@ fn table_problems(all: &[TableInfo], publication: Option<&Publication>, options:
     }
     for table in &selected {
         messages.extend(publishing_obstacle(table, publication, options).filter(|_| !table.is_published));
-        if options.takes_snapshots && !table.is_readable {
-            let [schema, user] = [&table.schema, &options.endpoint.user].map(|name| quote(name));
-            let name = table.sql_name();
-            messages.push(format!("the user may not read {name}. Run: GRANT USAGE ON SCHEMA {schema} TO {user}; GRANT SELECT ON {name} TO {user};"));
-        }
+        messages.extend(reading_obstacle(table, options).filter(|_| options.takes_snapshots));
     }
+    messages.extend(record_flaws(&selected, options));
     if publication.is_none() && options.publication_mode == "all_tables" {
         let others =
             all.iter().filter(|table| !table.has_identity && selected.iter().all(|it| it.oid != table.oid));

@@ -87,8 +87,7 @@ impl Table {
                 codec,
             }
         });
-        let topic = [&*options.topic_prefix, &relation.schema, &relation.name].join(&options.topic_delimiter);
-        let topic = topic.replace(|it: char| !it.is_ascii_alphanumeric() && !"._-".contains(it), "_");
+        let topic = options.topic_of(&relation.schema, &relation.name);
         let schema_prefix = match options.adjusts_schema_names {
             true => topic.split('.').map(avro_name).collect::<Vec<_>>().join("."),
             false => topic.clone(),
@@ -106,6 +105,11 @@ impl Table {
         };
         table.build_schemas();
         table
+    }
+
+    /// Returns whether a column appears in the key or the value of the records.
+    pub fn uses(&self, column: usize) -> bool {
+        self.columns[column].is_in_value || self.definition.key.contains(&column)
     }
 
     /// Adds the record for a row of a snapshot (`r`) or for an insert (`c`).
@@ -201,7 +205,7 @@ impl Table {
         for (index, cell) in cells.iter().enumerate() {
             let column = &self.columns[index];
             let schema = &column.field.schema;
-            if !column.is_in_value && !self.definition.key.contains(&index) {
+            if !self.uses(index) {
                 values.push(Value::Null);
                 continue;
             }

@@ -4,7 +4,12 @@ use crate::postgres::Endpoint;
 use crate::settings::{Pattern, Settings, check_topic_name};
 use crate::task::Environment;
 
-const JAVA_ONLY: [&str; 14] = [
+const JAVA_ONLY: [&str; 19] = [
+    "database.server.name",
+    "include.schema.changes",
+    "schema.history.internal.",
+    "topic.heartbeat.prefix",
+    "include.unknown.datatypes",
     "max.batch.size",
     "max.queue.size",
     "max.queue.size.in.bytes",
@@ -24,6 +29,8 @@ const NAME_BYTES_MAX: usize = 63;
 
 pub struct Options {
     pub endpoint: Endpoint,
+    /// Whether the configuration has this connector's class name, and not Debezium's.
+    pub is_native: bool,
     pub topic_prefix: String,
     pub topic_delimiter: String,
     pub slot: String,
@@ -69,6 +76,11 @@ impl Options {
             .unwrap_or_else(|error| settings.problem("topic.prefix", error));
         // A configuration for Debezium must find the slot and the publication that Debezium has created.
         let is_native = settings.optional("connector.class") == Some("postgres-source");
+        let publication_modes = if is_native {
+            ["filtered", "all_tables", "disabled"]
+        } else {
+            ["all_tables", "filtered", "disabled"]
+        };
         let own_name = own_name(&environment.name);
         let slot = settings.text("slot.name", if is_native { &own_name } else { "debezium" });
         if slot.len() > NAME_BYTES_MAX || !slot.chars().all(is_slot_character) {
@@ -86,13 +98,13 @@ impl Options {
         }
         Self {
             endpoint: Endpoint::from_database_settings(settings, &environment.providers),
+            is_native,
             topic_prefix,
             topic_delimiter,
             slot,
             is_failover_slot: settings.flag("slot.failover", false),
             publication,
-            publication_mode: settings
-                .choice("publication.autocreate.mode", &["filtered", "disabled", "all_tables"]),
+            publication_mode: settings.choice("publication.autocreate.mode", &publication_modes),
             publishes_via_root: settings.flag("publish.via.partition.root", is_native),
             takes_snapshots: settings.choice("snapshot.mode", &["initial", "no_data", "never"]) == "initial",
             schemas: Filter::from_settings(&settings.within("schema.")),
@@ -122,6 +134,11 @@ impl Options {
             && self.tables.accepts(&format!("{schema}.{table}"))
     }
 
+    pub fn topic_of(&self, schema: &str, table: &str) -> String {
+        let topic = [&*self.topic_prefix, schema, table].join(&self.topic_delimiter);
+        topic.replace(|it: char| !it.is_ascii_alphanumeric() && !"._-".contains(it), "_")
+    }
+
     pub fn skips(&self, operation: &str) -> bool {
         self.skipped_operations.iter().any(|skipped| skipped == operation)
     }
@@ -129,6 +146,8 @@ impl Options {
 
 impl Filter {
     fn from_settings(settings: &Settings<'_>) -> Self {
+        settings.reject_replaced("whitelist", &settings.full_key("include.list"));
+        settings.reject_replaced("blacklist", &settings.full_key("exclude.list"));
         let filter =
             Self { included: settings.patterns("include.list"), excluded: settings.patterns("exclude.list") };
         if !filter.included.is_empty() && !filter.excluded.is_empty() {

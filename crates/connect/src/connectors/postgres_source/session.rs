@@ -2,22 +2,24 @@
 //!
 //! **Invariant:** the source never continues from a position that may have skipped changes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering::Relaxed;
 
-use super::catalog::{Catalog, Publication, TableInfo};
-use super::checks::{publishing_obstacle, selected_tables};
+use super::catalog::{Catalog, Publication, TableInfo, table_tag};
+use super::checks::{publishing_obstacle, reading_obstacle, record_flaws, selected_tables};
 use super::options::Options;
 use super::position::Position;
 use crate::data::Record;
 use crate::error::{TaskError, TaskResult};
+use crate::postgres::pgoutput::Relation;
 use crate::postgres::{Connection, Lsn, Parameter::Text, PgError, connect, quote};
 use crate::task::{Batch, Environment, SourceOutput};
 
 /// A batch is sent when its rows have this many bytes, or when it has this many records.
 pub const BATCH_BYTES: usize = 128 << 10;
 pub const BATCH_RECORDS: usize = 256;
-const LOCK_POLL_MS: u64 = 200;
+/// How long a look for new tables waits for a table's writers, before it leaves the table to the next look.
+const WRITERS_WAIT_MS: u64 = 200;
 
 /// The transactions that have written to a table or to one of its partitions, and are still open.
 const WRITERS: &str = "
@@ -34,6 +36,10 @@ pub struct Session<'a> {
     pub position: Position,
     /// The OIDs of all tables at the last look, captured or not.
     seen_tables: Option<BTreeSet<u32>>,
+    /// The tags under which the stream has shown each table since the last look.
+    streamed_tags: BTreeMap<u32, BTreeSet<String>>,
+    /// The tables whose snapshot has been put off, with the transactions that it waits for.
+    postponed: BTreeMap<u32, BTreeSet<String>>,
     /// The warnings that have already been logged.
     warnings: BTreeSet<String>,
 }
@@ -53,6 +59,8 @@ impl<'a> Session<'a> {
             catalog,
             position,
             seen_tables: None,
+            streamed_tags: BTreeMap::new(),
+            postponed: BTreeMap::new(),
             warnings: BTreeSet::new(),
         })
     }
@@ -168,19 +176,29 @@ impl<'a> Session<'a> {
         let known = self.position.tables.take();
         let mut complete = BTreeSet::new();
         let mut new_tables = Vec::new();
-        for table in selected_tables(&all, Some(&publication), options) {
-            // A publication of all tables has every change of a table that was created while this session was running.
-            let is_streamed_from_start = publication.has_all_tables
-                && self.seen_tables.as_ref().is_some_and(|seen| !seen.contains(&table.oid));
+        let streamed_tags = std::mem::take(&mut self.streamed_tags);
+        let selected = selected_tables(&all, Some(&publication), options);
+        record_flaws(&selected, options).into_iter().for_each(|flaw| self.warn_once(flaw));
+        for table in selected {
+            let tag = table.tag();
+            let is_just_created = self.seen_tables.as_ref().is_some_and(|seen| !seen.contains(&table.oid));
+            let has_kept_name =
+                streamed_tags.get(&table.oid).is_none_or(|tags| tags.iter().all(|it| *it == tag));
+            let is_streamed_from_start =
+                publication.has_all_tables && is_just_created && has_kept_name && !table.is_rewritten;
             let is_known = table.is_published
-                && (is_streamed_from_start
-                    || known.as_ref().is_none_or(|known| known.contains(&table.tag())));
+                && (is_streamed_from_start || known.as_ref().is_none_or(|known| known.contains(&tag)));
             if !table.is_published && !self.publish(table, &publication).await? {
                 continue;
             }
-            if is_known || !options.takes_snapshots {
-                complete.insert(table.tag());
-            } else {
+            // The rows of a table that has just been created are changes, which even snapshot.mode=no_data must not lose.
+            let wants_snapshot =
+                options.takes_snapshots || is_just_created || self.postponed.contains_key(&table.oid);
+            if is_known || !wants_snapshot {
+                complete.insert(tag);
+            } else if let Some(obstacle) = reading_obstacle(table, options) {
+                self.warn_once(format!("a snapshot must wait: {obstacle}"));
+            } else if !has_slot || self.have_writers_ended(table).await? {
                 new_tables.push(table.clone());
             }
         }
@@ -195,18 +213,40 @@ impl<'a> Session<'a> {
         Ok(rows.iter().map(|row| row.text(0).to_owned()).collect())
     }
 
-    /// Waits for the open transactions that have written to a table. Changes that they made before the table was
-    /// published are not in the stream, so the snapshot must see them.
-    pub async fn wait_for_writers(&mut self, table: &TableInfo) -> TaskResult<()> {
-        let writers = self.writers_of(table).await?;
-        while !writers.is_disjoint(&self.writers_of(table).await?) {
+    /// Returns whether the transactions that were writing to a table when it was published have ended. Their earlier
+    /// changes are not in the stream, so the snapshot must see them. Creating a slot also waits for them.
+    async fn have_writers_ended(&mut self, table: &TableInfo) -> TaskResult<bool> {
+        if self.position.snapshot.as_ref().is_some_and(|resumed| resumed.table == table.tag()) {
+            return Ok(true);
+        }
+        let writers = match self.postponed.remove(&table.oid) {
+            Some(writers) => writers,
+            None => self.writers_of(table).await?,
+        };
+        if writers.is_empty() {
+            return Ok(true);
+        }
+        self.environment.cluster.sleep(WRITERS_WAIT_MS).await;
+        let have_ended = writers.is_disjoint(&self.writers_of(table).await?);
+        if !have_ended {
             self.warn_once(format!(
-                "waiting for open transactions that have written to {}",
+                "the snapshot of {} waits for open transactions that have written to it",
                 table.sql_name()
             ));
-            self.environment.cluster.sleep(LOCK_POLL_MS).await;
+            self.postponed.insert(table.oid, writers);
         }
-        Ok(())
+        Ok(have_ended)
+    }
+
+    /// Notes the name under which the stream shows a table. Under any other name, it then needs a new snapshot.
+    pub fn note_name(&mut self, relation: &Relation) {
+        let tag = table_tag(relation.oid, &relation.schema, &relation.name);
+        let prefix = format!("{}-", relation.oid);
+        self.position
+            .tables
+            .iter_mut()
+            .for_each(|tags| tags.retain(|it| !it.starts_with(&prefix) || *it == tag));
+        self.streamed_tags.entry(relation.oid).or_default().insert(tag);
     }
 
     pub async fn measure_slot(&mut self) -> TaskResult<()> {

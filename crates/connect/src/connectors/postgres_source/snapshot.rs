@@ -5,7 +5,7 @@
 
 use postgres_protocol::escape::escape_literal;
 
-use super::catalog::TableInfo;
+use super::catalog::{Definition, TableInfo};
 use super::events::{Context, Table};
 use super::position::SnapshotPoint;
 use super::session::{BATCH_BYTES, BATCH_RECORDS, Session};
@@ -39,15 +39,9 @@ pub async fn take(
     }
     // The offset can hold the progress of only one table, so that table is finished first.
     infos.sort_by_key(|info| info.tag() != resumed.table);
-    let import = match exported {
-        Some(name) => format!("set transaction snapshot {};", escape_literal(name)),
-        None => {
-            for info in infos.iter() {
-                session.wait_for_writers(info).await?;
-            }
-            String::new()
-        }
-    };
+    let import = exported
+        .map(|name| format!("set transaction snapshot {};", escape_literal(name)))
+        .unwrap_or_default();
     // The locks keep out statements that rewrite a table, after which an older snapshot would see it as empty.
     let locks: String =
         infos.iter().map(|info| format!("select from {} limit 0;", from_clause(info))).collect();
@@ -59,6 +53,7 @@ pub async fn take(
         Err(error) if error.code() == "42P01" => return Err(TaskError::transient(error)),
         rows => rows?.pop().unwrap_or_default().number::<u64>(0)?,
     };
+    check_unchanged(session, infos).await?;
     let mut tables = Vec::new();
     for info in infos.iter() {
         tables.push(Table::new(session.catalog.define_table(info).await?, session.options));
@@ -88,6 +83,47 @@ pub async fn take(
     Ok(())
 }
 
+/// Checks that no table was rewritten or replaced between the start of the snapshot and the granting of its locks. The
+/// catalog's rows are those of the snapshot, but its functions see the present.
+async fn check_unchanged(session: &mut Session<'_>, infos: &[TableInfo]) -> TaskResult<()> {
+    let sql = "select name from unnest($1::text[], $2::text[]) as listed (name, id)
+        where to_regclass(name)::oid is distinct from id::oid or exists (
+            select from pg_class c
+            where c.oid = any (array(select relid::oid from pg_partition_tree(id::oid)) || id::oid)
+                and c.relfilenode <> 0 and c.relfilenode is distinct from pg_relation_filenode(c.oid))";
+    let texts: Vec<[String; 2]> = infos.iter().map(|info| [info.sql_name(), info.oid.to_string()]).collect();
+    let parameters =
+        [0, 1].map(|index| Parameter::Texts(texts.iter().map(|it| Some(it[index].as_str())).collect()));
+    match session.catalog.connection.query(sql, &parameters).await?.pop() {
+        Some(row) => Err(TaskError::transient(format!(
+            "{} was rewritten while its snapshot was starting",
+            row.text(0)
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Returns the condition for the rows whose keys follow the key in the parameters.
+fn follows_key(definition: &Definition) -> String {
+    let key = definition.key.iter().zip(1..).map(|(index, number)| {
+        (quote(&definition.relation.columns[*index].name), &definition.columns[*index], format!("${number}"))
+    });
+    let key: Vec<_> = key.collect();
+    if key.iter().all(|(_, column, _)| column.operator_schema.is_none()) {
+        let (names, values): (Vec<&str>, Vec<&str>) =
+            key.iter().map(|(name, _, value)| (name.as_str(), value.as_str())).unzip();
+        return format!("({}) > ({})", names.join(", "), values.join(", "));
+    }
+    // A row comparison has only one operator for all its columns.
+    key.iter().rev().fold("false".to_owned(), |rest, (name, column, value)| {
+        format!(
+            "({name} {} {value} and ({name} {} {value} or {rest}))",
+            column.operator(">="),
+            column.operator(">")
+        )
+    })
+}
+
 impl Snapshot<'_, '_> {
     async fn read(&mut self, index: usize, after: &[(String, String)]) -> TaskResult<()> {
         let info = &self.infos[index];
@@ -97,15 +133,18 @@ impl Snapshot<'_, '_> {
         // If the key has changed since the snapshot was interrupted, the table is read from its start.
         let after = if after.iter().map(|(name, _)| name).eq(&key_names) { after } else { &[] };
         let key = key_names.iter().map(|name| quote(name)).collect::<Vec<_>>().join(", ");
-        let selected = columns.iter().map(|column| quote(&column.name)).collect::<Vec<_>>().join(", ");
+        // The user may lack the right to read an excluded column.
+        let select = |column: usize| {
+            if self.tables[index].uses(column) { quote(&columns[column].name) } else { "null".to_owned() }
+        };
+        let selected = (0..columns.len()).map(select).collect::<Vec<_>>().join(", ");
         let mut sql = format!(
             "select {selected} from {} where ({})",
             from_clause(info),
             info.row_filter.as_deref().unwrap_or("true")
         );
         if !after.is_empty() {
-            let placeholders: Vec<String> = (1..=after.len()).map(|number| format!("${number}")).collect();
-            sql += &format!(" and ({key}) > ({})", placeholders.join(", "));
+            sql += &format!(" and {}", follows_key(definition));
         }
         if !key.is_empty() {
             sql += &format!(" order by {key}");
@@ -119,7 +158,10 @@ impl Snapshot<'_, '_> {
         self.session.measure_slot().await?;
         let parameters: Vec<_> = after.iter().map(|(_, value)| Parameter::Text(value)).collect();
         self.session.catalog.connection.start_query(&sql, &parameters).await?;
-        while let Some((row, size_bytes)) = self.session.catalog.connection.next_row().await? {
+        let name = info.sql_name();
+        while let Some((row, size_bytes)) =
+            self.session.catalog.connection.next_row().await.map_err(|error| error.in_table(&name))?
+        {
             self.release(Some(index)).await?;
             self.held = Some((index, row));
             self.size_bytes += size_bytes;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use futures_util::FutureExt as _;
 use klamm_client::runtime::MonoMs;
 
-use super::catalog::TableInfo;
+use super::catalog::{Definition, TableInfo};
 use super::events::{Context, Table};
 use super::position::Partial;
 use super::session::{BATCH_BYTES, BATCH_RECORDS, Session};
@@ -84,9 +84,13 @@ impl Stream<'_, '_> {
                 None => runtime.timeout_at(self.status_at, self.connection.receive_copy_data()).await,
             };
             let is_silent = received.is_none();
-            if let Some(data) = received.transpose()? {
-                self.size_bytes += data.len();
-                self.handle(pgoutput::decode(data)?).await?;
+            match received {
+                Some(Ok(data)) => {
+                    self.size_bytes += data.len();
+                    self.handle(pgoutput::decode(data)?).await?;
+                }
+                Some(Err(error)) => self.tolerate(error)?,
+                None => {}
             }
             let now = runtime.mono();
             if !is_silent {
@@ -121,6 +125,18 @@ impl Stream<'_, '_> {
                 }
                 poll_at = runtime.mono().plus_ms(TABLE_POLL_INTERVAL_MS);
             }
+        }
+    }
+
+    /// Returns the error, unless it is about a large row of a table that is not captured.
+    fn tolerate(&self, error: PgError) -> TaskResult<()> {
+        let PgError::TooLarge { start, .. } = &error else { return Err(error.into()) };
+        match pgoutput::changed_relation(start).and_then(|oid| self.tables.get(&oid)) {
+            Some(Some(Table { definition: Definition { relation, .. }, .. })) => {
+                Err(error.in_table(&format!("{}.{}", relation.schema, relation.name)))
+            }
+            Some(None) => Ok(()),
+            None => Err(error.into()),
         }
     }
 
@@ -170,6 +186,7 @@ impl Stream<'_, '_> {
     }
 
     async fn define(&mut self, relation: Relation) -> TaskResult<()> {
+        self.session.note_name(&relation);
         let oid = relation.oid;
         let previous = self.tables.insert(oid, None).flatten();
         if !self.session.options.includes(&relation.schema, &relation.name) {
@@ -215,11 +232,11 @@ impl Stream<'_, '_> {
         match change {
             Change::Insert { mut new, .. } => {
                 // A publication's row filter turns an update into an insert if only the new row matches.
-                fill_unchanged(session, table, Some(&[]), &mut new).await?;
+                fill_unchanged(session, table, context.xid, Some(&[]), &mut new).await?;
                 table.insert("c", &new, context, records)
             }
             Change::Update { old, mut new, .. } => {
-                fill_unchanged(session, table, old.as_deref(), &mut new).await?;
+                fill_unchanged(session, table, context.xid, old.as_deref(), &mut new).await?;
                 table.update(old.as_deref(), &new, context, records)
             }
             Change::Delete { old, .. } => table.delete(&old, context, records),
@@ -260,6 +277,7 @@ impl Stream<'_, '_> {
 async fn fill_unchanged(
     session: &mut Session<'_>,
     table: &Table,
+    xid: u32,
     old: Option<&[Cell]>,
     new: &mut [Cell],
 ) -> TaskResult<()> {
@@ -287,7 +305,9 @@ async fn fill_unchanged(
         .key
         .iter()
         .zip(1..)
-        .map(|(index, number)| format!("{} = ${number}", name_of(index)))
+        .map(|(index, number)| {
+            format!("{} {} ${number}", name_of(index), table.definition.columns[*index].operator("="))
+        })
         .collect();
     let selected: Vec<String> = needed.iter().map(name_of).collect();
     let sql = format!(
@@ -297,7 +317,12 @@ async fn fill_unchanged(
         quote(&relation.name),
         conditions.join(" and ")
     );
-    match session.catalog.connection.query(&sql, &key).await {
+    let mut rows = session.catalog.connection.query(&sql, &key).await;
+    if rows.as_ref().is_ok_and(Vec::is_empty) {
+        wait_until_visible(session, xid).await?;
+        rows = session.catalog.connection.query(&sql, &key).await;
+    }
+    match rows {
         Ok(rows) => {
             for (index, value) in needed.into_iter().zip(rows.into_iter().next().unwrap_or_default().0) {
                 new[index] = value.map_or(Cell::Null, Cell::Text);
@@ -313,4 +338,18 @@ async fn fill_unchanged(
         Err(error) => return Err(error.into()),
     }
     Ok(())
+}
+
+/// Waits until queries see a transaction. The stream has it earlier, for as long as it waits for a synchronous standby.
+async fn wait_until_visible(session: &mut Session<'_>, xid: u32) -> TaskResult<()> {
+    const POLL_MS: u64 = 20;
+    const POLLS_MAX: u32 = 250;
+    let sql = "select from pg_locks where locktype = 'transactionid' and transactionid = $1::xid and mode = 'ExclusiveLock'";
+    for _ in 0..POLLS_MAX {
+        if session.catalog.connection.query(sql, &[Parameter::Text(&xid.to_string())]).await?.is_empty() {
+            return Ok(());
+        }
+        session.environment.cluster.sleep(POLL_MS).await;
+    }
+    Err(TaskError::transient(format!("transaction {xid} is still waiting for a synchronous standby")))
 }
