@@ -99,13 +99,21 @@ def kcat(bootstrap: str, topic: str, settings: Sequence[str], *arguments: object
 
 def run_client(command: Sequence[str]) -> None:
     """Run a client, and return as soon as it exits. `subprocess.run` polls every 50 ms if it has a timeout."""
+    timed_out = threading.Event()
     with subprocess.Popen(command) as client:
-        watchdog = threading.Timer(STEP_TIMEOUT_S, client.kill)
+
+        def time_out() -> None:
+            timed_out.set()
+            client.kill()
+
+        watchdog = threading.Timer(STEP_TIMEOUT_S, time_out)
         watchdog.start()
         try:
             status = client.wait()
         finally:
             watchdog.cancel()
+    if status != 0 and timed_out.is_set():
+        raise subprocess.TimeoutExpired(command, STEP_TIMEOUT_S)
     if status != 0:
         raise subprocess.CalledProcessError(status, command)
 
