@@ -87,7 +87,6 @@ fn two_empty_disks_do_not_bootstrap_a_new_cluster() {
 
 #[test]
 fn disk_from_an_earlier_cluster_with_the_same_id_is_rejected_and_not_modified() {
-    let mut was_controller = Vec::new();
     for (seed, layout) in (0..6).zip([STATIC_QUORUM, STATIC_QUORUM, DYNAMIC_QUORUM].into_iter().cycle()) {
         run(seed, &[layout], async |cluster| {
             cluster.start_with_one_record().await;
@@ -97,23 +96,27 @@ fn disk_from_an_earlier_cluster_with_the_same_id_is_rejected_and_not_modified() 
                 cluster.settle().await;
             }
             cluster.stop_all().await;
-            let old_disk = std::mem::take(&mut cluster.machine(3).disk);
-            let before = log_files(&old_disk);
+            let old_disks = NODES.map(|node| (node, std::mem::take(&mut cluster.machine(node).disk)));
             NODES.into_iter().for_each(|node| cluster.lose_disk(node));
             cluster.start_with_topic(&NODES).await;
-            // If node 3 is the active controller, the old disk arrives during an election.
-            was_controller.push(cluster.describe_quorum(1).await.is_some_and(|quorum| quorum.leader_id == 3));
-            cluster.kill(3);
-            cluster.machine(3).disk = old_disk.clone();
-            cluster.start(3);
-            let exit_reason = cluster.wait_for_exit(3).await;
+            // If the node is the active controller, its old disk arrives during an election.
+            let is_controller = seed % 2 == 0;
+            let controller = cluster.describe_quorum(1).await.expect("the quorum has a leader").leader_id;
+            let (node, old_disk) =
+                old_disks.into_iter().find(|(node, _)| (*node == controller) == is_controller).unwrap();
+            let before = log_files(&old_disk);
+            cluster.kill(node);
+            cluster.machine(node).disk = old_disk.clone();
+            cluster.start(node);
+            let exit_reason = cluster.wait_for_exit(node).await;
             assert!(exit_reason.contains("The cluster was recreated with the same id"), "{exit_reason}");
             assert!(log_files(&old_disk) == before, "the old cluster's files were modified");
-            let created = cluster.send_request(1, &create_topic_request("later", &[1, 2])).await.unwrap();
+            let others: Vec<_> = NODES.into_iter().filter(|other| *other != node).collect();
+            let request = create_topic_request("later", &others);
+            let created = cluster.send_request(others[0], &request).await.unwrap();
             assert_eq!(created.topics[0].error_code, 0, "the new cluster should be unaffected");
         });
     }
-    assert!(was_controller.contains(&true) && was_controller.contains(&false));
 }
 
 #[test]
