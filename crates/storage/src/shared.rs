@@ -1,5 +1,8 @@
 //! Tracks the partitions that also have replicas on other brokers: which of them this node leads, and which
 //! leader it fetches each of the others from. The metadata applier keeps this up to date.
+//!
+//! A fetcher goes through all its partitions whenever it learns of a change. Roles that change together are therefore
+//! announced together, or a failover would take time in proportion to the square of the partitions.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -22,6 +25,10 @@ pub struct ReplicatedPartitions {
     changed: Notify,
 }
 
+/// A change of any number of roles, which is announced when this value is dropped.
+#[must_use]
+pub struct RoleChange<'a>(&'a ReplicatedPartitions);
+
 #[derive(Default)]
 struct State {
     roles: BTreeMap<Key, ReplicationRole>,
@@ -42,38 +49,20 @@ impl State {
 }
 
 impl ReplicatedPartitions {
-    /// Announces that the role of a partition is about to change. [`set`](Self::set) must follow.
-    pub fn begin_change(&self) {
-        self.state().is_changing = true;
+    /// Begins a change of roles. Call this before the first partition takes its new role.
+    ///
+    /// # Panics
+    /// Panics if another change is in progress.
+    pub fn begin_change(&self) -> RoleChange<'_> {
+        let was_changing = std::mem::replace(&mut self.state().is_changing, true);
+        assert!(!was_changing, "only one task changes roles");
+        RoleChange(self)
     }
 
-    /// Returns a number that stays the same for as long as all roles do, or `None` while one of them is changing.
+    /// Returns a number that stays the same for as long as all roles do, or `None` during a change.
     pub fn version(&self) -> Option<u64> {
         let state = self.state();
         (!state.is_changing).then_some(state.version)
-    }
-
-    /// Sets this node's replication role for `partition`.
-    pub fn set(&self, partition: &Arc<Partition>, role: ReplicationRole) {
-        let key = (partition.topic_id, partition.index);
-        let mut state = self.state();
-        state.is_changing = false;
-        state.version += 1;
-        let before = match role {
-            ReplicationRole::None => state.roles.remove(&key),
-            _ => state.roles.insert(key, role),
-        };
-        if before.is_none() && role == ReplicationRole::None {
-            return;
-        }
-        if let Some(before) = before.and_then(|before| state.partitions_for(before)) {
-            before.remove(&key);
-        }
-        if let Some(partitions) = state.partitions_for(role) {
-            partitions.insert(key, partition.clone());
-        }
-        drop(state);
-        self.changed.notify_waiters();
     }
 
     /// The partitions that this node leads and that have followers.
@@ -97,12 +86,73 @@ impl ReplicatedPartitions {
         self.state().by_leader.get(&leader).cloned().unwrap_or_default()
     }
 
-    /// Resolves at the next change. Changes before this call are not reported.
+    /// Resolves when the next change ends. Changes that ended before this call are not reported.
     pub fn changed(&self) -> tokio::sync::futures::Notified<'_> {
         self.changed.notified()
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().expect("the lock is not poisoned")
+    }
+}
+
+impl RoleChange<'_> {
+    /// Sets this node's replication role for `partition`. The lists of partitions reflect it immediately.
+    pub fn set(&self, partition: &Arc<Partition>, role: ReplicationRole) {
+        let key = (partition.topic_id, partition.index);
+        let mut state = self.0.state();
+        let before = match role {
+            ReplicationRole::None => state.roles.remove(&key),
+            _ => state.roles.insert(key, role),
+        };
+        if let Some(before) = before.and_then(|before| state.partitions_for(before)) {
+            before.remove(&key);
+        }
+        if let Some(partitions) = state.partitions_for(role) {
+            partitions.insert(key, partition.clone());
+        }
+    }
+}
+
+impl Drop for RoleChange<'_> {
+    fn drop(&mut self) {
+        let mut state = self.0.state();
+        state.is_changing = false;
+        state.version += 1;
+        drop(state);
+        self.0.changed.notify_waiters();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::{Context, Waker};
+
+    use klamm_cluster::config::Durability;
+    use klamm_log::disk::MemoryDisk;
+
+    use super::*;
+    use crate::testing::{directory_on, partition_in};
+
+    #[test]
+    fn roles_are_listed_immediately_and_announced_when_the_change_ends() {
+        let disk = MemoryDisk::new();
+        let dir = directory_on(&disk);
+        let replicated = ReplicatedPartitions::default();
+        let mut context = Context::from_waker(Waker::noop());
+        let mut changed = std::pin::pin!(replicated.changed());
+
+        let change = replicated.begin_change();
+        for index in 0..3 {
+            let partition = partition_in(&dir, &disk, index, Durability::Flushed);
+            change.set(&partition, ReplicationRole::Follower(NodeId(2)));
+        }
+        assert_eq!(replicated.followed_from(NodeId(2)).len(), 3);
+        assert_eq!(replicated.version(), None);
+        assert!(changed.as_mut().poll(&mut context).is_pending());
+
+        drop(change);
+        assert_eq!(replicated.version(), Some(1));
+        assert!(changed.poll(&mut context).is_ready());
     }
 }

@@ -91,6 +91,7 @@ impl<H: Host> Applier<H> {
         let created: Vec<&TopicImage> =
             delta.topics_created.iter().filter_map(|id| image.topic(*id)).map(|topic| &**topic).collect();
         self.create_topics(image, &mut index, &created).await;
+        self.update_roles(image, &index, &mut by_topic).await;
         for (id, partitions) in by_topic {
             if let (Some(topic), Some(topic_image)) = (index.by_id(id).cloned(), image.topic(id)) {
                 self.update_partitions(&topic, topic_image, &partitions).await;

@@ -102,7 +102,7 @@ impl FetchState {
 /// Counts the local events after which the fetcher must look at all its partitions again.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Versions {
-    /// This is `None` while a role is changing.
+    /// This is `None` while roles are changing.
     roles: Option<u64>,
     /// The leader needs the new log start offset after a removal, because it sends consumers to this replica.
     removals: u64,
@@ -470,8 +470,10 @@ impl<H: Host> Broker<H> {
                 Some(fetch_state) => partition.leader_epoch() > fetch_state.position.leader_epoch,
                 None => partition.leader_epoch() > LeaderEpoch(0) && !known.contains_key(key),
             };
-            let is_known = known_version.is_some() && self.replicated_partitions.version() == known_version;
-            if !is_known && self.replicated_partitions.followed_from(leader).iter().any(has_new_leader) {
+            // A change that is in progress is examined once, when it ends.
+            let version = self.replicated_partitions.version();
+            let has_changed = version.is_some() && version != known_version;
+            if has_changed && self.replicated_partitions.followed_from(leader).iter().any(has_new_leader) {
                 return;
             }
             changed.await;

@@ -106,7 +106,8 @@ impl Partition {
             return;
         }
         let partition = self.clone();
-        let applied = self.with_log_offloaded(host, move |log| {
+        // The epoch is only stored with its first batch, so this job does not access the disk.
+        let applied = self.with_log(host, move |log| {
             let assigned = if role.is_leader() { log.assign_leader_epoch(epoch) } else { Ok(()) };
             partition.set_role(&role);
             if !role.is_leader() {

@@ -49,7 +49,44 @@ impl<H: Host> Applier<H> {
         }
     }
 
-    /// Applies metadata changes to the partitions of an existing topic.
+    /// Applies the new roles of the open partitions that stay on this node, as a single change, and removes those
+    /// partitions from `changed`.
+    pub(super) async fn update_roles(
+        &self,
+        image: &MetadataImage,
+        index: &TopicIndex,
+        changed: &mut BTreeMap<TopicId, Vec<PartitionIndex>>,
+    ) {
+        let mut updates = Vec::new();
+        for (id, indexes) in changed {
+            let Some(topic) = index.by_id(*id) else { continue };
+            let replicas = topic.partitions.load();
+            indexes.retain(|index| {
+                if let Some(state) = image.partition(*id, *index)
+                    && state.replicas.contains(&self.node)
+                    && let Some(LocalReplica::Open(partition)) =
+                        to_position(*index).and_then(|position| replicas.get(position))
+                    && !partition.is_offline()
+                {
+                    updates.push((partition.clone(), state));
+                    return false;
+                }
+                true
+            });
+        }
+        if updates.is_empty() {
+            return;
+        }
+        let change = self.published.replicated_partitions.begin_change();
+        for (partition, state) in updates {
+            let role = self.role(state);
+            let replication_role = role.replication_role();
+            partition.update_role(&self.host, role).await;
+            change.set(&partition, replication_role);
+        }
+    }
+
+    /// Opens and deletes the partitions of an existing topic that [`Self::update_roles`] has left in `changed`.
     pub(super) async fn update_partitions(
         &self,
         topic: &Arc<Topic>,
@@ -67,13 +104,6 @@ impl<H: Host> Applier<H> {
             };
             let is_assigned = state.replicas.contains(&self.node);
             match &partitions[position] {
-                LocalReplica::Open(partition) if is_assigned && !partition.is_offline() => {
-                    let role = self.role(state);
-                    let replication_role = role.replication_role();
-                    self.published.replicated_partitions.begin_change();
-                    partition.update_role(&self.host, role).await;
-                    self.published.replicated_partitions.set(partition, replication_role);
-                }
                 _ if is_assigned => specs.push(self.partition_spec(image, *index, state, &config)),
                 LocalReplica::NotHosted => {}
                 removed => {
@@ -81,6 +111,7 @@ impl<H: Host> Applier<H> {
                     partitions[position] = LocalReplica::NotHosted;
                     // Unpublish the partition first, so that no request finds it while its files are deleted.
                     topic.partitions.store(Arc::new(partitions.clone()));
+                    self.stop_replicating(std::slice::from_ref(&removed));
                     marked.extend(self.delete(topic, *index, removed).await);
                 }
             }
@@ -174,9 +205,10 @@ impl<H: Host> Applier<H> {
                 .await
         };
         let mut local = BTreeMap::new();
+        let change = self.published.replicated_partitions.begin_change();
         for (key, partition) in opened {
             if let Some(partition) = &partition {
-                self.published.replicated_partitions.set(partition, roles[&key]);
+                change.set(partition, roles[&key]);
             }
             local.insert(key, partition.map_or(LocalReplica::Unopened, LocalReplica::Open));
         }
@@ -184,6 +216,7 @@ impl<H: Host> Applier<H> {
     }
 
     pub(super) async fn delete_topic(&self, topic: &Arc<Topic>) {
+        self.stop_replicating(&topic.partitions.load());
         let mut marked = Vec::new();
         for (index, replica) in topic.partitions.load().iter().enumerate() {
             let index = PartitionIndex(i32::try_from(index).unwrap_or(i32::MAX));
@@ -192,6 +225,14 @@ impl<H: Host> Applier<H> {
         self.schedule_removal(marked);
     }
 
+    fn stop_replicating(&self, replicas: &[LocalReplica]) {
+        let change = self.published.replicated_partitions.begin_change();
+        for partition in replicas.iter().filter_map(LocalReplica::open) {
+            change.set(partition, ReplicationRole::None);
+        }
+    }
+
+    /// Closes a replica and marks its files for deletion. Call [`Self::stop_replicating`] first.
     async fn delete(
         &self,
         topic: &Arc<Topic>,
@@ -201,7 +242,6 @@ impl<H: Host> Applier<H> {
         let mut log = None;
         // A partition that could not be opened still has files to delete.
         if let Some(partition) = replica.open() {
-            self.published.replicated_partitions.set(partition, ReplicationRole::None);
             log = partition.close(&self.host).await;
             partition.waiters.changed();
         }

@@ -247,3 +247,29 @@ fn changing_one_topic_does_not_touch_other_topics() {
         }
     });
 }
+
+/// Each announcement makes the fetchers go through all their partitions.
+#[test]
+fn roles_that_change_in_one_image_are_announced_once() {
+    sim::run(1, |host| async move {
+        let mut controller = TestController::new();
+        for index in 0..10 {
+            controller.create(&format!("t-{index}"), 3);
+        }
+        let applier = applier(&host, "/data").await;
+        applier.apply(controller.image()).await;
+        let version = || applier.published.replicated_partitions.version().expect("no change is in progress");
+        let version_before = version();
+
+        let epoch = controller.image().broker(NODE).expect("the broker is registered").epoch;
+        let identity = klamm_cluster::controller::BrokerIdentity { node: NODE, epoch };
+        applier.apply(&controller.execute(ControllerCommand::FenceBroker(identity))).await;
+
+        let epochs: Vec<_> = topic_states(&applier).into_iter().flat_map(|(.., epochs)| epochs).collect();
+        assert_eq!(epochs, [Some(LeaderEpoch(1)); 30]);
+        assert_eq!(version(), version_before + 1);
+
+        applier.apply(&controller.delete("t-0")).await;
+        assert_eq!(version(), version_before + 2);
+    });
+}
