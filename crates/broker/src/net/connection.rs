@@ -305,7 +305,7 @@ impl<H: Host> Connection<H> {
                 dir.commit(&self.broker.host).await;
             }
             if let Some(dir) = self.group.dir_awaiting_eviction.take() {
-                Box::pin(dir.cap.wait_for_eviction(&self.broker.host)).await;
+                Box::pin(dir.cap.wait_for_eviction(&self.broker.host, self.broker.host.mono())).await;
             }
             let has_ready_request = self.has_ready_request();
             if self.is_drained()

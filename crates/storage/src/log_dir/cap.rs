@@ -18,6 +18,7 @@ use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use klamm_host::Host;
+use klamm_protocol::time::MonoMs;
 use tokio::sync::Notify;
 
 const SPARE_PERCENT: u64 = 90;
@@ -100,8 +101,10 @@ impl CapState {
     }
 
     /// Waits while appends are outrunning the eviction. The caller must not hold a log.
-    pub async fn wait_for_eviction<H: Host>(&self, host: &H) {
-        let deadline = host.mono().plus_ms(WAIT_MS_MAX);
+    ///
+    /// The longest wait is counted from `since`, so that several appends can share it.
+    pub async fn wait_for_eviction<H: Host>(&self, host: &H, since: MonoMs) {
+        let deadline = since.plus_ms(WAIT_MS_MAX);
         loop {
             let measured = self.measured.notified();
             if !self.is_eviction_behind() {
@@ -175,5 +178,25 @@ impl CapState {
 
     fn is_above_percent(&self, percent: u64) -> bool {
         self.usage().is_some_and(|usage| usage.is_above_percent(percent))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use klamm_host::sim;
+
+    use super::*;
+
+    #[test]
+    fn appends_that_arrived_together_share_one_wait_for_an_eviction() {
+        sim::run(1, |host| async move {
+            let cap = CapState::default();
+            cap.publish(CapUsage { cap_bytes: 100, used_bytes: 103 }, 0);
+            let since = host.mono();
+            for _ in 0..3 {
+                cap.wait_for_eviction(&host, since).await;
+            }
+            assert_eq!(host.mono().since_ms(since), WAIT_MS_MAX);
+        });
     }
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use klamm_log::{AppendError, AppendOrigin, Log, LogError, Removal, trusted_batch};
 use klamm_protocol::ids::{LeaderEpoch, Offset};
 use klamm_protocol::records::{ScannedEntry, ValidatedBatch, scan_batches};
-use klamm_protocol::time::WallMs;
+use klamm_protocol::time::{MonoMs, WallMs};
 use klamm_replication::follower::CatchUp;
 
 use super::role::ReplicationState;
@@ -26,6 +26,8 @@ pub struct LeaderData {
     pub high_watermark: Offset,
     /// The leader's log start offset.
     pub log_start: Offset,
+    /// When the response arrived. All its partitions share one wait for an eviction.
+    pub received_at: MonoMs,
 }
 
 impl Partition {
@@ -48,7 +50,7 @@ impl Partition {
         fetched: LeaderData,
     ) -> Result<Option<Removal>, AppendFailure> {
         if let Some(dir) = self.dir_awaiting_eviction() {
-            dir.cap.wait_for_eviction(host).await;
+            dir.cap.wait_for_eviction(host, fetched.received_at).await;
         }
         let partition = self.clone();
         let job_host = host.clone();

@@ -85,6 +85,7 @@ impl<H: Host> Fetcher<H> {
                         batches: Bytes::new(),
                         high_watermark,
                         log_start,
+                        received_at: now,
                     },
                 )
                 .await

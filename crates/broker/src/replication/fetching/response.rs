@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
-use futures_util::future::join_all;
+use futures_util::{StreamExt, stream};
 use klamm_host::Host;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, TopicId};
 use klamm_protocol::messages::fetch::{FetchResponse, PartitionData};
+use klamm_protocol::time::MonoMs;
 use klamm_replication::follower::{self, FollowerLog, LeaderResponse, Step};
 use klamm_storage::log_dirs::Truncation;
 use klamm_storage::partition::Partition;
@@ -20,6 +21,9 @@ use crate::broker::throttles::Side;
 
 /// The retry delay when the leader has not yet learned that it leads the partition.
 const NOT_LEADER_RETRY_MS: u64 = 20;
+/// How many partitions of a response are applied at once. Each can occupy a blocking thread. Hundreds of threads do
+/// not make the disk faster, and they slow down every later update of an `ArcSwap`, which checks one slot per thread.
+const CONCURRENT_PARTITIONS_MAX: usize = 32;
 
 /// The outcome for one partition in a Fetch response.
 enum PartitionOutcome {
@@ -37,6 +41,7 @@ impl<H: Host> Fetcher<H> {
         round: &Round,
         response: FetchResponse,
     ) -> Vec<(Key, Arc<Partition>)> {
+        let received_at = self.broker.host.mono();
         let throttles = self.broker.throttles(Side::Follower);
         let throttles = throttles.as_ref();
         let mut results = Vec::new();
@@ -62,11 +67,14 @@ impl<H: Host> Fetcher<H> {
                         throttles.record(limit, bytes, round.throttled.contains(&key), broker.host.mono());
                     }
                 };
-                let outcome = apply_response(&broker, &partition, fetch_state, data, count_bytes).await;
+                let outcome =
+                    apply_response(&broker, &partition, fetch_state, data, received_at, count_bytes).await;
                 (key, partition, fetch_state, outcome)
             }
         });
-        for (key, partition, fetch_state, outcome) in join_all(work).await {
+        let work = stream::iter(Vec::from_iter(work));
+        let outcomes: Vec<_> = work.buffer_unordered(CONCURRENT_PARTITIONS_MAX).collect().await;
+        for (key, partition, fetch_state, outcome) in outcomes {
             match outcome {
                 Some(PartitionOutcome::Continue) => {
                     self.failing_partitions.remove(&key);
@@ -109,6 +117,7 @@ async fn apply_response<H: Host>(
     partition: &Arc<Partition>,
     fetch_state: FetchState,
     data: PartitionData,
+    received_at: MonoMs,
     count_bytes: impl FnOnce(u64),
 ) -> Option<PartitionOutcome> {
     let epochs = partition.view.leader_epochs();
@@ -132,6 +141,7 @@ async fn apply_response<H: Host>(
         batches,
         high_watermark,
         log_start: response.log_start,
+        received_at,
     };
     let truncate = async |truncation| {
         broker
