@@ -58,6 +58,7 @@ def measure(cluster: Cluster, partition_count: int, idle_s: float, steady_s: flo
     victim.kill()
     admin = Admin(cluster)
     cluster.wait_until("new leaders", lambda: partitions_are(lambda it: it.leader not in (-1, victim_id)))
+    samples[Row(label, "Time from killing a node to new leaders, s")] = time.monotonic() - started_s
     load.write_to_each(cluster, topics, PARTITIONS_PER_TOPIC)
     samples[Row(label, "Time from killing a node to a write to each, s")] = time.monotonic() - started_s
 

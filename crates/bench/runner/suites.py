@@ -81,7 +81,7 @@ def connect(run: Run) -> None:
         "JAVA_PLUGINS": str(tools.debezium_plugins()),
         "PYTHONPATH": str(tools.ROOT / "crates/e2e/tests/connect"),
     }
-    # PostgreSQL may run as another user, who cannot enter the run's directory.
+    # With a working directory, TMPDIR stays as it is. PostgreSQL may run as a user who cannot enter the run's.
     run.execute(sys.executable, "-B", SCRIPTS / "connect.py", *run.arguments, cwd=run.directory)
 
 

@@ -149,6 +149,7 @@ def main() -> None:
     bench.database.sql(INSERT.format(table="large", rows=large))
     bench.wait_for_last_row("large")
     print(f"\nPeak after a snapshot and a transaction of {large:,} rows each: {peak_mib(workers['klamm']):.1f} MiB")
+    bench.client.close()
 
 
 main()
