@@ -1,4 +1,8 @@
 //! Sends requests to a worker's REST API.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "a worker is reached over real HTTP, and is not part of the simulation"
+)]
 
 use std::time::Duration;
 

@@ -213,7 +213,8 @@ mod tests {
     #[test]
     fn credentials_can_come_from_a_config_provider() {
         let authorization = |key: &str, value: &str| {
-            let servers = Servers::from_urls("http://localhost:8081", &Properties::new().set(key, value))?;
+            let servers =
+                Servers::from_urls("http://localhost:8081", &Properties::new().set(key, value), None)?;
             Ok::<_, String>(servers.all[0].authorization.clone())
         };
         let token = authorization("schema.registry.bearer.auth.token", "${env:CARGO}");

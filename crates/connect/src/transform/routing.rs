@@ -69,7 +69,7 @@ pub fn regex_router(settings: &Settings<'_>) -> Option<Transform> {
         if last.as_ref().is_none_or(|(topic, _)| *topic != record.topic) {
             let routed = pattern
                 .0
-                .try_replacen(&*record.topic, 1, template.as_str())
+                .try_replacen(&record.topic, 1, template.as_str())
                 .map_err(|error| error.to_string())?;
             last = Some((record.topic.clone(), routed.into()));
         }
