@@ -191,13 +191,13 @@ class Worker(Process):
 
     def stop_connector(self, name):
         assert self.call("PUT", f"/connectors/{name}/stop")[0] == 204
-        stopped = {"state": "STOPPED", "tasks": []}
 
-        def status():
-            body = self.call("GET", f"/connectors/{name}/status")[1]
-            return {"state": body["connector"]["state"], "tasks": body["tasks"]}
+        def has_stopped():
+            # A new connector has no status until a worker has been assigned to it.
+            status, body = self.call("GET", f"/connectors/{name}/status")
+            return status == 200 and body["connector"]["state"] == "STOPPED" and not body["tasks"]
 
-        wait_until(f"{name} has stopped", lambda: status() == stopped)
+        wait_until(f"{name} has stopped", has_stopped)
 
     def errors(self, config):
         """Returns the validation errors of a configuration, by key."""

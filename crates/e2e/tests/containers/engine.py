@@ -65,6 +65,8 @@ def _package(folder):
         f'#!/bin/sh\nexec {shlex.quote(os.environ["KLAMM_BIN"])} "$@"\n'
     )
     placeholder.chmod(0o755)
+    # The packages also contain the Connect worker, which these tests do not start.
+    (folder / "klamm-connect").symlink_to(placeholder)
     cargo = [
         os.environ.get("CARGO", "cargo"),
         "run",
