@@ -15,7 +15,11 @@ use klamm_protocol::wire::{Message, Part, RequestHeader, encode_request};
 use std::hint::black_box;
 
 fn produce(c: &mut Criterion) {
-    let partition = PartitionProduceData { index: 3, records: Some(Bytes::from(vec![1; 1 << 20]).into()) };
+    let partition = PartitionProduceData {
+        index: 3,
+        records: Some(Bytes::from(vec![1; 1 << 20]).into()),
+        keeps_offsets: false,
+    };
     let topic = TopicProduceData {
         name: "a-topic".into(),
         partition_data: vec![partition],

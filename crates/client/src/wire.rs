@@ -9,6 +9,7 @@ use std::time::Duration;
 use klamm_protocol::messages::produce::ProduceRequest;
 use klamm_protocol::time::MonoMs;
 
+pub use crate::admin::mirroring::RawFetch;
 use crate::bootstrap::Bootstrap;
 use crate::config::Role;
 use crate::core::metadata::Metadata;

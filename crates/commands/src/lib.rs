@@ -18,6 +18,7 @@ pub mod format;
 mod group;
 pub mod kafka;
 mod load;
+mod mirror;
 mod monitor;
 mod moves;
 mod offsets_file;
@@ -62,6 +63,9 @@ pub enum Command {
     /// Create, inspect, pause, move and delete the connectors of Klamm's or Java's Kafka Connect.
     #[command(after_help = connector::EXAMPLES)]
     Connector(connector::ConnectorCommand),
+    /// Copy topics and group offsets from any Kafka cluster to Klamm, with equal offsets.
+    #[command(after_help = mirror::EXAMPLES)]
+    Mirror(WithOptions<mirror::MirrorCommand>),
     /// Inspect transactions and abort hanging ones.
     Transaction(WithOptions<transaction::TransactionCommand>),
     /// Inspect the cluster, check its health, balance it, and remove nodes.
@@ -99,6 +103,7 @@ impl Command {
             Self::Group(args) => Session::run(args.options, args.command, group::run),
             Self::Schema(args) => Session::run(args.options.clone(), args, schema::run),
             Self::Connector(args) => Session::run(args.options.clone(), args, connector::run),
+            Self::Mirror(args) => Session::run(args.options, args.command, mirror::run),
             Self::Transaction(args) => Session::run(args.options, args.command, transaction::run),
             Self::Cluster(args) => Session::run(args.options, args.command, cluster::run),
             Self::Acl(args) => Session::run(args.options, args.command, acl::run),

@@ -13,15 +13,15 @@ const PYTHON_PACKAGES: [&str; 2] = ["confluent-kafka==2.16.2", "fastavro==1.14.0
 /// Each wait in a script has a shorter limit. This one allows for a long run of `crashes.py`.
 const TIMEOUT: Duration = Duration::from_secs(3_600);
 
-/// Runs a script in an empty directory. `prepare` returns `None` if the test is skipped.
-fn scenario(script: &str, prepare: impl FnOnce(&str, &mut Command) -> Option<()>) {
-    let name = format!("connect/{script}");
-    let Some(python) = python::require_with(&name, &PYTHON_PACKAGES) else { return };
+/// Runs a script that uses `connect/harness.py`, in an empty directory. `prepare` returns `None` if the test is skipped.
+pub fn scenario(script: &str, prepare: impl FnOnce(&str, &mut Command) -> Option<()>) {
+    let tests = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests");
+    let Some(python) = python::require_with(script, &PYTHON_PACKAGES) else { return };
     let folder = broker::temp_dir();
     let mut command = Command::new(python);
-    command.arg("-B").arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests").join(&name));
+    command.arg("-B").arg(tests.join(script)).env("PYTHONPATH", tests.join("connect"));
     command.env("KLAMM", binary::klamm()).current_dir(folder.path());
-    if prepare(&name, &mut command).is_some() {
+    if prepare(script, &mut command).is_some() {
         print!("{}", run(&mut command, b"", TIMEOUT).success());
     }
 }
@@ -34,7 +34,7 @@ fn require_postgres(name: &str) -> Option<()> {
 #[test]
 #[ignore = "interop: needs Python"]
 fn a_webhook_receives_records() {
-    scenario("webhook.py", |_, _| Some(()));
+    scenario("connect/webhook.py", |_, _| Some(()));
 }
 
 #[test]
@@ -42,7 +42,7 @@ fn a_webhook_receives_records() {
 fn tables_are_followed_and_copied() {
     let manual = std::fs::read_to_string(binary::workspace_root().join("docs/connect.md")).unwrap();
     let example = manual.split("```properties\n").nth(1).and_then(|rest| rest.split("```").next()).unwrap();
-    scenario("postgres.py", |name, command| {
+    scenario("connect/postgres.py", |name, command| {
         command.arg(example);
         require_postgres(name)
     });
@@ -51,13 +51,13 @@ fn tables_are_followed_and_copied() {
 #[test]
 #[ignore = "interop: needs Python and PostgreSQL"]
 fn each_change_arrives_once_despite_crashes() {
-    scenario("crashes.py", |name, _| require_postgres(name));
+    scenario("connect/crashes.py", |name, _| require_postgres(name));
 }
 
 #[test]
 #[ignore = "interop: needs Python, PostgreSQL and Java"]
 fn records_and_responses_equal_those_of_java() {
-    scenario("beside_java.py", |name, command| {
+    scenario("connect/beside_java.py", |name, command| {
         let tools = Tools::require(name)?;
         command.env("JAVA_LIBS", tools.libs()).env("JAVA_PLUGINS", tools.debezium_plugins(name)?);
         require_postgres(name)

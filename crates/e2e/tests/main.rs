@@ -22,6 +22,7 @@ mod joined;
 mod kafka_directory;
 mod kcat;
 mod limits;
+mod mirror;
 mod monitoring;
 mod observer;
 mod operations;

@@ -176,6 +176,15 @@ impl Log {
                 });
             }
         } else {
+            if let AppendOrigin::Mirror { start } = context.origin
+                && (start != self.view.limits().end.offset || header.base_offset != provisional.next_offset)
+            {
+                return Err(AppendError::UnexpectedOffset {
+                    base_offset: header.base_offset,
+                    end: provisional.next_offset,
+                    partition: self.name.clone(),
+                });
+            }
             header.base_offset = provisional.next_offset;
             header.leader_epoch = context.leader_epoch;
         }

@@ -5,7 +5,7 @@ use crate::support::*;
 use klamm_log::disk::{Disk, MemoryDisk};
 use klamm_log::{AppendOrigin, Corruption, Log, LogConfig, ReadError, RecoveryReport};
 use klamm_protocol::ids::Offset;
-use klamm_protocol::records::ValidatedBatch;
+use klamm_protocol::records::{BatchBuilder, ValidatedBatch};
 
 /// The files of a log after a kill, and a model of its batches.
 struct KilledLog {
@@ -154,4 +154,16 @@ fn batch_at(base: i64) -> ValidatedBatch {
     batch.header.base_offset = Offset(base);
     batch.header.leader_epoch = EPOCH;
     batch
+}
+
+#[test]
+fn mirrored_batches_are_appended_only_if_the_first_begins_at_the_end() {
+    let mut log = create(&MemoryDisk::new(), small_config());
+    let at = |base| build_batch(BatchBuilder::new().base_offset(Offset(base)), &[1]);
+    let mut mirror = |bases: [i64; 2]| {
+        let plan = log.plan(&context(AppendOrigin::Mirror { start: Offset(bases[0]) }), &bases.map(at));
+        log.write(plan).iter().filter(|result| result.is_ok()).count()
+    };
+    // The second batch of the second request begins at the end, but the first does not.
+    assert_eq!([[0, 1], [1, 2], [3, 4], [2, 3]].map(&mut mirror), [2, 0, 0, 2]);
 }

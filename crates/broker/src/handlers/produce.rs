@@ -12,6 +12,7 @@
 //! - Version 8 adds per-record errors (KIP-467).
 //! - Version 9 is the first flexible version.
 //! - Version 13 uses topic ids (KIP-516).
+//! - Klamm adds a tagged field for its mirror; see `mirrored`.
 //!
 //! | Error | Cause |
 //! |---|---|
@@ -28,6 +29,7 @@
 
 mod first_batches;
 mod growth;
+mod mirrored;
 mod transactional;
 
 use std::cell::RefCell;
@@ -43,8 +45,8 @@ use klamm_protocol::messages::produce::{
     ProduceResponse, TopicProduceResponse,
 };
 use klamm_protocol::records::{
-    BatchHeader, ProduceReject, ProduceRejectKind, ProduceRules, Scratch, TopicCompression, ValidatedBatch,
-    validate_produce,
+    BatchHeader, MIRRORED_BATCHES_MAX, ProduceReject, ProduceRejectKind, ProduceRules, Scratch,
+    TopicCompression, ValidatedBatch, validate_produce,
 };
 use klamm_protocol::time::MonoMs;
 use klamm_protocol::wire::{Records, WireStr};
@@ -110,6 +112,7 @@ pub(crate) struct ProduceGroup {
 struct PendingBatch {
     partition: Arc<Partition>,
     batch: ValidatedBatch,
+    origin: AppendOrigin,
     ticket: Ticket,
 }
 
@@ -220,11 +223,39 @@ fn try_collect<H: Host>(
             let order = idempotent
                 .as_ref()
                 .map_or(Ok(()), |it| group.rejected_first_batches.check(it, || broker.host.mono()));
+            let ticket = || Ticket {
+                slot,
+                response_index: (topic_position as u32, partition_position as u32),
+                waits_for_commit: request.acks == -1,
+                deadline: deadline(broker, request.timeout_ms),
+            };
             match topic.and_then(|topic| order.map(|()| topic)) {
                 Err(error) => response.error_code = error.code(),
-                Ok(_) if !is_offloaded && group.growth_bytes > FREE_GROWTH_BYTES => {
+                Ok(_)
+                    if !is_offloaded
+                        && (group.growth_bytes > FREE_GROWTH_BYTES || partition_data.keeps_offsets) =>
+                {
                     group.entries.truncate(first_entry);
                     return Ok(None);
+                }
+                Ok(_)
+                    if partition_data.keeps_offsets
+                        && (request.acks != -1 || request.transactional_id.is_some()) =>
+                {
+                    response.error_code = ErrorCode::InvalidRequest.code();
+                }
+                Ok(topic) if partition_data.keeps_offsets => {
+                    let batches_max = MIRRORED_BATCHES_MAX.saturating_sub(group.entries.len() - first_entry);
+                    match mirrored::pending_batches(
+                        cx,
+                        (topic, data.topic_id, &data.name),
+                        partition_data,
+                        batches_max,
+                        ticket(),
+                    ) {
+                        Ok(entries) => group.entries.extend(entries),
+                        Err(rejection) => rejection.write_to(&mut response),
+                    }
                 }
                 Ok(topic) => {
                     let sent_bytes = partition_data.records.as_ref().map_or(0, Records::len_bytes);
@@ -249,11 +280,12 @@ fn try_collect<H: Host>(
                                 return has_memory.map(|_| None);
                             }
                             response.log_start_offset = partition.view.limits().log_start.0;
-                            let response_index = (topic_position as u32, partition_position as u32);
-                            let waits_for_commit = request.acks == -1;
-                            let deadline = deadline(broker, request.timeout_ms);
-                            let ticket = Ticket { slot, response_index, waits_for_commit, deadline };
-                            let entry = PendingBatch { partition, batch, ticket };
+                            let entry = PendingBatch {
+                                partition,
+                                batch,
+                                origin: AppendOrigin::Client,
+                                ticket: ticket(),
+                            };
                             transaction.add_batch(broker, &entry, meta.version);
                             group.entries.push(entry);
                         }
@@ -467,12 +499,11 @@ pub(crate) fn append<H: Host>(
     let mut remaining = entries.drain(..).peekable();
     while let Some(first) = remaining.next() {
         let partition = first.partition;
-        let mut append_group = AppendGroup {
-            batches: vec![first.batch],
-            tickets: vec![first.ticket],
-            origin: AppendOrigin::Client,
-        };
-        while let Some(next) = remaining.next_if(|entry| Arc::ptr_eq(&entry.partition, &partition)) {
+        let mut append_group =
+            AppendGroup { batches: vec![first.batch], tickets: vec![first.ticket], origin: first.origin };
+        while let Some(next) = remaining
+            .next_if(|entry| Arc::ptr_eq(&entry.partition, &partition) && entry.origin == first.origin)
+        {
             append_group.batches.push(next.batch);
             append_group.tickets.push(next.ticket);
         }
@@ -533,7 +564,10 @@ fn record_result(
     let Some(parked) = slots.parked(slot) else { return };
     let response = &mut parked.response.responses[topic as usize].partition_responses[partition as usize];
     parked.pending_batch_count -= 1;
-    write_result(response, result);
+    // A mirror sends several batches for one partition. The first error is the cause of any later ones.
+    if response.error_code == ErrorCode::None.code() {
+        write_result(response, result);
+    }
 }
 
 fn write_result(response: &mut PartitionProduceResponse, result: AppendResult) {

@@ -309,7 +309,8 @@ pub(crate) fn append_error_code(error: &AppendError) -> ErrorCode {
         AppendError::InvalidTxnState(_) => ErrorCode::InvalidTxnState,
         AppendError::TransactionCoordinatorFenced(_) => ErrorCode::TransactionCoordinatorFenced,
         AppendError::RecordBatchTooLarge { .. } => ErrorCode::RecordListTooLarge,
-        AppendError::UnexpectedOffset { .. } | AppendError::StalePlan(_) => ErrorCode::UnknownServerError,
+        AppendError::UnexpectedOffset { .. } => ErrorCode::OffsetOutOfRange,
+        AppendError::StalePlan(_) => ErrorCode::UnknownServerError,
         AppendError::InvalidBatch(_) => ErrorCode::InvalidRecord,
         AppendError::Storage(_) => ErrorCode::KafkaStorageError,
     }

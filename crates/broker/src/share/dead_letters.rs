@@ -274,7 +274,8 @@ async fn produce<H: Host>(
     index: PartitionIndex,
     batch: Bytes,
 ) -> Result<(), ErrorCode> {
-    let partition = PartitionProduceData { index: index.0, records: Some(Records::Inline(batch)) };
+    let partition =
+        PartitionProduceData { index: index.0, records: Some(Records::Inline(batch)), keeps_offsets: false };
     let topic = TopicProduceData {
         name: topic.name.to_string().into(),
         topic_id: topic.id.0,

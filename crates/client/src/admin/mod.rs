@@ -14,6 +14,8 @@ mod configs;
 mod fetch;
 mod groups;
 mod items;
+#[cfg(feature = "wire")]
+pub(crate) mod mirroring;
 mod nodes;
 mod operations;
 mod quotas;

@@ -42,7 +42,11 @@ pub fn status(response: &str) -> &str {
 
 fn produce(stream: &mut TcpStream, batches: Vec<bytes::Bytes>) -> Vec<produce::PartitionProduceResponse> {
     let mut request = request! { produce::ProduceRequest { acks = -1, timeout_ms = 30_000, topic_data [name = "t".into()] }};
-    let data = |records| produce::PartitionProduceData { index: 0, records: Some(Records::Inline(records)) };
+    let data = |records| produce::PartitionProduceData {
+        index: 0,
+        records: Some(Records::Inline(records)),
+        keeps_offsets: false,
+    };
     request.topic_data[0].partition_data = batches.into_iter().map(data).collect();
     send_request(stream, &request, 9).expect("a response").responses.remove(0).partition_responses
 }

@@ -25,6 +25,12 @@ pub enum AppendOrigin {
         /// The `transaction.version` of the transaction that the markers end.
         transaction_version: i16,
     },
+    /// A mirror, whose batches have no producer and keep their offsets. None of them is appended unless the log ends
+    /// at `start`.
+    Mirror {
+        /// The base offset of the first batch.
+        start: Offset,
+    },
     /// Replication from the leader. Offsets and epochs are preserved, and nothing is checked again.
     Replication,
     /// The leader of the metadata log. It is treated like a coordinator.

@@ -58,6 +58,8 @@ pub struct PartitionProduceData {
     pub index: i32,
     /// Every version.
     pub records: Option<Records>,
+    /// Versions 9+, tag 10000.
+    pub keeps_offsets: bool,
 }
 
 impl Structure for PartitionProduceData {
@@ -65,9 +67,15 @@ impl Structure for PartitionProduceData {
 
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 9;
-        let this = Self { index: d.i32()?, records: d.nullable_records(flexible)? };
+        let mut this = Self { index: d.i32()?, records: d.nullable_records(flexible)?, keeps_offsets: false };
         if flexible {
-            d.no_tagged_fields()?;
+            d.tagged_fields(|d, tag| {
+                match tag {
+                    10000 => this.keeps_offsets = d.bool()?,
+                    _ => return Ok(false),
+                }
+                Ok(true)
+            })?;
         }
         Ok(this)
     }
@@ -76,8 +84,15 @@ impl Structure for PartitionProduceData {
         let flexible = version >= 9;
         s.i32(self.index);
         s.nullable_records(self.records.as_ref(), flexible)?;
+        if version < 9 {
+            EncodeError::unless_default(self.keeps_offsets, "KeepsOffsets", version)?;
+        }
         if flexible {
-            s.tag_count([]);
+            let present = [self.keeps_offsets];
+            s.tag_count(present);
+            if present[0] {
+                s.tagged(10000, &self.keeps_offsets, version)?;
+            }
         }
         Ok(())
     }

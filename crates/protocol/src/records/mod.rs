@@ -13,6 +13,7 @@ mod attributes;
 mod builder;
 mod codec;
 mod header;
+mod mirrored;
 mod rebuild;
 mod record;
 mod reject;
@@ -29,6 +30,7 @@ pub use header::{
     BATCH_HEADER_BYTES, BatchError, BatchHeader, LOG_OVERHEAD_BYTES, MAGIC_V2, NO_SEQUENCE, NO_TIMESTAMP,
     check_crc, crc32c,
 };
+pub use mirrored::{MIRRORED_BATCHES_MAX, validate_mirrored};
 pub use record::{Record, RecordError, RecordHeaders, RecordIter};
 pub use reject::{ProduceReject, ProduceRejectKind};
 pub use retain::{BatchRewriter, Selection, StoredBatchError, write_empty_batch};

@@ -127,7 +127,7 @@ pub fn validate_produce(
     Ok(ValidatedBatch { bytes, header, max_timestamp, offset_delta_of_max_timestamp })
 }
 
-fn reject(kind: Kind, message: impl Into<String>) -> ProduceReject {
+pub(super) fn reject(kind: Kind, message: impl Into<String>) -> ProduceReject {
     ProduceReject::new(kind, message)
 }
 
@@ -231,16 +231,18 @@ fn check_size(batch_bytes: usize, rules: &ProduceRules) -> Result<(), ProduceRej
 }
 
 /// A summary of the records of a valid batch.
-struct RecordSummary {
+pub(super) struct RecordSummary {
     max_timestamp: i64,
     offset_delta_of_max_timestamp: i32,
     are_offsets_dense: bool,
+    /// Whether the offset deltas rise, and stay within the batch.
+    pub(super) are_offsets_ordered: bool,
     /// The uncompressed size of the records.
     payload_bytes: u64,
 }
 
 /// Step 4: checks every record.
-fn check_records(
+pub(super) fn check_records(
     header: &BatchHeader,
     codec: Codec,
     payload: &[u8],
@@ -296,6 +298,8 @@ struct RecordChecker<'a> {
     max_timestamp: i64,
     offset_delta_of_max_timestamp: i32,
     are_offsets_dense: bool,
+    are_offsets_ordered: bool,
+    last_offset_delta: i32,
     record_errors: Vec<(i32, String)>,
     error_count: u64,
     has_timestamp_error: bool,
@@ -312,6 +316,8 @@ impl<'a> RecordChecker<'a> {
             max_timestamp: NO_TIMESTAMP,
             offset_delta_of_max_timestamp: 0,
             are_offsets_dense: true,
+            are_offsets_ordered: true,
+            last_offset_delta: -1,
             record_errors: Vec::new(),
             error_count: 0,
             has_timestamp_error: false,
@@ -337,6 +343,8 @@ impl<'a> RecordChecker<'a> {
             self.offset_delta_of_max_timestamp = index;
         }
         self.are_offsets_dense &= record.offset_delta == index;
+        self.are_offsets_ordered &= record.offset_delta > self.last_offset_delta;
+        self.last_offset_delta = record.offset_delta;
         if self.rules.is_compacted && record.key.is_none() {
             self.add_record_error(
                 index,
@@ -373,6 +381,8 @@ impl<'a> RecordChecker<'a> {
                 max_timestamp: self.max_timestamp,
                 offset_delta_of_max_timestamp: self.offset_delta_of_max_timestamp,
                 are_offsets_dense: self.are_offsets_dense,
+                are_offsets_ordered: self.are_offsets_ordered
+                    && self.last_offset_delta <= self.header.last_offset_delta,
                 payload_bytes,
             });
         };

@@ -145,7 +145,8 @@ impl Partition {
         origin: AppendOrigin,
     ) -> Result<(), Arc<LogError>> {
         let dir = self.dir.load();
-        if origin == AppendOrigin::Client && !dir.cap.admit(batch_count) {
+        if matches!(origin, AppendOrigin::Client | AppendOrigin::Mirror { .. }) && !dir.cap.admit(batch_count)
+        {
             return Err(Arc::new(dir.cap_error("append to")));
         }
         let must_roll = dir.cap.segment_bytes().is_some_and(|max| log.active_segment_bytes() >= max);
@@ -188,7 +189,10 @@ impl Partition {
             appended_bytes += u64::from(append_info.bytes);
         }
         if appended_bytes > 0 {
-            if matches!(origin, AppendOrigin::Client | AppendOrigin::Coordinator) {
+            if matches!(
+                origin,
+                AppendOrigin::Client | AppendOrigin::Coordinator | AppendOrigin::Mirror { .. }
+            ) {
                 self.counters.record_produced(appended_records, appended_bytes);
             }
             self.dir.load().cap.record_written(appended_bytes);

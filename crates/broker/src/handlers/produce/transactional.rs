@@ -13,7 +13,6 @@
 use std::sync::Arc;
 
 use klamm_coordinator::transaction::Producer;
-use klamm_log::AppendOrigin;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::produce::{PartitionProduceResponse, ProduceResponse};
 use klamm_protocol::records::ValidatedBatch;
@@ -74,12 +73,11 @@ impl UnverifiedProduce {
         broker.metrics.record_batches(batches);
         let positions: Vec<_> = to_append.iter().map(|entry| entry.ticket.response_index).collect();
         let broker_ref = &broker;
-        let appends = to_append.into_iter().map(|PendingBatch { partition, batch, ticket }| async move {
-            let host = &broker_ref.host;
-            partition
-                .append_one(host, batch, AppendOrigin::Client, ticket.waits_for_commit, ticket.deadline)
-                .await
-        });
+        let appends =
+            to_append.into_iter().map(|PendingBatch { partition, batch, origin, ticket }| async move {
+                let host = &broker_ref.host;
+                partition.append_one(host, batch, origin, ticket.waits_for_commit, ticket.deadline).await
+            });
         for (position, result) in positions.into_iter().zip(in_chunks(appends).await) {
             has_failed |= result.is_err();
             write_result(self.partition_response(position), result);

@@ -187,6 +187,7 @@ impl Sender {
                 PartitionProduceData {
                     index: queue.partition.partition,
                     records: Some(Records::Inline(bytes)),
+                    keeps_offsets: false,
                 }
             });
             topic_data.push(TopicProduceData {

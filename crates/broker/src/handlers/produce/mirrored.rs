@@ -1,0 +1,55 @@
+//! The part of Produce that `klamm mirror` uses.
+//!
+//! With Klamm's tagged field `KeepsOffsets`, a partition's data is any number of batches that keep their offsets. They
+//! are appended only if the first begins at the end of the log, so a repeated request doubles nothing. The request needs
+//! acks=all and no transactional id. Such batches bypass the topic's rules, so they require `Alter` as well as `Write`.
+//!
+//! | Error | Cause |
+//! |---|---|
+//! | `OFFSET_OUT_OF_RANGE` | The log does not end where the first batch begins. |
+
+use klamm_cluster::acl::Operation;
+use klamm_host::Host;
+use klamm_log::AppendOrigin;
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::ids::{PartitionIndex, Uuid};
+use klamm_protocol::messages::produce::PartitionProduceData;
+use klamm_protocol::records::validate_mirrored;
+use klamm_storage::partition::Ticket;
+use klamm_storage::partition::registry::{PartitionUnavailable, Topic};
+
+use super::{PartitionRejection, PendingBatch, SCRATCH};
+use crate::handlers::context::RequestContext;
+
+/// The first version of Produce that has tagged fields.
+const FLEXIBLE_VERSION: i16 = 9;
+
+/// Validates one partition's batches. The topic comes with the id and the name that the request has for it.
+pub(super) fn pending_batches<H: Host>(
+    cx: &RequestContext<H>,
+    (topic, id, name): (&Topic, Uuid, &str),
+    data: PartitionProduceData,
+    batches_max: usize,
+    ticket: Ticket,
+) -> Result<Vec<PendingBatch>, PartitionRejection> {
+    if let Some(access) = &cx.access {
+        access.topic_by_name_or_id(Operation::Alter, name, id)?;
+    }
+    if topic.is_internal {
+        return Err(ErrorCode::InvalidTopicException.into());
+    }
+    let partition = topic.partition(PartitionIndex(data.index)).map_err(PartitionUnavailable::error_code)?;
+    if !partition.has_enough_in_sync() {
+        return Err(ErrorCode::NotEnoughReplicas.into());
+    }
+    let records = data.records.as_ref().and_then(|records| records.as_inline()).cloned().unwrap_or_default();
+    let rules = topic.produce_rules(cx.broker.host.wall(), FLEXIBLE_VERSION);
+    let batches =
+        SCRATCH.with_borrow_mut(|scratch| validate_mirrored(&records, batches_max, &rules, scratch))?;
+    let Some(first) = batches.first() else { return Ok(Vec::new()) };
+    let origin = AppendOrigin::Mirror { start: first.header.base_offset };
+    Ok(batches
+        .into_iter()
+        .map(|batch| PendingBatch { partition: partition.clone(), batch, origin, ticket })
+        .collect())
+}

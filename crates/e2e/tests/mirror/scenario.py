@@ -1,0 +1,242 @@
+"""Mirrors a Kafka broker into Klamm while the mirror and both brokers are killed, and then switches a group over."""
+
+import os
+import subprocess
+import threading
+import time
+
+import confluent_kafka
+from confluent_kafka.admin import AdminClient, ConfigResource, NewPartitions, NewTopic
+from harness import (
+    KLAMM,
+    Broker,
+    Process,
+    free_port,
+    klamm,
+    wait_until,
+    write_properties,
+)
+
+JAVA = ["java", "-Xmx400m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-cp", os.environ["JAVA_LIBS"] + "/*"]
+QUIET = {"log_level": 0}
+
+
+class Kafka(Process):
+    def __init__(self):
+        port, controller = free_port(), f"127.0.0.1:{free_port()}"
+        self.address = f"127.0.0.1:{port}"
+        settings = {
+            "process.roles": "broker,controller",
+            "node.id": 1,
+            "listeners": f"PLAINTEXT://{self.address},CONTROLLER://{controller}",
+            "controller.listener.names": "CONTROLLER",
+            "controller.quorum.voters": f"1@{controller}",
+            "log.dirs": "kafka-data",
+            "log.retention.ms": -1,
+            "log.cleaner.backoff.ms": 500,
+            "log.cleaner.dedupe.buffer.size": 2 << 20,
+            # Otherwise Kafka forgets a deletion of records when it is killed.
+            "log.flush.start.offset.checkpoint.interval.ms": 500,
+            "log.initial.task.delay.ms": 500,
+            "group.initial.rebalance.delay.ms": 0,
+            "broker.session.timeout.ms": 3000,
+            "broker.heartbeat.interval.ms": 500,
+            "offsets.topic.num.partitions": 1,
+            "offsets.topic.replication.factor": 1,
+            "transaction.state.log.num.partitions": 1,
+            "transaction.state.log.replication.factor": 1,
+            "transaction.state.log.min.isr": 1,
+        }
+        file = write_properties("kafka.properties", settings)
+        format_command = ["kafka.tools.StorageTool", "format", "-t", "kLaMmMiRrOrKaFkA00000A", "-c", file]
+        subprocess.run(JAVA + format_command, check=True, capture_output=True)
+        super().__init__("kafka", [*JAVA, "kafka.Kafka", file], port)
+        self.start().ready()
+
+
+def client(kind, broker, **settings):
+    return kind(
+        {"bootstrap.servers": broker.address} | QUIET | {key.replace("_", "."): it for key, it in settings.items()}
+    )
+
+
+def results(futures):
+    return [future.result() for future in futures.values()]
+
+
+def mirror_command(*arguments):
+    return klamm("mirror", *arguments, "--from", source.address, "-b", target.address, check=False)
+
+
+def write(topic, values, broker=None, **settings):
+    producer = client(confluent_kafka.Producer, broker or source, **settings)
+    for value in values:
+        producer.produce(topic, str(value), str(value % 5), partition=0, headers={"h": "v"})
+    assert producer.flush(60) == 0
+
+
+def read(broker, topic, partition):
+    """Returns the partition's bounds and all its committed records."""
+    consumer = client(
+        confluent_kafka.Consumer,
+        broker,
+        group_id="reader",
+        enable_partition_eof=True,
+        enable_auto_commit=False,
+        check_crcs=True,
+    )
+    consumer.assign([confluent_kafka.TopicPartition(topic, partition, confluent_kafka.OFFSET_BEGINNING)])
+    records = []
+    while not (record := consumer.poll(60)).error():
+        records.append((record.offset(), record.timestamp(), record.key(), record.value(), record.headers()))
+    assert record.error().code() == confluent_kafka.KafkaError._PARTITION_EOF, record.error()
+    bounds = consumer.get_watermark_offsets(confluent_kafka.TopicPartition(topic, partition))
+    consumer.close()
+    return bounds, records
+
+
+def read_with_java(broker, topic, count):
+    tool = ["org.apache.kafka.tools.consumer.ConsoleConsumer", "--bootstrap-server", broker.address, "--topic", topic]
+    options = [
+        "--partition",
+        "0",
+        "--offset",
+        "earliest",
+        "--isolation-level",
+        "read_committed",
+        "--max-messages",
+        str(count),
+    ]
+    shown = [it for key in ("offset", "timestamp", "key") for it in ("--formatter-property", f"print.{key}=true")]
+    output = subprocess.run(
+        JAVA + tool + options + shown, check=True, capture_output=True, text=True, timeout=120
+    ).stdout
+    return [line for line in output.splitlines() if "Offset:" in line]
+
+
+def write_transactions(is_done):
+    """Commits two of three transactions. It starts over after an error, as when the broker has been killed."""
+    number = 0
+    while not is_done.is_set():
+        try:
+            producer = client(
+                confluent_kafka.Producer, source, transactional_id="orders", compression_type="lz4", linger_ms=0
+            )
+            producer.init_transactions(60)
+            while not is_done.wait(0.05):
+                number += 1
+                producer.begin_transaction()
+                for index in range(6):
+                    producer.produce("orders", f"{number}-{index}", partition=index % 2)
+                producer.flush(60)
+                (producer.commit_transaction if number % 3 else producer.abort_transaction)(60)
+        except confluent_kafka.KafkaException:
+            time.sleep(0.5)
+
+
+def restart(process):
+    process.kill()
+    process.start()
+
+
+def target_end():
+    consumer = client(confluent_kafka.Consumer, target, group_id="ends")
+    try:
+        return consumer.get_watermark_offsets(confluent_kafka.TopicPartition("orders", 0), 5)[1]
+    except (confluent_kafka.KafkaException, TypeError):
+        return 0
+    finally:
+        consumer.close()
+
+
+def wait_for_progress():
+    before = target_end()
+    wait_until(lambda: f"the mirror makes progress: {mirrors[0].log.read_text()}", lambda: target_end() > before)
+
+
+source, target = Kafka(), Broker()
+admin, target_admin = client(AdminClient, source), client(AdminClient, target)
+compacted = {"cleanup.policy": "compact", "segment.ms": "100", "min.cleanable.dirty.ratio": "0"}
+stamped = {"message.timestamp.type": "LogAppendTime"}
+topics = [
+    NewTopic("orders", 2),
+    NewTopic("compacted", config=compacted),
+    NewTopic("deleted", config=stamped),
+    NewTopic("emptied"),
+]
+results(admin.create_topics(topics))
+for start in 0, 20, 40:
+    write("compacted", range(start, start + 20), compression_type="gzip")
+    time.sleep(0.2)
+for topic, offset in ("deleted", 15), ("emptied", 30):
+    write(topic, range(30), linger_ms=100)
+    results(admin.delete_records([confluent_kafka.TopicPartition(topic, 0, offset)]))
+wait_until("Kafka has compacted the topic", lambda: len(read(source, "compacted", 0)[1]) <= 25)
+refused = klamm("mirror", "run", "--from", target.address, "-b", source.address, check=False)
+assert "must be a Klamm cluster" in refused.stderr, refused
+
+is_done = threading.Event()
+writer = threading.Thread(target=write_transactions, args=[is_done], daemon=True)
+writer.start()
+command = [KLAMM, "mirror", "run", "--from", source.address, "-b", target.address]
+mirrors = [Process(f"mirror-{index}", command, None).start() for index in range(2)]
+wait_for_progress()
+group = client(
+    confluent_kafka.Consumer, source, group_id="billing", auto_offset_reset="earliest", enable_auto_commit=False
+)
+group.subscribe(["deleted"])
+assert [record.offset() for record in group.consume(5, 60)] == list(range(15, 20))
+group.commit(asynchronous=False)
+results(admin.create_partitions([NewPartitions("emptied", 2)]))
+assert "producers are still writing" in mirror_command("finish", "--idle", "2s", "--wait", "2s").stderr
+mirrors.pop().kill()
+for process in mirrors[0], target, source:
+    restart(process)
+    if process.port:
+        process.ready()
+    wait_for_progress()
+is_done.set()
+writer.join()
+group.close()
+finished = mirror_command("finish", "--idle", "1s")
+assert finished.returncode == 0, finished
+klamm("group", "reset", "billing", "--topic", "deleted", "--to-offset", "25", "--yes", "-b", target.address)
+assert "other offsets on the target: billing" in mirror_command("finish", "--idle", "1s").stderr
+assert mirror_command("finish", "--idle", "1s", "--prefer", "source").returncode == 0
+
+for topic, partition in ("orders", 0), ("orders", 1), ("deleted", 0), ("emptied", 0), ("emptied", 1):
+    wait_until(f"{topic} is equal", lambda key=(topic, partition): read(source, *key) == read(target, *key), 30)
+# Each side compacts at its own pace.
+original, copy = ({record[2]: record for record in read(broker, "compacted", 0)[1]} for broker in (source, target))
+assert original == copy and len(copy) == 5
+count = len(read(target, "orders", 0)[1])
+lines = read_with_java(target, "orders", count)
+assert len(lines) == count and lines == read_with_java(source, "orders", count)
+settings = results(target_admin.describe_configs([ConfigResource("topic", "compacted")]))[0]
+assert [settings[key].value for key in ("cleanup.policy", "retention.ms")] == ["compact", "-1"]
+group = client(confluent_kafka.Consumer, target, group_id="billing")
+group.subscribe(["deleted"])
+assert group.poll(60).offset() == 20
+group.close()
+assert "has stopped" not in mirrors[0].log.read_text()
+
+# A foreign write and a topic that has been created again each stop their partition, even if the offsets fit.
+write("deleted", [1], target)
+write("deleted", [2, 3])
+results(admin.delete_topics(["compacted"]))
+wait_until("the topic is deleted", lambda: "compacted" not in admin.list_topics().topics)
+results(admin.create_topics([NewTopic("compacted")]))
+write("compacted", range(100, 200))
+# A topic of the target keeps its settings and its partitions when the source gets one with the same name.
+write("own", [1], target)
+results(admin.create_topics([NewTopic("own", 2, config={"retention.ms": "1"})]))
+stopped = ["deleted-0 has stopped", "compacted-0 has stopped", "own-0 has stopped"]
+wait_until(
+    lambda: f"all have stopped: {mirrors[0].log.read_text()}",
+    lambda: all(it in mirrors[0].log.read_text() for it in stopped),
+)
+status = mirror_command("status")
+assert status.returncode == 1 and "4 of 8 partitions" in status.stderr, status
+assert [read(target, topic, 0)[0][1] for topic in ("deleted", "compacted")] == [31, 60]
+assert results(target_admin.describe_configs([ConfigResource("topic", "own")]))[0]["retention.ms"].value != "1"
+print(f"{count} records of orders-0 are equal")
