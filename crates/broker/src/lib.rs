@@ -29,6 +29,7 @@ pub use node::boot::{
 };
 pub use node::http;
 pub use node::in_process::{MonitorConnector, RegistryConnector, UserConnector};
+pub use node::migration;
 pub use node::server::{
     BrokerServer, BrokerStatus, ControllerServer, Health, check_security, debug_bundle_from_files,
     format_directories, observe, plan_quorum_recovery,

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 
 use anyhow::Context as _;
 use clap::Subcommand;
-use klamm_broker::config::{self, LoadedConfig, Sources};
+use klamm_broker::config::{self, BrokerConfig, LoadedConfig, Sources};
 
 use crate::host_name;
 
@@ -37,11 +37,17 @@ pub fn run(command: ConfigCommand) -> anyhow::Result<ExitCode> {
     let LoadedConfig { config, warnings } = load(&sources(Some(&file), &set)?)?;
     let warn = |warning| eprintln!("warning: {warning}");
     warnings.into_iter().for_each(warn);
-    klamm_broker::check_security(&config)?.into_iter().for_each(warn);
-    crate::console::PreparedConsole::from_config(&config)?;
-    crate::http_auth::HttpAuth::from_config(&config)?;
+    check_files(&config)?.into_iter().for_each(warn);
     println!("{}: the configuration is valid", file.display());
     Ok(ExitCode::SUCCESS)
+}
+
+/// Opens the key stores and the other files that `config` names, as startup would. Returns the warnings.
+pub fn check_files(config: &BrokerConfig) -> anyhow::Result<Vec<String>> {
+    let warnings = klamm_broker::check_security(config)?;
+    crate::console::PreparedConsole::from_config(config)?;
+    crate::http_auth::HttpAuth::from_config(config)?;
+    Ok(warnings)
 }
 
 /// Reads the file given with `option` and decodes it, whichever text encoding it was saved in.

@@ -12,6 +12,7 @@ mod http_auth;
 mod logging;
 mod manual;
 mod memory;
+mod migrate;
 mod notify;
 mod probe;
 mod process;
@@ -52,6 +53,8 @@ enum Command {
     /// Run a Kafka Connect worker with built-in connectors for PostgreSQL and webhooks.
     #[command(disable_help_flag = true)]
     Connect(connect::ConnectArgs),
+    /// Check whether the nodes of a Kafka cluster can be replaced with Klamm in place, or the other way round.
+    Migrate(Box<klamm_commands::MigrateCommand>),
     /// Repair the controller quorum of a stopped cluster.
     #[command(subcommand)]
     Quorum(quorum::QuorumCommand),
@@ -118,6 +121,7 @@ fn run_command() -> anyhow::Result<ExitCode> {
         Command::Console(args) => console::run(args),
         Command::Registry(args) => registry::run(args),
         Command::Connect(args) => connect::run(&args),
+        Command::Migrate(command) => Ok(command.run(&migrate::BrokerChecks)),
         Command::Quorum(command) => quorum::run(command),
         Command::Debug(command) => debug::run(command),
         Command::Probe(args) => probe::run(&args),

@@ -1,12 +1,15 @@
 //! Tests of feature level updates in a running cluster.
 
-use klamm_cluster::controller::{ControllerCommand, ControllerReply, FeatureUpdate, UpdateFeatures};
+use klamm_cluster::controller::{
+    Controller, ControllerCommand, ControllerReply, FeatureUpdate, UpdateFeatures,
+};
 use klamm_cluster::features::{GROUP_VERSION, METADATA_VERSION, SHARE_VERSION};
 use klamm_cluster::image::FeatureRange;
 use klamm_protocol::ids::NodeId;
+use klamm_protocol::messages::metadata_records::FeatureLevelRecord;
 
 use crate::brokers::{new_process, register};
-use crate::world::World;
+use crate::world::{World, settings};
 
 fn run_command(world: &mut World, command: ControllerCommand) -> Result<(), String> {
     let reply = world.execute(command);
@@ -68,4 +71,14 @@ fn a_downgrade_must_be_explicit_and_must_not_lose_metadata() {
     assert_eq!(world.image().feature_level(GROUP_VERSION), 0);
     assert_eq!(update(&mut world, &[(METADATA_VERSION, 30)], true), Ok(()));
     assert!(update(&mut world, &[(METADATA_VERSION, 29)], true).is_err());
+}
+
+#[test]
+fn voters_that_cannot_register_limit_an_upgrade_to_what_kafka_3_9_supports() {
+    let mut world = World::running();
+    let level = FeatureLevelRecord { name: METADATA_VERSION.into(), feature_level: 14 };
+    let mut replay = world.controller.replay().clone();
+    replay.apply(world.image().next_offset(), &level.into());
+    world.controller = Controller::new(settings(), replay);
+    assert!(update(&mut world, &[(METADATA_VERSION, 30)], false).unwrap_err().contains("version 21"));
 }

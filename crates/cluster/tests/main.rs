@@ -5,6 +5,7 @@
 
 mod world;
 
+mod beside_kafka;
 mod brokers;
 mod differences;
 mod feature_levels;

@@ -42,6 +42,7 @@ use clap::{Args, Subcommand};
 pub use crate::config::ConfigCommand;
 pub use crate::contexts::context_properties;
 pub use crate::exit::format_error;
+pub use crate::operations::migration::{Level, MigrateCommand, NodeChecks, Target};
 use crate::session::{Options, Session};
 
 /// A command that talks to a cluster.

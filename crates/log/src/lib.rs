@@ -55,7 +55,8 @@ pub use copy::LogCopy;
 pub use error::{AppendError, LogError, ReadError};
 pub use flush::FlushJob;
 pub use journal::{
-    CommitJournal, FullHalf, JournalRound, JournaledBatches, JournaledTails, read_journal, remove_journal,
+    CommitJournal, FullHalf, JOURNAL, JournalRound, JournaledBatches, JournaledTails, read_journal,
+    remove_journal,
 };
 pub use leader_epochs::{EpochEnd, EpochStart, LeaderEpochs};
 pub use limits::{LogLimits, LogPosition};

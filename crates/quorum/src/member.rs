@@ -317,9 +317,9 @@ impl Member {
     /// Whether the address that the log records for this node differs from its current address.
     fn is_recorded_elsewhere(&self, log: &LogSummary) -> bool {
         let own_voter = log.voters.all.iter().find(|voter| self.key().matches(voter));
-        log.voters.is_dynamic
-            && own_voter
-                .is_some_and(|own_voter| own_voter.endpoints.first() != self.settings.endpoints.first())
+        // Kafka records a voter's endpoints in no particular order.
+        let recorded = own_voter.zip(self.settings.endpoints.first());
+        log.voters.is_dynamic && recorded.is_some_and(|(voter, current)| !voter.endpoints.contains(current))
     }
 
     /// The name of the listener that controllers use to reach each other.
@@ -479,6 +479,7 @@ impl Member {
                 // A late response to a fetch from an earlier role can be ignored, because a later response
                 // repeats its contents.
                 Ok(Response::Follow(_)) => return,
+                Err(RequestFailure::NoPreVote) => return self.skip_pre_vote(cx, request_id),
                 Err(_) => None,
             };
             self.count_vote(cx, request_id, reply.as_ref());
@@ -545,7 +546,7 @@ impl Member {
     /// Handles the leader's resignation. The first preferred successor stands for election immediately, and
     /// the others after a backoff.
     fn handle_end_epoch(&mut self, cx: EventContext<'_>, end: &EndEpoch) -> ErrorCode {
-        let EndEpoch { leader, epoch, successors } = end;
+        let EndEpoch { leader, epoch, successors, .. } = end;
         if *epoch < self.epoch() {
             return ErrorCode::FencedLeaderEpoch;
         }

@@ -12,7 +12,7 @@ use klamm_quorum::log_summary::{Continuation, LogSummary, Voters};
 use klamm_quorum::member::messages::{BeginEpoch, EndEpoch, Reply, Vote};
 use klamm_quorum::member::{
     Action, CallerId, ElectionState, Event, InitialState, Member, MemberSettings, ReplicaKey, Request,
-    Response,
+    RequestFailure, Response,
 };
 use klamm_quorum::observer::{FollowerRequest, FollowerResponse, LeaderHint};
 
@@ -141,7 +141,12 @@ fn pre_vote_is_granted_only_without_a_live_leader_and_persists_nothing() {
     follower.handle(MonoMs(2), &log(), Event::RequestCompleted(request_id, Ok(response)));
     assert!(!send(&mut follower, Request::Vote(pre(5))).0.is_granted, "the leader is live");
 
-    let end = EndEpoch { leader: NodeId(2), epoch: LeaderEpoch(5), successors: vec![key(1), key(0)] };
+    let end = EndEpoch {
+        leader: NodeId(2),
+        epoch: LeaderEpoch(5),
+        successors: vec![key(1), key(0)],
+        endpoints: Vec::new(),
+    };
     assert_eq!(send(&mut follower, Request::EndEpoch(end)).0.error, ErrorCode::None);
     assert!(send(&mut follower, Request::Vote(pre(5))).0.is_granted, "the leader has resigned");
 }
@@ -305,4 +310,26 @@ fn epoch_starts_with_a_leader_change_and_any_unrecorded_voters() {
     log.durable_end = log.end;
     alone.handle(MonoMs(1), &log, Event::Woken);
     assert_eq!(alone.watermark(), Some(Offset(13)));
+}
+
+/// Lets a pre-vote start, fails it at one voter as Kafka 3.9 would, and returns the epoch afterwards.
+fn epoch_after_unsupported_pre_vote(log: &LogSummary) -> LeaderEpoch {
+    let election = ElectionState { epoch: LeaderEpoch(5), leader: None, voted: None };
+    let mut member = Member::new(settings(0, 3), initial_state(election), log, MonoMs(0), 1);
+    let now = MonoMs(60_000);
+    for action in member.handle(now, log, Event::Woken) {
+        if let Action::SendRequest(request_id, _, Request::Vote(vote)) = action {
+            assert!(vote.is_pre_vote);
+            member.handle(now, log, Event::RequestCompleted(request_id, Err(RequestFailure::NoPreVote)));
+        }
+    }
+    assert_eq!(member.leading_epoch(), None, "a skipped pre-vote is not a vote");
+    member.leader().0
+}
+
+#[test]
+fn voters_without_pre_votes_allow_an_election_unless_the_log_is_empty() {
+    assert_eq!(epoch_after_unsupported_pre_vote(&log()), LeaderEpoch(6));
+    let empty = LogSummary { voters: Voters { end: None, ..log().voters }, ..LogSummary::default() };
+    assert_eq!(epoch_after_unsupported_pre_vote(&empty), LeaderEpoch(5));
 }

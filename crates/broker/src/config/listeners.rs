@@ -177,6 +177,9 @@ pub(super) fn resolve_listeners(
         let listener = Listener { name, bind, advertised: advertised_address };
         if is_controller { controller_listeners.push(listener) } else { client_listeners.push(listener) }
     }
+    // As in Kafka, the first of `controller.listener.names` is the one that the controllers use among themselves.
+    controller_listeners
+        .sort_by_key(|listener| controller_names.iter().position(|name| *name == listener.name));
     if settings.is_controller_only {
         return match client_listeners.first() {
             None => Ok((client_listeners, controller_listeners)),
@@ -390,6 +393,13 @@ mod tests {
         let secured = map.replace("CONTROLLER:PLAINTEXT", "CONTROLLER:SSL");
         assert!(resolve("PLAINTEXT://a:1,CONTROLLER://a:2", None, Some(&secured), &["CONTROLLER"]).is_ok());
         assert_eq!(describe(&controller_listeners), ["CONTROLLER://:9093 as localhost:9093"]);
+    }
+
+    #[test]
+    fn controller_listeners_follow_the_order_of_their_names() {
+        let (_, listeners) =
+            resolve("B://a:1,PLAINTEXT://a:2,A://a:3", None, None, &["A", "B"]).expect("resolves");
+        assert_eq!(describe(&listeners), ["A://a:3 as -", "B://a:1 as -"]);
     }
 
     #[test]

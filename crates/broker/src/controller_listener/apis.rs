@@ -8,29 +8,35 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::api_versions::{
     ApiVersion, ApiVersionsRequest, ApiVersionsResponse, SupportedFeatureKey,
 };
+use klamm_protocol::messages::describe_configs::{DescribeConfigsRequest, DescribeConfigsResponse};
 use klamm_security::acl::ClientIdentity;
 
 use super::{ControllerNode, envelope, node_requests, quorum, voters};
 use crate::handlers::api_versions::features;
+use crate::handlers::describe_configs::configs_response;
 use crate::handlers::{ADMIN_APIS, run_handler, sasl};
 use crate::request::{CloseReason, Frame, HandlerOutcome};
 use crate::security::Access;
 use klamm_host::Host;
 
-/// Maps each API to its handler. Every API listed here is both advertised and dispatched.
+/// Maps each API to its handler. Every API listed here is both advertised and dispatched. The handlers in the second
+/// group respond with addresses, so they also take the name of the listener on which the request arrived.
 macro_rules! serve {
-    ($($api:ident => $handler:path;)*) => {
-        const CONTROLLER_APIS: &[ApiKey] = &[ApiKey::ApiVersions, ApiKey::Envelope, ApiKey::DescribeQuorum, $(ApiKey::$api),*];
+    ({ $($api:ident => $handler:path;)* } { $($listener_api:ident => $listener_handler:path;)* }) => {
+        const CONTROLLER_APIS: &[ApiKey] = &[ApiKey::ApiVersions, ApiKey::Envelope, ApiKey::DescribeQuorum, $(ApiKey::$api,)* $(ApiKey::$listener_api),*];
 
-        pub(super) fn handle<H: Host>(node: &Arc<ControllerNode<H>>, client: &Arc<ClientIdentity>, access: Option<Access>, frame: Frame) -> HandlerOutcome {
+        pub(super) fn handle<H: Host>(node: &Arc<ControllerNode<H>>, listener: &Arc<str>, client: &Arc<ClientIdentity>, access: Option<Access>, frame: Frame) -> HandlerOutcome {
             match frame.api {
                 ApiKey::ApiVersions => api_versions(node, frame),
-                ApiKey::Envelope => envelope::handle(node, access, frame),
+                ApiKey::Envelope => envelope::handle(node, listener, access, frame),
                 ApiKey::DescribeQuorum => {
                     let version = frame.header.api_version;
                     run_handler(node.clone(), access, frame, |node, request| quorum::describe::<H>(node, request, version))
                 }
                 $(ApiKey::$api => run_handler(node.clone(), access, frame, $handler),)*
+                $(ApiKey::$listener_api => {
+                    run_handler(node.clone(), access, frame, |node: Arc<ControllerNode<H>>, request| $listener_handler(node, listener.clone(), request))
+                })*
                 api if ADMIN_APIS.contains(&api) => match envelope::administer(node, client, access, frame, false) {
                     Some(handled) => handled,
                     None => HandlerOutcome::Close(CloseReason::NoController("this node is not the active controller".to_owned())),
@@ -42,25 +48,38 @@ macro_rules! serve {
 }
 
 serve! {
-    SaslHandshake => sasl::handshake::<Arc<ControllerNode<H>>>;
-    SaslAuthenticate => sasl::authenticate::<Arc<ControllerNode<H>>>;
-    Fetch => quorum::fetch;
-    FetchSnapshot => quorum::fetch_snapshot;
-    Vote => quorum::vote;
-    BeginQuorumEpoch => quorum::begin_epoch;
-    EndQuorumEpoch => quorum::end_epoch;
-    AddRaftVoter => voters::add;
-    RemoveRaftVoter => voters::remove;
-    UpdateRaftVoter => voters::update;
-    UnregisterController => voters::unregister;
-    UpdateFeatures => voters::update_features;
-    DescribeCluster => quorum::describe_cluster;
-    ControllerRegistration => node_requests::register_controller;
-    BrokerRegistration => node_requests::register_broker;
-    BrokerHeartbeat => node_requests::heartbeat;
-    AlterPartition => node_requests::alter_partition;
-    AssignReplicasToDirs => node_requests::assign_replicas;
-    AllocateProducerIds => node_requests::allocate_producer_ids;
+    {
+        SaslHandshake => sasl::handshake::<Arc<ControllerNode<H>>>;
+        SaslAuthenticate => sasl::authenticate::<Arc<ControllerNode<H>>>;
+        Vote => quorum::vote;
+        BeginQuorumEpoch => quorum::begin_epoch;
+        EndQuorumEpoch => quorum::end_epoch;
+        AddRaftVoter => voters::add;
+        RemoveRaftVoter => voters::remove;
+        UnregisterController => voters::unregister;
+        UpdateFeatures => voters::update_features;
+        DescribeConfigs => describe_configs;
+        ControllerRegistration => node_requests::register_controller;
+        BrokerRegistration => node_requests::register_broker;
+        BrokerHeartbeat => node_requests::heartbeat;
+        AlterPartition => node_requests::alter_partition;
+        AssignReplicasToDirs => node_requests::assign_replicas;
+        AllocateProducerIds => node_requests::allocate_producer_ids;
+    }
+    {
+        Fetch => quorum::fetch;
+        FetchSnapshot => quorum::fetch_snapshot;
+        UpdateRaftVoter => voters::update;
+        DescribeCluster => quorum::describe_cluster;
+    }
+}
+
+async fn describe_configs<H: Host>(
+    node: Arc<ControllerNode<H>>,
+    request: DescribeConfigsRequest,
+) -> DescribeConfigsResponse {
+    let image = node.observed.borrow().image.clone();
+    configs_response(&node.config, &node.config_layers(&image), &image, &request)
 }
 
 /// Returns every API that a controller serves.

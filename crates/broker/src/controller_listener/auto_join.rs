@@ -42,8 +42,17 @@ pub(super) async fn run<H: Host>(node: Arc<ControllerNode<H>>, local_voter: Vote
     let mut observed = node.observed.clone();
     let mut last_accepted = None;
     let mut failure_count = 0;
+    let voter_config = node.config.controller_quorum.as_ref().and_then(|quorum| quorum.voter.as_ref());
+    let is_configured = voter_config.is_some_and(|config| config.auto_join.is_some());
     loop {
-        let change = required_change(&observed.borrow_and_update(), &local_voter, &mut auto_join);
+        let current = observed.borrow_and_update().clone();
+        // In Kafka, a controller that is not a voter stays an observer unless it is configured to join.
+        let is_kafka =
+            |voter: &Voter| voter.node != local_voter.node && current.image.is_kafka_controller(voter.node);
+        if !is_configured && current.has_caught_up && current.voters.all.iter().any(is_kafka) {
+            auto_join = false;
+        }
+        let change = required_change(&current, &local_voter, &mut auto_join);
         let is_already_sent = matches!(change, Some(VoterRequest::Update(_))) && change == last_accepted;
         let Some(change) = change.filter(|_| !is_already_sent) else {
             match observed.changed().await {
@@ -85,7 +94,9 @@ fn required_change(
     match voters.all.iter().find(|voter| voter.node == local_voter.node) {
         Some(entry) if !voters.is_dynamic || entry.directory == local_voter.directory => {
             *auto_join = false;
-            (entry != local_voter).then_some(VoterRequest::Update(observed.epoch))
+            let is_current =
+                entry.directory == local_voter.directory && entry.has_endpoints(&local_voter.endpoints);
+            (!is_current).then_some(VoterRequest::Update(observed.epoch))
         }
         Some(stale) => auto_join.then_some(VoterRequest::Remove(stale.directory)),
         None => auto_join.then_some(VoterRequest::Add),
@@ -139,5 +150,9 @@ async fn send<H: Host>(
         }
     };
     let (code, message) = result.map_err(|error| error.to_string())?;
+    // The leader of a static quorum in Kafka 3.9 has no use for updates.
+    if matches!(change, VoterRequest::Update(_)) && code == ErrorCode::UnsupportedVersion.code() {
+        return Ok(());
+    }
     ErrorCode::check(code).map_err(|error| message.as_deref().unwrap_or(error.name()).to_owned())
 }

@@ -26,7 +26,7 @@ use crate::security::{Authenticator, Channel, ClientSession, SaslSession};
 use klamm_host::{Host, Interest, Listener, OutQueue, Transport};
 
 /// Accepts connections until the node stops.
-pub(super) async fn accept<H: Host>(node: Arc<ControllerNode<H>>, mut listener: H::Listener) {
+pub(super) async fn accept<H: Host>(node: Arc<ControllerNode<H>>, name: Arc<str>, mut listener: H::Listener) {
     loop {
         let accepted = tokio::select! { biased;
             () = node.member_commands.closed() => return,
@@ -36,14 +36,12 @@ pub(super) async fn accept<H: Host>(node: Arc<ControllerNode<H>>, mut listener: 
             Ok((transport, peer)) => match take_slot(&node, peer.ip().to_string().into()) {
                 Ok(slot) => {
                     let task_node = node.clone();
+                    let name = name.clone();
                     node.host.spawn("controller connection", async move {
-                        serve(&task_node, transport, peer, slot).await;
+                        serve(&task_node, name, transport, peer, slot).await;
                     });
                 }
-                Err(reason) => {
-                    let listener = &node.config.controller_listeners[0].name;
-                    node.security.warn_closed(listener, peer.ip(), node.host.mono(), &reason);
-                }
+                Err(reason) => node.security.warn_closed(&name, peer.ip(), node.host.mono(), &reason),
             },
             Err(error) => {
                 tracing::warn!(%error, "the controller listener failed to accept a connection; retrying");
@@ -78,6 +76,7 @@ fn unless_evicted<T, F: Future<Output = Result<T, CloseReason>>>(
 
 async fn serve<H: Host>(
     node: &Arc<ControllerNode<H>>,
+    listener: Arc<str>,
     socket: H::Transport,
     peer: PeerAddress,
     slot: Holding,
@@ -92,7 +91,7 @@ async fn serve<H: Host>(
         is_in_process: false,
         host: &node.host,
         security: &node.security,
-        listener: &node.config.controller_listeners[0].name,
+        listener: &listener,
         peer: peer.ip(),
         image: &image,
         api_versions: &|frame| apis::api_versions(node, frame),
@@ -106,6 +105,7 @@ async fn serve<H: Host>(
         let bytes_max = usize::try_from(node.config.socket_request_max_bytes).unwrap_or(0);
         let mut connection = Connection {
             node,
+            listener: listener.clone(),
             channel,
             input: InputBuffer::new(node.request_memory.clone(), bytes_max),
             memory: node.response_memory.holding(session.owner()),
@@ -132,6 +132,8 @@ async fn serve<H: Host>(
 
 struct Connection<'a, H: Host> {
     node: &'a Arc<ControllerNode<H>>,
+    /// The name of the listener that accepted the connection.
+    listener: Arc<str>,
     channel: Channel<H::Transport>,
     input: InputBuffer,
     /// This connection's share of the response memory budget.
@@ -172,7 +174,9 @@ impl<H: Host> Connection<'_, H> {
                 Some(sasl_session) => {
                     sasl_session.reauthenticate(&node.host, frame, (authenticator.image)())?
                 }
-                None => audit::with_audit(&client, frame, |frame| apis::handle(node, &client, access, frame)),
+                None => audit::with_audit(&client, frame, |frame| {
+                    apis::handle(node, &self.listener, &client, access, frame)
+                }),
             };
             self.respond(outcome).await?;
         }

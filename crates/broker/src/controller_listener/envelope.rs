@@ -24,6 +24,7 @@ use klamm_host::Host;
 
 pub(super) fn handle<H: Host>(
     node: &Arc<ControllerNode<H>>,
+    listener: &Arc<str>,
     access: Option<Access>,
     mut frame: Frame,
 ) -> HandlerOutcome {
@@ -62,7 +63,7 @@ pub(super) fn handle<H: Host>(
             None => return error_response(ErrorCode::NotController),
         }
     } else {
-        apis::handle(node, &client, access, embedded)
+        apis::handle(node, listener, &client, access, embedded)
     };
     HandlerOutcome::Pending(Box::pin(async move {
         let Ok(response) = outcome.finish().await else {

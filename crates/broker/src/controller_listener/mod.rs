@@ -9,6 +9,7 @@ mod auto_join;
 mod balancer;
 mod broker_liveness;
 mod connection;
+mod endpoints;
 mod envelope;
 mod idle_records;
 mod node_requests;
@@ -63,6 +64,8 @@ pub(crate) struct QuorumIdentity {
 pub(crate) struct ControllerNode<H: Host> {
     host: H,
     cluster_id: String,
+    /// This node's identity and endpoints as a voter.
+    voter: Voter,
     config: Arc<BrokerConfig>,
     security: Arc<NodeSecurity>,
     authorizer: Option<AuthorizerCache>,
@@ -83,7 +86,7 @@ pub(crate) struct ControllerNode<H: Host> {
 }
 
 impl<H: Host> ControllerNode<H> {
-    /// Serves `listener` until `member` stops. Also registers this process and starts the controller's
+    /// Serves `listeners`, which are in the order of the configuration, until `member` stops. Also registers this process and starts the controller's
     /// periodic tasks.
     pub(crate) fn start(
         host: &H,
@@ -91,12 +94,13 @@ impl<H: Host> ControllerNode<H> {
         quorum: QuorumIdentity,
         member: &MemberHandle,
         observed: watch::Receiver<ObservedCluster>,
-        listener: H::Listener,
+        listeners: Vec<H::Listener>,
     ) {
         let QuorumIdentity { cluster_id, voter, auto_join, registration, security } = quorum;
         let node = Arc::new(Self {
             host: host.clone(),
             cluster_id,
+            voter: voter.clone(),
             security,
             authorizer: AuthorizerCache::from_config(&config),
             quotas: Quotas::new(&config.layers),
@@ -135,7 +139,10 @@ impl<H: Host> ControllerNode<H> {
                     .run_periodically(interval_ms, move || requests::remove_expired_tokens(clock.wall())),
             );
         }
-        host.spawn("controller listener", connection::accept(node, listener));
+        for (config, listener) in node.config.controller_listeners.iter().zip(listeners) {
+            let name = config.name.as_str().into();
+            host.spawn("controller listener", connection::accept(node.clone(), name, listener));
+        }
     }
 
     /// Returns the active controller, if it runs on this node.

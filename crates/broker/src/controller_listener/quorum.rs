@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use klamm_protocol::error_code::ErrorCode;
-use klamm_protocol::ids::Uuid;
+use klamm_protocol::ids::{NodeId, Uuid};
 use klamm_protocol::messages::begin_quorum_epoch::{BeginQuorumEpochRequest, BeginQuorumEpochResponse};
 use klamm_protocol::messages::describe_cluster::{
     DescribeClusterBroker, DescribeClusterRequest, DescribeClusterResponse,
@@ -75,22 +75,51 @@ pub(super) async fn end_epoch<H: Host>(
     reply!(node, request, EndEpoch, EndEpoch, EndQuorumEpochResponse)
 }
 
+/// Moves the leader's address in a response to `$listener`. If it has none there, the leader is reported as unknown.
+macro_rules! use_listener {
+    ($node:expr, $listener:expr, $response:ident.$topics:ident) => {
+        if !$node.is_first_listener($listener) {
+            $response.node_endpoints.retain_mut(|leader| {
+                let Some((host, port)) = $node.endpoint(NodeId(leader.node_id), $listener) else {
+                    return false;
+                };
+                leader.host = host.into();
+                leader.port = port.into();
+                true
+            });
+            if $response.node_endpoints.is_empty() {
+                for partition in $response.$topics.iter_mut().flat_map(|topic| &mut topic.partitions) {
+                    partition.current_leader.leader_id = -1;
+                }
+            }
+        }
+    };
+}
+
 pub(super) async fn fetch<H: Host>(
     node: Arc<ControllerNode<H>>,
+    listener: Arc<str>,
     request: FetchRequest,
 ) -> Result<FetchResponse, CloseReason> {
     match node.call_member(Request::Follow(FollowerRequest::Fetch(request))).await? {
-        Response::Follow(FollowerResponse::Fetch(response)) => Ok(response),
+        Response::Follow(FollowerResponse::Fetch(mut response)) => {
+            use_listener!(node, &listener, response.responses);
+            Ok(response)
+        }
         _ => Err(CloseReason::Malformed("unexpected response type".to_owned())),
     }
 }
 
 pub(super) async fn fetch_snapshot<H: Host>(
     node: Arc<ControllerNode<H>>,
+    listener: Arc<str>,
     request: FetchSnapshotRequest,
 ) -> Result<FetchSnapshotResponse, CloseReason> {
     match node.call_member(Request::Follow(FollowerRequest::FetchSnapshot(request))).await? {
-        Response::Follow(FollowerResponse::FetchSnapshot(response)) => Ok(response),
+        Response::Follow(FollowerResponse::FetchSnapshot(mut response)) => {
+            use_listener!(node, &listener, response.topics);
+            Ok(response)
+        }
         _ => Err(CloseReason::Malformed("unexpected response type".to_owned())),
     }
 }
@@ -106,11 +135,18 @@ pub(super) async fn describe<H: Host>(
         || CloseReason::NoController("the metadata log failed, or this node is stopping".to_owned());
     node.member_commands.send(MemberCommand::Describe(reply_to)).await.map_err(|_| stopped())?;
     let described = receiver.await.map_err(|_| stopped())?;
-    let Some(quorum) = described else {
-        return Ok(DescribeQuorumResponse {
-            error_code: ErrorCode::NotLeaderOrFollower.code(),
+    let topics = |partition: ResponsePartitionData| {
+        let topics = request.topics.into_iter().map(|topic| ResponseTopicData {
+            topic_name: topic.topic_name,
+            partitions: vec![partition.clone()],
             ..Default::default()
         });
+        topics.collect()
+    };
+    let Some(quorum) = described else {
+        let error_code = ErrorCode::NotLeaderOrFollower.code();
+        let topics = topics(ResponsePartitionData { error_code, ..Default::default() });
+        return Ok(DescribeQuorumResponse { topics, ..Default::default() });
     };
     let has_endpoints = version >= DESCRIBE_ENDPOINTS_VERSION_MIN;
     let state = |replica: &QuorumReplicaStatus| ReplicaState {
@@ -130,11 +166,6 @@ pub(super) async fn describe<H: Host>(
         observers: quorum.observers.iter().map(state).collect(),
         ..Default::default()
     };
-    let topics = request.topics.into_iter().map(|topic| ResponseTopicData {
-        topic_name: topic.topic_name,
-        partitions: vec![partition.clone()],
-        ..Default::default()
-    });
     let observed = node.observed.borrow();
     let nodes = observed.voters.all.iter().filter(|_| has_endpoints).map(|voter| Node {
         node_id: voter.node.0,
@@ -150,12 +181,13 @@ pub(super) async fn describe<H: Host>(
             .collect(),
         ..Default::default()
     });
-    Ok(DescribeQuorumResponse { topics: topics.collect(), nodes: nodes.collect(), ..Default::default() })
+    Ok(DescribeQuorumResponse { topics: topics(partition), nodes: nodes.collect(), ..Default::default() })
 }
 
 /// Handles DescribeCluster: returns the controllers and the cluster id.
 pub(super) async fn describe_cluster<H: Host>(
     node: Arc<ControllerNode<H>>,
+    listener: Arc<str>,
     request: DescribeClusterRequest,
 ) -> DescribeClusterResponse {
     if request.endpoint_type != ENDPOINT_CONTROLLER {
@@ -167,13 +199,16 @@ pub(super) async fn describe_cluster<H: Host>(
             ..Default::default()
         };
     }
-    let observed = node.observed.borrow();
+    let observed = node.observed.borrow().clone();
     let controllers = observed.voters.all.iter().filter_map(|voter| {
-        let (_, host, port) = voter.endpoints.first()?;
+        // The recorded address comes first, because a starting controller looks there for another process with its id.
+        let recorded = voter.endpoints.iter().find(|(name, ..)| *name == *listener);
+        let recorded = recorded.map(|(_, host, port)| (host.clone(), *port));
+        let (host, port) = recorded.or_else(|| node.endpoint(voter.node, &listener))?;
         Some(DescribeClusterBroker {
             broker_id: voter.node.0,
-            host: host.clone().into(),
-            port: i32::from(*port),
+            host: host.into(),
+            port: i32::from(port),
             ..Default::default()
         })
     });

@@ -4,8 +4,9 @@
 use std::sync::Arc;
 
 use klamm_cluster::controller::{ApiError, UpdateFeatures, requests};
-use klamm_cluster::features::{KLAMM_CONTROLLER, KRAFT_VERSION};
+use klamm_cluster::features::KRAFT_VERSION;
 use klamm_cluster::metadata_log::control::Voter;
+use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{DirectoryId, LeaderEpoch, NodeId};
 use klamm_protocol::messages::add_raft_voter::{AddRaftVoterRequest, AddRaftVoterResponse};
@@ -14,7 +15,9 @@ use klamm_protocol::messages::unregister_controller::{
     UnregisterControllerRequest, UnregisterControllerResponse,
 };
 use klamm_protocol::messages::update_features::{UpdateFeaturesRequest, UpdateFeaturesResponse};
-use klamm_protocol::messages::update_raft_voter::{UpdateRaftVoterRequest, UpdateRaftVoterResponse};
+use klamm_protocol::messages::update_raft_voter::{
+    CurrentLeader, UpdateRaftVoterRequest, UpdateRaftVoterResponse,
+};
 use klamm_protocol::wire::WireStr;
 use klamm_quorum::member::{ReplicaKey, VoterChange};
 use tokio::sync::oneshot;
@@ -22,6 +25,7 @@ use tokio::sync::oneshot;
 use super::ControllerNode;
 use crate::handlers::update_features;
 use crate::kraft::member::MemberCommand;
+use crate::kraft::observed::ObservedCluster;
 use crate::peers::connection::{Peer, with_timeout};
 use crate::request::error_code_and_message;
 use klamm_host::Host;
@@ -62,22 +66,19 @@ impl<H: Host> ControllerNode<H> {
         Err(ApiError::new(ErrorCode::InvalidRequest, message))
     }
 
-    /// Checks that a new voter is a reachable Klamm controller, so that a problem shows now and not at the
+    /// Checks that a new voter is a reachable controller, so that a problem shows now and not at the
     /// next election.
     async fn check_reachable(&self, voter: &Voter) -> Result<(), ApiError> {
-        let is_controller_listener = |name: &str| {
-            self.config.controller_listeners.first().is_some_and(|listener| listener.name == name)
-        };
         // The state machine rejects a voter that lacks this listener.
-        let Some((_, host, port)) = voter.endpoints.iter().find(|(name, ..)| is_controller_listener(name))
+        let Some((_, host, port)) = voter.endpoints.iter().find(|(name, ..)| self.is_first_listener(name))
         else {
             return Ok(());
         };
         let identity = self.outbound_identity();
         let connecting = Peer::connect(&self.host, host, *port, &identity);
         let (code, reason) = match with_timeout(&self.host, PROBE_TIMEOUT_MS, connecting).await {
-            Ok(peer) if peer.feature_level(KLAMM_CONTROLLER).is_some() => return Ok(()),
-            Ok(_) => (ErrorCode::InvalidRequest, "it is not a Klamm controller".to_owned()),
+            Ok(peer) if peer.versions().contains_key(&ApiKey::Vote.code()) => return Ok(()),
+            Ok(_) => (ErrorCode::InvalidRequest, "it is not a controller".to_owned()),
             Err(error) => (ErrorCode::RequestTimedOut, error.to_string()),
         };
         Err(ApiError::new(
@@ -146,6 +147,7 @@ pub(super) async fn remove<H: Host>(
 
 pub(super) async fn update<H: Host>(
     node: Arc<ControllerNode<H>>,
+    listener: Arc<str>,
     request: UpdateRaftVoterRequest,
 ) -> UpdateRaftVoterResponse {
     let voter = Voter {
@@ -159,7 +161,17 @@ pub(super) async fn update<H: Host>(
     };
     let change = VoterChange::Update(voter, LeaderEpoch(request.current_leader_epoch));
     let (error_code, _) = error_code_and_message(node.change_voters(request.cluster_id, change).await);
-    UpdateRaftVoterResponse { error_code, ..Default::default() }
+    // Kafka ignores a response that does not name the current epoch, and would repeat its request forever.
+    let ObservedCluster { epoch, leader, .. } = *node.observed.borrow();
+    let mut current_leader = CurrentLeader { leader_epoch: epoch.0, ..Default::default() };
+    if let Some(leader) = leader
+        && let Some((host, port)) = node.endpoint(leader, &listener)
+    {
+        current_leader.leader_id = leader.0;
+        current_leader.host = host.into();
+        current_leader.port = port.into();
+    }
+    UpdateRaftVoterResponse { error_code, current_leader, ..Default::default() }
 }
 
 pub(super) async fn unregister<H: Host>(

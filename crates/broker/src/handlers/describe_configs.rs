@@ -12,12 +12,13 @@
 use std::collections::BTreeSet;
 
 use klamm_cluster::config::{
-    ConfigEntry, ConfigScope, ConfigSource, describe_broker, describe_broker_defaults,
+    ConfigEntry, ConfigLayers, ConfigScope, ConfigSource, describe_broker, describe_broker_defaults,
     describe_client_metrics, describe_group, describe_topic,
 };
 use klamm_cluster::image::{ConfigResource, ConfigResourceType, MetadataImage};
 use klamm_protocol::cost::ITEM_COST_BYTES;
 use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::ids::NodeId;
 use klamm_protocol::messages::describe_configs::{
     DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResourceResult, DescribeConfigsResponse,
     DescribeConfigsResult, DescribeConfigsSynonym,
@@ -25,7 +26,7 @@ use klamm_protocol::messages::describe_configs::{
 use klamm_protocol::ordered::CollectOrdered;
 
 use super::context::RequestContext;
-use crate::broker::Broker;
+use crate::config::BrokerConfig;
 use crate::kraft::applier::dynamic_configs;
 use crate::kraft::topic_names::is_valid;
 use crate::observability::loggers;
@@ -40,10 +41,19 @@ pub(super) async fn handle<H: Host>(
     cx: RequestContext<H>,
     request: DescribeConfigsRequest,
 ) -> DescribeConfigsResponse {
-    let image = cx.broker.image.load();
+    configs_response(&cx.broker.config, &cx.broker.config_layers.load(), &cx.broker.image.load(), &request)
+}
+
+/// Builds the response of the broker or controller that has `config`.
+pub(crate) fn configs_response(
+    config: &BrokerConfig,
+    layers: &ConfigLayers,
+    image: &MetadataImage,
+    request: &DescribeConfigsRequest,
+) -> DescribeConfigsResponse {
     // Each resource has dozens of entries. The cluster's size bounds the entries of existing topics, and this
     // budget bounds all others.
-    let mut entries_left = cx.broker.config.response_bytes_max / ITEM_COST_BYTES;
+    let mut entries_left = config.response_bytes_max / ITEM_COST_BYTES;
     let mut described_topics = BTreeSet::new();
     let results = request
         .resources
@@ -58,7 +68,7 @@ pub(super) async fn handle<H: Host>(
                 == ConfigResourceType::Topic
                 && described_topics.insert(&resource.resource_name);
             let described = if is_exempt || entries_left > 0 {
-                describe(&cx.broker, &image, resource)
+                describe(config.node_id, layers, image, resource)
             } else {
                 Err((ErrorCode::InvalidRequest, RESPONSE_TOO_LARGE.to_owned()))
             };
@@ -93,13 +103,13 @@ pub(super) async fn handle<H: Host>(
     DescribeConfigsResponse { results, ..Default::default() }
 }
 
-fn describe<H: Host>(
-    broker: &Broker<H>,
+fn describe(
+    node: NodeId,
+    layers: &ConfigLayers,
     image: &MetadataImage,
     requested: &DescribeConfigsResource,
 ) -> Result<Vec<ConfigEntry>, (ErrorCode, String)> {
     let name: &str = &requested.resource_name;
-    let layers = broker.config_layers.load();
     match ConfigResourceType::from_code(requested.resource_type) {
         ConfigResourceType::Topic => {
             if !is_valid(name) {
@@ -109,17 +119,14 @@ fn describe<H: Host>(
                 let message = "This server does not host this topic-partition.".to_owned();
                 return Err((ErrorCode::UnknownTopicOrPartition, message));
             }
-            Ok(describe_topic(&dynamic_configs(image, &ConfigResource::topic(name)), &layers))
+            Ok(describe_topic(&dynamic_configs(image, &ConfigResource::topic(name)), layers))
         }
-        ConfigResourceType::Broker if name.is_empty() => Ok(describe_broker_defaults(&layers)),
+        ConfigResourceType::Broker if name.is_empty() => Ok(describe_broker_defaults(layers)),
         ConfigResourceType::Broker => match name.parse::<i32>() {
-            Ok(id) if id == broker.config.node_id.0 => Ok(describe_broker(&layers)),
+            Ok(id) if id == node.0 => Ok(describe_broker(layers)),
             Ok(id) => Err((
                 ErrorCode::InvalidRequest,
-                format!(
-                    "Unexpected broker id, expected {} or empty string, but received {id}",
-                    broker.config.node_id
-                ),
+                format!("Unexpected broker id, expected {} or empty string, but received {id}", node),
             )),
             Err(_) => {
                 Err((ErrorCode::InvalidRequest, format!("Broker id must be an integer, but it is: {name}")))
@@ -127,7 +134,7 @@ fn describe<H: Host>(
         },
         ConfigResourceType::Group if !name.is_empty() => {
             let resource = ConfigResource::new(ConfigResourceType::Group, name);
-            Ok(describe_group(&dynamic_configs(image, &resource), &layers))
+            Ok(describe_group(&dynamic_configs(image, &resource), layers))
         }
         ConfigResourceType::ClientMetrics if !name.is_empty() => {
             let resource = ConfigResource::new(ConfigResourceType::ClientMetrics, name);
@@ -140,10 +147,10 @@ fn describe<H: Host>(
             Err((ErrorCode::InvalidRequest, "Client metrics subscription name must not be empty".to_owned()))
         }
         ConfigResourceType::Other(BROKER_LOGGER) => match name.parse::<i32>() {
-            Ok(id) if id == broker.config.node_id.0 => Ok(describe_loggers()),
+            Ok(id) if id == node.0 => Ok(describe_loggers()),
             _ => Err((
                 ErrorCode::InvalidRequest,
-                format!("Unexpected broker id, expected {} but received {name}", broker.config.node_id),
+                format!("Unexpected broker id, expected {} but received {name}", node),
             )),
         },
         ConfigResourceType::Other(code) => {

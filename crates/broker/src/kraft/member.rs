@@ -31,8 +31,8 @@ use klamm_log::Reserve;
 use klamm_protocol::ids::{LeaderEpoch, Offset};
 use klamm_protocol::time::WallMs;
 use klamm_quorum::member::{
-    Action, CallerId, ElectionState, Event, InitialState, Member, MemberSettings, Request, RequestId,
-    Response, VoterChange,
+    Action, CallerId, ElectionState, Event, InitialState, Member, MemberSettings, Request, RequestFailure,
+    RequestId, Response, VoterChange,
 };
 use klamm_quorum::observer::{Address, ObserverSettings};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -49,6 +49,7 @@ use crate::security::OutboundIdentity;
 use compaction::CompactionTimers;
 use klamm_host::{Host, Pool};
 use klamm_storage::log_dirs::LogDirs;
+pub(crate) use requests::PRE_VOTE_VERSION_MIN;
 use requests::{LoggedProblems, QuorumClient, QuorumRequestError};
 pub(crate) use status::{QuorumReplicaStatus, QuorumStatus};
 
@@ -487,6 +488,7 @@ impl<H: Host> MemberTask<H> {
         match &result {
             // The state machine reports any problem with the content of the response.
             Ok(_) => self.logged_problems.clear(&from),
+            Err(QuorumRequestError(RequestFailure::NoPreVote, _)) => {}
             Err(QuorumRequestError(_, problem)) => self.report_problem(&from, problem),
         }
         self.last_responder = Some(from);
@@ -523,7 +525,8 @@ impl<H: Host> MemberTask<H> {
             return;
         }
         let Some((epoch, options)) = leading_epoch.zip(self.controller.as_ref()) else { return };
-        let controller = Controller::new(options.settings.clone(), self.replay.clone());
+        let voters = self.replica.summary().voters.all.iter().map(|voter| voter.node).collect();
+        let controller = Controller::new(options.settings.clone(), self.replay.clone()).with_voters(voters);
         let active = ActiveController::start(
             &self.host,
             controller,

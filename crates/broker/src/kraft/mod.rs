@@ -29,5 +29,7 @@ pub(crate) mod stored_quorum;
 pub(crate) mod topic_names;
 pub(crate) mod withdrawal;
 
+pub(crate) use replica::NOT_JOINED;
+
 #[cfg(test)]
 mod existing_directory_tests;

@@ -11,6 +11,7 @@
 //!   crash interrupted.
 //! - Each batch is handed out exactly once, and only after it is committed.
 
+pub(crate) use leader::NOT_JOINED;
 use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -8,6 +8,7 @@ pub(crate) mod bundle;
 pub(crate) mod directories;
 pub mod http;
 pub(crate) mod in_process;
+pub mod migration;
 pub(crate) mod running;
 pub(crate) mod server;
 #[cfg(feature = "sim")]

@@ -45,13 +45,7 @@ impl SecurityConfigs {
         disk: &dyn Disk,
     ) -> Self {
         let jaas_file = jaas_file.map(|path| path.display().to_string());
-        let mut this = Self {
-            name: name.to_owned(),
-            layers: layers.clone(),
-            files: BTreeMap::new(),
-            jaas_file,
-            java_properties,
-        };
+        let mut this = Self { jaas_file, java_properties, ..Self::without_files(name, layers) };
         let paths = [
             this.get("ssl.keystore.location"),
             this.get("ssl.truststore.location"),
@@ -65,6 +59,17 @@ impl SecurityConfigs {
         };
         this.files = paths.into_iter().flatten().map(read).collect_ordered();
         this
+    }
+
+    /// Collects the settings alone. The result must not be used to open a store.
+    pub(super) fn without_files(name: &str, layers: &ConfigLayers) -> Self {
+        Self {
+            name: name.to_owned(),
+            layers: layers.clone(),
+            files: BTreeMap::new(),
+            jaas_file: None,
+            java_properties: BTreeMap::new(),
+        }
     }
 
     /// Returns `key` with this listener's prefix.

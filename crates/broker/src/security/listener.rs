@@ -7,7 +7,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use klamm_cluster::config::broker_definition;
 use klamm_cluster::image::{Incarnation, ScramCredential};
 use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::time::WallMs;
@@ -17,40 +16,16 @@ use klamm_security::mapping::MappingRules;
 use klamm_security::rustls::{ClientConfig, ServerConfig};
 use klamm_security::sasl::{Mechanism, SaslCredentials};
 use klamm_security::stores::Store;
-use klamm_security::tls::{CertificateRoles, Ciphers, Identity, OwnCertificateError};
+use klamm_security::tls::{CertificateRoles, Identity, OwnCertificateError};
 
 use super::keys::{SecurityConfigs, SecurityError};
-use crate::config::{SecurityProtocol, decode_text, placeholders};
+use super::support::{ListenerUsage, ciphers, enabled_mechanisms, outbound_mechanism, unsupported_settings};
+use crate::config::{decode_text, placeholders};
 
 const CLIENT_AUTH: &str = "ssl.client.auth";
 const JAAS: &str = "sasl.jaas.config";
 const KEY_STORE: &str = "ssl.keystore.location";
 const TRUST_STORE: &str = "ssl.truststore.location";
-const SUPPORTED_MECHANISMS: &str =
-    "the supported mechanisms are PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 and OAUTHBEARER";
-/// Kafka's own classes whose behaviour is built into Klamm.
-const OAUTH_PACKAGE: &str = "org.apache.kafka.common.security.oauthbearer.";
-const OAUTH_CLASSES: [&str; 3] =
-    ["OAuthBearerValidatorCallbackHandler", "OAuthBearerLoginCallbackHandler", "BrokerJwtValidator"];
-/// The settings that name a class that would change how authentication works.
-const SASL_CLASS_KEYS: [&str; 4] = [
-    "sasl.client.callback.handler.class",
-    "sasl.login.callback.handler.class",
-    "sasl.login.class",
-    "sasl.server.callback.handler.class",
-];
-
-/// How this node uses a listener.
-pub(super) struct ListenerUsage {
-    pub(super) protocol: SecurityProtocol,
-    /// `Some` if this node opens the listener. The value is true if it is reachable only from this machine.
-    pub(super) opens: Option<bool>,
-    /// `Some` if this node connects to the same listener on other nodes. The value is the config key that
-    /// selects the SASL mechanism.
-    pub(super) connects: Option<&'static str>,
-    /// The host name that other nodes expect in this node's certificate.
-    pub(super) advertised_host: Option<String>,
-}
 
 /// The TLS and SASL state of one listener. A reload replaces it atomically.
 #[derive(Default)]
@@ -89,8 +64,8 @@ impl ListenerSecurity {
         random: u128,
     ) -> Result<Self, SecurityError> {
         let mut this = Self::default();
-        if usage.protocol != SecurityProtocol::Plaintext || configs.get("authorizer.class.name").is_some() {
-            reject_custom_class(configs, "principal.builder.class")?;
+        if let Some(error) = unsupported_settings(configs, usage).into_iter().next() {
+            return Err(error);
         }
         if usage.protocol.has_tls() {
             this.add_tls(configs, usage, now)?;
@@ -144,10 +119,7 @@ impl ListenerSecurity {
         usage: &ListenerUsage,
         now: WallMs,
     ) -> Result<(), SecurityError> {
-        reject_custom_class(configs, "ssl.engine.factory.class")?;
-        let ciphers =
-            Ciphers::new(&configs.list("ssl.enabled.protocols"), &configs.list("ssl.cipher.suites"));
-        let ciphers = ciphers.map_err(|(key, problem)| configs.error(key, problem))?;
+        let ciphers = ciphers(configs)?;
         let key_password =
             configs.get("ssl.key.password").or(configs.get("ssl.keystore.password")).or(Some(""));
         self.identity =
@@ -232,18 +204,12 @@ impl ListenerSecurity {
         usage: &ListenerUsage,
         random: u128,
     ) -> Result<(), SecurityError> {
-        let parse_mechanism = |key, name: &str| {
-            Mechanism::from_name(name)
-                .ok_or_else(|| configs.error(key, format!("contains {name:?}; {SUPPORTED_MECHANISMS}")))
-        };
-        if let Some(is_loopback) = usage.opens {
-            let key = "sasl.enabled.mechanisms";
-            for name in configs.get(key).unwrap_or_default().split(',') {
-                let mechanism = parse_mechanism(key, name.trim())?;
+        if usage.opens.is_some() {
+            for mechanism in enabled_mechanisms(configs, usage) {
+                let mechanism = mechanism?;
                 let options = jaas_options(configs, mechanism)?;
                 if mechanism == Mechanism::Plain {
-                    self.plain_users =
-                        plain_users(configs, options, is_loopback || usage.protocol.has_tls())?;
+                    self.plain_users = plain_users(configs, options)?;
                     let incarnations =
                         self.plain_users.keys().map(|user| (user.clone(), Incarnation::default()));
                     self.plain_incarnations = incarnations.collect_ordered();
@@ -259,14 +225,7 @@ impl ListenerSecurity {
                 configs.get("sasl.server.max.receive.size").and_then(|text| text.parse().ok()).unwrap_or(0);
         }
         if let Some(key) = usage.connects {
-            let mechanism = parse_mechanism(key, configs.get(key).unwrap_or_default())?;
-            if mechanism == Mechanism::OAuthBearer {
-                return Err(configs.error(
-                    key,
-                    "nodes cannot fetch OAuth tokens; use SCRAM or PLAIN between nodes, which can be \
-                     enabled alongside OAUTHBEARER for clients",
-                ));
-            }
+            let mechanism = outbound_mechanism(configs, key)?;
             let mut options = jaas_options(configs, mechanism)?;
             let (user, password) =
                 options.remove("username").zip(options.remove("password")).ok_or_else(|| {
@@ -325,16 +284,7 @@ fn load_store<T>(
 fn plain_users(
     configs: &SecurityConfigs,
     options: BTreeMap<String, String>,
-    is_private: bool,
 ) -> Result<BTreeMap<String, String>, SecurityError> {
-    let allow = "klamm.sasl.plain.allow.cleartext";
-    if !is_private && !configs.is(allow, "true") {
-        let problem = format!(
-            "PLAIN would send passwords over the network in clear text; use SASL_SSL or SCRAM, or set \
-             {allow}=true"
-        );
-        return Err(configs.error("sasl.enabled.mechanisms", problem));
-    }
     let users = options
         .into_iter()
         .filter_map(|(key, password)| Some((key.strip_prefix("user_")?.to_owned(), password)));
@@ -356,11 +306,6 @@ pub(super) fn jaas_options(
     mechanism: Mechanism,
 ) -> Result<BTreeMap<String, String>, SecurityError> {
     let prefix = format!("{}.", mechanism.name().to_lowercase());
-    let validator = (mechanism == Mechanism::OAuthBearer).then_some("sasl.oauthbearer.jwt.validator.class");
-    SASL_CLASS_KEYS
-        .into_iter()
-        .chain(validator)
-        .try_for_each(|key| reject_custom_class(configs, &configs.mechanism_key(mechanism, key)))?;
     let modules: Vec<LoginModule> =
         match (configs.listener_override(&format!("{prefix}{JAAS}")), &configs.jaas_file) {
             (Some(text), _) if placeholders(text).next().is_some() => {
@@ -415,25 +360,5 @@ fn jaas_error(configs: &SecurityConfigs, mechanism: Mechanism, problem: impl ToS
     SecurityError {
         key: configs.prefixed(&format!("{}.{JAAS}", mechanism.name().to_lowercase())),
         problem: problem.to_string(),
-    }
-}
-
-/// Rejects a class setting unless it names the default or a built-in class. `key` may have a mechanism
-/// prefix.
-fn reject_custom_class(configs: &SecurityConfigs, key: &str) -> Result<(), SecurityError> {
-    let default = broker_definition(&configs.prefixed(key)).and_then(|it| it.default);
-    let is_built_in = |class: &str| {
-        class
-            .strip_prefix(OAUTH_PACKAGE)
-            .is_some_and(|name| OAUTH_CLASSES.contains(&name.trim_start_matches("secured.")))
-    };
-    match configs.get(key).filter(|class| Some(*class) != default && !is_built_in(class)) {
-        None => Ok(()),
-        Some(class) => Err(configs.error(
-            key,
-            format!(
-                "Klamm does not support the class {class}; remove the setting if the default is sufficient"
-            ),
-        )),
     }
 }

@@ -12,11 +12,12 @@ mod listener;
 mod node;
 mod reloading;
 mod sasl_session;
+mod support;
 
 pub(crate) use access::{Access, AuthorizerCache};
 pub(crate) use authentication::{Authenticator, ClientSession};
 pub(crate) use channel::Channel;
 pub use keys::SecurityError;
 pub use node::check_security;
-pub(crate) use node::{NodeSecurity, OutboundIdentity};
+pub(crate) use node::{NodeSecurity, OutboundIdentity, unsupported_security};
 pub(crate) use sasl_session::SaslSession;

@@ -18,7 +18,8 @@ use tokio::sync::Notify;
 use super::access::{allows_without_acl, configured_authorizer};
 use super::issuer::TokenIssuer;
 use super::keys::{SecurityConfigs, SecurityError};
-use super::listener::{ListenerSecurity, ListenerUsage};
+use super::listener::ListenerSecurity;
+use super::support::{ListenerUsage, unsupported_settings};
 use crate::config::{BrokerConfig, Listener, SecurityProtocol};
 use crate::observability::exposition::Exposition;
 use crate::request::limits::memory::MemoryBudget;
@@ -35,6 +36,18 @@ const WARNING_INTERVAL_MS: u64 = 10_000;
 /// Returns the [`SecurityError`] that would stop the node from starting.
 pub fn check_security<H: Host>(host: &H, config: &BrokerConfig) -> Result<Vec<String>, SecurityError> {
     NodeSecurity::read(host, config).map(|(_, warnings)| warnings)
+}
+
+/// Returns the security settings of `config` that Klamm does not support, without reading any file.
+pub(crate) fn unsupported_security(config: &BrokerConfig) -> Vec<SecurityError> {
+    let mut errors = Vec::new();
+    for (name, protocol) in &config.protocols {
+        if let Some(usage) = listener_usage(config, name, *protocol) {
+            errors
+                .extend(unsupported_settings(&SecurityConfigs::without_files(name, &config.layers), &usage));
+        }
+    }
+    errors
 }
 
 /// The security state of a node's listeners.
@@ -286,7 +299,7 @@ fn listener_usage(config: &BrokerConfig, name: &str, protocol: SecurityProtocol)
         bind.host == "localhost" || bind.host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
     };
     let mut opened =
-        config.listeners.iter().chain(config.controller_listeners.first().filter(|_| is_clustered));
+        config.listeners.iter().chain(config.controller_listeners.iter().filter(|_| is_clustered));
     let opens = opened.find(|listener| listener.name == name).map(is_loopback);
     let connects = match name {
         _ if !is_clustered => None,

@@ -14,8 +14,9 @@ use klamm_protocol::ordered::CollectOrdered;
 use super::decision::Decision;
 use super::{AlterConfigs, ApiError, Controller, ControllerReply, check_topic_name};
 use crate::config::{
-    AlterOp, ConfigChange, ConfigError, ConfigLayers, ConfigScope, apply_changes, validate_broker_configs,
-    validate_client_metrics_configs, validate_group_configs, validate_topic_configs_with_layers,
+    AlterOp, ConfigChange, ConfigError, ConfigLayers, ConfigScope, apply_changes, parse_value,
+    validate_broker_configs, validate_client_metrics_configs, validate_group_configs,
+    validate_topic_configs_with_layers,
 };
 use crate::image::{ConfigResource, ConfigResourceType};
 use crate::record::MetadataRecord;
@@ -87,6 +88,10 @@ impl Controller {
                 None => values.remove(name),
             };
         }
+        // Kafka 3.9 may have stored settings that are unknown or out of range today. They must not block other changes.
+        let is_valid =
+            |name: &str, value: &str| scope.definition(name).is_some_and(|it| parse_value(it, value).is_ok());
+        values.retain(|name, value| written.contains_key(name) || is_valid(name, value));
         self.validate_configs(resource, scope, &values)?;
         Ok(self.config_records(resource, &written))
     }
@@ -98,6 +103,9 @@ impl Controller {
         scope: ConfigScope,
         values: &Values,
     ) -> Result<(), ApiError> {
+        if scope == ConfigScope::Topic {
+            self.check_known_to_voters(resource, values)?;
+        }
         let layers = self.layers();
         let per_broker = !resource.name.is_empty();
         let result = match scope {
@@ -107,6 +115,34 @@ impl Controller {
             ConfigScope::ClientMetrics => validate_client_metrics_configs(values),
         };
         result.map_err(|error| to_api_error(scope, &error))
+    }
+
+    /// Rejects a new value for one of Klamm's own topic settings while a voter runs Kafka. Kafka leaves such
+    /// settings out of its snapshots, so the nodes would come to disagree about them.
+    fn check_known_to_voters(&self, topic: &ConfigResource, values: &Values) -> Result<(), ApiError> {
+        let image = self.image();
+        let is_new =
+            |name: &str, value: &str| image.config_value(topic, name).is_none_or(|stored| **stored != *value);
+        let setting = values.iter().find(|(name, value)| name.starts_with("klamm.") && is_new(name, value));
+        // Controllers do not register at old levels, and only Kafka creates clusters at those.
+        let is_unknown = !image.metadata_version().has_controller_registration();
+        let kafka_voter =
+            self.other_voters.iter().find(|node| is_unknown || image.is_kafka_controller(**node));
+        match setting.zip(kafka_voter) {
+            None => Ok(()),
+            Some(((name, _), node)) => Err(ApiError::new(
+                ErrorCode::InvalidConfig,
+                format!(
+                    "{name} cannot be set for a topic while controller {node} runs Apache Kafka; set it for the brokers instead."
+                ),
+            )),
+        }
+    }
+
+    fn is_controller(&self, node: NodeId) -> bool {
+        node == self.settings.node
+            || self.other_voters.contains(&node)
+            || self.image().controllers().contains_key(&node)
     }
 
     /// Checks that the resource exists and returns its config scope.
@@ -129,10 +165,12 @@ impl Controller {
             ConfigResourceType::Broker if name.is_empty() => Ok(ConfigScope::Broker),
             ConfigResourceType::Broker => match name.parse().map(NodeId) {
                 Err(_) => invalid(format!("Node id must be an integer, but it is: {name}")),
-                Ok(node) if self.image().broker(node).is_none() => Err(ApiError::new(
-                    ErrorCode::BrokerIdNotRegistered,
-                    format!("No broker with id {node} found."),
-                )),
+                Ok(node) if self.image().broker(node).is_none() && !self.is_controller(node) => {
+                    Err(ApiError::new(
+                        ErrorCode::BrokerIdNotRegistered,
+                        format!("No broker with id {node} found."),
+                    ))
+                }
                 Ok(_) => Ok(ConfigScope::Broker),
             },
             ConfigResourceType::ClientMetrics if name.is_empty() => {

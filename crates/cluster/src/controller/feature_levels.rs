@@ -73,7 +73,12 @@ impl Controller {
         for controller in image.controllers().values().filter(|it| voters.contains(&it.id)) {
             check(&format_args!("Controller {}", controller.id), controller.features.get(name))?;
         }
-        let reason = if level < image.feature_level(name) && !update.may_downgrade {
+        // Voters that cannot register might run Kafka 3.9, which shuts down at a level that it does not know.
+        let has_unknown_voters = voters.len() > 1 && !image.metadata_version().has_controller_registration();
+        let is_beyond_3_9 = name == METADATA_VERSION && MetadataVersion(level) > MetadataVersion::KAFKA_3_9;
+        let reason = if has_unknown_voters && is_beyond_3_9 {
+            "The other controllers cannot report what they support yet; upgrade to version 21 (3.9-IV0) first."
+        } else if level < image.feature_level(name) && !update.may_downgrade {
             "This is a downgrade, but the request does not allow downgrades."
         } else if name == METADATA_VERSION && version.has_metadata_changes_since(MetadataVersion(level)) {
             "The metadata may contain information that this version cannot represent."

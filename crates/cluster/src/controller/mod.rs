@@ -83,13 +83,22 @@ pub struct ControllerSettings {
 pub struct Controller {
     settings: ControllerSettings,
     replay: Replay,
+    /// The other voters of the quorum at the time when this controller became active.
+    other_voters: Vec<NodeId>,
 }
 
 impl Controller {
     /// Creates a controller that continues from `replay`, which has already loaded a snapshot and the log.
     #[must_use]
     pub fn new(settings: ControllerSettings, replay: Replay) -> Self {
-        Self { settings, replay }
+        Self { settings, replay, other_voters: Vec::new() }
+    }
+
+    /// Sets the voters of the quorum, any of which may become the next active controller.
+    #[must_use]
+    pub fn with_voters(mut self, voters: Vec<NodeId>) -> Self {
+        self.other_voters = voters.into_iter().filter(|node| *node != self.settings.node).collect();
+        self
     }
 
     /// Returns the image on which decisions are based. It includes all appended records, committed or not.

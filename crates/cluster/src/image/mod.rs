@@ -139,6 +139,14 @@ impl MetadataImage {
         &self.controllers
     }
 
+    /// Returns whether the controller `node` ran Apache Kafka when it last registered.
+    #[must_use]
+    pub fn is_kafka_controller(&self, node: NodeId) -> bool {
+        self.controllers
+            .get(&node)
+            .is_some_and(|it| !it.features.contains_key(crate::features::KLAMM_CONTROLLER))
+    }
+
     /// Returns all topics by id.
     #[must_use]
     pub fn topics(&self) -> &OrdMap<TopicId, Arc<TopicImage>> {

@@ -19,8 +19,7 @@ pub enum AdmissionError {
     /// The quorum has other voters.
     #[error(
         "the quorum has the voters {}, but this node is configured as a single node: list all \
-         controllers in controller.quorum.bootstrap.servers; if they are Kafka controllers, first \
-         remove all except node {local_node}",
+         controllers in controller.quorum.bootstrap.servers, or set klamm.standalone=false",
         format_nodes(.voters)
     )]
     Voters {
@@ -46,9 +45,8 @@ pub enum AdmissionError {
     /// Another broker belongs to the cluster.
     #[error(
         "broker {other} is registered in addition to node {local_node}, but this node is configured as a \
-         single node: list all controllers in controller.quorum.bootstrap.servers; or, in a Kafka \
-         cluster, reassign that broker's partitions and unregister it (kafka-cluster.sh unregister \
-         --id {other})"
+         single node: set klamm.standalone=false; or, if that broker is gone for good, unregister it \
+         with Kafka (kafka-cluster.sh unregister --id {other})"
     )]
     OtherBroker {
         /// The other broker.

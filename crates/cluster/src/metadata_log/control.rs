@@ -53,6 +53,14 @@ pub struct Voter {
     pub endpoints: Vec<(String, String, u16)>,
 }
 
+impl Voter {
+    /// Returns whether the voter has exactly these endpoints. Kafka records them in no particular order.
+    #[must_use]
+    pub fn has_endpoints(&self, endpoints: &[(String, String, u16)]) -> bool {
+        self.endpoints.len() == endpoints.len() && endpoints.iter().all(|it| self.endpoints.contains(it))
+    }
+}
+
 /// The reason that a control record cannot be decoded.
 #[derive(Debug, thiserror::Error)]
 pub enum ControlRecordError {

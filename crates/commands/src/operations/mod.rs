@@ -6,6 +6,7 @@
 pub(crate) mod controller;
 mod goal;
 pub(crate) mod health;
+pub(crate) mod migration;
 pub(crate) mod mover;
 pub(crate) mod nodes;
 pub(crate) mod placement;

@@ -21,7 +21,8 @@ pub use self::meta_properties::MetaProperties;
 use crate::disk::{Disk, DiskLock};
 use crate::error::LogError;
 
-const LOCK: &str = ".lock";
+/// The file that a node keeps locked while it uses a directory.
+pub const LOCK: &str = ".lock";
 const CLEAN_SHUTDOWN: &str = ".kafka_cleanshutdown";
 const RECOVERY_POINTS: &str = "recovery-point-offset-checkpoint";
 const LOG_STARTS: &str = "log-start-offset-checkpoint";

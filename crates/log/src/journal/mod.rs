@@ -32,7 +32,7 @@ pub use round::JournalRound;
 
 /// The journal's file name. It sits next to the partition directories, where Kafka ignores everything but
 /// directories.
-const JOURNAL: &str = "klamm-commit-journal";
+pub const JOURNAL: &str = "klamm-commit-journal";
 
 /// The writer of a log directory's commit journal.
 pub struct CommitJournal {

@@ -168,6 +168,17 @@ impl Member {
         self.addresses_tried.entry(ballot.voter.node).and_modify(|tried| *tried = tried.saturating_sub(1));
     }
 
+    /// Handles a voter that does not support pre-votes. It counts as willing, because only a real election can tell.
+    /// A candidate with an empty log needs actual consent.
+    pub(super) fn skip_pre_vote(&mut self, cx: EventContext<'_>, request_id: RequestId) {
+        let Role::Candidate(candidate) = &mut self.role else { return };
+        let in_flight = VoteState::InFlight(request_id);
+        if let Some(ballot) = candidate.ballots.iter_mut().find(|ballot| ballot.state == in_flight) {
+            let is_willing = candidate.is_pre_vote && cx.log.end > Offset(0);
+            ballot.state = if is_willing { VoteState::Granted } else { VoteState::Rejected };
+        }
+    }
+
     /// Handles a vote request. Returns the error code and whether the vote is granted.
     pub(super) fn handle_vote_request(&mut self, cx: EventContext<'_>, vote: &Vote) -> (ErrorCode, bool) {
         let is_consistent =

@@ -94,6 +94,8 @@ pub enum RequestFailure {
     NoResponse,
     /// The connection was refused, which means that the process is gone.
     ConnectionRefused,
+    /// The request was a pre-vote, which the node does not support. That is the case in Kafka 3.9.
+    NoPreVote,
 }
 
 /// Identifies a caller that is waiting for a response from this node.

@@ -96,7 +96,7 @@ impl Member {
             let mut all = voters.all.clone();
             let own_entry = all.iter_mut().find(|voter| own_key.matches(voter));
             let has_moved = own_entry.is_some_and(|entry| {
-                let has_moved = entry.endpoints != self.settings.endpoints;
+                let has_moved = !entry.has_endpoints(&self.settings.endpoints);
                 entry.endpoints.clone_from(&self.settings.endpoints);
                 has_moved
             });
@@ -137,7 +137,8 @@ impl Member {
             if let Some(address) = self.node_address(voter.node, cx.log) {
                 let leader = self.key().node;
                 let epoch = self.role_epoch;
-                let end = EndEpoch { leader, epoch, successors: successors.clone() };
+                let endpoints = self.settings.endpoints.clone();
+                let end = EndEpoch { leader, epoch, successors: successors.clone(), endpoints };
                 self.send_request(address, Request::EndEpoch(end));
             }
         }

@@ -61,6 +61,8 @@ pub struct EndEpoch {
     pub epoch: LeaderEpoch,
     /// The preferred successors, best first.
     pub successors: Vec<ReplicaKey>,
+    /// The name, host and port of each of the leader's listeners. Kafka needs them if the leader is no longer a voter.
+    pub endpoints: Vec<(String, String, u16)>,
 }
 
 /// The response to a [`Vote`], [`BeginEpoch`] or [`EndEpoch`] request.
@@ -260,6 +262,11 @@ impl EndEpoch {
             leader: NodeId(partition.leader_id),
             epoch: LeaderEpoch(partition.leader_epoch),
             successors: by_id.chain(partition.preferred_candidates.iter().map(candidate)).collect(),
+            endpoints: request
+                .leader_endpoints
+                .iter()
+                .map(|it| (it.name.to_string(), it.host.to_string(), it.port))
+                .collect(),
         })
     }
 
@@ -277,13 +284,18 @@ impl EndEpoch {
             preferred_successors: self.successors.iter().map(|key| key.node.0).collect(),
             preferred_candidates: self.successors.iter().map(candidate).collect(),
         };
+        let endpoint = |(name, host, port): &(String, String, u16)| end::LeaderEndpoint {
+            name: name.clone().into(),
+            host: host.clone().into(),
+            port: *port,
+        };
         EndQuorumEpochRequest {
             cluster_id: Some(cluster_id.to_owned().into()),
             topics: vec![end::RequestTopicData {
                 topic_name: METADATA_TOPIC.into(),
                 partitions: vec![partition],
             }],
-            leader_endpoints: Vec::new(),
+            leader_endpoints: self.endpoints.iter().map(endpoint).collect(),
         }
     }
 }

@@ -116,9 +116,11 @@ impl Member {
     /// The voters of a static quorum, each with the directory id that it reported.
     fn announced_voters(&self, cx: EventContext<'_>) -> Result<Vec<Voter>, ApiError> {
         let with_directory = |voter: &Voter| match &self.role {
-            _ if self.key().matches(voter) => {
-                Some(Voter { directory: self.key().directory, ..voter.clone() })
-            }
+            _ if self.key().matches(voter) => Some(Voter {
+                node: voter.node,
+                directory: self.key().directory,
+                endpoints: self.settings.endpoints.clone(),
+            }),
             Role::Leader(leader_state) => leader_state.announced.get(&voter.node).cloned(),
             _ => None,
         };

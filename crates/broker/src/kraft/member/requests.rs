@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
+use klamm_protocol::api_key::ApiKey;
 use klamm_quorum::member::{Request, RequestFailure, Response};
 use klamm_quorum::observer::{Address, FollowerRequest, FollowerResponse};
 
@@ -14,6 +15,8 @@ use klamm_host::Host;
 /// The first Fetch version whose response includes the leader's endpoint.
 const FETCH_VERSION_MIN: i16 = 17;
 const FETCH_SNAPSHOT_VERSION_MIN: i16 = 1;
+/// The first Vote version that supports pre-votes.
+pub(crate) const PRE_VOTE_VERSION_MIN: i16 = 2;
 
 /// A failed request: the kind of failure for the state machine, and a description for the operator.
 pub(super) struct QuorumRequestError(pub(super) RequestFailure, pub(super) String);
@@ -34,12 +37,14 @@ impl<H: Host> QuorumClient<H> {
         timeout_ms: u64,
     ) -> Result<Response, QuorumRequestError> {
         with_timeout(&self.host, timeout_ms, self.round_trip(to, &request)).await.map_err(|error| {
-            let is_refused =
-                matches!(&error, PeerError::Io(error) if error.kind() == io::ErrorKind::ConnectionRefused);
-            QuorumRequestError(
-                if is_refused { RequestFailure::ConnectionRefused } else { RequestFailure::NoResponse },
-                error.to_string(),
-            )
+            let failure = match &error {
+                PeerError::Io(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
+                    RequestFailure::ConnectionRefused
+                }
+                PeerError::NoCommonVersion { api: ApiKey::Vote } => RequestFailure::NoPreVote,
+                _ => RequestFailure::NoResponse,
+            };
+            QuorumRequestError(failure, error.to_string())
         })
     }
 
@@ -52,7 +57,8 @@ impl<H: Host> QuorumClient<H> {
         let cluster_id = &*self.cluster_id;
         let (peer, response) = match request {
             Request::Vote(vote) => {
-                let (peer, response) = peer.send(&vote.to_request(cluster_id), 0).await?;
+                let version_min = if vote.is_pre_vote { PRE_VOTE_VERSION_MIN } else { 0 };
+                let (peer, response) = peer.send(&vote.to_request(cluster_id), version_min).await?;
                 (peer, Response::Reply((&response).into()))
             }
             Request::BeginEpoch(begin) => {

@@ -23,7 +23,7 @@ const RESPONSE_BYTES_MAX: i32 = 8 << 20;
 
 /// The name of the file that marks a disk as not having joined its quorum yet. The file is stored next to the
 /// log, and Kafka ignores it.
-const NOT_JOINED: &str = "not-joined";
+pub(crate) const NOT_JOINED: &str = "not-joined";
 
 impl MetadataReplica {
     /// Reads the persisted election state. Returns `None` if the directory has none.

@@ -188,6 +188,8 @@ pub(super) async fn discover_controller<H: Host>(
                 ErrorCode::MismatchedEndpointType => {
                     (format!("{server} is a listener of a broker, not of a controller"), last_failure.1)
                 }
+                // Kafka responds like this until it has loaded its metadata, and below metadata.version 3.7.
+                ErrorCode::UnsupportedVersion => (format!("{server} cannot describe its cluster yet"), true),
                 error => (format!("{server} responded with {}", error.name()), last_failure.1),
             },
             Err(error) => (format!("{server}: {error}"), true),

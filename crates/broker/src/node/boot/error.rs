@@ -72,15 +72,6 @@ pub enum StartError {
         /// A newly generated id that the operator can use.
         id: String,
     },
-    /// The quorum has Apache Kafka controllers, with which Klamm controllers cannot share a quorum.
-    #[error(
-        "{server} is a controller of Apache Kafka, and Klamm controllers cannot share a quorum with \
-         Kafka's; to join that cluster as a broker, set process.roles=broker"
-    )]
-    KafkaQuorum {
-        /// The address of the Kafka controller.
-        server: String,
-    },
     /// The configured voters differ from those of the static quorum. They must be the same on every node and
     /// at every start.
     #[error(

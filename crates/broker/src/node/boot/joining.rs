@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use klamm_cluster::config::{Durability, TopicConfig};
 use klamm_cluster::controller::{ApiError, BrokerIdentity, DirectoryAssignment, RegisterBroker, requests};
-use klamm_cluster::features::{KLAMM_BROKER, KLAMM_CONTROLLER, KLAMM_FLUSHED, SUPPORTED_FEATURES};
+use klamm_cluster::features::{KLAMM_BROKER, KLAMM_FLUSHED};
 use klamm_cluster::image::MetadataImage;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{BrokerEpoch, DirectoryId, NodeId};
@@ -24,6 +24,7 @@ use super::error::StartError;
 use super::progress::StartupProgress;
 use super::registration::{feature_marker, registration};
 use super::serving::{BootedNode, config_layers_from_image, open_partitions};
+use super::unsupported::unsupported_reason;
 use super::voting::start_controller;
 use crate::broker::membership::Membership;
 use crate::config::{BrokerConfig, ControllerQuorum};
@@ -108,14 +109,10 @@ pub(super) async fn join<H: Host>(
     );
     let controller = Arc::new(controller);
     let mut node = registration(host, config, bound);
-    // Register these features only with Klamm controllers. Kafka's would only log a warning about them.
-    let has_klamm_controllers = quorum.voter.is_some()
-        || image.controllers().values().all(|it| it.features.contains_key(KLAMM_CONTROLLER));
-    if has_klamm_controllers {
-        node.features.extend([feature_marker(KLAMM_BROKER)]);
-        if TopicConfig::effective(&BTreeMap::new(), &config.layers).durability == Durability::Flushed {
-            node.features.extend([feature_marker(KLAMM_FLUSHED)]);
-        }
+    // A Kafka controller logs a warning about these features, but keeps them for a Klamm controller that succeeds it.
+    node.features.extend([feature_marker(KLAMM_BROKER)]);
+    if TopicConfig::effective(&BTreeMap::new(), &config.layers).durability == Durability::Flushed {
+        node.features.extend([feature_marker(KLAMM_FLUSHED)]);
     }
     let register = RegisterBroker {
         node,
@@ -265,39 +262,6 @@ async fn wait_for_image<H: Host>(
             .unwrap_or_else(|| "none of the controllers is the leader".to_owned());
         StartError::NoController { servers: format_servers(&quorum.servers), reason }
     })
-}
-
-/// Returns the reason why this node cannot join the cluster, and what to change, if the cluster uses an
-/// unsupported feature.
-fn unsupported_reason(image: &MetadataImage, config: &BrokerConfig) -> Option<String> {
-    for (name, level) in image.features() {
-        let supported = SUPPORTED_FEATURES.iter().find(|feature| *feature.name == **name);
-        let (level_min, level_max) =
-            supported.map_or((0, 0), |feature| (feature.level_min, feature.level_max));
-        if *level != 0 && !(level_min..=level_max).contains(level) {
-            return Some(format!(
-                "has {name} at level {level}, but this build supports only levels {level_min} to \
-                 {level_max}; run a newer version of Klamm"
-            ));
-        }
-    }
-    if !image.acls().is_empty() && !config.has_authorizer {
-        return Some(
-            "has ACLs, which this broker would not enforce; set authorizer.class.name to the same \
-             value as on the other brokers"
-                .to_owned(),
-        );
-    }
-    let is_tiered = |name: &str| {
-        image
-            .topic_setting(name, "remote.storage.enable")
-            .is_some_and(|value| value.eq_ignore_ascii_case("true"))
-    };
-    let tiered = image.topic_ids().keys().find(|name| is_tiered(name))?;
-    Some(format!(
-        "keeps the topic {tiered} in remote storage, which Klamm cannot read yet; Klamm can only join \
-         clusters that have no such topics"
-    ))
 }
 
 async fn prepare_log_dirs<H: Host>(

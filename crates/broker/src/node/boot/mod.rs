@@ -13,6 +13,7 @@ mod recovery;
 mod registration;
 mod serving;
 mod standalone;
+mod unsupported;
 mod voting;
 
 use std::net::SocketAddr;
@@ -30,6 +31,7 @@ pub use progress::StartupProgress;
 pub use recovery::{QuorumRecovery, RecoveryError};
 pub use registration::new_cluster_id;
 pub(crate) use serving::BootedNode;
+pub(crate) use unsupported::unsupported_reason;
 
 /// Prepares everything that the broker needs before it serves. `bound` holds the listeners' addresses.
 pub(crate) async fn boot<H: Host>(

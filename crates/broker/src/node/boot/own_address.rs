@@ -99,6 +99,26 @@ impl QuorumPosition {
             is_bootstrapper: voter.voters.is_empty() && listed == quorum.servers.first(),
         })
     }
+
+    /// Returns the address that the voter set should have for this node, given the one that it has now.
+    ///
+    /// Kafka records the advertised address, and its bootstrap list may hold one that only this machine can use, such as
+    /// `localhost`. The recorded address is therefore kept if it is still valid, unless it is the less reachable one.
+    pub(super) async fn voter_address<H: Host>(
+        &self,
+        host: &H,
+        config: &BrokerConfig,
+        recorded: Option<HostPort>,
+    ) -> HostPort {
+        let Some(recorded) = recorded else { return self.address.clone() };
+        let is_advertised = is_same(&recorded, advertised_address(config).as_ref());
+        let is_kept = match (is_loopback(&recorded), is_loopback(&self.address)) {
+            (true, false) => false,
+            (false, true) => is_advertised || is_this_node(host, config, &recorded).await,
+            _ => is_advertised,
+        };
+        if is_kept { recorded } else { self.address.clone() }
+    }
 }
 
 /// What a name in the list of controllers resolves to.
@@ -171,6 +191,11 @@ fn advertised_address(config: &BrokerConfig) -> Option<HostPort> {
     }
     let client_address = config.listeners.iter().find_map(|listener| listener.advertised.as_ref())?;
     Some(HostPort { host: client_address.host.clone(), port: controller_listener.bind.port })
+}
+
+fn is_loopback(address: &HostPort) -> bool {
+    address.host.eq_ignore_ascii_case("localhost")
+        || address.host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
 }
 
 fn is_same(server: &HostPort, address: Option<&HostPort>) -> bool {

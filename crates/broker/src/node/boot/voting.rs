@@ -33,11 +33,13 @@ use super::progress::StartupProgress;
 use super::registration::{
     controller_settings, feature_marker, new_cluster_id, random_uuid, security_protocol_id,
 };
+use super::unsupported::unsupported_reason;
 use crate::config::{BrokerConfig, ControllerQuorum, HostPort, VoterConfig};
 use crate::controller_listener::{ControllerNode, QuorumIdentity};
 use crate::kraft::error::MetadataError;
 use crate::kraft::history::{self, Lineage};
-use crate::kraft::member::{ControllerOptions, MemberHandle};
+use crate::kraft::inspect::InspectedLog;
+use crate::kraft::member::{ControllerOptions, MemberHandle, PRE_VOTE_VERSION_MIN};
 use crate::kraft::observed::ObservedCluster;
 use crate::kraft::stored_quorum::{self, StoredQuorum};
 use crate::peers::connection::{Peer, with_timeout};
@@ -54,8 +56,6 @@ const NAME_WAIT_MS_MAX: u64 = 60_000;
 const NAME_RETRY_MS: u64 = 500;
 /// How often a starting controller asks whether the others have elected a leader.
 const PROBE_RETRY_MS: u64 = 50;
-/// The first version of the Vote request that supports pre-votes.
-const VOTE_VERSION_MIN: i16 = 2;
 
 /// A controller that participates in the quorum.
 pub(super) struct StartedController {
@@ -79,9 +79,11 @@ pub(super) async fn start_controller<H: Host>(
     progress: &StartupProgress,
 ) -> Result<StartedController, StartError> {
     let listener_config = &config.controller_listeners[0];
-    let listen_error = |error| StartError::cannot_listen(listener_config, error);
-    let mut listener =
-        host.bind(&listener_config.bind.host, listener_config.bind.port).await.map_err(listen_error)?;
+    let mut listeners = Vec::new();
+    for it in &config.controller_listeners {
+        let bound = host.bind(&it.bind.host, it.bind.port).await;
+        listeners.push(bound.map_err(|error| StartError::cannot_listen(it, error))?);
+    }
     let stored = read_stored_quorum(host, config).await?;
     let caller = &security.outbound_identity(Some(&listener_config.name));
     let position = find_position(host, config, (quorum, voter), caller, progress).await?;
@@ -98,8 +100,11 @@ pub(super) async fn start_controller<H: Host>(
         startup.check_same_history().await?;
     }
     let voters = startup.static_voters(description.as_ref())?;
-    let dirs = open_log_dirs(host, config, paths, startup.cluster_id(description.as_ref()).await?).await?;
-    let own_voter = startup.voter(config.node_id, dirs.metadata_directory_id(), &startup.position.address);
+    let cluster_id = startup.cluster_id(description.as_ref()).await?;
+    let recorded = startup.check_own_metadata(&cluster_id).await?;
+    let own_address = startup.position.voter_address(host, config, recorded).await;
+    let dirs = open_log_dirs(host, config, paths, cluster_id).await?;
+    let own_voter = startup.own_voter(dirs.metadata_directory_id(), &own_address);
     startup.bootstrap_if_needed(&dirs, &own_voter, progress).await?;
     let settings = MemberSettings {
         endpoints: own_voter.endpoints.clone(),
@@ -116,8 +121,12 @@ pub(super) async fn start_controller<H: Host>(
     let (member, observed) =
         MemberHandle::start(host, settings, log_settings(config, quorum, caller, &dirs), Some(options))
             .await?;
-    listener.listen().map_err(listen_error)?;
-    let address = (listener_config.name.clone(), listener.local_address().map_err(listen_error)?);
+    for (it, listener) in config.controller_listeners.iter().zip(&mut listeners) {
+        listener.listen().map_err(|error| StartError::cannot_listen(it, error))?;
+    }
+    let bound =
+        listeners[0].local_address().map_err(|error| StartError::cannot_listen(listener_config, error))?;
+    let address = (listener_config.name.clone(), bound);
     let auto_joins = voter.auto_join.unwrap_or(startup.position.is_listed);
     let identity = QuorumIdentity {
         cluster_id: dirs.cluster_id().to_owned(),
@@ -126,7 +135,7 @@ pub(super) async fn start_controller<H: Host>(
         auto_join: auto_joins,
         security: security.clone(),
     };
-    ControllerNode::start(host, Arc::new(config.clone()), identity, &member, observed.clone(), listener);
+    ControllerNode::start(host, Arc::new(config.clone()), identity, &member, observed.clone(), listeners);
     // This check runs after the listener is open, so that if two nodes start together, at least one finds the
     // other.
     let is_sole_voter = matches!(&observed.borrow().voters.all[..], [sole] if sole.node == config.node_id);
@@ -192,6 +201,37 @@ impl<H: Host> ControllerStartup<'_, H> {
     fn voter(&self, node: NodeId, directory: DirectoryId, address: &HostPort) -> Voter {
         let name = self.config.controller_listeners[0].name.clone();
         Voter { node, directory, endpoints: vec![(name, address.host.clone(), address.port)] }
+    }
+
+    /// Returns this node as a voter, with an endpoint for each of its controller listeners.
+    fn own_voter(&self, directory: DirectoryId, first: &HostPort) -> Voter {
+        let mut voter = self.voter(self.config.node_id, directory, first);
+        for listener in &self.config.controller_listeners[1..] {
+            let address = listener.advertised.as_ref().unwrap_or(&listener.bind);
+            let host = if address.is_wildcard() { &first.host } else { &address.host };
+            voter.endpoints.push((listener.name.clone(), host.clone(), address.port));
+        }
+        voter
+    }
+
+    /// Checks that this node supports the metadata that it has on disk, before it writes or votes. Returns the address
+    /// that the voter set there has for this node.
+    async fn check_own_metadata(&self, cluster_id: &str) -> Result<Option<HostPort>, StartError> {
+        let Self { host, config, .. } = self;
+        let disk = host.disk();
+        let dir = config.metadata_log_dir.join(METADATA_DIRECTORY);
+        let Ok(log) = host.offload(Pool::Flush, move || InspectedLog::read_unchecked(&*disk, dir)).await
+        else {
+            // Opening the log either repairs or reports whatever makes it unreadable.
+            return Ok(None);
+        };
+        if let Some(reason) = unsupported_reason(log.image(), config) {
+            return Err(StartError::UnsupportedCluster { cluster_id: cluster_id.to_owned(), reason });
+        }
+        let own_entries = log.voters().iter().filter(|voter| voter.node == config.node_id);
+        let mut endpoints = own_entries.flat_map(|voter| &voter.endpoints);
+        let first = endpoints.find(|(name, ..)| *name == config.controller_listeners[0].name);
+        Ok(first.map(|(_, host, port)| HostPort { host: host.clone(), port: *port }))
     }
 
     /// Returns the voters to use while the log contains no voter set. Only their node ids identify them.
@@ -262,9 +302,6 @@ impl<H: Host> ControllerStartup<'_, H> {
 
     async fn check_against(&self, description: &DiscoveredController) -> Result<(), StartError> {
         let node = self.config.node_id;
-        if !description.is_klamm {
-            return Err(StartError::KafkaQuorum { server: description.server.to_string() });
-        }
         // This process is not listening yet, so any response from its address comes from another process.
         if let Some((_, address)) = description.voters.iter().find(|(voter, _)| *voter == node)
             && let Ok(duplicate) =
@@ -280,7 +317,8 @@ impl<H: Host> ControllerStartup<'_, H> {
         // A node that already has quorum state is checked against that state instead.
         let has_static_voters =
             !description.is_dynamic && !description.voters.is_empty() && !self.voter.voters.is_empty();
-        if has_static_voters && self.stored == StoredQuorum::Empty {
+        // Kafka lists the controllers that have registered, which need not be the voters.
+        if has_static_voters && description.is_klamm && self.stored == StoredQuorum::Empty {
             self.check_voters(&description.server, description.voters.iter().map(|(node, _)| *node))?;
         }
         Ok(())
@@ -318,7 +356,8 @@ impl<H: Host> ControllerStartup<'_, H> {
             let server = server.clone();
             with_timeout(self.host, self.quorum.request_timeout_ms, async move {
                 let peer = Peer::connect(self.host, &server.host, server.port, self.caller).await?;
-                Ok((server, peer.send(&history::probe(), 0).await?.1))
+                let is_klamm = peer.feature_level(KLAMM_CONTROLLER).is_some();
+                Ok((server, is_klamm, peer.send(&history::probe(), 0).await?.1))
             })
         };
         let others = &self.position.others;
@@ -326,7 +365,7 @@ impl<H: Host> ControllerStartup<'_, H> {
         let deadline = self.host.mono().plus_ms(election_ms);
         loop {
             let responses = Vec::from_iter(join_all(others.iter().map(probe)).await.into_iter().flatten());
-            for (server, response) in &responses {
+            for (server, _, response) in &responses {
                 if let Lineage::Foreign(leader_history) = history::lineage(response, local_history) {
                     let leader = server.to_string();
                     let mismatch =
@@ -334,9 +373,12 @@ impl<H: Host> ControllerStartup<'_, H> {
                     return Err(mismatch.into());
                 }
             }
-            let has_leader = responses.iter().any(|(_, response)| history::is_from_leader(response));
+            // A leader that runs Kafka never sends a history id, so there is nothing to wait for.
+            let is_conclusive = responses
+                .iter()
+                .any(|(_, is_klamm, response)| !is_klamm || history::is_from_leader(response));
             let is_majority = 2 * responses.len() > others.len() + 1;
-            if has_leader || !is_majority || self.host.mono() >= deadline {
+            if is_conclusive || !is_majority || self.host.mono() >= deadline {
                 return Ok(());
             }
             self.host.sleep_until(self.host.mono().plus_ms(PROBE_RETRY_MS)).await;
@@ -364,7 +406,10 @@ impl<H: Host> ControllerStartup<'_, H> {
         let send_pre_vote = |server: HostPort| {
             with_timeout(*host, self.quorum.request_timeout_ms, async move {
                 let peer = Peer::connect(*host, &server.host, server.port, self.caller).await?;
-                Ok(Reply::from(&peer.send(request, VOTE_VERSION_MIN).await?.1))
+                if peer.feature_level(KLAMM_CONTROLLER).is_none() {
+                    return Ok(None);
+                }
+                Ok(Some(Reply::from(&peer.send(request, PRE_VOTE_VERSION_MIN).await?.1)))
             })
         };
         loop {
@@ -372,7 +417,10 @@ impl<H: Host> ControllerStartup<'_, H> {
             let unreachable =
                 position.others.iter().zip(&responses).filter(|(_, response)| response.is_err());
             let unreachable: Vec<HostPort> = unreachable.map(|(server, _)| server.clone()).collect();
-            let replies: Vec<Reply> = responses.into_iter().flatten().collect();
+            let Some(replies) = responses.into_iter().flatten().collect::<Option<Vec<Reply>>>() else {
+                // One of the others runs Kafka, whose quorums are created by formatting.
+                return Ok(());
+            };
             if replies.iter().any(|reply| reply.error == ErrorCode::InconsistentClusterId) {
                 // A controller of another cluster has started since the first check. Repeating the check
                 // reports both ids.

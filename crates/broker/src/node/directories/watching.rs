@@ -52,7 +52,8 @@ pub(crate) async fn run<H: Host>(
             fatal_error.send_replace(Some(reason));
             return;
         }
-        let assignments = broker.dirs.take_unrecorded();
+        let records_directories = broker.image.load().metadata_version().has_directories();
+        let assignments = if records_directories { broker.dirs.take_unrecorded() } else { Vec::new() };
         if !assignments.is_empty()
             && !report(&broker, requests::assign_replicas(identity, assignments.clone())).await
         {
