@@ -11,6 +11,8 @@ use std::time::Duration;
 pub const KAFKA_VERSION: &str = "4.4.0";
 /// The previous Kafka release, whose data directories Klamm must also open.
 pub const PREVIOUS_KAFKA_VERSION: &str = "4.3.1";
+/// The oldest Kafka release whose nodes Klamm can replace in place.
+pub const OLDEST_KAFKA_VERSION: &str = "3.9.1";
 const AVRO_VERSION: &str = "1.12.1";
 const DEBEZIUM_VERSION: &str = "3.7.1.Final";
 

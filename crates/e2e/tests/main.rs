@@ -24,6 +24,7 @@ mod kcat;
 mod limits;
 mod mirror;
 mod monitoring;
+mod moving;
 mod observer;
 mod operations;
 mod package;

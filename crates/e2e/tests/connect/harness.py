@@ -352,3 +352,11 @@ class Postgres:
             "auto.create": "true",
             "auto.evolve": "true",
         } | (more or {})
+
+
+def manual_commands(page, heading):
+    """Returns the words of each command in a section of the manual."""
+    text = (pathlib.Path(__file__).parents[4] / "docs" / page).read_text()
+    section = text.split(f"# {heading}\n")[1].split("\n#")[0]
+    blocks = [block.split("```")[0] for block in section.split("```console")[1:]]
+    return [line.split() for block in blocks for line in block.splitlines() if line.strip()]

@@ -13,6 +13,7 @@ from harness import (
     Process,
     free_port,
     klamm,
+    manual_commands,
     wait_until,
     write_properties,
 )
@@ -64,8 +65,14 @@ def results(futures):
     return [future.result() for future in futures.values()]
 
 
-def mirror_command(*arguments):
-    return klamm("mirror", *arguments, "--from", source.address, "-b", target.address, check=False)
+def from_manual(verb):
+    """Returns the arguments of the manual's command, with the addresses of this test."""
+    command = next(it for it in manual_commands("mirror.md", "Move to Klamm with a mirror") if it[2] == verb)
+    return [{"kafka:9092": source.address, "klamm:9092": target.address}.get(word, word) for word in command[1:]]
+
+
+def mirror_command(verb, *options):
+    return klamm(*from_manual(verb), *options, check=False)
 
 
 def write(topic, values, broker=None, **settings):
@@ -178,7 +185,7 @@ assert "must be a Klamm cluster" in refused.stderr, refused
 is_done = threading.Event()
 writer = threading.Thread(target=write_transactions, args=[is_done], daemon=True)
 writer.start()
-command = [KLAMM, "mirror", "run", "--from", source.address, "-b", target.address]
+command = [KLAMM, *from_manual("run")]
 mirrors = [Process(f"mirror-{index}", command, None).start() for index in range(2)]
 wait_for_progress()
 group = client(
@@ -188,7 +195,8 @@ group.subscribe(["deleted"])
 assert [record.offset() for record in group.consume(5, 60)] == list(range(15, 20))
 group.commit(asynchronous=False)
 results(admin.create_partitions([NewPartitions("emptied", 2)]))
-assert "producers are still writing" in mirror_command("finish", "--idle", "2s", "--wait", "2s").stderr
+unfinished = mirror_command("finish", "--idle", "2s", "--wait", "2s")
+assert "producers are still writing" in unfinished.stderr, unfinished
 mirrors.pop().kill()
 for process in mirrors[0], target, source:
     restart(process)

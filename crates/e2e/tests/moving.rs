@@ -1,0 +1,30 @@
+//! Tests the replacement of a Kafka cluster's nodes in place. The scenario is `moving/replace.py`.
+//!
+//! With `KLAMM_MOVING_LONG=1`, it runs for more layouts and for older Kafka releases.
+
+use klamm_e2e::java::{KAFKA_VERSION, OLDEST_KAFKA_VERSION, PREVIOUS_KAFKA_VERSION, Tools};
+
+use crate::connect::scenario;
+
+#[test]
+#[ignore = "interop: needs Python, Java and OpenSSL"]
+fn a_kafka_cluster_becomes_klamm_and_kafka_again_under_load() {
+    let mut runs = vec![(KAFKA_VERSION, "dynamic secure")];
+    if std::env::var_os("KLAMM_MOVING_LONG").is_some() {
+        runs.extend([
+            (KAFKA_VERSION, "dedicated dynamic"),
+            (PREVIOUS_KAFKA_VERSION, "dedicated secure"),
+            (OLDEST_KAFKA_VERSION, ""),
+            (OLDEST_KAFKA_VERSION, "dynamic secure"),
+        ]);
+    }
+    for (version, layout) in runs {
+        println!("Kafka {version} {layout}");
+        scenario("moving/replace.py", |name, command| {
+            command
+                .env("JAVA_LIBS", Tools::require_version(name, version)?.libs())
+                .args(layout.split_whitespace());
+            Some(())
+        });
+    }
+}

@@ -1,0 +1,260 @@
+"""A cluster whose nodes run Kafka or Klamm on the same configuration and directories, and a load that checks it."""
+
+import json
+import os
+import subprocess
+import threading
+import time
+import uuid
+
+import confluent_kafka
+from confluent_kafka.admin import AdminClient, NewTopic
+from harness import KLAMM, Process, free_port, klamm, wait_until, write_properties
+
+JAVA = ["java", "-Xmx300m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-cp", os.environ["JAVA_LIBS"] + "/*"]
+SCRAM = 'org.apache.kafka.common.security.scram.ScramLoginModule required username="admin" password="secret";'
+# Failures are noticed quickly, and both products write and load many snapshots.
+SMALL_AND_QUICK = {
+    "broker.session.timeout.ms": 4000,
+    "broker.heartbeat.interval.ms": 500,
+    "metadata.log.max.record.bytes.between.snapshots": 8192,
+    "log.cleaner.dedupe.buffer.size": 2 << 20,
+    "group.initial.rebalance.delay.ms": 0,
+    "offsets.topic.num.partitions": 3,
+    "transaction.state.log.num.partitions": 3,
+}
+
+
+def create_key_store():
+    options = "-storepass secret -storetype PKCS12 -keystore node.p12 -alias node"
+    for command in (
+        "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=ca -keyout ca.key -out ca.crt",
+        "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=node -keyout node.key -out node.crt -CA ca.crt -CAkey ca.key"
+        + " -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE",
+        "openssl pkcs12 -export -in node.crt -inkey node.key -passout pass:secret -name node -out node.p12",
+        f"keytool -importcert -noprompt -file ca.crt {options.replace('node', 'ca')}",
+    ):
+        subprocess.run(command.split(), check=True, capture_output=True)
+
+
+class Node(Process):
+    def __init__(self, node_id, roles):
+        super().__init__(f"node-{node_id}", None, free_port())
+        self.id = node_id
+        self.roles = roles
+        self.address = f"127.0.0.1:{self.port}"
+        self.controller_addresses = {name: f"127.0.0.1:{free_port()}" for name in ("CONTROLLER", "SECOND")}
+        self.file = f"node-{node_id}.properties"
+        self.product = None
+
+    def run(self, product):
+        self.product = product
+        kafka, ours = [*JAVA, "kafka.Kafka", self.file], [KLAMM, "serve", "--config", self.file]
+        self.command = kafka if product == "Kafka" else ours
+        self.start()
+
+
+class Cluster:
+    """Three voters and three brokers. With dedicated roles and a dynamic quorum, brokers use a second listener."""
+
+    def __init__(self, is_combined=True, is_dynamic=False, is_secure=False, settings=SMALL_AND_QUICK):
+        roles = ["broker,controller"] * 3 if is_combined else ["controller"] * 3 + ["broker"] * 3
+        self.nodes = {node_id: Node(node_id, it) for node_id, it in enumerate(roles, 1)}
+        self.voters = [node for node in self.nodes.values() if "controller" in node.roles]
+        self.bootstrap = ",".join(node.address for node in self.nodes.values() if "broker" in node.roles)
+        self.is_dynamic, self.is_secure = is_dynamic, is_secure
+        self.controller_listeners = ["CONTROLLER", "SECOND"] if is_dynamic and not is_combined else ["CONTROLLER"]
+        self.client = {"bootstrap.servers": self.bootstrap, "log_level": 0}
+        self.options = []
+        if is_secure:
+            create_key_store()
+            security = {"security.protocol": "SASL_SSL", "sasl.mechanism": "SCRAM-SHA-512", "ssl.ca.location": "ca.crt"}
+            security |= {"sasl.username": "admin", "sasl.password": "secret"}
+            self.client |= security
+            self.options = ["--command-config", write_properties("client.properties", security)]
+        for node in self.nodes.values():
+            write_properties(node.file, self.settings(node) | settings)
+        self.format()
+
+    def settings(self, node):
+        is_voter = node in self.voters
+        names = self.controller_listeners if is_voter else self.controller_listeners[-1:]
+        listeners = [f"CLIENTS://{node.address}"] if "broker" in node.roles else []
+        listeners += [f"{name}://{node.controller_addresses[name]}" for name in names if is_voter]
+        protocols = ["SASL_SSL", "SSL"] if self.is_secure else ["PLAINTEXT", "PLAINTEXT"]
+        settings = {
+            "process.roles": node.roles,
+            "node.id": node.id,
+            "log.dirs": f"data-{node.id}",
+            "listeners": ",".join(listeners),
+            "inter.broker.listener.name": "CLIENTS",
+            "controller.listener.names": ",".join(names),
+            "listener.security.protocol.map": "CLIENTS:{0},CONTROLLER:{1},SECOND:{1}".format(*protocols),
+            "default.replication.factor": 3,
+            "min.insync.replicas": 2,
+        }
+        addresses = {voter.id: voter.controller_addresses[names[0]] for voter in self.voters}
+        if self.is_dynamic:
+            settings["controller.quorum.bootstrap.servers"] = ",".join(addresses.values())
+        else:
+            settings["controller.quorum.voters"] = ",".join(f"{key}@{it}" for key, it in addresses.items())
+        if self.is_secure:
+            for store, file in ("keystore", "node.p12"), ("truststore", "ca.p12"):
+                settings |= {f"ssl.{store}.location": file, f"ssl.{store}.password": "secret"}
+            settings |= {
+                "ssl.client.auth": "required",
+                "sasl.enabled.mechanisms": "SCRAM-SHA-512",
+                "sasl.mechanism.inter.broker.protocol": "SCRAM-SHA-512",
+                "listener.name.clients.scram-sha-512.sasl.jaas.config": SCRAM,
+                "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
+                "super.users": "User:admin;User:CN=node",
+            }
+        return settings
+
+    def format(self):
+        initial = ",".join(f"{it.id}@{it.controller_addresses['CONTROLLER']}:{str(it.id) * 21}A" for it in self.voters)
+        tools = []
+        for node in self.nodes.values():
+            command = [*JAVA, "kafka.tools.StorageTool", "format", "-t", "kLaMmMoViNgKaFkA00000A", "-c", node.file]
+            if self.is_dynamic:
+                command += ["--initial-controllers", initial] if node in self.voters else ["--no-initial-controllers"]
+            if self.is_secure:
+                command += ["--add-scram", "SCRAM-SHA-512=[name=admin,password=secret]"]
+            tools.append(subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True))
+        for tool in tools:
+            output = tool.communicate()[0]
+            assert tool.returncode == 0, output
+
+    def start(self):
+        for node in self.nodes.values():
+            node.run("Kafka")
+        self.wait_until_healthy()
+        return self
+
+    def command(self, *arguments, check=True):
+        return klamm(*arguments, "-b", self.bootstrap, *self.options, check=check)
+
+    def check_alive(self):
+        for node in self.nodes.values():
+            assert node.process.poll() is None, (
+                f"{node.product} exited on node {node.id}: {node.log.read_text()[-4000:]}"
+            )
+
+    def wait_until_healthy(self):
+        """Waits until every node has caught up. A node that was only just killed may still look healthy."""
+        last = None
+
+        def is_healthy():
+            nonlocal last
+            self.check_alive()
+            last = self.command("migrate", "check", "--output", "json", "--timeout", "3s", check=False)
+            nodes = json.loads(last.stdout)["nodes"] if last.returncode == 0 else []
+            seen = {it["node"]: it["runs"] for it in nodes}
+            if self.is_secure:
+                # These credentials do not reach a dedicated controller.
+                seen |= {it.id: it.product for it in self.voters if seen and it.roles == "controller"}
+            return seen == {node.id: node.product for node in self.nodes.values()} or time.sleep(0.5)
+
+        wait_until(lambda: f"the cluster is healthy: {last}", is_healthy, 240)
+        self.described = json.loads(last.stdout)["nodes"]
+
+    def in_order(self):
+        """Returns the nodes in the order that `klamm migrate check` last recommended. The active controller is last."""
+        return [self.nodes[it["node"]] for it in self.described]
+
+
+class Load:
+    """Produces numbers, copies them in the transactions of a consumer group, and creates topics, all until `finish`."""
+
+    def __init__(self, cluster, creates_topics=True):
+        self.client = cluster.client
+        self.admin = AdminClient(self.client)
+        for future in self.admin.create_topics([NewTopic("input", 3), NewTopic("output", 3)]).values():
+            future.result()
+        self.is_done, self.is_copied = threading.Event(), threading.Event()
+        self.sent = 0
+        self.errors = []
+        self.topics = set()
+        self.longest_pause = 0
+        tasks = [self.produce, self.copy] + [self.create_topics] * creates_topics
+        self.threads = [threading.Thread(target=task, daemon=True) for task in tasks]
+        for thread in self.threads:
+            thread.start()
+
+    def produce(self):
+        def delivered(error, record):
+            self.errors += [error] if error else []
+            self.longest_pause = max(self.longest_pause, record.latency() or 0)
+
+        # With several requests in flight, librdkafka can repeat a record; see "Known client problems" in the manual.
+        settings = {"enable.idempotence": True, "max.in.flight": 1, "on_delivery": delivered}
+        producer = confluent_kafka.Producer(self.client | settings)
+        while not self.is_done.wait(0.02):
+            producer.produce("input", str(self.sent), partition=self.sent % 3)
+            self.sent += 1
+            producer.poll(0)
+        self.errors += ["records were not delivered"] if producer.flush(120) else []
+
+    def copy(self):
+        """Starts over from the committed offsets after any error."""
+        member = {"group.id": "copier", "auto.offset.reset": "earliest", "enable.auto.commit": False}
+        while not self.is_copied.is_set():
+            consumer = confluent_kafka.Consumer(self.client | member | {"session.timeout.ms": 10_000})
+            try:
+                producer = confluent_kafka.Producer(self.client | {"transactional.id": "copier"})
+                producer.init_transactions(60)
+                consumer.subscribe(["input"])
+                while not self.is_copied.is_set():
+                    self.copy_batch(consumer, producer)
+            except confluent_kafka.KafkaException as error:
+                print(f"the copier starts over: {error}")
+            consumer.close()
+
+    @staticmethod
+    def copy_batch(consumer, producer):
+        records = [record for record in consumer.consume(500, 0.2) if not record.error()]
+        if records:
+            producer.begin_transaction()
+            for record in records:
+                producer.produce("output", record.value(), partition=record.partition())
+            ends = {record.partition(): record.offset() + 1 for record in records}
+            offsets = [confluent_kafka.TopicPartition("input", *it) for it in ends.items()]
+            producer.send_offsets_to_transaction(offsets, consumer.consumer_group_metadata(), 60)
+            producer.commit_transaction(60)
+
+    def create_topics(self):
+        while not self.is_done.wait(3):
+            name = f"created-{uuid.uuid4()}"
+            try:
+                self.admin.create_topics([NewTopic(name, 1)], request_timeout=10)[name].result()
+                self.topics.add(name)
+            except confluent_kafka.KafkaException:
+                pass
+
+    def read(self, topic):
+        """Returns each partition's numbers, once the last number that was sent to it has arrived."""
+        consumer = confluent_kafka.Consumer(self.client | {"group.id": "reader", "enable.auto.commit": False})
+        consumer.assign(
+            [confluent_kafka.TopicPartition(topic, it, confluent_kafka.OFFSET_BEGINNING) for it in range(3)]
+        )
+        numbers = [[], [], []]
+
+        def is_complete():
+            for record in consumer.consume(10_000, 0.5):
+                if not record.error():
+                    numbers[record.partition()].append(int(record.value()))
+            return all(it and it[-1] >= self.sent - 3 for it in numbers)
+
+        wait_until(lambda: f"{topic} has all {self.sent} records, not {sum(map(len, numbers))}", is_complete)
+        consumer.close()
+        return numbers
+
+    def finish(self):
+        self.is_done.set()
+        self.threads[0].join()
+        assert not self.errors, self.errors[:5]
+        expected = [list(range(partition, self.sent, 3)) for partition in range(3)]
+        for topic in "input", "output":
+            assert self.read(topic) == expected, f"{topic} has lost, repeated or reordered records"
+        self.is_copied.set()
+        assert self.topics <= set(self.admin.list_topics(timeout=60).topics)
