@@ -85,6 +85,17 @@ def connect(run: Run) -> None:
     run.execute(sys.executable, "-B", SCRIPTS / "connect.py", *run.arguments, cwd=run.directory)
 
 
+def moving(run: Run) -> None:
+    tests = tools.ROOT / "crates/e2e/tests"
+    os.environ |= {
+        "KLAMM": str(run.klamm),
+        "JAVA_LIBS": str(tools.kafka_libraries()),
+        "MIRROR_MAKER_LIBS": str(tools.mirror_maker_libraries()),
+        "PYTHONPATH": f"{tests / 'connect'}:{tests / 'moving'}",
+    }
+    run.execute(sys.executable, "-B", SCRIPTS / "moving.py", *run.arguments)
+
+
 def moves(run: Run) -> None:
     run.execute(sys.executable, SCRIPTS / "moves.py", run.klamm, tools.kafka_libraries(), *run.arguments)
 
@@ -121,6 +132,7 @@ SUITES = {
     "clients": Suite("klamm-client beside three other Rust clients", clients),
     "queues": Suite("share groups beside Kafka's", queues),
     "moves": Suite("partition moves and their throttles", moves),
+    "moving": Suite("the pause of a replacement in place, and the mirror beside MirrorMaker 2", moving),
     "disk-cap": Suite("the peak size and the throughput with a disk cap", script("disk-cap.sh", True)),
     "quotas": Suite("the cost of quotas and of /metrics", script("quotas.sh")),
     "lag": Suite("the cost of the lag monitor", lag),

@@ -13,6 +13,7 @@ from pathlib import Path
 
 KAFKA_VERSION = "4.4.0"
 DEBEZIUM_VERSION = "3.7.1.Final"
+MIRROR_MAKER_VERSION = "4.3.1"
 CLIENT_PACKAGE = "confluent-kafka==2.16.2"
 ROOT = Path(__file__).resolve().parents[3]
 TARGET = ROOT / os.environ.get("CARGO_TARGET_DIR", "target")
@@ -70,6 +71,11 @@ def debezium_plugins() -> Path:
     """Return a plugin path for Kafka Connect, in which `libs` is Debezium's connector."""
     artifact = ("io.debezium", "debezium-connector-postgres", DEBEZIUM_VERSION)
     return download(f"debezium-{DEBEZIUM_VERSION}", [artifact], "-DexcludeGroupIds=org.apache.kafka,org.slf4j")
+
+
+def mirror_maker_libraries() -> Path:
+    artifact = ("org.apache.kafka", "connect-mirror", MIRROR_MAKER_VERSION)
+    return download(f"mirror-maker-{MIRROR_MAKER_VERSION}", [artifact]) / "libs"
 
 
 def download(name: str, artifacts: list[tuple[str, str, str]], *options: str) -> Path:
