@@ -208,7 +208,7 @@ writer.join()
 group.close()
 finished = mirror_command("finish", "--idle", "1s")
 assert finished.returncode == 0, finished
-klamm("group", "reset", "billing", "--topic", "deleted", "--to-offset", "25", "--yes", "-b", target.address)
+klamm("group", "reset", "billing", "--topic", "deleted", "--to", "25", "--yes", "-b", target.address)
 assert "other offsets on the target: billing" in mirror_command("finish", "--idle", "1s").stderr
 assert mirror_command("finish", "--idle", "1s", "--prefer", "source").returncode == 0
 

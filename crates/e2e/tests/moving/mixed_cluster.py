@@ -30,7 +30,7 @@ def create_key_store():
     for command in (
         "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=ca -keyout ca.key -out ca.crt",
         "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=node -keyout node.key -out node.crt -CA ca.crt -CAkey ca.key"
-        + " -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE",
+        + " -addext subjectAltName=IP:127.0.0.1,DNS:localhost -addext basicConstraints=CA:FALSE",
         "openssl pkcs12 -export -in node.crt -inkey node.key -passout pass:secret -name node -out node.p12",
         f"keytool -importcert -noprompt -file ca.crt {options.replace('node', 'ca')}",
     ):
@@ -95,7 +95,9 @@ class Cluster:
         }
         addresses = {voter.id: voter.controller_addresses[names[0]] for voter in self.voters}
         if self.is_dynamic:
-            settings["controller.quorum.bootstrap.servers"] = ",".join(addresses.values())
+            # These differ from the advertised addresses, which the voter set must keep.
+            servers = [address.replace("127.0.0.1", "localhost") for address in addresses.values()]
+            settings["controller.quorum.bootstrap.servers"] = ",".join(servers)
         else:
             settings["controller.quorum.voters"] = ",".join(f"{key}@{it}" for key, it in addresses.items())
         if self.is_secure:
