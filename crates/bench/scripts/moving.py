@@ -11,7 +11,7 @@ import statistics
 import time
 from pathlib import Path
 
-from confluent_kafka import Consumer, KafkaException, TopicPartition
+from confluent_kafka import Consumer, TopicPartition
 from harness import KLAMM, Broker, Process, klamm, wait_until, write_properties
 from mixed_cluster import Cluster, Load
 
@@ -23,13 +23,15 @@ MIRROR_MAKER_SETTINGS = {
     "source->target.topics": "mirrormaker",
     "replication.policy.class": "org.apache.kafka.connect.mirror.IdentityReplicationPolicy",
     "emit.heartbeats.enabled": "false",
+    "emit.checkpoints.enabled": "false",
+    "heartbeats.topic.replication.factor": 1,
     "sync.topic.acls.enabled": "false",
     # By default, MirrorMaker sends batches of 16 KiB.
     "target.producer.batch.size": 512 << 10,
     "replication.factor": 1,
 } | {
     f"{topic}.replication.factor": 1
-    for topic in ("config.storage", "offset.storage", "status.storage", "checkpoints.topic", "offset-syncs.topic")
+    for topic in ("config.storage", "offset.storage", "status.storage", "offset-syncs.topic")
 }
 
 
@@ -64,10 +66,7 @@ def cpu_seconds(mirror: Process) -> float:
 
 
 def record_count(client: Consumer, topic: str) -> int:
-    try:
-        return sum(client.get_watermark_offsets(TopicPartition(topic, it), 5)[1] for it in range(PARTITIONS))
-    except (KafkaException, TypeError):
-        return 0
+    return sum(client.get_watermark_offsets(TopicPartition(topic, it), 30)[1] for it in range(PARTITIONS))
 
 
 def measure_mirrors(rounds: int, records: int) -> None:
@@ -83,6 +82,7 @@ def measure_mirrors(rounds: int, records: int) -> None:
         klamm("topic", "create", topic, "--partitions", str(PARTITIONS), "-b", source.address)
     mirrors = {topic: Process(topic, command, None).start() for topic, command in commands.items()}
     client = Consumer({"bootstrap.servers": target.address, "group.id": "bench", "log_level": 0})
+    wait_until("both topics exist on the target", lambda: set(mirrors) <= set(client.list_topics().topics))
     gigabytes = records * RECORD_BYTES / 1e9
     results: dict[str, list[tuple[float, float]]] = {topic: [] for topic in mirrors}
     for number in range(rounds + 1):

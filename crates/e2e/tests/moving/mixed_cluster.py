@@ -72,6 +72,12 @@ class Cluster:
             security |= {"sasl.username": "admin", "sasl.password": "secret"}
             self.client |= security
             self.options = ["--command-config", write_properties("client.properties", security)]
+            stores = {
+                "ssl.ca.location": "ca.crt",
+                "ssl.keystore.location": "node.p12",
+                "ssl.keystore.password": "secret",
+            }
+            write_properties("controller.properties", {"security.protocol": "SSL"} | stores)
         for node in self.nodes.values():
             write_properties(node.file, self.settings(node) | settings)
         self.format()
@@ -134,6 +140,8 @@ class Cluster:
         return self
 
     def command(self, *arguments, check=True):
+        if self.is_secure and arguments[0] == "migrate":
+            arguments += "--controller-config", "controller.properties"
         return klamm(*arguments, "-b", self.bootstrap, *self.options, check=check)
 
     def check_alive(self):
@@ -152,9 +160,6 @@ class Cluster:
             last = self.command("migrate", "check", "--output", "json", "--timeout", "3s", check=False)
             nodes = json.loads(last.stdout)["nodes"] if last.returncode == 0 else []
             seen = {it["node"]: it["runs"] for it in nodes}
-            if self.is_secure:
-                # These credentials do not reach a dedicated controller.
-                seen |= {it.id: it.product for it in self.voters if seen and it.roles == "controller"}
             return seen == {node.id: node.product for node in self.nodes.values()} or time.sleep(0.5)
 
         wait_until(lambda: f"the cluster is healthy: {last}", is_healthy, 240)

@@ -96,7 +96,9 @@ assert "localhost" not in cluster.command("cluster", "quorum").stdout
 # Klamm's topic settings are refused until the last voter has registered again.
 wait_until("the setting is accepted", lambda: cluster.command(*DURABLE_TOPIC.split(), check=False).returncode == 0)
 way_back = "migrate", "check", "--to", "kafka"
-wait_until("the setting blocks the way back", lambda: "topics: durable" in cluster.command(*way_back, check=False).stdout)
+wait_until(
+    "the setting blocks the way back", lambda: "topics: durable" in cluster.command(*way_back, check=False).stdout
+)
 cluster.command("config", "unset", "topic", "durable", "klamm.durability")
 wait_until("the way back is open", lambda: cluster.command(*way_back, check=False).returncode == 0)
 while remaining := [node for node in cluster.in_order() if node.product == "Klamm"]:
