@@ -1,6 +1,6 @@
 //! Tests the replacement of a Kafka cluster's nodes in place. The scenario is `moving/replace.py`.
 //!
-//! With `KLAMM_MOVING_LONG=1`, it runs for more layouts and for older Kafka releases.
+//! With `KLAMM_MOVING_LONG=1`, it runs for more layouts, with TLS and SCRAM, and for older Kafka releases.
 
 use klamm_e2e::java::{KAFKA_VERSION, OLDEST_KAFKA_VERSION, PREVIOUS_KAFKA_VERSION, Tools};
 
@@ -9,13 +9,14 @@ use crate::connect::scenario;
 #[test]
 #[ignore = "interop: needs Python, Java and OpenSSL"]
 fn a_kafka_cluster_becomes_klamm_and_kafka_again_under_load() {
-    let mut runs = vec![(KAFKA_VERSION, "dynamic secure")];
+    let mut runs = vec![(KAFKA_VERSION, "dynamic")];
     if std::env::var_os("KLAMM_MOVING_LONG").is_some() {
         runs.extend([
-            (KAFKA_VERSION, "dedicated dynamic"),
-            (PREVIOUS_KAFKA_VERSION, "dedicated secure"),
             (OLDEST_KAFKA_VERSION, ""),
             (OLDEST_KAFKA_VERSION, "dynamic secure"),
+            (PREVIOUS_KAFKA_VERSION, "dedicated secure"),
+            (KAFKA_VERSION, "dynamic secure"),
+            (KAFKA_VERSION, "dedicated dynamic"),
         ]);
     }
     for (version, layout) in runs {
