@@ -13,6 +13,7 @@ from harness import KLAMM, Process, free_port, klamm, wait_until, write_properti
 
 JAVA = ["java", "-Xmx300m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-cp", os.environ["JAVA_LIBS"] + "/*"]
 SCRAM = 'org.apache.kafka.common.security.scram.ScramLoginModule required username="admin" password="secret";'
+CALL_TIMEOUT_S = 20
 # Failures are noticed quickly, and both products write and load many snapshots.
 SMALL_AND_QUICK = {
     "broker.session.timeout.ms": 4000,
@@ -203,19 +204,33 @@ class Load:
         self.errors += ["records were not delivered"] if producer.flush(120) else []
 
     def copy(self):
-        """Starts over from the committed offsets after any error."""
-        member = {"group.id": "copier", "auto.offset.reset": "earliest", "enable.auto.commit": False}
+        """Replaces the copier after any error, and if a call outlasts its timeout.
+
+        librdkafka can block forever while it sends offsets to a transaction whose coordinator is restarting.
+        """
         while not self.is_copied.is_set():
-            consumer = confluent_kafka.Consumer(self.client | member | {"session.timeout.ms": 10_000})
-            try:
-                producer = confluent_kafka.Producer(self.client | {"transactional.id": "copier"})
-                producer.init_transactions(60)
-                consumer.subscribe(["input"])
-                while not self.is_copied.is_set():
-                    self.copy_batch(consumer, producer)
-            except confluent_kafka.KafkaException as error:
-                print(f"the copier starts over: {error}")
-            consumer.close()
+            deadline = [time.monotonic() + CALL_TIMEOUT_S + 5]
+            copier = threading.Thread(target=self.run_copier, args=[deadline], daemon=True)
+            copier.start()
+            while copier.is_alive() and time.monotonic() < deadline[0]:
+                copier.join(1)
+            if copier.is_alive():
+                print("the copier is blocked and will be replaced")
+
+    def run_copier(self, deadline):
+        """Fences the previous copier, and continues from its committed offsets."""
+        member = {"group.id": "copier", "group.instance.id": "copier", "auto.offset.reset": "earliest"}
+        consumer = confluent_kafka.Consumer(self.client | member | {"enable.auto.commit": False})
+        try:
+            producer = confluent_kafka.Producer(self.client | {"transactional.id": "copier"})
+            producer.init_transactions(CALL_TIMEOUT_S)
+            consumer.subscribe(["input"])
+            while not self.is_copied.is_set():
+                deadline[0] = time.monotonic() + 2 * CALL_TIMEOUT_S + 5
+                self.copy_batch(consumer, producer)
+        except confluent_kafka.KafkaException as error:
+            print(f"the copier has failed: {error}")
+        consumer.close()
 
     @staticmethod
     def copy_batch(consumer, producer):
@@ -226,8 +241,8 @@ class Load:
                 producer.produce("output", record.value(), partition=record.partition())
             ends = {record.partition(): record.offset() + 1 for record in records}
             offsets = [confluent_kafka.TopicPartition("input", *it) for it in ends.items()]
-            producer.send_offsets_to_transaction(offsets, consumer.consumer_group_metadata(), 60)
-            producer.commit_transaction(60)
+            producer.send_offsets_to_transaction(offsets, consumer.consumer_group_metadata(), CALL_TIMEOUT_S)
+            producer.commit_transaction(CALL_TIMEOUT_S)
 
     def create_topics(self):
         while not self.is_done.wait(3):
@@ -264,4 +279,5 @@ class Load:
         for topic in "input", "output":
             assert self.read(topic) == expected, f"{topic} has lost, repeated or reordered records"
         self.is_copied.set()
+        self.threads[1].join()
         assert self.topics <= set(self.admin.list_topics(timeout=60).topics)
