@@ -206,7 +206,7 @@ class Load:
     def copy(self):
         """Replaces the copier after any error, and if a call outlasts its timeout.
 
-        librdkafka can block forever while it sends offsets to a transaction whose coordinator is restarting.
+        While coordinators move, a transactional call to librdkafka occasionally ignores its timeout and never returns.
         """
         while not self.is_copied.is_set():
             deadline = [time.monotonic() + CALL_TIMEOUT_S + 5]
