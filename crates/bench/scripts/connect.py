@@ -5,7 +5,6 @@ Debezium's JVM is warmed up by a first round that is not counted.
 """
 
 import argparse
-import os
 import re
 import statistics
 import subprocess
@@ -81,10 +80,10 @@ class Bench:
         before = self.end_offset(table)
         worker.call("PUT", f"/connectors/{table}/resume")
         first = wait_until("records flow", lambda: (end := self.end_offset(table)) > before and end)
-        started, cpu_before = time.monotonic(), cpu_seconds(worker)
+        started, cpu_before = time.monotonic(), worker.cpu_seconds()
         self.wait_for_last_row(table)
         count = rows - (first - before)
-        return (cpu_seconds(worker) - cpu_before) / count * 1e6, count / (time.monotonic() - started)
+        return (worker.cpu_seconds() - cpu_before) / count * 1e6, count / (time.monotonic() - started)
 
     def latency(self, table: str) -> float:
         """Return the 99th percentile of the milliseconds from a commit to a consumer."""
@@ -106,11 +105,6 @@ class Bench:
 
 def topic_of(table: str) -> str:
     return f"{table}.public.{table}"
-
-
-def cpu_seconds(worker: Worker) -> float:
-    fields = Path(f"/proc/{worker.process.pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
 def peak_mib(worker: Worker) -> float:

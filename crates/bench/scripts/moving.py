@@ -9,7 +9,6 @@ import os
 import signal
 import statistics
 import time
-from pathlib import Path
 
 from confluent_kafka import Consumer, TopicPartition
 from harness import KLAMM, Broker, Process, klamm, wait_until, write_properties
@@ -60,11 +59,6 @@ def measure_pauses(rounds: int) -> None:
         print(f"| {name} | {pause:.2f} | {pause / medians[0]:.2f} |")
 
 
-def cpu_seconds(mirror: Process) -> float:
-    fields = Path(f"/proc/{mirror.process.pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-
-
 def record_count(client: Consumer, topic: str) -> int:
     return sum(client.get_watermark_offsets(TopicPartition(topic, it), 30)[1] for it in range(PARTITIONS))
 
@@ -91,11 +85,11 @@ def measure_mirrors(rounds: int, records: int) -> None:
             options = ["--topic", topic, "-n", str(records), "--size", str(RECORD_BYTES), "-b", source.address]
             klamm("bench", "produce", *options)
             os.sync()
-            cpu_before, started = cpu_seconds(mirror), time.monotonic()
+            cpu_before, started = mirror.cpu_seconds(), time.monotonic()
             mirror.process.send_signal(signal.SIGCONT)
             total = records * (number + 1)
             wait_until(f"{topic} is copied", lambda topic=topic, total=total: record_count(client, topic) >= total)
-            result = (cpu_seconds(mirror) - cpu_before) / gigabytes, 1000 * gigabytes / (time.monotonic() - started)
+            result = (mirror.cpu_seconds() - cpu_before) / gigabytes, 1000 * gigabytes / (time.monotonic() - started)
             print(f"round {number}, {topic}: {result[0]:.2f} s/GB, {result[1]:.0f} MB/s", flush=True)
             # The first round warms up the JVM.
             results[topic] += [result] if number > 0 else []

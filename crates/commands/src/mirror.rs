@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::contexts::context_properties;
 use crate::exit::{interruption, usage_error};
-use crate::report::{printable, row};
+use crate::report::{abbreviate, row};
 use crate::session::{Session, anchored};
 use crate::spec;
 
@@ -164,7 +164,10 @@ fn show(statuses: &Statuses, session: &mut Session) -> Result<()> {
         .collect();
     let shortened = partitions_where(statuses, |_, it| it.target_start > it.source_start);
     if !shortened.is_empty() {
-        tracing::warn!("the target has deleted old records that the source still has: {}", names(&shortened));
+        tracing::warn!(
+            "the target has deleted old records that the source still has: {}",
+            abbreviate(&shortened, NAMES_MAX)
+        );
     }
     let count = problems.len();
     session.report.table("problems", "partition problem", problems);
@@ -208,18 +211,18 @@ async fn finish(clusters: &Clusters, options: &FinishOptions, session: &mut Sess
             shown?;
             bail!(
                 "these partitions are still behind; check that `klamm mirror run` is running: {}",
-                names(&behind)
+                abbreviate(&behind, NAMES_MAX)
             );
         }
     };
     show(&statuses, session)?;
     let open = clusters.open_transactions(statuses.keys().cloned().collect()).await?;
-    ensure!(open.is_empty(), "transactions are still open on the source: {}", names(&open));
+    ensure!(open.is_empty(), "transactions are still open on the source: {}", abbreviate(&open, NAMES_MAX));
     ensure!(
         differing.is_empty() || options.prefer == Some(Side::Target),
         "these groups have other offsets on the target: {}. To keep those, pass --prefer target. To overwrite them, stop the \
          groups' members there and pass --prefer source",
-        names(&differing)
+        abbreviate(&differing, NAMES_MAX)
     );
     session.report.done_one("finished:", "stop `klamm mirror run`, and point the clients at the target");
     Ok(())
@@ -227,9 +230,9 @@ async fn finish(clusters: &Clusters, options: &FinishOptions, session: &mut Sess
 
 fn describe_activity(written: &[TopicPartition], reading: &[String]) -> String {
     let writers = (!written.is_empty())
-        .then(|| format!("producers are still writing to the source: {}", names(written)));
+        .then(|| format!("producers are still writing to the source: {}", abbreviate(written, NAMES_MAX)));
     let readers = (!reading.is_empty())
-        .then(|| format!("groups are still reading from the source: {}", names(reading)));
+        .then(|| format!("groups are still reading from the source: {}", abbreviate(reading, NAMES_MAX)));
     writers.into_iter().chain(readers).collect::<Vec<_>>().join("; ")
 }
 
@@ -242,12 +245,4 @@ fn partitions_where(
         .filter(|(partition, status)| test(partition, status))
         .map(|(partition, _)| partition.clone())
         .collect()
-}
-
-fn names(items: &[impl ToString]) -> String {
-    let listed: Vec<String> = items.iter().take(NAMES_MAX).map(|item| printable(&item.to_string())).collect();
-    match items.len() - listed.len() {
-        0 => listed.join(", "),
-        more => format!("{} and {more} more", listed.join(", ")),
-    }
 }

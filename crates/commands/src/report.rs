@@ -162,6 +162,15 @@ pub(crate) fn to_strings(items: impl IntoIterator<Item: Display>) -> Vec<String>
     items.into_iter().map(|it| it.to_string()).collect()
 }
 
+/// Lists the first `shown_max` items, and counts the rest.
+pub(crate) fn abbreviate(items: &[impl Display], shown_max: usize) -> String {
+    let shown: Vec<String> = items.iter().take(shown_max).map(|item| printable(&item.to_string())).collect();
+    match items.len() - shown.len() {
+        0 => shown.join(", "),
+        more => format!("{} and {more} more", shown.join(", ")),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -38,9 +38,9 @@ pub struct Mirror {
 pub struct Progress {
     /// The number of partitions that are being copied.
     pub copying: usize,
-    /// The number of partitions that are not.
+    /// The number of partitions that are stopped or waiting.
     pub stopped: usize,
-    /// The offsets that remain to be copied in the former.
+    /// The offsets that remain to be copied in the partitions that are being copied.
     pub lag: i64,
     /// The bytes that have been written in this round.
     pub bytes: u64,
@@ -92,7 +92,7 @@ impl Mirror {
             }));
         let updating = async {
             // The topics are read last, so that the next round starts from a recent layout.
-            tokio::join!(copy_rights_and_offsets(clusters, groups, &ends), tokio::time::sleep(ROUND_TIME));
+            tokio::join!(copy_offsets_and_acls(clusters, groups, &ends), tokio::time::sleep(ROUND_TIME));
             let layout = update(clusters, copies).await;
             has_ended.set(true);
             layout
@@ -241,7 +241,7 @@ impl Mirror {
     }
 }
 
-async fn copy_rights_and_offsets(
+async fn copy_offsets_and_acls(
     clusters: &Clusters,
     groups: &mut GroupCopier,
     ends: &BTreeMap<TopicPartition, i64>,

@@ -31,7 +31,7 @@ pub(crate) async fn find_problem(
         }
         if header.base_sequence != stamp_of(info.source_id) {
             return Ok(Some(
-                "the target is a copy of another topic, so the source's has been created again".to_owned(),
+                "the target holds a copy of another topic, so the source topic has been deleted and recreated".to_owned(),
             ));
         }
     }

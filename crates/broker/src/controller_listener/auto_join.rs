@@ -37,7 +37,8 @@ enum VoterRequest {
 }
 
 /// Runs until the node stops.
-pub(super) async fn run<H: Host>(node: Arc<ControllerNode<H>>, local_voter: Voter, mut auto_join: bool) {
+pub(super) async fn run<H: Host>(node: Arc<ControllerNode<H>>, mut auto_join: bool) {
+    let local_voter = &node.voter;
     let leader = node.remote_controller(CHANGE_TIMEOUT_MS);
     let mut observed = node.observed.clone();
     let mut last_accepted = None;
@@ -52,7 +53,7 @@ pub(super) async fn run<H: Host>(node: Arc<ControllerNode<H>>, local_voter: Vote
         if !is_configured && current.has_caught_up && current.voters.all.iter().any(is_kafka) {
             auto_join = false;
         }
-        let change = required_change(&current, &local_voter, &mut auto_join);
+        let change = required_change(&current, local_voter, &mut auto_join);
         let is_already_sent = matches!(change, Some(VoterRequest::Update(_))) && change == last_accepted;
         let Some(change) = change.filter(|_| !is_already_sent) else {
             match observed.changed().await {
@@ -60,7 +61,7 @@ pub(super) async fn run<H: Host>(node: Arc<ControllerNode<H>>, local_voter: Vote
                 Err(_) => return,
             }
         };
-        match send(&leader, &node.cluster_id, &local_voter, change).await {
+        match send(&leader, &node.cluster_id, local_voter, change).await {
             Ok(()) => {
                 last_accepted = Some(change);
                 failure_count = 0;

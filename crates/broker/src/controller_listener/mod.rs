@@ -86,8 +86,8 @@ pub(crate) struct ControllerNode<H: Host> {
 }
 
 impl<H: Host> ControllerNode<H> {
-    /// Serves `listeners`, which are in the order of the configuration, until `member` stops. Also registers this process and starts the controller's
-    /// periodic tasks.
+    /// Serves `listeners`, which are in the order of the configuration, until `member` stops. Also registers this
+    /// process and starts the controller's periodic tasks.
     pub(crate) fn start(
         host: &H,
         config: Arc<BrokerConfig>,
@@ -100,7 +100,7 @@ impl<H: Host> ControllerNode<H> {
         let node = Arc::new(Self {
             host: host.clone(),
             cluster_id,
-            voter: voter.clone(),
+            voter,
             security,
             authorizer: AuthorizerCache::from_config(&config),
             quotas: Quotas::new(&config.layers),
@@ -119,7 +119,7 @@ impl<H: Host> ControllerNode<H> {
         host.spawn("liveness", broker_liveness::run(node.clone()));
         host.spawn("idle records", idle_records::run(node.clone()));
         host.spawn("balancer", balancer::run(node.clone()));
-        host.spawn("auto-join", auto_join::run(node.clone(), voter, auto_join));
+        host.spawn("auto-join", auto_join::run(node.clone(), auto_join));
         if let Some(interval_ms) = node.config.leader_balance_interval_ms {
             host.spawn(
                 "leader balance",

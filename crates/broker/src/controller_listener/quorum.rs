@@ -75,7 +75,8 @@ pub(super) async fn end_epoch<H: Host>(
     reply!(node, request, EndEpoch, EndEpoch, EndQuorumEpochResponse)
 }
 
-/// Moves the leader's address in a response to `$listener`. If it has none there, the leader is reported as unknown.
+/// Replaces the leader's address in a response with its address on `$listener`. A leader without one is reported as
+/// unknown.
 macro_rules! use_listener {
     ($node:expr, $listener:expr, $response:ident.$topics:ident) => {
         if !$node.is_first_listener($listener) {

@@ -126,7 +126,7 @@ fn describe(
             Ok(id) if id == node.0 => Ok(describe_broker(layers)),
             Ok(id) => Err((
                 ErrorCode::InvalidRequest,
-                format!("Unexpected broker id, expected {} or empty string, but received {id}", node),
+                format!("Unexpected broker id, expected {node} or empty string, but received {id}"),
             )),
             Err(_) => {
                 Err((ErrorCode::InvalidRequest, format!("Broker id must be an integer, but it is: {name}")))
@@ -150,7 +150,7 @@ fn describe(
             Ok(id) if id == node.0 => Ok(describe_loggers()),
             _ => Err((
                 ErrorCode::InvalidRequest,
-                format!("Unexpected broker id, expected {} but received {name}", node),
+                format!("Unexpected broker id, expected {node} but received {name}"),
             )),
         },
         ConfigResourceType::Other(code) => {

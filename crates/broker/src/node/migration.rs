@@ -47,7 +47,8 @@ pub fn check_topic_setting(key: &str, value: &str) -> Findings {
         Some(definition) if parse_value(definition, value).is_err() => {
             let allowed =
                 definition.allowed().map(|allowed| format!(" (allowed: {allowed})")).unwrap_or_default();
-            findings.blockers.push(format!("Klamm would use its default instead of {key}={value}{allowed}"));
+            let problem = format!("Klamm would ignore {key}={value}{allowed}");
+            findings.blockers.push(format!("{problem}; change it with `klamm config set`"));
         }
         Some(_) => {}
     }
@@ -66,10 +67,10 @@ pub fn check_settings(settings: &BTreeMap<String, String>, host_name: &str, has_
                 let origin = format!("{}: ", Origin::CommandLine);
                 findings.warnings.extend(warnings.iter().map(|it| it.trim_start_matches(&origin).to_owned()));
                 findings.blockers.extend(unsupported_security(&config).iter().map(ToString::to_string));
-                findings.blockers.extend(settings_of_kafka_3(&config));
+                findings.blockers.extend(obsolete_settings(&config));
                 if has_peers && config.controller_quorum.is_none() {
-                    let text = "lists only one controller, so Klamm would run as a single node; add klamm.standalone=false to \
-                                server.properties and restart Kafka";
+                    let text = "the node lists only one controller, so Klamm would run as a single node; add \
+                                klamm.standalone=false to server.properties and restart Kafka";
                     findings.blockers.push(text.to_owned());
                 }
                 return findings;
@@ -92,7 +93,7 @@ pub fn check_settings(settings: &BTreeMap<String, String>, host_name: &str, has_
 }
 
 /// Finds the settings of Kafka 3.9 that must not be ignored.
-fn settings_of_kafka_3(config: &BrokerConfig) -> impl Iterator<Item = String> {
+fn obsolete_settings(config: &BrokerConfig) -> impl Iterator<Item = String> {
     let text = |key: &str| config.layers.static_config.get(key).map(|value| value.trim());
     let is_migrating =
         text("zookeeper.metadata.migration.enable").is_some_and(|it| it.eq_ignore_ascii_case("true"));
@@ -116,7 +117,7 @@ pub fn check_start_of_klamm(config: &BrokerConfig) -> Findings {
     if blockers.is_empty() {
         blockers.extend(unsupported_metadata(&*disk, config));
     }
-    blockers.extend(settings_of_kafka_3(config));
+    blockers.extend(obsolete_settings(config));
     Findings { blockers, warnings: Vec::new() }
 }
 
@@ -125,7 +126,7 @@ fn foreign_directories(disk: &dyn Disk, config: &BrokerConfig) -> Vec<String> {
     let problem = |dir: &PathBuf| match meta_properties::read(disk, dir) {
         Ok(Some(properties)) if properties.node_id == config.node_id => None,
         Ok(Some(properties)) => Some(format!(
-            "{} belongs to node {}, but node.id is {}",
+            "{} belongs to node {}, but node.id is {}; pass this node's own server.properties",
             dir.display(),
             properties.node_id,
             config.node_id

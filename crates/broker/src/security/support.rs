@@ -68,14 +68,15 @@ pub(super) fn enabled_mechanisms(
     const ALLOW: &str = "klamm.sasl.plain.allow.cleartext";
     let Some(is_loopback) = usage.opens else { return Vec::new() };
     let allows_plain = is_loopback || usage.protocol.has_tls() || configs.is(ALLOW, "true");
-    let mechanism = |name: &str| {
-        match parse_mechanism(configs, ENABLED_MECHANISMS, name.trim())? {
-        Mechanism::Plain if !allows_plain => Err(configs.error(
-            ENABLED_MECHANISMS,
-            format!("PLAIN would send passwords over the network in clear text; use SASL_SSL or SCRAM, or set {ALLOW}=true"),
-        )),
+    let mechanism = |name: &str| match parse_mechanism(configs, ENABLED_MECHANISMS, name.trim())? {
+        Mechanism::Plain if !allows_plain => {
+            let problem = format!(
+                "PLAIN would send passwords over the network in clear text; use SASL_SSL or SCRAM, or set \
+                 {ALLOW}=true"
+            );
+            Err(configs.error(ENABLED_MECHANISMS, problem))
+        }
         mechanism => Ok(mechanism),
-    }
     };
     configs.get(ENABLED_MECHANISMS).unwrap_or_default().split(',').map(mechanism).collect()
 }

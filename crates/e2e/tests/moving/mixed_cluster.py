@@ -27,13 +27,12 @@ SMALL_AND_QUICK = {
 
 
 def create_key_store():
-    options = "-storepass secret -storetype PKCS12 -keystore node.p12 -alias node"
     for command in (
         "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=ca -keyout ca.key -out ca.crt",
         "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=node -keyout node.key -out node.crt -CA ca.crt -CAkey ca.key"
         + " -addext subjectAltName=IP:127.0.0.1,DNS:localhost -addext basicConstraints=CA:FALSE",
         "openssl pkcs12 -export -in node.crt -inkey node.key -passout pass:secret -name node -out node.p12",
-        f"keytool -importcert -noprompt -file ca.crt {options.replace('node', 'ca')}",
+        "keytool -importcert -noprompt -file ca.crt -storepass secret -storetype PKCS12 -keystore ca.p12 -alias ca",
     ):
         subprocess.run(command.split(), check=True, capture_output=True)
 

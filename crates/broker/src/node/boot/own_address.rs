@@ -103,7 +103,8 @@ impl QuorumPosition {
     /// Returns the address that the voter set should have for this node, given the one that it has now.
     ///
     /// Kafka records the advertised address, and its bootstrap list may hold one that only this machine can use, such as
-    /// `localhost`. The recorded address is therefore kept if it is still valid, unless it is the less reachable one.
+    /// `localhost`. The recorded address is therefore kept while it is valid, unless only the recorded one is a
+    /// loopback address.
     pub(super) async fn voter_address<H: Host>(
         &self,
         host: &H,

@@ -8,12 +8,15 @@ use klamm_client::admin::{ConfigEntry, ConfigKind, ConfigResource, ConfigSource,
 use klamm_protocol::api_key::ApiKey;
 
 use super::super::state::{ClusterState, MIN_ISR, number};
-use super::findings::{Findings, Level, abbreviate};
+use super::findings::{Findings, Level};
 use super::nodes::{Node, NodeSettings};
 use super::target::{NodeChecks, Target};
+use crate::report::abbreviate;
 
 /// The newest Fetch version of Kafka 3.9. Klamm needs it to follow the metadata log.
 const FETCH_VERSION_OF_3_9: i16 = 17;
+/// The most topics or settings that one finding names.
+const NAMES_MAX: usize = 5;
 const REMOTE_STORAGE: &str = "remote.storage.enable";
 /// Each topic has dozens of settings, so this keeps a response at a few megabytes.
 const TOPICS_PER_REQUEST: usize = 1_000;
@@ -95,7 +98,10 @@ pub(super) async fn topics(
         for (ConfigResource { name, .. }, entries) in admin.describe_configs(resources).await?.iter() {
             let found = match (entries, replica_counts.get(&**name)) {
                 (Ok(entries), Some(replica_count)) => topic(entries, *replica_count, target, checks),
-                _ => vec![(Level::Unchecked, "cannot read a topic's settings".to_owned())],
+                _ => vec![(
+                    Level::Unchecked,
+                    "cannot read a topic's settings; this needs DescribeConfigs on it".to_owned(),
+                )],
             };
             for finding in found {
                 topics_by_finding.entry(finding).or_default().push(name.clone());
@@ -103,7 +109,7 @@ pub(super) async fn topics(
         }
     }
     for ((level, text), names) in topics_by_finding {
-        findings.add(level, None, format!("{text}; topics: {}", abbreviate(&names)));
+        findings.add(level, None, format!("{text}; topics: {}", abbreviate(&names, NAMES_MAX)));
     }
     if let Some(reason) = cluster.brokers.keys().find_map(|id| cluster.hidden_partition(*id)) {
         findings.add(Level::Unchecked, None, reason);
@@ -172,7 +178,7 @@ pub(super) fn node(
         add(
             Level::Blocker,
             format!(
-                "{key} was changed while Kafka was running; copy the new value into server.properties and restart Kafka"
+                "{key} has a dynamic value, which Klamm does not use; copy it into server.properties and restart Kafka"
             ),
         );
     }
@@ -193,7 +199,7 @@ pub(super) fn node(
         add(level, text);
     }
     if !hidden.is_empty() {
-        add(Level::Unchecked, format!("Kafka hides the values of {}", abbreviate(&hidden)));
+        add(Level::Unchecked, format!("Kafka hides the values of {}", abbreviate(&hidden, NAMES_MAX)));
     }
     add(
         Level::Unchecked,

@@ -34,12 +34,3 @@ impl Findings {
         self.0.iter().map(|((level, text), nodes)| row![format!("{level:?}").to_lowercase(), nodes, text])
     }
 }
-
-/// Summarizes a list of names that may be long.
-pub(super) fn abbreviate(names: &[String]) -> String {
-    const SHOWN_MAX: usize = 5;
-    match names.split_at_checked(SHOWN_MAX) {
-        Some((shown, rest)) if !rest.is_empty() => format!("{} and {} more", shown.join(", "), rest.len()),
-        _ => names.join(", "),
-    }
-}
