@@ -33,7 +33,7 @@ pub struct MetadataVersion(pub i16);
 impl MetadataVersion {
     /// 3.3-IV3, the oldest version that Kafka 4 reads. It is also the version of a log that specifies none.
     pub const MIN: Self = Self(7);
-    /// 3.9-IV0, the newest version that every Kafka release supports whose nodes can be in a cluster with Klamm.
+    /// 3.9-IV0, the newest version of Kafka 3.9. That is the oldest release that can share a cluster with Klamm.
     pub const KAFKA_3_9: Self = Self(21);
     /// 4.4-IV2.
     pub const LATEST: Self = Self(33);
