@@ -3,13 +3,16 @@
 KLAMM_CONNECT_FAULTS is the number of faults, and KLAMM_CONNECT_SEED chooses their order.
 """
 
+import collections
 import os
+import pathlib
 import random
 import signal
+import sys
 import threading
 import time
 
-from harness import Broker, KlammWorker, Postgres, parse, wait_until
+from harness import Broker, KlammWorker, Postgres, klamm, parse, wait_until
 
 FAULT_COUNT = int(os.environ.get("KLAMM_CONNECT_FAULTS", "6"))
 SEED = int(os.environ.get("KLAMM_CONNECT_SEED", "1"))
@@ -77,6 +80,35 @@ def states():
     return workers[0].call("GET", "/connectors?expand=status")
 
 
+def difference(expected, actual):
+    expected, actual = collections.Counter(expected), collections.Counter(actual)
+    missing, extra = list((expected - actual).elements()), list((actual - expected).elements())
+    return f"{expected.total()} expected, {len(missing)} missing {missing[:5]}, {len(extra)} extra {extra[:5]}"
+
+
+def report_failure(*exception):
+    """Shows how far the changes have come, while the servers are still running."""
+    sys.__excepthook__(*exception)
+    for table in "accounts", "journal":
+        rows = [database.psql(f"table {table} order by id", name).stdout.split() for name in ("postgres", "copy")]
+        print(f"the copy of {table}: {difference(*rows)}")
+    ids = database.psql("select id from journal order by id").stdout.split()
+    print(f"the journal's topic: {difference(ids, (str(parse(it.key())['payload']['id']) for it in reader.poll()))}")
+    for query in (
+        "table klamm_offsets",
+        "select active_pid, confirmed_flush_lsn, pg_current_wal_lsn() from pg_replication_slots",
+        "select pid, datname, state, wait_event, state_change, left(query, 50) from pg_stat_activity where datid > 0",
+    ):
+        print(f"--- {query}\n{database.psql(query, 'copy').stdout}", end="")
+    groups = [f"group describe connect-{name}" for name in ("accounts", "journal")]
+    for command in "group list", *groups, "transaction list", "transaction hanging":
+        result = klamm(*command.split(), "-b", broker.address, check=False)
+        print(f"--- klamm {command}\n{result.stdout}{result.stderr}", end="")
+    for log in sorted(pathlib.Path().glob("*.log")):
+        print(f"--- {log}", *log.read_text().splitlines()[-20:], sep="\n")
+
+
+sys.excepthook = report_failure
 FAULTS = {
     "kill the source's worker": lambda: restart(owner("source")),
     "kill the sink's worker": lambda: restart(owner("journal")),
