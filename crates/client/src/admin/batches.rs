@@ -21,19 +21,23 @@ impl Admin {
     /// Reads some complete batches, starting at `offset`, and returns their records and the offset that
     /// follows them.
     ///
+    /// If `reads_committed` is true, the call skips aborted records and stops at the first open transaction.
+    ///
     /// The call does not wait for new records to arrive. This method is not covered by semver.
     pub async fn read_batches(
         &self,
         topic_partition: &TopicPartition,
         offset: i64,
+        reads_committed: bool,
     ) -> Result<(Records, i64), Error> {
-        self.read_batches_boxed(topic_partition, offset).await
+        self.read_batches_boxed(topic_partition, offset, reads_committed).await
     }
 
     fn read_batches_boxed<'a>(
         &'a self,
         topic_partition: &'a TopicPartition,
         offset: i64,
+        reads_committed: bool,
     ) -> Call<'a, (Records, i64)> {
         Box::pin(async move {
             let settings = ConsumerSettings::from_values(&self.cluster.values)?;
@@ -45,7 +49,7 @@ impl Admin {
             };
             let request = FetchRequest {
                 max_bytes: FETCH_BYTES,
-                isolation_level: settings.reads_committed.into(),
+                isolation_level: reads_committed.into(),
                 topics: vec![FetchTopic {
                     topic: to_wire_str(&topic_partition.topic),
                     partitions: vec![partition],

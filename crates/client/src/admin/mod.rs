@@ -99,6 +99,9 @@ impl Admin {
     /// `to` is an address, a set of [`Properties`](crate::Properties), or a reference to another client. See
     /// [`Bootstrap`].
     ///
+    /// The properties of producers and consumers are ignored, including `isolation.level`. Use
+    /// [`stable_offsets`](Self::stable_offsets) to find where a partition's committed records end.
+    ///
     /// # Errors
     ///
     /// Fails if a property is invalid, if no broker responds, or if the TLS handshake or authentication

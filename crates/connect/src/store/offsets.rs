@@ -128,3 +128,37 @@ async fn pin_partitions(configs: &ConfigStore, count: i32) -> TaskResult<i32> {
         .await?;
     Ok(before.offset_partitions.unwrap_or(count))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_offset_of_an_unfinished_transaction_is_ignored_after_a_takeover() {
+        klamm_testing::Cluster::builder().simulate(1, async |brokers| {
+            let cluster = Cluster::connect((&brokers).into(), brokers.runtime()).await.unwrap();
+            let topic = |name: &str| TopicSpec {
+                name: name.to_owned(),
+                partitions: 1,
+                replication_factor: None,
+                configs: Vec::new(),
+            };
+            let configs = ConfigStore::new(&cluster, &topic("configs"));
+            let store = OffsetStore::open(&cluster, &topic("offsets"), "workers", &configs).await.unwrap();
+            let partition = json!({ "server": "shop" });
+
+            let mut producer = store.take_over(cluster.bootstrap.clone(), "source").await.unwrap();
+            let committed = producer.begin().await.unwrap();
+            store.write(&committed, "source", &partition, &json!({ "lsn": 1 })).await.unwrap();
+            committed.commit().await.unwrap();
+            let unfinished = producer.begin().await.unwrap();
+            store.write(&unfinished, "source", &partition, &json!({ "lsn": 2 })).await.unwrap();
+            cluster.sleep(1_000).await;
+            let (written, _) = cluster.admin.read_batches(&store.logs[0].partition, 0, false).await.unwrap();
+            assert_eq!(written.iter().count(), 2, "both offsets must have reached the log");
+
+            let _successor = store.take_over(cluster.bootstrap.clone(), "source").await.unwrap();
+            assert_eq!(store.read("source", &partition).await.unwrap(), Some(json!({ "lsn": 1 })));
+        });
+    }
+}

@@ -21,8 +21,6 @@ pub struct Cluster {
     pub bootstrap: Bootstrap,
     pub runtime: Arc<dyn Runtime>,
     pub admin: Admin,
-    /// Reads with `isolation.level=read_committed`.
-    pub(super) committed: Admin,
 }
 
 /// How to create one of the worker's topics.
@@ -39,19 +37,11 @@ impl Cluster {
     pub async fn connect(bootstrap: Bootstrap, runtime: Arc<dyn Runtime>) -> TaskResult<Self> {
         // A broker would create a deleted topic without compaction.
         let bootstrap = bootstrap.set("allow.auto.create.topics", false);
-        let admin = |isolation: &str| {
-            let timeouts = bootstrap
-                .clone()
-                .set("default.api.timeout.ms", CALL_MS_MAX)
-                .set("request.timeout.ms", REQUEST_MS_MAX);
-            Admin::connect(timeouts.set("isolation.level", isolation))
-        };
-        Ok(Self {
-            admin: admin("read_uncommitted").await?,
-            committed: admin("read_committed").await?,
-            bootstrap,
-            runtime,
-        })
+        let with_timeouts = bootstrap
+            .clone()
+            .set("default.api.timeout.ms", CALL_MS_MAX)
+            .set("request.timeout.ms", REQUEST_MS_MAX);
+        Ok(Self { admin: Admin::connect(with_timeouts).await?, bootstrap, runtime })
     }
 
     pub async fn sleep(&self, ms: u64) {

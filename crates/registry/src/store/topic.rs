@@ -65,11 +65,7 @@ impl Topic {
         if let Some(admin) = cached {
             return Ok(admin.clone());
         }
-        let bootstrap = self
-            .cluster
-            .clone()
-            .set("client.id", "klamm-registry")
-            .set("isolation.level", "read_uncommitted");
+        let bootstrap = self.cluster.clone().set("client.id", "klamm-registry");
         let bootstrap =
             bootstrap.set("default.api.timeout.ms", CALL_MS_MAX).set("request.timeout.ms", REQUEST_MS_MAX);
         let bootstrap = bootstrap
