@@ -209,6 +209,13 @@ async fn finish(clusters: &Clusters, options: &FinishOptions, session: &mut Sess
             let shown = show(&statuses, session);
             ensure!(is_idle, "{activity}");
             shown?;
+            // The copy stops at an open transaction, so its partition is always among those that are behind.
+            let open = clusters.open_transactions(behind.clone()).await?;
+            ensure!(
+                open.is_empty(),
+                "transactions are still open on the source: {}",
+                abbreviate(&open, NAMES_MAX)
+            );
             bail!(
                 "these partitions are still behind; check that `klamm mirror run` is running: {}",
                 abbreviate(&behind, NAMES_MAX)
@@ -216,8 +223,6 @@ async fn finish(clusters: &Clusters, options: &FinishOptions, session: &mut Sess
         }
     };
     show(&statuses, session)?;
-    let open = clusters.open_transactions(statuses.keys().cloned().collect()).await?;
-    ensure!(open.is_empty(), "transactions are still open on the source: {}", abbreviate(&open, NAMES_MAX));
     ensure!(
         differing.is_empty() || options.prefer == Some(Side::Target),
         "these groups have other offsets on the target: {}. To keep those, pass --prefer target. To overwrite them, stop the \

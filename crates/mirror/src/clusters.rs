@@ -24,7 +24,6 @@ pub struct Selection {
 
 /// Connections to the source and the target.
 pub struct Clusters {
-    /// It reads committed records only.
     pub(crate) source: Admin,
     pub(crate) target: Admin,
     pub(crate) bootstraps: [Bootstrap; 2],
@@ -45,8 +44,8 @@ impl Clusters {
     /// # Errors
     /// Fails if one cannot be reached, if they are the same, or if the target is not Klamm.
     pub async fn connect(source: Bootstrap, target: Bootstrap, selection: Selection) -> Result<Self, Error> {
-        let source = source.set("isolation.level", "read_committed").set("allow.auto.create.topics", false);
-        let target = target.set("isolation.level", "read_uncommitted").set("allow.auto.create.topics", false);
+        let source = source.set("allow.auto.create.topics", false);
+        let target = target.set("allow.auto.create.topics", false);
         let clusters = Self {
             source: Admin::connect(source.clone()).await?,
             target: Admin::connect(target.clone()).await?,
@@ -87,10 +86,8 @@ impl Clusters {
         &self,
         partitions: Vec<TopicPartition>,
     ) -> Result<Vec<TopicPartition>, Error> {
-        let uncommitted =
-            Admin::connect(self.bootstraps[0].clone().set("isolation.level", "read_uncommitted")).await?;
-        let ends = uncommitted.offsets(partitions.clone(), Position::End).await?.all()?;
-        let stable_ends = self.source.offsets(partitions, Position::End).await?.all()?;
+        let ends = self.source.offsets(partitions.clone(), Position::End).await?.all()?;
+        let stable_ends = self.source.stable_offsets(partitions).await?.all()?;
         Ok(ends
             .into_iter()
             .filter(|(partition, end)| stable_ends[partition] < *end)
@@ -122,7 +119,7 @@ impl Clusters {
     }
 }
 
-/// Returns the bounds of those partitions that respond. The end depends on the client's isolation level.
+/// Returns the bounds of those partitions that respond. The end is the high watermark.
 pub(crate) async fn bounds(
     admin: &Admin,
     partitions: &[TopicPartition],

@@ -206,6 +206,14 @@ for process in mirrors[0], target, source:
 is_done.set()
 writer.join()
 group.close()
+pending = client(confluent_kafka.Producer, source, transactional_id="orders")
+pending.init_transactions(60)
+pending.begin_transaction()
+pending.produce("orders", "pending", partition=0)
+assert pending.flush(60) == 0
+blocked = mirror_command("finish", "--idle", "0s", "--wait", "3s")
+assert "transactions are still open on the source: orders-0" in blocked.stderr, blocked
+pending.abort_transaction(60)
 finished = mirror_command("finish", "--idle", "1s")
 assert finished.returncode == 0, finished
 klamm("group", "reset", "billing", "--topic", "deleted", "--to", "25", "--yes", "-b", target.address)
