@@ -46,8 +46,8 @@ pub(crate) async fn find_problem(
     if range.is_empty() {
         return Ok(None);
     }
-    let (copies, _) = clusters.target.read_batches(partition, range.start, false).await?;
-    let (originals, _) = clusters.source.read_batches(partition, range.start, false).await?;
+    let (copies, _) = clusters.target.read_batches(partition, range.start).await?;
+    let (originals, _) = clusters.source.read_batches(partition, range.start).await?;
     let difference =
         first_difference(&within(&originals, &range), &within(&copies, &range), info.is_compacted);
     Ok(difference

@@ -194,7 +194,7 @@ async fn records(cluster: &Cluster) -> Vec<(String, Option<String>)> {
     let mut offset = 0;
     loop {
         let (records, next) =
-            cluster.admin().read_batches(&TopicPartition::new("_schemas", 0), offset, false).await.unwrap();
+            cluster.admin().read_batches(&TopicPartition::new("_schemas", 0), offset).await.unwrap();
         all.extend(records.iter().map(|record| (record.decode_key().unwrap(), record.decode().unwrap())));
         if std::mem::replace(&mut offset, next) == next {
             return all;

@@ -21,16 +21,22 @@ impl Admin {
     /// Reads some complete batches, starting at `offset`, and returns their records and the offset that
     /// follows them.
     ///
-    /// If `reads_committed` is true, the call skips aborted records and stops at the first open transaction.
-    ///
     /// The call does not wait for new records to arrive. This method is not covered by semver.
     pub async fn read_batches(
         &self,
         topic_partition: &TopicPartition,
         offset: i64,
-        reads_committed: bool,
     ) -> Result<(Records, i64), Error> {
-        self.read_batches_boxed(topic_partition, offset, reads_committed).await
+        self.read_batches_boxed(topic_partition, offset, false).await
+    }
+
+    /// Like [`read_batches`](Self::read_batches), but skips aborted records and stops at the first open transaction.
+    pub async fn read_committed_batches(
+        &self,
+        topic_partition: &TopicPartition,
+        offset: i64,
+    ) -> Result<(Records, i64), Error> {
+        self.read_batches_boxed(topic_partition, offset, true).await
     }
 
     fn read_batches_boxed<'a>(

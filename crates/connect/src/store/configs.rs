@@ -137,7 +137,7 @@ impl ConfigStore {
                 return Ok(false);
             }
             if current.view.end > view.end {
-                let (written, _) = cluster.admin.read_batches(partition, view.end, false).await?;
+                let (written, _) = cluster.admin.read_batches(partition, view.end).await?;
                 return Ok(written
                     .iter()
                     .next()

@@ -92,8 +92,7 @@ impl CompactedLog {
         // The end is the high watermark. The last stable offset could hide a transaction that has been committed.
         while view.end < end.offset {
             // A source that continued from an aborted offset would skip the records that were aborted with it.
-            let reads_committed = true;
-            let (records, next) = cluster.admin.read_batches(partition, view.end, reads_committed).await?;
+            let (records, next) = cluster.admin.read_committed_batches(partition, view.end).await?;
             if next <= view.end {
                 if cluster.runtime.mono().since_ms(now) > OPEN_TRANSACTION_MS_MAX {
                     return Err(TaskError::transient(format!(

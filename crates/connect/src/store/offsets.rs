@@ -154,7 +154,7 @@ mod tests {
             let unfinished = producer.begin().await.unwrap();
             store.write(&unfinished, "source", &partition, &json!({ "lsn": 2 })).await.unwrap();
             cluster.sleep(1_000).await;
-            let (written, _) = cluster.admin.read_batches(&store.logs[0].partition, 0, false).await.unwrap();
+            let (written, _) = cluster.admin.read_batches(&store.logs[0].partition, 0).await.unwrap();
             assert_eq!(written.iter().count(), 2, "both offsets must have reached the log");
 
             let _successor = store.take_over(cluster.bootstrap.clone(), "source").await.unwrap();

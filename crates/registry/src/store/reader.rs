@@ -196,7 +196,7 @@ impl ReaderTask {
     async fn read(&self, admin: &Admin, mut view: View, end: i64) -> Result<(View, i64), StoreError> {
         let mut count = 0;
         while view.end < end {
-            let (records, next) = admin.read_batches(&self.topic.partition(), view.end, false).await?;
+            let (records, next) = admin.read_batches(&self.topic.partition(), view.end).await?;
             if next <= view.end {
                 return Err(StoreError::LeaderChanged);
             }

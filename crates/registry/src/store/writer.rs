@@ -132,7 +132,7 @@ impl Writer {
         offset: i64,
         records: &[Record],
     ) -> Result<bool, StoreError> {
-        let (written, next) = admin.read_batches(&self.reader.topic.partition(), offset, false).await?;
+        let (written, next) = admin.read_batches(&self.reader.topic.partition(), offset).await?;
         if next <= offset {
             return Err(StoreError::LeaderChanged);
         }
