@@ -28,8 +28,8 @@ use klamm_cluster::record::MetadataRecord;
 use klamm_cluster::snapshot;
 use klamm_log::disk::{Disk, OpenMode, write_all_at};
 use klamm_log::{
-    AppendContext, AppendError, AppendOrigin, JournaledBatches, Log, LogConfig, OpenLogOptions, Reserve,
-    trusted_batch,
+    AppendContext, AppendError, AppendOrigin, JournaledBatches, Log, LogConfig, LogError, OpenLogOptions,
+    Reserve, trusted_batch,
 };
 use klamm_protocol::ids::Offset;
 use klamm_protocol::records::{ScannedEntry, scan_batches};
@@ -222,7 +222,7 @@ impl MetadataReplica {
             LogChange::None => {}
             LogChange::Append(batches) => self.append(&batches, now)?,
             LogChange::Truncate(to) => {
-                self.log.truncate_to(to, now)?;
+                self.reserve.with_space(LogError::is_full, || self.log.truncate_to(to, now))?;
                 let end = self.log.view().limits().end.offset;
                 while self.uncommitted.back().is_some_and(|last| last.end_offset > end) {
                     self.uncommitted.pop_back();

@@ -172,6 +172,18 @@ fn appends_resume_once_a_full_disk_has_space() {
 }
 
 #[test]
+fn a_truncation_on_a_full_disk_uses_the_reserve() {
+    let disk = Arc::new(MemoryDisk::new());
+    disk.set_capacity_bytes(Some(1 << 30));
+    // The log is long enough to have index entries, which the truncation writes first.
+    let (mut replica, _) = follow(disk.clone(), &vec![(1, 1); 200]).unwrap();
+    replica.reserve.fill();
+    disk.set_capacity_bytes(Some(disk.used_bytes()));
+    replica.apply_change(LogChange::Truncate(Offset(199)), NOW).unwrap();
+    assert_eq!(replica.end(), Offset(199));
+}
+
+#[test]
 fn a_follower_slightly_behind_the_snapshot_continues_with_records() {
     let disk = Arc::new(MemoryDisk::new());
     let (mut replica, replay) = follow(disk.clone(), &final_log()).unwrap();
