@@ -14,6 +14,7 @@ mod net;
 mod node;
 mod observability;
 mod peers;
+mod remote;
 mod replication;
 mod request;
 mod security;

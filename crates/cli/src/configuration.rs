@@ -4,10 +4,12 @@
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::sync::Arc;
 
 use anyhow::Context as _;
 use clap::Subcommand;
 use klamm_broker::config::{self, BrokerConfig, LoadedConfig, Sources};
+use klamm_objects::{ObjectStore, StoreConfig};
 
 use crate::host_name;
 
@@ -47,7 +49,23 @@ pub fn check_files(config: &BrokerConfig) -> anyhow::Result<Vec<String>> {
     let warnings = klamm_broker::check_security(config)?;
     crate::console::PreparedConsole::from_config(config)?;
     crate::http_auth::HttpAuth::from_config(config)?;
+    if let Some(remote) = config.remote.as_ref().filter(|_| config.is_broker) {
+        crate::store::open(&remote.store)?;
+    }
     Ok(warnings)
+}
+
+/// Opens the remote store that a broker with this configuration would use.
+pub fn open_store(
+    file: Option<&Path>,
+    set: &[String],
+) -> anyhow::Result<(StoreConfig, Arc<dyn ObjectStore>)> {
+    let LoadedConfig { config, warnings } = load(&sources(file, set)?)?;
+    let reason = warnings.into_iter().find(|warning| warning.starts_with("remote storage"));
+    let remote =
+        config.remote.context(reason.unwrap_or_else(|| "klamm.remote.storage.url is not set".to_owned()))?;
+    let store = crate::store::open(&remote.store)?;
+    Ok((remote.store, store))
 }
 
 /// Reads the file given with `option` and decodes it, whichever text encoding it was saved in.

@@ -21,6 +21,7 @@ mod registry;
 mod secure;
 mod serve;
 mod storage_tool;
+mod store;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -55,6 +56,8 @@ enum Command {
     Connect(connect::ConnectArgs),
     /// Check whether the nodes of a Kafka cluster can be replaced with Klamm in place, or the other way round.
     Migrate(Box<klamm_commands::MigrateCommand>),
+    /// Check the remote store of tiered topics.
+    Remote(Box<klamm_commands::RemoteCommand>),
     /// Repair the controller quorum of a stopped cluster.
     #[command(subcommand)]
     Quorum(quorum::QuorumCommand),
@@ -122,6 +125,7 @@ fn run_command() -> anyhow::Result<ExitCode> {
         Command::Registry(args) => registry::run(args),
         Command::Connect(args) => connect::run(&args),
         Command::Migrate(command) => Ok(command.run(&migrate::BrokerChecks)),
+        Command::Remote(command) => Ok(command.run(configuration::open_store)),
         Command::Quorum(command) => quorum::run(command),
         Command::Debug(command) => debug::run(command),
         Command::Probe(args) => probe::run(&args),

@@ -272,6 +272,9 @@ fn load_config(
         tracing::warn!("{warning}");
     }
     config.key_fetcher = Some(KeyFetcher(|url, ssl, bytes_max| Box::pin(fetch_keys(url, ssl, bytes_max))));
+    if let Some(remote) = config.remote.as_mut().filter(|_| config.is_broker) {
+        remote.client = Some(config::StoreClient(crate::store::open(&remote.store)?));
+    }
     config.cluster_id = args.cluster_id.clone().or(config.cluster_id);
     for argument in &args.add_scram {
         let users = argument.strip_prefix('@').map_or_else(

@@ -26,6 +26,7 @@ mod operations;
 mod produce;
 mod progress;
 mod quota;
+mod remote;
 mod report;
 mod schema;
 mod schemas;
@@ -43,6 +44,7 @@ pub use crate::config::ConfigCommand;
 pub use crate::contexts::context_properties;
 pub use crate::exit::format_error;
 pub use crate::operations::migration::{Level, MigrateCommand, NodeChecks, Target};
+pub use crate::remote::RemoteCommand;
 use crate::session::{Options, Session};
 
 /// A command that talks to a cluster.

@@ -11,6 +11,7 @@ use klamm_client::admin::{
 };
 use klamm_client::{Admin, ErrorCode, NewTopic, Partitions, Position, TopicPartition};
 use klamm_protocol::ordered::CollectOrdered;
+use klamm_protocol::topics::REMOTE_LOG_METADATA_TOPIC;
 use regex::Regex;
 
 use crate::operations::mover::MoveOptions;
@@ -359,11 +360,11 @@ impl ListArgs {
         let mut results = admin.describe_topics(&self.topics).await?;
         if self.topics.is_empty() {
             // Health filters include internal topics, because problems there matter just as much.
-            let listed = admin
-                .list_topics()
-                .await?
-                .into_iter()
-                .filter(|(_, it)| self.internal || self.has_health_filter() || !it.is_internal);
+            let listed = admin.list_topics().await?.into_iter().filter(|(_, it)| {
+                self.internal
+                    || self.has_health_filter()
+                    || !it.is_internal && it.name != REMOTE_LOG_METADATA_TOPIC
+            });
             results.0.extend(listed.map(|(name, it)| (name, Ok(it))));
         }
         results.0.retain(|name, _| self.matching.as_ref().is_none_or(|pattern| pattern.is_match(name)));
@@ -404,20 +405,25 @@ impl ListArgs {
         let offset_ranges =
             offset_ranges(admin, led.map(|(topic_partition, _)| topic_partition).collect_ordered(), session)
                 .await?;
+        let mut tiering =
+            configs.values().filter_map(|config| config.get("remote.storage.enable")?.value.as_deref());
         let dirs = if self.sizes {
             session.report.keep_successes(admin.describe_log_dirs().await?)
+        } else if tiering.any(|value| value == "true") {
+            // A user who may not describe the cluster still gets the rest of the output.
+            admin.describe_log_dirs().await.map(AdminResults::successes).unwrap_or_default()
         } else {
             BTreeMap::new()
         };
-        let size = |topic_partition: &TopicPartition, leader: Option<i32>| {
+        let leader_replica = |topic_partition: &TopicPartition, leader: Option<i32>| {
             dirs.get(&leader?)?
                 .iter()
                 .filter_map(|dir| dir.replicas.get(topic_partition))
-                .map(|it| it.size_bytes)
-                .max()
+                .max_by_key(|it| it.size_bytes)
         };
         let mut topic_rows = Vec::new();
         let mut partition_rows = Vec::new();
+        let mut tiered_rows = Vec::new();
         for (name, topic) in &topics {
             let config = configs.get(&resource(name));
             let isr_min = config
@@ -432,7 +438,17 @@ impl ListArgs {
                 .filter(|(_, partition)| self.shows(partition, isr_min))
             {
                 let range = offset_ranges.get(&topic_partition);
-                let size = size(&topic_partition, partition.leader);
+                let replica = leader_replica(&topic_partition, partition.leader);
+                let size = replica.map(|it| it.size_bytes);
+                if let Some(tiered) = replica.filter(|it| is_detailed && it.remote_bytes.is_some()) {
+                    tiered_rows.push(row![
+                        name,
+                        partition.partition,
+                        size,
+                        tiered.remote_bytes,
+                        tiered.copy_lag_bytes
+                    ]);
+                }
                 records += range.map_or(0, |(start, end)| end - start);
                 size_bytes += size.unwrap_or(0);
                 partition_rows.push(self.select_columns(
@@ -471,6 +487,13 @@ impl ListArgs {
                 "partitions",
                 &columns("topic partition leader replicas isr", "start end"),
                 partition_rows,
+            );
+        }
+        if !tiered_rows.is_empty() {
+            session.report.table(
+                "tiered",
+                "topic partition local_bytes remote_bytes copy_lag_bytes",
+                tiered_rows,
             );
         }
         Ok(())

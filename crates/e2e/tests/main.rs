@@ -40,4 +40,5 @@ mod shell;
 mod stream_processing;
 mod streams;
 mod tenants;
+mod tiered;
 mod upgrade;

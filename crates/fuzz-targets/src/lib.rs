@@ -14,6 +14,7 @@ pub mod response;
 pub mod schema;
 pub mod security;
 pub mod streams;
+pub mod tiered;
 pub mod tokens_and_metrics;
 
 use std::path::{Path, PathBuf};
@@ -29,7 +30,7 @@ pub struct Target {
 }
 
 /// Every target.
-pub const TARGETS: [Target; 11] = [
+pub const TARGETS: [Target; 12] = [
     Target { name: "client", run: client::run, generated_seeds: client::seeds },
     Target { name: "connect", run: connect::run, generated_seeds: connect::seeds },
     Target { name: "record_batch", run: record_batch::run, generated_seeds: Vec::new },
@@ -40,6 +41,7 @@ pub const TARGETS: [Target; 11] = [
     Target { name: "schema", run: schema::run, generated_seeds: Vec::new },
     Target { name: "security", run: security::run, generated_seeds: security::seeds },
     Target { name: "streams", run: streams::run, generated_seeds: streams::seeds },
+    Target { name: "tiered", run: tiered::run, generated_seeds: tiered::seeds },
     Target { name: "tokens_and_metrics", run: tokens_and_metrics::run, generated_seeds: Vec::new },
 ];
 

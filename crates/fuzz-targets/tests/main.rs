@@ -37,6 +37,7 @@ fuzz_tests! {
     schema: 10_000,
     security: 10_000,
     streams: 20_000,
+    tiered: 50_000,
     tokens_and_metrics: 10_000,
 }
 

@@ -23,6 +23,8 @@ pub struct LogConfig {
     /// Whether `cleanup.policy` includes `compact`, in which case offsets may have gaps. In other logs,
     /// recovery treats an offset gap after the recovery point as corruption.
     pub is_compacted: bool,
+    /// `remote.storage.enable`: the log start offset may lie below the first local segment.
+    pub is_tiered: bool,
     /// Whether to fill the space ahead of the log end with zeros, which speeds up small flushes. This is set
     /// when responses wait for their records to be flushed.
     pub is_prefilled: bool,
@@ -60,6 +62,7 @@ impl Default for LogConfig {
             segment_index_bytes: 10 << 20,
             index_interval_bytes: 4096,
             is_compacted: false,
+            is_tiered: false,
             is_prefilled: false,
             producer_id_expiration_ms: 24 * 60 * 60 * 1000,
             verifies_transactions: true,

@@ -240,6 +240,12 @@ pub enum ReadError {
         /// The corrupt range and its cause.
         range: QuarantinedRange,
     },
+    /// The offset is only in remote storage.
+    #[error("offset {offset} has moved to remote storage")]
+    Tiered {
+        /// The requested offset.
+        offset: Offset,
+    },
     /// The log was truncated during the read, and the offset no longer exists.
     #[error("the log was truncated below offset {offset} during the read")]
     Truncated {
@@ -266,7 +272,7 @@ impl ReadError {
             Self::OffsetOutOfRange { offset, log_start, end } => {
                 LogError::OffsetOutOfRange { path: dir.to_owned(), offset, low: log_start, high: end }
             }
-            Self::Truncated { offset } => {
+            Self::Tiered { offset } | Self::Truncated { offset } => {
                 LogError::OffsetOutOfRange { path: dir.to_owned(), offset, low: offset, high: offset }
             }
         }

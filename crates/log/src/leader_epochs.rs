@@ -8,7 +8,7 @@ use std::path::Path;
 
 use klamm_protocol::ids::{LeaderEpoch, Offset};
 
-use crate::directory::checkpoint::{read_lines, write_lines};
+use crate::directory::checkpoint::{format_lines, parse_lines, read_lines, write_lines};
 use crate::disk::Disk;
 use crate::error::LogError;
 use crate::files::LEADER_EPOCH_CHECKPOINT;
@@ -113,15 +113,23 @@ impl LeaderEpochs {
 
     pub(crate) fn load(disk: &dyn Disk, dir: &Path) -> Result<Self, LogError> {
         let path = dir.join(LEADER_EPOCH_CHECKPOINT);
+        Self::from_lines(read_lines(disk, &path)?.unwrap_or_default(), &path)
+    }
+
+    pub(crate) fn decode(bytes: Vec<u8>, path: &Path) -> Result<Self, LogError> {
+        Self::from_lines(parse_lines(bytes, path)?, path)
+    }
+
+    fn from_lines(lines: Vec<(usize, String)>, path: &Path) -> Result<Self, LogError> {
         let mut epochs = Self::default();
-        for (number, line) in read_lines(disk, &path)?.unwrap_or_default() {
+        for (number, line) in lines {
             let parsed = line.split_once(' ').and_then(|(epoch, offset)| {
                 let start_offset = Offset(offset.parse().ok()?);
                 (0..=OFFSET_MAX.0).contains(&start_offset.0).then_some(())?;
                 Some(EpochStart { leader_epoch: LeaderEpoch(epoch.parse().ok()?), start_offset })
             });
             let entry = parsed.ok_or_else(|| LogError::Malformed {
-                path: path.clone(),
+                path: path.to_owned(),
                 line: number,
                 reason: format!("expected an epoch and an offset, but found {line:?}"),
             })?;
@@ -131,8 +139,15 @@ impl LeaderEpochs {
     }
 
     pub(crate) fn store(&self, disk: &dyn Disk, dir: &Path) -> Result<(), LogError> {
-        let lines = self.0.iter().map(|entry| format!("{} {}", entry.leader_epoch, entry.start_offset));
-        write_lines(disk, &dir.join(LEADER_EPOCH_CHECKPOINT), lines)
+        write_lines(disk, &dir.join(LEADER_EPOCH_CHECKPOINT), self.lines())
+    }
+
+    pub(crate) fn encode(&self) -> String {
+        format_lines(self.lines())
+    }
+
+    fn lines(&self) -> impl Iterator<Item = String> {
+        self.0.iter().map(|entry| format!("{} {}", entry.leader_epoch, entry.start_offset))
     }
 }
 

@@ -17,6 +17,7 @@
 pub mod cleaner;
 pub mod directory;
 pub mod disk;
+pub mod tiered;
 
 mod config;
 mod error;

@@ -80,8 +80,13 @@ impl Log {
         &self.config
     }
 
-    /// Changes the settings for future operations.
+    /// Changes the settings for future operations. A log that stops being tiered gives up its remote records.
     pub fn set_config(&mut self, config: LogConfig) {
+        if self.config.is_tiered && !config.is_tiered {
+            self.raise_log_start(self.view.local_start());
+            self.view.publish_copied_end(Offset(0));
+        }
+        self.view.publish_tiered(config.is_tiered);
         self.config = config;
         self.version += 1;
     }
@@ -247,6 +252,18 @@ impl Log {
         match self.poisoned.as_deref().or_else(|| self.view.flush_failure()) {
             None => Ok(()),
             Some(reason) => Err(LogError::Poisoned { path: self.dir.clone(), reason: reason.to_owned() }),
+        }
+    }
+
+    pub(crate) fn raise_log_start(&mut self, offset: Offset) {
+        if offset > self.view.limits().log_start {
+            self.version += 1;
+            self.view.advance(|current| Some(LogLimits { log_start: offset, ..*current }));
+            if self.epochs.truncate_from_start(offset) {
+                // The checkpoint file may lag behind, because opening the log truncates it to the log start
+                // offset.
+                self.view.publish_epochs(self.epochs.clone());
+            }
         }
     }
 

@@ -34,6 +34,7 @@ pub struct Removal {
     pending_removals: Arc<PendingRemovals>,
     bases: Vec<Offset>,
     size_bytes: u64,
+    is_tiered: bool,
 }
 
 /// The segments of one log that have been removed from the view but whose files have not been renamed yet.
@@ -48,9 +49,14 @@ pub(crate) struct PendingRemovals {
 }
 
 impl Removal {
-    pub(crate) fn new(pending_removals: Arc<PendingRemovals>, bases: Vec<Offset>, size_bytes: u64) -> Self {
+    pub(crate) fn new(
+        pending_removals: Arc<PendingRemovals>,
+        bases: Vec<Offset>,
+        size_bytes: u64,
+        is_tiered: bool,
+    ) -> Self {
         pending_removals.waiting().extend(&bases);
-        Self { pending_removals, bases, size_bytes }
+        Self { pending_removals, bases, size_bytes, is_tiered }
     }
 
     /// Returns whether no segment is removed.
@@ -80,7 +86,16 @@ impl Removal {
     pub fn mark_deleted(&self, is_start_durable: bool) -> Result<(), LogError> {
         let Some(last) = self.bases.last() else { return Ok(()) };
         let bases: Vec<Offset> = self.pending_removals.waiting().range(..=*last).copied().collect();
-        self.pending_removals.rename(bases, is_start_durable)
+        if self.is_tiered && !bases.is_empty() {
+            // The log start offset does not say where a tiered log continues. Only the name of its first segment does, so
+            // that name must be durable.
+            let PendingRemovals { disk, dir, .. } = &*self.pending_removals;
+            match disk.sync_dir(dir) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+                synced => synced.map_err(LogError::io("sync", dir))?,
+            }
+        }
+        self.pending_removals.rename(bases, is_start_durable && !self.is_tiered)
     }
 
     /// Deletes the renamed files.

@@ -58,8 +58,8 @@ impl Log {
             }
             return Ok(());
         }
-        if offset < limits.log_start || offset <= segments[0].base_offset() {
-            return self.truncate_fully_and_start_at(offset, now);
+        if let Some(start) = self.restart_offset(offset) {
+            return self.truncate_fully_and_start_at(start, now);
         }
         let end = self.view.position_of(offset).map_err(|error| error.into_log_error(&self.dir))?;
         let end = if end.offset > offset { end_in_gap(&segments, offset, end) } else { end };
@@ -72,15 +72,26 @@ impl Log {
 
     /// Returns the log end offset that [`Log::truncate_to`] would leave for the same `offset`.
     pub fn end_after_truncation(&self, offset: Offset) -> Result<Offset, LogError> {
-        let (limits, segments) = self.view.load();
+        let limits = self.view.limits();
         if offset >= limits.end.offset {
             return Ok(limits.end.offset);
         }
-        if offset < limits.log_start || offset <= segments[0].base_offset() {
-            return Ok(offset);
+        if let Some(start) = self.restart_offset(offset) {
+            return Ok(start);
         }
         let batch = self.view.position_of(offset).map_err(|error| error.into_log_error(&self.dir))?;
         Ok(batch.offset.min(offset))
+    }
+
+    /// Returns where the log restarts if a truncation to `offset` deletes all of it.
+    fn restart_offset(&self, offset: Offset) -> Option<Offset> {
+        let (limits, segments) = self.view.load();
+        let first_base = segments[0].base_offset();
+        if self.config.is_tiered && offset > limits.log_start {
+            // Restarting at `offset` would move the log start offset past records in remote storage.
+            return (offset < first_base).then_some(limits.log_start);
+        }
+        (offset < limits.log_start || offset <= first_base).then_some(offset)
     }
 
     /// Deletes all data. The next batch is appended at `offset`.
@@ -88,8 +99,7 @@ impl Log {
         self.check_not_poisoned()?;
         self.pending_removals.rename_all()?;
         let segments = self.view.segments();
-        let end = LogPosition { offset, segment_base: offset, position: 0 };
-        let result = self.reset(&segments, end, now);
+        let result = self.reset(&segments, offset, now);
         result.inspect_err(|error| self.poison(error.to_string()))
     }
 
@@ -110,16 +120,8 @@ impl Log {
                 high: limits.high_watermark.offset,
             });
         }
-        if offset > limits.log_start {
-            self.version += 1;
-            self.view.advance(|current| Some(LogLimits { log_start: offset, ..*current }));
-            if self.epochs.truncate_from_start(offset) {
-                // The checkpoint file may lag behind, because opening the log truncates it to the log start
-                // offset.
-                self.view.publish_epochs(self.epochs.clone());
-            }
-        }
-        Ok(self.release_head())
+        self.raise_log_start(offset);
+        Ok(self.release_below(self.view.limits().log_start))
     }
 
     /// Like [`Log::advance_log_start`], but for an explicit request to delete records. If all records are
@@ -148,14 +150,27 @@ impl Log {
         self.advance_log_start(decision.log_start.min(self.active.segment.base_offset()))
     }
 
+    /// Records that the local offsets below `end` are in remote storage, unless the log has been truncated since it had this
+    /// `generation`.
+    pub fn set_copied_end(&mut self, end: Offset, generation: u64) {
+        if self.config.is_tiered && generation == self.view.generation() {
+            self.view.publish_copied_end(end);
+        }
+    }
+
     /// Removes the segments that end at or below `offset`, which were chosen when the log had this `generation`.
     ///
     /// The log start offset stays where it is if the log has been truncated since then,
     /// or if `offset` is above the last stable offset. An active segment that has grown since then is kept.
+    ///
+    /// A tiered log keeps its log start offset, and only removes segments that have a copy in remote storage.
     pub fn evict_below(&mut self, offset: Offset, generation: u64, now: WallMs) -> Result<Removal, LogError> {
         let limits = self.view.limits();
         if generation != limits.generation || offset > limits.last_stable.offset {
             return self.advance_log_start(limits.log_start);
+        }
+        if self.config.is_tiered {
+            return Ok(self.release_below(offset.min(self.view.copied_end())));
         }
         if offset == limits.end.offset {
             self.roll_now(now)?;
@@ -164,12 +179,10 @@ impl Log {
         self.advance_log_start(segments[segments.floor(offset)].base_offset().min(offset))
     }
 
-    /// Removes the segments that lie entirely below the log start offset from the view.
-    fn release_head(&mut self) -> Removal {
-        let log_start = self.view.limits().log_start;
+    /// Removes the segments that lie entirely below `offset` from the view.
+    fn release_below(&mut self, offset: Offset) -> Removal {
         let segments = self.view.segments();
-        let removed_count =
-            segments.iter().skip(1).take_while(|next| next.base_offset() <= log_start).count();
+        let removed_count = segments.iter().skip(1).take_while(|next| next.base_offset() <= offset).count();
         let (removed, kept) = segments.split_at(removed_count);
         if !removed.is_empty() {
             self.view.record_released(removed);
@@ -177,11 +190,12 @@ impl Log {
         }
         let bases = removed.iter().map(|segment| segment.base_offset()).collect();
         let size_bytes = removed.iter().map(|segment| u64::from(segment.size_bytes())).sum();
-        Removal::new(Arc::clone(&self.pending_removals), bases, size_bytes)
+        Removal::new(Arc::clone(&self.pending_removals), bases, size_bytes, self.config.is_tiered)
     }
 
     fn lower_limits(&mut self, end: LogPosition, log_start: Offset) {
         self.version += 1;
+        self.view.publish_copied_end(Offset(0));
         let lower = |limit: LogPosition| if limit.offset > end.offset { end } else { limit };
         self.view.advance(|current| {
             Some(LogLimits {
@@ -245,7 +259,14 @@ impl Log {
         self.rebuild_producers(&options)
     }
 
-    fn reset(&mut self, segments: &[Arc<Segment>], end: LogPosition, now: WallMs) -> Result<(), LogError> {
+    fn reset(&mut self, segments: &[Arc<Segment>], start: Offset, now: WallMs) -> Result<(), LogError> {
+        if self.config.is_tiered {
+            // After a crash, missing segments at the head would be taken for segments in remote storage.
+            for segment in segments.iter().rev() {
+                remove_segment(&*self.disk, &self.dir, segment.base_offset())?;
+                self.disk.sync_dir(&self.dir).map_err(LogError::io("sync", &self.dir))?;
+            }
+        }
         // All producer snapshots describe deleted data, including those below the new start offset.
         for offset in list_snapshots(&*self.disk, &self.dir).map_err(LogError::io("list", &self.dir))? {
             remove_if_exists(&*self.disk, &snapshot_path(&self.dir, offset))?;
@@ -253,6 +274,21 @@ impl Log {
         for segment in segments {
             remove_segment(&*self.disk, &self.dir, segment.base_offset())?;
         }
+        self.start_empty(start, start, now)?;
+        self.epochs = LeaderEpochs::default();
+        self.store_epochs()?;
+        self.rebuild_producers(&self.open_options(now))
+    }
+
+    /// Replaces the segments in the view with an empty one at `base`.
+    pub(crate) fn start_empty(
+        &mut self,
+        log_start: Offset,
+        base: Offset,
+        now: WallMs,
+    ) -> Result<(), LogError> {
+        let end = LogPosition { offset: base, segment_base: base, position: 0 };
+        self.view.publish_copied_end(Offset(0));
         let active = ActiveSegment::create(&self.disk, &self.dir, end.offset, now)?;
         self.view.record_dir_change();
         self.version += 1;
@@ -262,7 +298,7 @@ impl Log {
         self.view.publish_unstable(Vec::new());
         self.view.advance(|current| {
             Some(LogLimits {
-                log_start: end.offset,
+                log_start,
                 end,
                 flushed: end,
                 durable: end,
@@ -271,14 +307,12 @@ impl Log {
                 generation: current.generation + 1,
             })
         });
-        self.epochs = LeaderEpochs::default();
-        self.store_epochs()?;
-        self.rebuild_producers(&self.open_options(now))
+        Ok(())
     }
 
     /// Rebuilds the producer state. Snapshots past the log end offset describe truncated data, so they are
     /// deleted first.
-    fn rebuild_producers(&mut self, options: &OpenLogOptions) -> Result<(), LogError> {
+    pub(crate) fn rebuild_producers(&mut self, options: &OpenLogOptions) -> Result<(), LogError> {
         let end = self.view.limits().end.offset;
         let offsets = list_snapshots(&*self.disk, &self.dir).map_err(LogError::io("list", &self.dir))?;
         for offset in offsets.into_iter().filter(|offset| *offset > end) {
@@ -293,7 +327,7 @@ impl Log {
         Ok(())
     }
 
-    fn open_options(&self, now: WallMs) -> OpenLogOptions {
+    pub(crate) fn open_options(&self, now: WallMs) -> OpenLogOptions {
         OpenLogOptions {
             disk: Arc::clone(&self.disk),
             dir: self.dir.clone(),

@@ -23,6 +23,7 @@ mod past_cache;
 mod prefill;
 mod quarantine;
 mod retention;
+mod tiered;
 mod transactions;
 mod transactions_model;
 mod verify;

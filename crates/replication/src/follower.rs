@@ -55,6 +55,8 @@ pub enum Step {
     /// The fetch offset is out of range. Request the leader's log start and end offsets, and pass them to
     /// [`out_of_range`].
     ListOffsets,
+    /// The leader has the fetch offset only in remote storage. Restart the log after a remote segment (KIP-405).
+    SkipTiered,
     /// The leader or its epoch has changed. Wait for the metadata to catch up.
     Wait,
     /// The leader returned an error that may be transient.
@@ -73,6 +75,7 @@ pub fn next_step(
     match response.error {
         ErrorCode::None => {}
         ErrorCode::OffsetOutOfRange => return Ok(Step::ListOffsets),
+        ErrorCode::OffsetMovedToTieredStorage => return Ok(Step::SkipTiered),
         ErrorCode::FencedLeaderEpoch
         | ErrorCode::UnknownLeaderEpoch
         | ErrorCode::NotLeaderOrFollower

@@ -1,13 +1,15 @@
 //! Decides which segments to delete when a log directory exceeds its cap (docs/adr/0033-disk-cap.md).
 //!
-//! The oldest segment of the largest topic is chosen, repeatedly, so a runaway producer loses its own records
+//! Segments that have a copy in remote storage go first, however new they are, because evicting them loses nothing.
+//!
+//! Then the oldest segment of the largest topic is chosen, repeatedly, so a runaway producer loses its own records
 //! first. If the largest topic has only segments that must stay for now, they are counted as if they had been
 //! deleted. The other topics thereby never pay for them, and the directory stays above its cap until they can go.
 //!
 //! This module is pure. It deliberately knows nothing about protected topics, which the caller leaves out.
 //!
 //! **Invariants:** only a prefix of each log is chosen. It lies entirely below the last stable offset, and none
-//! of its segments was written within the minimum retention time.
+//! of its segments was written within the minimum retention time, unless the log is tiered.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -22,6 +24,8 @@ pub struct LogSummary {
     pub topic: TopicId,
     /// The last stable offset, which is never above the high watermark.
     pub last_stable: Offset,
+    /// Whether the log is tiered. `last_stable` must then not be above the end of its remote copies.
+    pub is_tiered: bool,
     /// The segments, oldest first.
     pub segments: Vec<SegmentSummary>,
 }
@@ -70,6 +74,30 @@ struct TopicQueue {
 
 /// Chooses segments that hold at least `excess_bytes`, as far as that is allowed.
 pub fn choose(logs: &[LogSummary], excess_bytes: u64, min_retention_ms: u64, now: WallMs) -> EvictionPlan {
+    let (copies, others): (Vec<_>, Vec<_>) = logs.iter().map(split_off_copies).unzip();
+    let first = choose_by_size(&copies, excess_bytes, 0, now);
+    let mut plan =
+        choose_by_size(&others, excess_bytes.saturating_sub(first.freed_bytes), min_retention_ms, now);
+    plan.freed_bytes += first.freed_bytes;
+    for (count, copy_count) in plan.segment_counts.iter_mut().zip(first.segment_counts) {
+        *count += copy_count;
+    }
+    plan
+}
+
+/// Splits a log into the segments that have a remote copy, and the rest.
+fn split_off_copies(log: &LogSummary) -> (LogSummary, LogSummary) {
+    let count = log.segments.partition_point(|segment| log.is_tiered && segment.end <= log.last_stable);
+    let part = |segments: &[SegmentSummary]| LogSummary { segments: segments.to_vec(), ..*log };
+    (part(&log.segments[..count]), part(&log.segments[count..]))
+}
+
+fn choose_by_size(
+    logs: &[LogSummary],
+    excess_bytes: u64,
+    min_retention_ms: u64,
+    now: WallMs,
+) -> EvictionPlan {
     let mut topics: BTreeMap<TopicId, TopicQueue> = BTreeMap::new();
     let mut evictable_counts = Vec::with_capacity(logs.len());
     for (index, log) in logs.iter().enumerate() {
@@ -139,6 +167,7 @@ mod tests {
         LogSummary {
             topic: TopicId(Uuid(topic)),
             last_stable: Offset(last_stable),
+            is_tiered: false,
             segments: segments.collect(),
         }
     }
@@ -165,6 +194,14 @@ mod tests {
 
     fn all_stable(logs: &[LogSummary]) -> Vec<LogSummary> {
         logs.iter().map(|log| LogSummary { last_stable: Offset(i64::MAX), ..log.clone() }).collect()
+    }
+
+    #[test]
+    fn copied_segments_go_before_those_of_a_larger_topic() {
+        let logs = [log(1, 9, &[(10, 0); 9]), LogSummary { is_tiered: true, ..log(2, 2, &[(10, 999); 3]) }];
+        for (excess, counts) in [(10, [0, 1]), (20, [0, 2]), (30, [1, 2]), (999, [9, 2])] {
+            assert_eq!(choose(&logs, excess, 500, NOW).segment_counts, counts);
+        }
     }
 
     proptest! {

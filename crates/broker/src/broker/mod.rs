@@ -4,7 +4,9 @@
 pub(crate) mod account;
 pub(crate) mod fetch_sessions;
 pub(crate) mod membership;
+pub(crate) mod own_writes;
 pub(crate) mod producer_ids;
+pub(crate) mod remote_storage;
 pub(crate) mod share_partitions;
 pub(crate) mod throttles;
 
@@ -23,6 +25,7 @@ use klamm_security::quota::Quotas;
 use crate::broker::fetch_sessions::FetchSessions;
 use crate::broker::membership::Membership;
 use crate::broker::producer_ids::ProducerIds;
+use crate::broker::remote_storage::RemoteStorage;
 use crate::broker::share_partitions::SharePartitionManager;
 use crate::broker::throttles::ReplicationBudgets;
 use crate::config::BrokerConfig;
@@ -93,6 +96,8 @@ pub struct Broker<H: Host> {
     pub(crate) activity: ClientActivity,
     pub(crate) telemetry: Telemetry,
     pub(crate) dirs: Arc<LogDirs>,
+    /// `None` if tiered storage is disabled.
+    pub(crate) remote_storage: Option<Arc<RemoteStorage>>,
     pub(crate) removals: Arc<Removals>,
     pub(crate) replicated_partitions: Arc<ReplicatedPartitions>,
     pub(crate) replication_budgets: ReplicationBudgets,
@@ -154,6 +159,9 @@ impl<H: Host> Broker<H> {
         let topics = self.topics.load();
         cluster::render(&mut out, &image);
         replicas::render(&mut out, &image, &topics);
+        if let Some(storage) = &self.remote_storage {
+            storage.render(&mut out, &topics);
+        }
         disks::render_volumes(&mut out, &self.dirs);
         disks::render_log_dirs(&mut out, &self.dirs, &topics);
         self.metrics.topic_totals.lock().expect("lock is not poisoned").render(&mut out, &topics);

@@ -7,6 +7,7 @@
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
 use klamm_cluster::config::{ConfigLayers, validate_log_times};
+use klamm_cluster::metadata_log::admission::Capabilities;
 use klamm_protocol::ids::NodeId;
 use klamm_protocol::ordered::CollectOrdered;
 
@@ -23,6 +24,7 @@ use super::{
         ControllerQuorum, NodeRole, add_cluster_defaults, bootstrap_servers, node_role, replication_warning,
     },
     reader::ConfigReader,
+    remote::{RemoteConfig, SYSTEM_ENABLE},
     sources::RawSetting,
     users::BootstrapUsers,
 };
@@ -63,6 +65,8 @@ pub struct BrokerConfig {
     pub java_properties: BTreeMap<String, String>,
     /// Fetches OAUTHBEARER keys over HTTP. Without it, the keys can only come from a file.
     pub key_fetcher: Option<KeyFetcher>,
+    /// The settings of tiered storage, or `None` if it is disabled.
+    pub remote: Option<RemoteConfig>,
     /// The users to create at startup.
     pub bootstrap_users: BootstrapUsers,
     /// `inter.broker.listener.name`, or the listener that is used if it is not set.
@@ -154,6 +158,10 @@ impl BrokerConfig {
         u64::try_from(self.connections_max_idle_ms).unwrap_or(u64::MAX)
     }
 
+    pub(crate) fn capabilities(&self) -> Capabilities {
+        Capabilities { has_authorizer: self.has_authorizer, has_remote_storage: self.remote.is_some() }
+    }
+
     /// Returns the memory budget for the requests of all connections.
     pub(crate) fn request_memory_bytes(&self) -> usize {
         usize::try_from(self.queued_max_request_bytes).unwrap_or(usize::MAX)
@@ -180,6 +188,16 @@ impl BrokerConfig {
         let is_multi_node = role != NodeRole::Standalone;
         if is_multi_node {
             add_cluster_defaults(Arc::make_mut(&mut layers.static_config));
+        }
+        let remote = RemoteConfig::read(
+            &ConfigReader { layers: &layers },
+            role != NodeRole::Controller,
+            &mut warnings,
+        )?;
+        // A dedicated controller only validates the settings of topics, and needs no store for that.
+        if remote.is_some() || role != NodeRole::Controller && layers.has_remote_storage() {
+            Arc::make_mut(&mut layers.static_config)
+                .insert(SYSTEM_ENABLE.to_owned(), remote.is_some().to_string());
         }
         let reader = ConfigReader { layers: &layers };
         let ((listeners, controller_listeners), protocols) = listeners(&reader, host_name, role)?;
@@ -227,6 +245,7 @@ impl BrokerConfig {
             jaas_file: None,
             java_properties: BTreeMap::new(),
             key_fetcher: None,
+            remote,
             bootstrap_users: BootstrapUsers::default(),
             is_broker: role != NodeRole::Controller,
             listeners,

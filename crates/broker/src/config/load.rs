@@ -17,6 +17,7 @@ use super::{
     image,
     listeners::SecurityProtocol,
     providers,
+    remote::PLUGIN_PREFIXES,
     secrets::{is_stray_continuation, redact_embedded},
     sources::{Origin, RawSetting, SourceError, Sources, env_var_to_key, key_to_env_var},
 };
@@ -118,8 +119,14 @@ fn validate_keys(
     warnings: &mut Vec<String>,
 ) -> Vec<(String, String)> {
     let mut problems = Vec::new();
+    let plugin_prefixes =
+        PLUGIN_PREFIXES.map(|(key, default)| settings.get(key).map_or(default, |it| it.value.trim()));
     for (key, setting) in settings {
         let origin = &setting.origin;
+        // The settings of remote storage report these keys themselves.
+        if broker_definition(key).is_none() && plugin_prefixes.iter().any(|prefix| key.starts_with(prefix)) {
+            continue;
+        }
         if let Origin::Environment(variable) = origin
             && is_in_image
             && broker_definition(key).is_none()
@@ -200,9 +207,10 @@ fn misspelled_security_key(config: &BrokerConfig, key: &str, value: &str) -> Opt
     const AUTHORIZER: &str = "authorizer.class.name";
     const CLIENT_AUTH: &str = "ssl.client.auth";
     let is_disabled = ["", "none", "false"].iter().any(|it| value.trim().eq_ignore_ascii_case(it));
-    let is_for_other_component = ["klamm.cluster.", "confluent.", "log4j.", "rest.", "kafka.rest."]
-        .iter()
-        .any(|prefix| key.starts_with(prefix));
+    let is_for_other_component =
+        ["klamm.cluster.", "confluent.", "log4j.", "rlmm.config.", "rest.", "kafka.rest."]
+            .iter()
+            .any(|prefix| key.starts_with(prefix));
     let listener = key.strip_prefix("listener.name.").and_then(|rest| rest.split_once('.'));
     let is_effective = match listener {
         Some((name, CLIENT_AUTH)) => config.protocols.contains_key(&name.to_uppercase()),

@@ -19,6 +19,7 @@ mod problem;
 mod providers;
 mod quorum;
 mod reader;
+pub(crate) mod remote;
 pub(crate) mod secrets;
 mod sources;
 mod users;
@@ -38,6 +39,7 @@ pub use self::{
     load::{ConfigProblem, ConfigProblems, LoadedConfig, load},
     metadata_log::MetadataLogLimits,
     quorum::{ControllerQuorum, VoterConfig},
+    remote::{RemoteConfig, StoreClient},
     secrets::is_secret,
     sources::{
         FileReader, Image, Origin, RawSetting, SourceError, Sources, env_var_to_key, is_cluster_id,

@@ -5,10 +5,12 @@
 //!   directory's cap if it has one. Version 5 adds whether the directory accepts new partitions (KIP-1066).
 //! - A partition that is moving to another directory is listed in both. The copy has `is_future_key` set, and
 //!   its lag is the number of offsets left to copy, estimated from the bytes.
+//! - A tiered partition has two tagged fields of Klamm's own: its size in remote storage, and its copy lag.
 //! - As in Kafka, the metadata log is not listed.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
 
 use klamm_log::LogLimits;
 use klamm_protocol::error_code::ErrorCode;
@@ -93,10 +95,15 @@ fn add_topic(
             ..Default::default()
         };
         // The lag is how far the log end is below the high watermark, which is always 0 on a leader.
-        let current = partition_entry(bytes(size), 0, false);
+        let mut current = partition_entry(bytes(size), 0, false);
+        if partition.view.is_tiered() {
+            current.remote_bytes = bytes(partition.remote_bytes.load(Ordering::Relaxed));
+            current.copy_lag_bytes = bytes(partition.view.uncopied_bytes());
+        }
         by_dir.entry(partition.dir().path.clone()).or_default().push(current);
         if let Some((target, copied)) = dirs.moving_to(&topic.name, partition.index) {
-            let lag = estimate_lag(&limits, size, copied);
+            let lag =
+                estimate_lag(&LogLimits { log_start: partition.view.local_start(), ..limits }, size, copied);
             by_dir.entry(target.to_owned()).or_default().push(partition_entry(bytes(copied), lag, true));
         }
     }

@@ -8,6 +8,9 @@
 //! (`super::replica_fetch`). Kafka's debugging consumer, which has replica id -2, also reads up to the log
 //! end offset.
 //!
+//! Records that are only in remote storage are read last (`crate::remote::fetch`). Replicas get
+//! `OFFSET_MOVED_TO_TIERED_STORAGE` instead.
+//!
 //! A consumer that names its rack may be sent to a follower (`super::read_replicas`), which serves it up to its own
 //! high watermark.
 //!
@@ -50,6 +53,7 @@ use crate::broker::fetch_sessions::{
 };
 use crate::config::FetchCheckCrcs;
 use crate::kraft::topic_names;
+use crate::remote;
 use crate::request::limits::UNCHARGED_BYTES_MAX;
 use crate::request::limits::fair::Holding;
 use crate::request::{Frame, HandlerOutcome, RequestMeta};
@@ -149,7 +153,8 @@ pub(crate) fn handle<H: Host>(cx: RequestContext<H>, mut frame: Frame) -> Handle
         fetch.redirected.retain(|position, _| !fetch.rejected.contains_key(position));
     }
     let result = fetch.read(broker);
-    if result.from_disk.is_empty() && (max_wait_ms == 0 || fetch.is_satisfied(&result)) {
+    if result.from_disk.is_empty() && !result.has_remote && (max_wait_ms == 0 || fetch.is_satisfied(&result))
+    {
         return fetch.respond(&cx, result);
     }
     // The request's own memory reservation ends here. A waiting fetch needs a new one, which includes its
@@ -301,6 +306,9 @@ impl PendingFetch {
                 deadline = broker.host.mono();
             }
             result = self.read_again(cx).await;
+        }
+        if result.has_remote && !self.is_replica {
+            Box::pin(remote::fetch::complete(broker, &self.partitions, self.limits, &mut result)).await;
         }
         self.respond(cx, result)
     }
@@ -491,7 +499,7 @@ fn session_request<H: Host>(
 
 fn session_summary(read: &PartitionRead, is_redirected: bool) -> PartitionFetchSummary {
     PartitionFetchSummary {
-        has_records: read.region.is_some(),
+        has_records: read.region.is_some() || read.bytes.is_some(),
         must_send: read.error != ErrorCode::None || read.diverging.is_some() || is_redirected,
         is_error: read.error != ErrorCode::None,
         high_watermark: read.limits.map_or(-1, |limits| limits.high_watermark.offset.0),
@@ -502,7 +510,7 @@ fn session_summary(read: &PartitionRead, is_redirected: bool) -> PartitionFetchS
 fn partition_data(key: &FetchKey, read: PartitionRead, regions: &mut VecDeque<OutPart>) -> PartitionData {
     let mut error = read.error;
     let records = match read.region {
-        None => Records::Inline(Bytes::new()),
+        None => Records::Inline(read.bytes.unwrap_or_default()),
         Some(region) if read.bytes.is_none() && region.len_bytes <= COPY_BYTES_MAX => match region.read() {
             Ok(copy) => Records::Inline(copy.into()),
             Err(failure) => {

@@ -6,14 +6,15 @@
 //! | -1 (latest) | The high watermark, or the last stable offset for `read_committed` | 1 |
 //! | -2 (earliest) | The log start offset | 1 |
 //! | -3 (max timestamp) | The record with the largest timestamp (KIP-734) | 7 |
-//! | -4 (earliest local) | The log start offset, because there is no tiered storage (KIP-405) | 8 |
-//! | -5 (latest tiered) | -1, because there is no tiered storage (KIP-1005) | 9 |
-//! | -6 (earliest pending upload) | -1, because there is no tiered storage (KIP-1023) | 11 |
+//! | -4 (earliest local) | The first offset on the local disk (KIP-405) | 8 |
+//! | -5 (latest tiered) | The last offset in remote storage, or -1 if there is none (KIP-1005) | 9 |
+//! | -6 (earliest pending upload) | The offset after that one, or -1 (KIP-1023) | 11 |
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use klamm_log::ReadError;
+use futures_util::{StreamExt, stream};
+use klamm_log::{LogPosition, ReadError};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{LeaderEpoch, Offset, PartitionIndex};
 use klamm_protocol::messages::list_offsets::{
@@ -23,6 +24,9 @@ use klamm_protocol::messages::list_offsets::{
 use klamm_protocol::wire::WireStr;
 
 use super::context::RequestContext;
+use crate::broker::Broker;
+use crate::remote::Remote;
+use crate::remote::timestamps::TimeQuery;
 use klamm_host::{Host, Pool};
 use klamm_storage::partition::Partition;
 use klamm_storage::partition::registry::{PartitionUnavailable, TopicIndex};
@@ -38,6 +42,16 @@ const EARLIEST_PENDING_UPLOAD: i64 = -6;
 /// How long a request waits for records that are written but not yet replicated. Healthy followers need only
 /// milliseconds.
 const REPLICATION_WAIT_MS_MAX: u64 = 250;
+
+/// How many tiered partitions of a request are searched at once.
+const TIERED_SEARCHES_MAX: usize = 16;
+
+/// A search by time in a tiered log, which may have to wait for remote storage.
+struct TieredSearch {
+    partition: Arc<Partition>,
+    query: TimeQuery,
+    up_to: LogPosition,
+}
 
 pub(super) async fn handle<H: Host>(
     cx: RequestContext<H>,
@@ -65,7 +79,7 @@ pub(super) async fn handle<H: Host>(
             .collect()
     };
     if !has_lookup && uncommitted.is_empty() {
-        return build_response(&cx.broker.topics.load(), &request, cx.version);
+        return build_response(&cx.broker.topics.load(), &request, cx.version, &mut Vec::new());
     }
     let host = &cx.broker.host;
     let deadline = host.mono().plus_ms(REPLICATION_WAIT_MS_MAX);
@@ -78,12 +92,50 @@ pub(super) async fn handle<H: Host>(
     }
     let index = cx.broker.topics.load_full();
     let version = cx.version;
-    cx.broker.host.offload(Pool::ColdRead, move || build_response(&index, &request, version)).await
+    let timeout_ms = request.timeout_ms;
+    let build = move || {
+        let mut searches = Vec::new();
+        let response = build_response(&index, &request, version, &mut searches);
+        (response, searches)
+    };
+    let (mut response, searches) = host.offload(Pool::ColdRead, build).await;
+    Box::pin(search_tiered(&cx.broker, searches, timeout_ms, version, &mut response)).await;
+    response
+}
+
+/// Runs the searches, and puts their results into `response`, whose topics and partitions are sorted.
+async fn search_tiered<H: Host>(
+    broker: &Arc<Broker<H>>,
+    searches: Vec<TieredSearch>,
+    timeout_ms: i32,
+    version: i16,
+    response: &mut ListOffsetsResponse,
+) {
+    let Some(remote) = &Remote::of(broker) else { return };
+    let timeout_ms =
+        u64::try_from(timeout_ms).ok().filter(|ms| *ms > 0).unwrap_or(remote.search_timeout_ms());
+    let deadline = broker.host.mono().plus_ms(timeout_ms);
+    let searches = searches.into_iter().map(|TieredSearch { partition, query, up_to }| async move {
+        let found = remote.find_record(&partition, query, up_to, deadline).await;
+        (partition, found.map(|record| record.map_or(NOT_FOUND, from_log)))
+    });
+    let mut results = stream::iter(Vec::from_iter(searches)).buffer_unordered(TIERED_SEARCHES_MAX);
+    while let Some((partition, result)) = results.next().await {
+        let topic = response.topics.partition_point(|topic| *topic.name < *partition.topic);
+        let entries = &mut response.topics[topic].partitions;
+        let position = entries.partition_point(|entry| entry.partition_index < partition.index.0);
+        entries[position] = to_response(partition.index.0, result, version);
+    }
 }
 
 /// Builds a response with one result per partition. A partition that is listed twice gets `INVALID_REQUEST`,
-/// because it is ambiguous which timestamp applies.
-fn build_response(index: &TopicIndex, request: &ListOffsetsRequest, version: i16) -> ListOffsetsResponse {
+/// because it is ambiguous which timestamp applies. The results of the `searches` that this adds are placeholders.
+fn build_response(
+    index: &TopicIndex,
+    request: &ListOffsetsRequest,
+    version: i16,
+    searches: &mut Vec<TieredSearch>,
+) -> ListOffsetsResponse {
     let mut by_topic = BTreeMap::<&WireStr, BTreeMap<i32, Option<&ListOffsetsPartition>>>::new();
     for topic in &request.topics {
         let partitions = by_topic.entry(&topic.name).or_default();
@@ -98,7 +150,15 @@ fn build_response(index: &TopicIndex, request: &ListOffsetsRequest, version: i16
             .into_iter()
             .map(|(partition_index, query)| {
                 let result = query.ok_or(ErrorCode::InvalidRequest).and_then(|query| {
-                    look_up(index, name, query, request.isolation_level, version, request.replica_id >= 0)
+                    look_up(
+                        index,
+                        name,
+                        query,
+                        request.isolation_level,
+                        version,
+                        request.replica_id >= 0,
+                        searches,
+                    )
                 });
                 to_response(partition_index, result, version)
             })
@@ -124,6 +184,7 @@ fn look_up(
     isolation_level: i8,
     version: i16,
     is_replica: bool,
+    searches: &mut Vec<TieredSearch>,
 ) -> Result<OffsetLookup, ErrorCode> {
     let topic = index.by_name(name).ok_or(ErrorCode::UnknownTopicOrPartition)?;
     let partition =
@@ -145,14 +206,22 @@ fn look_up(
         offset: offset.0,
         leader_epoch: epoch.0,
     };
+    let lookup_of = |offset: Offset| lookup_at(offset, epoch_at(&partition, offset));
+    let copied_end = || {
+        Some(partition.view.copied_end()).filter(|end| partition.view.is_tiered() && *end > limits.log_start)
+    };
+    let mut defer = |query: TimeQuery| {
+        searches.push(TieredSearch { partition: partition.clone(), query, up_to: readable });
+        Ok(NOT_FOUND)
+    };
     match query.timestamp {
         LATEST => Ok(lookup_at(readable.offset, partition.leader_epoch())),
-        EARLIEST => Ok(lookup_at(limits.log_start, epoch_at(&partition, limits.log_start))),
-        EARLIEST_LOCAL if version >= 8 => {
-            Ok(lookup_at(limits.log_start, epoch_at(&partition, limits.log_start)))
-        }
-        LATEST_TIERED if version >= 9 => Ok(NOT_FOUND),
-        EARLIEST_PENDING_UPLOAD if version >= 11 => Ok(NOT_FOUND),
+        EARLIEST => Ok(lookup_of(limits.log_start)),
+        EARLIEST_LOCAL if version >= 8 => Ok(lookup_of(partition.view.local_start())),
+        LATEST_TIERED if version >= 9 => Ok(copied_end().map_or(NOT_FOUND, |end| lookup_of(end.plus(-1)))),
+        EARLIEST_PENDING_UPLOAD if version >= 11 => Ok(copied_end().map_or(NOT_FOUND, lookup_of)),
+        MAX_TIMESTAMP if version >= 7 && partition.view.is_tiered() => defer(TimeQuery::Largest),
+        timestamp @ 0.. if partition.view.is_tiered() => defer(TimeQuery::AtOrAfter(timestamp)),
         MAX_TIMESTAMP if version >= 7 => {
             let record =
                 partition.view.max_timestamp(readable).map_err(|error| read_failed(&partition, &error))?;
@@ -181,7 +250,7 @@ fn epoch_at(partition: &Partition, offset: Offset) -> LeaderEpoch {
 fn read_failed(partition: &Partition, error: &ReadError) -> ErrorCode {
     match error {
         ReadError::OffsetOutOfRange { .. } => ErrorCode::OffsetOutOfRange,
-        ReadError::Truncated { .. } => ErrorCode::OffsetNotAvailable,
+        ReadError::Tiered { .. } | ReadError::Truncated { .. } => ErrorCode::OffsetNotAvailable,
         ReadError::Quarantined { .. } => ErrorCode::CorruptMessage,
         ReadError::Io { .. } | ReadError::Corrupt { .. } => {
             tracing::error!(topic = %partition.topic, partition = %partition.index, %error, "cannot look up a timestamp");

@@ -23,6 +23,7 @@ use klamm_protocol::messages::metadata::{
     MetadataRequest, MetadataRequestTopic, MetadataResponse, MetadataResponseBroker,
     MetadataResponsePartition, MetadataResponseTopic,
 };
+use klamm_protocol::topics::REMOTE_LOG_METADATA_TOPIC;
 use klamm_protocol::wire::WireStr;
 
 use super::context::RequestContext;
@@ -97,6 +98,8 @@ fn topics_to_create<H: Host>(
         .filter(|topic| topic.topic_id == Uuid::ZERO)
         .filter_map(|topic| topic.name.as_deref())
         .filter(|name| is_valid(name) && image.topic_by_name(name).is_none())
+        // Brokers create this topic with its own settings when the first topic is tiered.
+        .filter(|name| *name != REMOTE_LOG_METADATA_TOPIC)
         .filter_map(|name| {
             if is_internal(name) {
                 find_coordinator::internal_topic_named(&broker.config, name)

@@ -21,8 +21,10 @@ use klamm_cluster::config::{ConfigLayers, Durability, TopicConfig};
 use klamm_cluster::image::{ConfigResource, ConfigResourceType, MetadataDelta, MetadataImage, TopicImage};
 use klamm_log::LogConfig;
 use klamm_protocol::ids::{NodeId, PartitionIndex, TopicId};
+use klamm_protocol::topics::REMOTE_LOG_METADATA_TOPIC;
 
 use super::deletions::DeletionQueue;
+use super::topic_names::is_internal;
 use crate::coordinator::{self, BrokerCoordinators};
 use klamm_host::Host;
 use klamm_storage::log_dirs::{LogDirs, PendingDeletion};
@@ -184,10 +186,33 @@ impl<H: Host> Applier<H> {
     }
 
     fn topic_config(&self, image: &MetadataImage, topic: &str) -> TopicConfig {
-        TopicConfig::effective(
-            &dynamic_configs(image, &ConfigResource::topic(topic)),
-            &self.published.layers.load(),
-        )
+        let layers = self.published.layers.load();
+        let mut settings = dynamic_configs(image, &ConfigResource::topic(topic));
+        if topic == REMOTE_LOG_METADATA_TOPIC {
+            // If a client has created this topic, the brokers' default retention would delete the list of remote segments.
+            for (key, value) in
+                [("retention.ms", "-1"), ("retention.bytes", "-1"), ("cleanup.policy", "delete")]
+            {
+                settings.entry(key.to_owned()).or_insert_with(|| value.to_owned());
+            }
+        }
+        let mut config = TopicConfig::effective(&settings, &layers);
+        // Kafka's controller accepts the setting for internal topics, and its brokers ignore it there.
+        config.remote_storage_enable &= !is_internal(topic) && topic != REMOTE_LOG_METADATA_TOPIC;
+        if config.remote_storage_enable && !layers.has_remote_storage() {
+            tracing::error!(
+                topic,
+                "this broker cannot tier the topic; set klamm.remote.storage.url and restart it"
+            );
+            config.remote_storage_enable = false;
+        }
+        // A tiered topic can only inherit compaction from a later change of the brokers' default.
+        config.cleanup_policy.compact &= !config.remote_storage_enable;
+        // Local segments are deleted on the strength of this topic's records, so a power cut must not lose them.
+        if topic == REMOTE_LOG_METADATA_TOPIC {
+            config.durability = Durability::Flushed;
+        }
+        config
     }
 
     fn producer_id_expiration_ms(&self) -> i64 {
@@ -205,6 +230,7 @@ impl<H: Host> Applier<H> {
             segment_index_bytes: unsigned(config.segment_index_bytes),
             index_interval_bytes: unsigned(config.index_interval_bytes),
             is_compacted: config.cleanup_policy.compact,
+            is_tiered: config.remote_storage_enable,
             is_prefilled: config.durability == Durability::Flushed,
             producer_id_expiration_ms: self.producer_id_expiration_ms(),
             verifies_transactions: coordinator::are_transactions_verified(&self.published.layers.load()),

@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use klamm_cluster::features::METADATA_VERSION;
 use klamm_cluster::image::MetadataImage;
-use klamm_cluster::metadata_log::admission::{AdmissionError, admit};
+use klamm_cluster::metadata_log::admission::{Capabilities, admit};
 use klamm_cluster::metadata_log::batches::{BatchContent, BatchDecodeError, DecodedBatch, decode_batches};
 use klamm_cluster::metadata_log::checkpoint::{BOOTSTRAP_CHECKPOINT, Checkpoint, CheckpointId};
 use klamm_cluster::metadata_log::control::Voter;
@@ -70,11 +70,11 @@ impl InspectedLog {
         disk: &dyn Disk,
         dir: PathBuf,
         local_voter: &Voter,
-        has_authorizer: bool,
+        capabilities: Capabilities,
     ) -> Result<Self, MetadataError> {
         let inspected = Self::read_unchecked(disk, dir)?;
         if !inspected.is_new {
-            inspected.admit(local_voter, has_authorizer)?;
+            inspected.admit(local_voter, capabilities)?;
         }
         Ok(inspected)
     }
@@ -137,15 +137,14 @@ impl InspectedLog {
         self.quorum.voters.as_deref().unwrap_or_default()
     }
 
-    fn admit(&self, local_voter: &Voter, has_authorizer: bool) -> Result<(), MetadataError> {
+    fn admit(&self, local_voter: &Voter, capabilities: Capabilities) -> Result<(), MetadataError> {
         let bootstrap_data =
             self.bootstrap.as_ref().map(|records| snapshot::image_from_records(Offset(0), records));
         [Some(self.image()), bootstrap_data.as_ref()]
             .into_iter()
             .flatten()
-            .try_for_each(|image| match admit(&self.quorum, image, local_voter.node, local_voter.directory) {
-                Err(AdmissionError::Acls { .. }) if has_authorizer => Ok(()),
-                admitted => admitted,
+            .try_for_each(|image| {
+                admit(&self.quorum, image, local_voter.node, local_voter.directory, capabilities)
             })
             .map_err(|source| MetadataError::UnsupportedCluster { path: self.dir.clone(), source })
     }

@@ -25,6 +25,7 @@ use klamm_protocol::messages::controller_registration::{
     ControllerRegistrationRequest, ControllerRegistrationResponse,
 };
 use klamm_protocol::messages::create_topics::{CreateTopicsRequest, CreateTopicsResponse};
+use klamm_protocol::messages::describe_quorum::{DescribeQuorumRequest, DescribeQuorumResponse};
 use klamm_protocol::messages::envelope::{EnvelopeRequest, EnvelopeResponse};
 use klamm_protocol::messages::remove_raft_voter::{RemoveRaftVoterRequest, RemoveRaftVoterResponse};
 use klamm_protocol::messages::update_raft_voter::{UpdateRaftVoterRequest, UpdateRaftVoterResponse};
@@ -66,6 +67,7 @@ controller_requests! {
     BrokerHeartbeatRequest => BrokerHeartbeatResponse,
     BrokerRegistrationRequest => BrokerRegistrationResponse,
     ControllerRegistrationRequest => ControllerRegistrationResponse,
+    DescribeQuorumRequest => DescribeQuorumResponse,
     EnvelopeRequest => EnvelopeResponse,
     RemoveRaftVoterRequest => RemoveRaftVoterResponse,
     UpdateRaftVoterRequest => UpdateRaftVoterResponse,

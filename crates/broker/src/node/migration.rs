@@ -15,6 +15,7 @@ use klamm_log::disk::Disk;
 use klamm_protocol::ids::DirectoryId;
 
 use super::boot::unsupported_reason;
+use crate::config::remote::{AIVEN_PLUGIN, PLUGIN_CLASS, SYSTEM_ENABLE, kafka_problem};
 use crate::config::{self, BrokerConfig, ConfigProblems, LoadedConfig, Origin, Sources};
 use crate::kraft::NOT_JOINED;
 use crate::kraft::inspect::InspectedLog;
@@ -59,7 +60,7 @@ pub fn check_topic_setting(key: &str, value: &str) -> Findings {
 #[must_use]
 pub fn check_settings(settings: &BTreeMap<String, String>, host_name: &str, has_peers: bool) -> Findings {
     let mut settings = settings.clone();
-    let mut findings = Findings::default();
+    let mut findings = check_storage_plugin(&mut settings);
     loop {
         let set = settings.iter().map(|(key, value)| format!("{key}={value}")).collect();
         match config::load(&Sources { set, ..Sources::default() }, Some(host_name)) {
@@ -90,6 +91,29 @@ pub fn check_settings(settings: &BTreeMap<String, String>, host_name: &str, has_
             }
         }
     }
+}
+
+/// Checks the class of the storage plugin, and removes its settings. Kafka does not report their values, so only the check
+/// on the node can validate them.
+fn check_storage_plugin(settings: &mut BTreeMap<String, String>) -> Findings {
+    let mut findings = Findings::default();
+    let is_enabled = settings.remove(SYSTEM_ENABLE).is_some_and(|it| it.trim().eq_ignore_ascii_case("true"));
+    match settings.get(PLUGIN_CLASS).filter(|_| is_enabled) {
+        Some(class) if class.trim() == AIVEN_PLUGIN => {
+            findings.warnings.push(
+                "remote storage is enabled; run `klamm remote check --config FILE` on the node".to_owned(),
+            );
+        }
+        Some(class) => findings.blockers.push(format!(
+            "Klamm does not know the object layout of the storage plugin {class}; use `klamm mirror`, or set \
+             {SYSTEM_ENABLE}=false if no topic is tiered"
+        )),
+        None => {}
+    }
+    settings.retain(|key, _| {
+        !["rsm.config.", "rlmm.config.", "klamm.remote."].iter().any(|it| key.starts_with(it))
+    });
+    findings
 }
 
 /// Finds the settings of Kafka 3.9 that must not be ignored.
@@ -149,7 +173,7 @@ fn unsupported_metadata(disk: &dyn Disk, config: &BrokerConfig) -> Option<String
         let properties = meta_properties::read(disk, &config.metadata_log_dir).ok().flatten();
         let directory = properties.and_then(|it| it.directory_id).unwrap_or(DirectoryId::UNASSIGNED);
         let voter = Voter { node: config.node_id, directory, endpoints: Vec::new() };
-        InspectedLog::read(disk, dir, &voter, config.has_authorizer)
+        InspectedLog::read(disk, dir, &voter, config.capabilities())
     };
     match log {
         Ok(log) => unsupported_reason(log.image(), config).map(|reason| format!("the cluster {reason}")),
@@ -190,6 +214,9 @@ pub fn check_start_of_kafka(config: &BrokerConfig) -> Findings {
     let settings = &config.layers.static_config;
     let missing = REQUIRED_BY_KAFKA.iter().filter(|key| !settings.contains_key(**key));
     findings.blockers.extend(missing.map(|key| format!("{key} is not set, but Kafka requires it")));
+    let remote = config.remote.as_ref().filter(|_| config.is_broker);
+    let problem = remote.and_then(|remote| kafka_problem(&config.layers, remote));
+    findings.blockers.extend(problem.map(|fix| format!("Kafka could not read remote storage; {fix}")));
     let own_keys = settings.keys().filter(|key| key.starts_with("klamm."));
     findings.warnings.extend(own_keys.map(|key| format!("{key} has no effect in Kafka")));
     findings

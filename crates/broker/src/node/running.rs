@@ -18,6 +18,7 @@ use tokio::sync::watch;
 use crate::broker::Broker;
 use crate::broker::fetch_sessions::FetchSessions;
 use crate::broker::producer_ids::ProducerIds;
+use crate::broker::remote_storage::RemoteStorage;
 use crate::config::BrokerConfig;
 use crate::handlers::delegation_tokens;
 use crate::kraft::applier::PublishedMetadata;
@@ -27,6 +28,7 @@ use crate::node::boot::{self, BootedNode, StartError, StartupProgress};
 use crate::node::directories::{moving, space, watching};
 use crate::observability::metrics::Metrics;
 use crate::peers::brokers::BrokerClient;
+use crate::remote;
 use crate::replication::{fetching, isr, timeouts};
 use crate::request::limits::fair::FairBudget;
 use crate::request::limits::ip_overrides::IpOverrides;
@@ -81,6 +83,7 @@ impl<H: Host> Broker<H> {
     ) -> Result<RunningBroker<H>, StartError> {
         let config = Arc::new(config);
         let security = NodeSecurity::open(&host, &config).await?;
+        let remote_storage = RemoteStorage::open(&host, &config).map_err(StartError::Fatal)?;
         let mut sockets = Vec::new();
         for listener in &config.listeners {
             let socket = host
@@ -132,6 +135,7 @@ impl<H: Host> Broker<H> {
             security,
             dirs,
             removals: Arc::default(),
+            remote_storage,
             replicated_partitions: shared,
             replication_budgets: Default::default(),
             isr_changes: IsrChanges::default(),
@@ -209,6 +213,7 @@ impl<H: Host> Broker<H> {
                 reason = membership.wait_for_fatal_error() => return Err(StartError::Fatal(reason)),
             }
         }
+        remote::tasks::start(&broker, &stopping);
         if let Some(user) = broker.config.bootstrap_users.first_missing(&broker.image.load()) {
             tracing::warn!(
                 user,

@@ -3,6 +3,7 @@
 use klamm_cluster::image::MetadataImage;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::NodeId;
+use klamm_protocol::messages::fetch::{FetchRequest, FetchResponse};
 use klamm_protocol::messages::produce::{ProduceRequest, ProduceResponse};
 use klamm_protocol::wire::Request;
 
@@ -62,6 +63,16 @@ impl<H: Host> BrokerClient<H> {
         node: NodeId,
         request: &ProduceRequest,
     ) -> Result<ProduceResponse, ErrorCode> {
+        self.exchange(image, node, request, 0, |response| response.throttle_time_ms <= 0).await
+    }
+
+    /// Sends a Fetch request as a consumer. Quotas apply as for [`Self::produce`].
+    pub(crate) async fn fetch(
+        &self,
+        image: &MetadataImage,
+        node: NodeId,
+        request: &FetchRequest,
+    ) -> Result<FetchResponse, ErrorCode> {
         self.exchange(image, node, request, 0, |response| response.throttle_time_ms <= 0).await
     }
 

@@ -16,6 +16,7 @@
 mod lanes;
 mod offsets;
 mod response;
+mod tiered;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -352,7 +353,7 @@ impl<H: Host> Fetcher<H> {
                 return false;
             }
             // The high watermark waits for a member of the ISR to report its position, even if it cannot write.
-            let may_fetch = partition.is_writable() || !partition.is_offline() && partition.is_in_isr();
+            let may_fetch = partition.can_replicate() || !partition.is_offline() && partition.is_in_isr();
             !self.pauses.contains_key(key) && !partition.is_leader() && may_fetch
         };
         let due = partitions.iter().filter(|(key, partition)| is_due(key, partition));

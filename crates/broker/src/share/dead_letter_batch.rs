@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use klamm_coordinator::share_partition::{ArchiveReason, DeadLetters};
+use klamm_log::ReadError;
 use klamm_protocol::ids::Offset;
 use klamm_protocol::records::{BatchBuilder, BatchHeader, BatchRewriter, Record};
 use klamm_protocol::time::WallMs;
@@ -33,18 +34,25 @@ pub(super) struct PendingDeadLetters {
     /// Never empty.
     pub(super) remaining: VecDeque<DeadLetters>,
     pub(super) copy_records: bool,
+    /// The batch with the first record, if it is only in remote storage.
+    pub(super) remote_batch: Option<Bytes>,
     pub(super) batch_bytes_max: usize,
     pub(super) now: WallMs,
 }
 
 impl PendingDeadLetters {
-    /// Builds a batch that contains at least the first dead letter. This blocks.
-    pub(super) fn into_batch(mut self) -> DeadLetterBatch {
+    /// Builds a batch that contains at least the first dead letter. Returns `None` if its record has just moved to remote
+    /// storage. This blocks.
+    pub(super) fn into_batch(mut self) -> Option<DeadLetterBatch> {
         let mut batch = BatchBuilder::new();
         let mut rewriter = BatchRewriter::new();
         let mut bare_offsets = Vec::new();
         'batch: while let Some(first) = self.next_offset() {
-            let source = self.source(first);
+            let source = match self.source(first) {
+                // The next batch of dead letters starts with this record.
+                Err(ReadError::Tiered { .. }) => break,
+                read => read.ok().flatten().and_then(|bytes| Some((BatchHeader::parse(&bytes).ok()?, bytes))),
+            };
             let records = source
                 .as_ref()
                 .and_then(|(header, bytes)| rewriter.records(header, bytes, DECOMPRESSED_BYTES_MAX).ok());
@@ -62,7 +70,11 @@ impl PendingDeadLetters {
                 source_range.start = offset;
             }
         }
-        DeadLetterBatch { batch: batch.build(), remaining: self.remaining, bare_offsets }
+        (!batch.is_empty()).then(|| DeadLetterBatch {
+            batch: batch.build(),
+            remaining: self.remaining,
+            bare_offsets,
+        })
     }
 
     fn next_offset(&self) -> Option<Offset> {
@@ -70,11 +82,13 @@ impl PendingDeadLetters {
     }
 
     /// Reads the batch that contains `offset`.
-    fn source(&self, offset: Offset) -> Option<(BatchHeader, Vec<u8>)> {
-        let view = self.copy_records.then_some(&self.live.log.view)?;
-        let region = view.read_checked(offset, view.limits().high_watermark, 0, true, &mut Vec::new());
-        let bytes = region.ok()??.read().ok()?;
-        Some((BatchHeader::parse(&bytes).ok()?, bytes))
+    fn source(&mut self, offset: Offset) -> Result<Option<Bytes>, ReadError> {
+        if self.remote_batch.is_some() || !self.copy_records {
+            return Ok(self.remote_batch.take());
+        }
+        let view = &self.live.log.view;
+        let region = view.read_checked(offset, view.limits().high_watermark, 0, true, &mut Vec::new())?;
+        Ok(region.and_then(|region| region.read().ok()).map(Bytes::from))
     }
 
     /// Moves the next dead letter into `batch`, and returns whether it includes `record`. Returns `None` if

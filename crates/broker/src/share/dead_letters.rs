@@ -18,22 +18,17 @@ use klamm_coordinator::share_partition::{
     ArchiveReason, DeadLetters, DeliveryRules, ShareConfig, SharePartition, WriteSummary,
 };
 use klamm_host::{Host, Pool};
-use klamm_log::AppendOrigin;
-use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::error_code::ErrorCode;
-use klamm_protocol::ids::{NodeId, PartitionIndex};
-use klamm_protocol::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
-use klamm_protocol::records::{Scratch, validate_produce};
-use klamm_protocol::wire::Records;
-use klamm_storage::partition::AppendFailure;
-use klamm_storage::partition::registry::{PartitionUnavailable, Topic};
+use klamm_protocol::ids::PartitionIndex;
+use klamm_storage::partition::registry::Topic;
+use klamm_storage::read::plan::Isolation;
 
 use super::dead_letter_batch::{DeadLetterBatch, PendingDeadLetters};
-use super::persister;
 use crate::broker::Broker;
+use crate::broker::own_writes::new_topic;
 use crate::broker::share_partitions::partition::LiveSharePartition;
 use crate::kraft::topic_names;
-use crate::request::append_error_code;
+use crate::remote::Remote;
 
 /// The delays between attempts. The last one repeats.
 const BACKOFF_MS: [u64; 4] = [1_000, 2_000, 4_000, 8_000];
@@ -68,7 +63,7 @@ impl From<ErrorCode> for CopyError {
 }
 
 /// Copies dead letters until the future is dropped.
-pub(super) async fn run<H: Host>(broker: &Broker<H>, partition: &Arc<LiveSharePartition>) {
+pub(super) async fn run<H: Host>(broker: &Arc<Broker<H>>, partition: &Arc<LiveSharePartition>) {
     loop {
         partition.dead_letters_due.notified().await;
         let taken = partition.with_state(SharePartition::take_dead_letters).unwrap_or_default();
@@ -121,7 +116,7 @@ fn record_count(letters: &VecDeque<DeadLetters>) -> u64 {
 
 /// Copies the dead letters in `remaining`, removing each one once it is copied.
 async fn copy_all<H: Host>(
-    broker: &Broker<H>,
+    broker: &Arc<Broker<H>>,
     partition: &Arc<LiveSharePartition>,
     remaining: &mut VecDeque<DeadLetters>,
 ) -> Result<(), CopyError> {
@@ -164,7 +159,7 @@ async fn copy_all<H: Host>(
 
 /// Copies as many dead letters as fit in one batch, and returns the rest.
 async fn copy_batch<H: Host>(
-    broker: &Broker<H>,
+    broker: &Arc<Broker<H>>,
     partition: &Arc<LiveSharePartition>,
     remaining: VecDeque<DeadLetters>,
 ) -> Result<VecDeque<DeadLetters>, CopyError> {
@@ -174,20 +169,21 @@ async fn copy_batch<H: Host>(
     let partitions = &image.topic(topic.id).ok_or(ErrorCode::UnknownTopicOrPartition)?.partitions;
     let index = PartitionIndex(partition.log.index.0.checked_rem(partitions.len() as i32).unwrap_or(0));
     let leader = partitions.get(&index).ok_or(ErrorCode::UnknownTopicOrPartition)?.leader;
+    let copy_records = ShareConfig::for_group(&image, &partition.key.group).copies_records();
+    let remote_batch =
+        if copy_records { remote_batch(broker, partition, &remaining[0]).await? } else { None };
     let letters = PendingDeadLetters {
+        remote_batch,
         live: partition.clone(),
         remaining,
-        copy_records: ShareConfig::for_group(&image, &partition.key.group).copies_records(),
+        copy_records,
         batch_bytes_max: usize::try_from(config.max_message_bytes.min(config.segment_bytes)).unwrap_or(0),
         now: broker.host.wall(),
     };
+    let built = broker.host.offload(Pool::ColdRead, move || letters.into_batch()).await;
     let DeadLetterBatch { batch, remaining, bare_offsets } =
-        broker.host.offload(Pool::ColdRead, move || letters.into_batch()).await;
-    if leader == broker.config.node_id {
-        append(broker, &topic, index, batch).await?;
-    } else {
-        produce(broker, leader, &topic, index, batch).await?;
-    }
+        built.ok_or(ErrorCode::OffsetMovedToTieredStorage)?;
+    broker.write_batch(leader, &topic, index, batch).await?;
     broker.share_partitions.metrics.bare_dead_letters.inc_by(bare_offsets.len() as u64);
     if let Some(first) = bare_offsets.first()
         && broker.share_partitions.log_throttle.should_log_error(broker.host.mono())
@@ -200,6 +196,21 @@ async fn copy_batch<H: Host>(
         );
     }
     Ok(remaining)
+}
+
+/// Returns the batch with the first of `letters` if it is only in remote storage. It is empty if it is lost.
+async fn remote_batch<H: Host>(
+    broker: &Arc<Broker<H>>,
+    partition: &LiveSharePartition,
+    letters: &DeadLetters,
+) -> Result<Option<Bytes>, ErrorCode> {
+    let view = &partition.log.view;
+    let is_remote = (view.limits().log_start..view.local_start()).contains(&letters.offsets.start);
+    let Some(remote) = Remote::of(broker).filter(|_| is_remote) else { return Ok(None) };
+    match remote.read(&partition.log, letters.offsets.clone(), 0, Isolation::ReadUncommitted).await {
+        Err(ErrorCode::CorruptMessage | ErrorCode::OffsetOutOfRange) => Ok(Some(Bytes::new())),
+        read => Ok(Some(read?.bytes)),
+    }
 }
 
 /// Returns the group's dead-letter topic if brokers may write to it. Creates the topic if that is allowed.
@@ -227,11 +238,7 @@ async fn destination<H: Host>(broker: &Broker<H>, group: &Arc<str>) -> Result<Ar
         let default = usize::try_from(broker.config.default_replication_factor).unwrap_or(1);
         let replication_factor =
             i16::try_from(image.brokers().len().min(REPLICAS).max(default)).unwrap_or(-1);
-        persister::create_topic(
-            broker,
-            NewTopic { replication_factor, ..persister::new_topic(name, &configs) },
-        )
-        .await;
+        broker.create_topic(NewTopic { replication_factor, ..new_topic(name, &configs) }).await;
     }
     let image = broker.image.load();
     let topic = image.topic_by_name(name).and_then(|topic| broker.topics.load().by_id(topic.id).cloned());
@@ -242,52 +249,4 @@ async fn destination<H: Host>(broker: &Broker<H>, group: &Arc<str>) -> Result<Ar
             "the dead-letter topic does not have errors.deadletterqueue.group.enable=true",
         )),
     }
-}
-
-/// Appends to a local partition, like a producer with `acks=all`.
-async fn append<H: Host>(
-    broker: &Broker<H>,
-    topic: &Topic,
-    index: PartitionIndex,
-    batch: Bytes,
-) -> Result<(), ErrorCode> {
-    let partition = topic.partition(index).map_err(PartitionUnavailable::error_code)?;
-    if !partition.has_enough_in_sync() {
-        return Err(ErrorCode::NotEnoughReplicas);
-    }
-    let rules = topic.produce_rules(broker.host.wall(), *ApiKey::Produce.versions().end());
-    // The topic's configuration may require compression.
-    let validate = move || validate_produce(&batch, &rules, &mut Scratch::new());
-    let batch = broker.host.offload(Pool::Cpu, validate).await.map_err(|reject| reject.error_code())?;
-    let deadline = broker.host.mono().plus_ms(ATTEMPT_MS_MAX.into());
-    match partition.append_one(&broker.host, batch, AppendOrigin::Client, true, deadline).await {
-        Ok(_) => Ok(()),
-        Err(AppendFailure::Refused(error)) => Err(append_error_code(&error)),
-        Err(AppendFailure::Closed | AppendFailure::TimedOut) => Err(ErrorCode::NotLeaderOrFollower),
-    }
-}
-
-async fn produce<H: Host>(
-    broker: &Broker<H>,
-    leader: NodeId,
-    topic: &Topic,
-    index: PartitionIndex,
-    batch: Bytes,
-) -> Result<(), ErrorCode> {
-    let partition =
-        PartitionProduceData { index: index.0, records: Some(Records::Inline(batch)), keeps_offsets: false };
-    let topic = TopicProduceData {
-        name: topic.name.to_string().into(),
-        topic_id: topic.id.0,
-        partition_data: vec![partition],
-    };
-    let request = ProduceRequest {
-        acks: -1,
-        timeout_ms: ATTEMPT_MS_MAX.into(),
-        topic_data: vec![topic],
-        ..Default::default()
-    };
-    let response = broker.brokers.produce(&broker.image.load_full(), leader, &request).await?;
-    let result = response.responses.first().and_then(|topic| topic.partition_responses.first());
-    ErrorCode::check(result.ok_or(ErrorCode::UnknownServerError)?.error_code)
 }

@@ -48,7 +48,7 @@ async fn execute<H: Host>(broker: Arc<Broker<H>>, effect: GroupEffect) {
     let start_deadline = broker.host.mono().plus_ms(retry_interval_ms.unsigned_abs() / 2);
     let (group_id, effect_id, operations): (_, _, Vec<_>) = match effect {
         GroupEffect::InitializeShareState { group_id, effect_id, state_epoch, start_offsets } => {
-            persister::create_topic(&broker, persister::state_topic(&broker.config)).await;
+            broker.create_topic(persister::state_topic(&broker.config)).await;
             let initialize = |(partition, start)| {
                 (partition, Operation::Initialize { state_epoch, start_offset: Offset(start) })
             };

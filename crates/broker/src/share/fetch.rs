@@ -26,6 +26,7 @@ use crate::broker::account::QuotaAccount;
 use crate::broker::share_partitions::partition::{FetchQueueGuard, LiveSharePartition, isolation};
 use crate::broker::share_partitions::sessions::{ResolvedSession, ShareMember, TopicPartition};
 use crate::config::FetchCheckCrcs;
+use crate::remote;
 use crate::security::Access;
 
 /// How long a fetch waits for the state of newly added partitions, regardless of `MaxWaitMs`. It then
@@ -196,9 +197,11 @@ impl<H: Host> ShareFetch<'_, H> {
         let ready: Vec<_> =
             partitions.iter().filter(|live| live.range_to_read(fetched.rules, 1).is_some()).collect();
         let ShareFetchLimits { mut demand, bytes_max: mut bytes_left, .. } = self.limits;
+        // All partitions share one wait for remote storage.
+        let mut remote_deadline = None;
         for (position, live) in ready.iter().enumerate() {
             let share_bytes = bytes_left / (ready.len() - position) as u64;
-            match self.acquire_from(live, demand, share_bytes, fetched).await {
+            match self.acquire_from(live, demand, share_bytes, fetched, &mut remote_deadline).await {
                 Ok(None) => {}
                 Ok(Some(delivered)) => {
                     let count: i64 =
@@ -226,6 +229,7 @@ impl<H: Host> ShareFetch<'_, H> {
         demand: AcquireLimits,
         bytes_max: u64,
         fetched: &ShareFetchResult,
+        remote_deadline: &mut Option<MonoMs>,
     ) -> Result<Option<DeliveredRecords>, ErrorCode> {
         let broker = self.broker;
         let is_first = fetched.delivered.is_empty();
@@ -246,6 +250,15 @@ impl<H: Host> ShareFetch<'_, H> {
             let request = SpanRequest { partition: live.log.clone(), offsets, limits };
             let hot = request.read(&broker.topics.load());
             let (read, _reservation) = match hot {
+                Some(Err(ErrorCode::OffsetMovedToTieredStorage)) => {
+                    let Some(reservation) = is_first.then(|| live.reserve()).flatten() else { break };
+                    let deadline = *remote_deadline.get_or_insert_with(|| remote::fetch::deadline(broker));
+                    let Some(read) = Box::pin(remote::fetch::read_span(broker, &request, deadline)).await
+                    else {
+                        break;
+                    };
+                    (read, Some(reservation))
+                }
                 Some(read) => (read, None),
                 None => {
                     // Only the first partition of a fetch may read from disk. Any other waits until it is the
@@ -271,6 +284,8 @@ impl<H: Host> ShareFetch<'_, H> {
                 Ok(None) => live.mark_empty(readable),
                 // Retention has just deleted this offset, and the in-flight window will advance past it.
                 Err(ErrorCode::OffsetOutOfRange) => {}
+                // The segment has just left the disk, and the next read finds it in remote storage.
+                Err(ErrorCode::OffsetMovedToTieredStorage) => {}
                 Err(error) => return Err(error),
             }
         }

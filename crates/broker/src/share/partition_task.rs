@@ -17,6 +17,8 @@ use klamm_protocol::ids::Offset;
 use super::{dead_letters, lookup, persister};
 use crate::broker::Broker;
 use crate::broker::share_partitions::partition::LiveSharePartition;
+use crate::remote::Remote;
+use crate::remote::timestamps::TimeQuery;
 
 /// How often the task checks whether the partition is still led by this broker and still needed.
 const CHECK_INTERVAL_MS: u64 = 5_000;
@@ -91,7 +93,7 @@ impl<H: Host> SharePartitionTask<H> {
 
     async fn load(&self) -> Result<StoredState, ErrorCode> {
         let Self { broker, live, .. } = self;
-        persister::create_topic(broker, persister::state_topic(&broker.config)).await;
+        broker.create_topic(persister::state_topic(&broker.config)).await;
         let ShareState { state_epoch, mut progress, .. } =
             self.execute(Operation::Read(live.leader_epoch)).await?;
         if progress.start_offset.0 < 0 {
@@ -127,6 +129,17 @@ impl<H: Host> SharePartitionTask<H> {
             OffsetReset::Earliest => return Ok(view.limits().log_start),
             OffsetReset::ByDurationMs(ms) => host.wall().0.saturating_sub(ms).max(0),
         };
+        if let Some(remote) = Remote::of(&self.broker).filter(|_| view.is_tiered()) {
+            let deadline = host.mono().plus_ms(remote.search_timeout_ms());
+            let found = remote.find_record(
+                &self.live.log,
+                TimeQuery::AtOrAfter(since),
+                view.limits().high_watermark,
+                deadline,
+            );
+            let found = found.await.map_err(|_| ErrorCode::KafkaStorageError)?;
+            return Ok(found.map_or(self.initial_high_watermark, |found| found.offset));
+        }
         let search = move || view.offset_for_timestamp(since, view.limits().high_watermark);
         let found = host.offload(Pool::ColdRead, search).await.map_err(|error| {
             self.warn(&error, "cannot determine the start offset of a share group");

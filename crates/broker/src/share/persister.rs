@@ -5,13 +5,14 @@
 
 use std::sync::Arc;
 
-use klamm_cluster::controller::{ApiError, CreateTopics, NewTopic, requests};
+use klamm_cluster::controller::NewTopic;
 use klamm_coordinator::share_state::{self, Operation, OperationResult, ShareKey, ShareState};
 use klamm_host::Host;
 use klamm_protocol::error_code::ErrorCode;
 
 use super::remote;
 use crate::broker::Broker;
+use crate::broker::own_writes::new_topic;
 use crate::config::BrokerConfig;
 use crate::coordinator::SHARE_STATE_TOPIC;
 
@@ -80,34 +81,6 @@ pub(crate) fn state_topic(config: &BrokerConfig) -> NewTopic {
     let partition_count = settings.num_partitions;
     let replication_factor = settings.replication_factor;
     NewTopic { partition_count, replication_factor, ..new_topic(SHARE_STATE_TOPIC, &configs) }
-}
-
-/// Describes a topic with the broker's default partition count and replication factor.
-pub(super) fn new_topic(name: &str, configs: &[(&str, &str)]) -> NewTopic {
-    NewTopic {
-        name: name.to_owned(),
-        partition_count: -1,
-        replication_factor: -1,
-        assignments: Vec::new(),
-        configs: configs.iter().map(|(key, value)| ((*key).to_owned(), Some((*value).to_owned()))).collect(),
-    }
-}
-
-/// Creates a topic unless it exists. A failure is only logged.
-pub(super) async fn create_topic<H: Host>(broker: &Broker<H>, topic: NewTopic) {
-    if broker.image.load().topic_by_name(&topic.name).is_some() {
-        return;
-    }
-    let request = requests::create_topics(CreateTopics { topics: vec![topic], validate_only: false });
-    for (topic, result) in broker.controller.call(request).await.unwrap_or_default() {
-        if let Err(ApiError { code, message }) = result
-            && code != ErrorCode::TopicAlreadyExists
-            && broker.creation_log_throttle.should_log_error(broker.host.mono())
-        {
-            let cause = message.as_deref().unwrap_or(code.name());
-            tracing::warn!(topic, cause, "cannot create a topic that a share group needs");
-        }
-    }
 }
 
 async fn execute_on_shard<H: Host>(

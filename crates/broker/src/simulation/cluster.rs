@@ -19,6 +19,7 @@ mod resting;
 mod share_histories;
 mod tenants;
 mod throttles;
+mod tiered;
 mod voters;
 mod watermarks;
 
@@ -58,6 +59,8 @@ struct Cluster {
     nodes: Vec<i32>,
     machines: [Machine; 4],
     client: SimHost,
+    /// The remote store that all nodes share.
+    store: Option<config::StoreClient>,
 }
 
 #[derive(Default)]
@@ -131,7 +134,7 @@ async fn run_in<T>(world: SimWorld, settings: &[&str], scenario: impl AsyncFnOnc
     let client = world.start("client", Arc::default());
     let settings = settings.iter().map(|setting| (*setting).to_owned()).collect();
     let mut cluster =
-        Cluster { world, settings, nodes: NODES.to_vec(), machines: Default::default(), client };
+        Cluster { world, settings, nodes: NODES.to_vec(), machines: Default::default(), client, store: None };
     let result = scenario(&mut cluster).await;
     (1..=4).for_each(|node| cluster.kill(node));
     result
@@ -221,6 +224,9 @@ impl Cluster {
         let mut config = config::load(&Sources { set, ..Default::default() }, Some("here"))
             .expect("the config should be valid")
             .config;
+        if let Some(remote) = &mut config.remote {
+            remote.client = self.store.clone();
+        }
         config.cluster_id = Some("kLaMmPeErKaFkA0000000A".to_owned());
         config
     }

@@ -20,7 +20,11 @@ const TRANSACTION_ABORTABLE: i16 = 120;
 /// Returns the values that a `read_committed` consumer receives, and the last stable offset.
 pub(super) async fn read_committed(client: &mut Client, topic: &str, partition: i32) -> (Vec<String>, i64) {
     let request = FetchRequest { isolation_level: READ_COMMITTED, ..fetch_request(topic, partition, 0, 0) };
-    let response = client.call(&request, 11).await;
+    committed_values(&client.call(&request, 11).await)
+}
+
+/// Returns the values in a response that are not aborted, and the last stable offset.
+pub(super) fn committed_values(response: &FetchResponse) -> (Vec<String>, i64) {
     let fetched = &response.responses[0].partitions[0];
     assert_eq!(fetched.error_code, 0);
     let mut aborted: Vec<(i64, i64)> = fetched

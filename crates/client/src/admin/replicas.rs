@@ -39,6 +39,10 @@ pub struct ReplicaSize {
     pub offset_lag: i64,
     /// Whether this is a future replica, that is, the destination of a move between directories.
     pub is_future: bool,
+    /// The size of the partition's records in remote storage. Only Klamm reports it, and only for tiered topics.
+    pub remote_bytes: Option<i64>,
+    /// The size of the closed segments that are not in remote storage yet. It is reported together with `remote_bytes`.
+    pub copy_lag_bytes: Option<i64>,
 }
 
 /// A partition reassignment that is in progress.
@@ -66,6 +70,8 @@ impl Admin {
                 size_bytes: partition.partition_size,
                 offset_lag: partition.offset_lag,
                 is_future: partition.is_future_key,
+                remote_bytes: non_negative(partition.remote_bytes),
+                copy_lag_bytes: non_negative(partition.copy_lag_bytes),
             };
             let dir = |result: &DescribeLogDirsResult| LogDir {
                 path: result.log_dir.to_string(),

@@ -57,6 +57,12 @@ impl HttpResponse {
         self.response.status().as_u16()
     }
 
+    /// Returns the name and the value of every header.
+    #[cfg(feature = "wire")]
+    pub fn headers(&self) -> impl Iterator<Item = (&str, &[u8])> {
+        self.response.headers().iter().map(|(name, value)| (name.as_str(), value.as_bytes()))
+    }
+
     /// Returns the first header with this name, if its value is text.
     #[cfg(feature = "wire")]
     #[must_use]
@@ -201,7 +207,13 @@ impl HttpClient {
         Ok(body)
     }
 
-    async fn request(
+    /// Sends a request with any method, path and query to the URL's host, and returns when the head of the response has
+    /// arrived. The caller must apply its own timeout.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no response arrives.
+    pub async fn request(
         &self,
         runtime: &dyn Runtime,
         (method, target): (&str, &str),
@@ -209,18 +221,20 @@ impl HttpClient {
         body: Bytes,
     ) -> Result<HttpResponse, Error> {
         let authority = self.url.authority().map_or("", |authority| authority.as_str());
+        let has_header = |wanted: &str| headers.iter().any(|(name, _)| name.eq_ignore_ascii_case(wanted));
         let mut request = Request::builder().method(method).uri(target);
         request = match authority.rsplit_once('@') {
             Some((credentials, host)) => {
                 request.header("host", host).header("authorization", basic_auth_header(credentials))
             }
+            None if has_header("host") => request,
             None => request.header("host", authority),
         };
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
         // hyper omits the length of an empty body, and many servers then reject the request.
-        if body.is_empty() && matches!(method, "POST" | "PUT") {
+        if body.is_empty() && matches!(method, "POST" | "PUT") && !has_header("content-length") {
             request = request.header("content-length", 0);
         }
         let request = request.body(Full::new(body));

@@ -10,7 +10,6 @@ use klamm_protocol::time::MonoMs;
 use super::forward::{self, FailedRecord};
 use super::{BatchFailure, Failure, FailurePolicy, Order, ParallelConfig};
 use crate::core::parallel::{Item, OrderingKey, Scheduler};
-use crate::core::producer::partitioner::murmur2;
 use crate::core::share::acknowledgements::Acknowledge;
 use crate::core::timing::Timer;
 use crate::driver::runtime::{BoxFuture, Runtime};
@@ -18,6 +17,7 @@ use crate::error::Error;
 use crate::partition::TopicPartition;
 use crate::records::{ConsumedRecord, OwnedRecord};
 use crate::share::ShareHandle;
+use klamm_protocol::murmur::murmur2;
 
 const DRAIN_MS_MAX: u64 = 30_000;
 /// The pause before a record's first release in a share group. It doubles with each delivery.

@@ -81,7 +81,12 @@ impl DiskCap {
         config.cleanup_policy.compact
             || !config.cleanup_policy.delete
             || config.retention_ms < 0
-            || self.kept_topics.contains(topic)
+            || self.keeps(topic)
+    }
+
+    /// Returns whether `klamm.disk.keep.topics` lists the topic.
+    pub fn keeps(&self, topic: &str) -> bool {
+        self.kept_topics.contains(topic)
     }
 }
 

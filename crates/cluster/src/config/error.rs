@@ -56,9 +56,13 @@ pub enum ConfigError {
     },
     /// Tiered storage is disabled.
     #[error(
-        "Tiered Storage functionality is disabled in the broker. Topic cannot be configured with remote log storage."
+        "Tiered Storage functionality is disabled in the broker. Topic cannot be configured with remote log storage. \
+         Set klamm.remote.storage.url on all nodes first."
     )]
     TieredStorageDisabled,
+    /// The settings of a tiered topic contradict each other.
+    #[error("{0}")]
+    Tiering(String),
     /// A group config violates a bound set by another key.
     #[error("{name} must be {relation} {bound}")]
     OutsideBound {

@@ -27,6 +27,11 @@ pub struct ConfigLayers {
 }
 
 impl ConfigLayers {
+    /// Returns whether topics can use remote storage.
+    pub fn has_remote_storage(&self) -> bool {
+        self.value("remote.log.storage.system.enable") == Some(ConfigValue::Boolean(true))
+    }
+
     /// Creates layers with the given static config and no dynamic configs.
     pub fn new(static_config: Values) -> Self {
         Self { static_config: Arc::new(static_config), ..Self::default() }

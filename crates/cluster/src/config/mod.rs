@@ -48,7 +48,7 @@ pub use self::{
     subscription::Subscription,
     topic::{
         CleanupPolicy, CompressionType, Durability, MessageTimestampType, ThrottledReplicas, TopicConfig,
-        validate_topic_configs, validate_topic_configs_with_layers,
+        validate_tiering_change, validate_topic_configs, validate_topic_configs_with_layers,
     },
     topic_patterns::{InvalidPattern, TopicPatterns},
     value::{ConfigValue, Secret, duration_ms, parse_value, split_list},

@@ -1,7 +1,4 @@
 //! The effective configuration of a topic, and the validation of topic overrides.
-//!
-//! Klamm has no tiered storage, so it cannot be enabled for a topic, and Kafka's rules for the configs of
-//! tiered topics do not apply.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -155,10 +152,14 @@ pub struct TopicConfig {
     pub follower_replication_throttled_replicas: ThrottledReplicas,
     /// `remote.storage.enable`.
     pub remote_storage_enable: bool,
-    /// `local.retention.ms`. -2 means the same as `retention.ms`.
+    /// `local.retention.ms`, or `retention.ms` if that is -2.
     pub local_retention_ms: i64,
-    /// `local.retention.bytes`. -2 means the same as `retention.bytes`.
+    /// `local.retention.bytes`, or `retention.bytes` if that is -2.
     pub local_retention_bytes: i64,
+    /// `remote.copy.lag.ms`, or the local retention time if that is -1.
+    pub remote_copy_lag_ms: i64,
+    /// `remote.copy.lag.bytes`, or the local retention size if that is -1.
+    pub remote_copy_lag_bytes: i64,
     /// `remote.log.copy.disable`.
     pub remote_log_copy_disable: bool,
     /// `remote.log.delete.on.disable`.
@@ -170,6 +171,11 @@ impl TopicConfig {
     pub fn effective(overrides: &Values, layers: &ConfigLayers) -> Self {
         let lookup = Lookup { overrides, layers };
         let policy = lookup.list("cleanup.policy");
+        let long_or = |name: &str, unset: i64, fallback: i64| {
+            Some(lookup.long(name)).filter(|it| *it != unset).unwrap_or(fallback)
+        };
+        let local_retention_ms = long_or("local.retention.ms", -2, lookup.long("retention.ms").max(-1));
+        let local_retention_bytes = long_or("local.retention.bytes", -2, lookup.long("retention.bytes"));
         Self {
             segment_bytes: match lookup.value("internal.segment.bytes") {
                 Some(ConfigValue::Integer(bytes)) => bytes as i32,
@@ -229,8 +235,10 @@ impl TopicConfig {
                 &lookup.list("follower.replication.throttled.replicas"),
             ),
             remote_storage_enable: lookup.flag("remote.storage.enable"),
-            local_retention_ms: lookup.long("local.retention.ms"),
-            local_retention_bytes: lookup.long("local.retention.bytes"),
+            local_retention_ms,
+            local_retention_bytes,
+            remote_copy_lag_ms: long_or("remote.copy.lag.ms", -1, local_retention_ms),
+            remote_copy_lag_bytes: long_or("remote.copy.lag.bytes", -1, local_retention_bytes),
             remote_log_copy_disable: lookup.flag("remote.log.copy.disable"),
             remote_log_delete_on_disable: lookup.flag("remote.log.delete.on.disable"),
         }
@@ -283,8 +291,55 @@ pub fn validate_topic_configs_with_layers(
             max_ms: config.max_compaction_lag_ms,
         });
     }
-    if config.remote_storage_enable {
+    if config.remote_storage_enable { validate_tiering(&config, layers) } else { Ok(()) }
+}
+
+fn validate_tiering(config: &TopicConfig, layers: &ConfigLayers) -> Result<(), ConfigError> {
+    if !layers.has_remote_storage() {
         return Err(ConfigError::TieredStorageDisabled);
+    }
+    let invalid = |message: String| Err(ConfigError::Tiering(message));
+    if config.cleanup_policy.compact {
+        return invalid(
+            "A compacted topic cannot use remote storage. It needs cleanup.policy=delete.".to_owned(),
+        );
+    }
+    let limits = [
+        ("ms", [config.retention_ms, config.local_retention_ms, config.remote_copy_lag_ms]),
+        ("bytes", [config.retention_bytes, config.local_retention_bytes, config.remote_copy_lag_bytes]),
+    ];
+    for (unit, values) in limits {
+        let [total, local, lag] = values.map(|value| u64::try_from(value).unwrap_or(u64::MAX));
+        if local > total {
+            return invalid(format!(
+                "local.retention.{unit} must not exceed retention.{unit}, which is {total}."
+            ));
+        }
+        if lag > local {
+            return invalid(format!(
+                "remote.copy.lag.{unit} must not exceed the local retention, which is {local}."
+            ));
+        }
+        if config.remote_log_copy_disable && local != total {
+            return invalid(format!(
+                "With remote.log.copy.disable=true, local.retention.{unit} must be -2 or equal retention.{unit}."
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Validates a change of a topic's overrides, which must not delete its remote records by accident (KIP-950).
+pub fn validate_tiering_change(before: &Values, after: &Values) -> Result<(), ConfigError> {
+    let is_set = |values: &Values, name: &str| {
+        values.get(name).is_some_and(|it| it.trim().eq_ignore_ascii_case("true"))
+    };
+    let is_disabled = is_set(before, "remote.storage.enable") && !is_set(after, "remote.storage.enable");
+    if is_disabled && !is_set(after, "remote.log.delete.on.disable") {
+        let message = "Disabling remote storage deletes the remote records. To confirm that, also set \
+            remote.log.delete.on.disable=true. To keep them and stop copying, set remote.log.copy.disable=true instead, and \
+            remove local.retention.ms and local.retention.bytes.";
+        return Err(ConfigError::Tiering(message.to_owned()));
     }
     Ok(())
 }
@@ -345,6 +400,28 @@ mod tests {
 
     fn values<const N: usize>(pairs: [(&str, &str); N]) -> Values {
         pairs.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
+    }
+
+    #[test]
+    fn contradictory_tiering_settings_are_rejected() {
+        let layers = ConfigLayers::new(values([("remote.log.storage.system.enable", "true")]));
+        let tiered = |extra| values([("remote.storage.enable", "true"), ("local.retention.ms", "10"), extra]);
+        let is_valid = |extra| validate_topic_configs_with_layers(&tiered(extra), &layers).is_ok();
+        assert!(is_valid(("retention.ms", "10")) && is_valid(("remote.copy.lag.ms", "10")));
+        for extra in [
+            ("retention.ms", "9"),
+            ("local.retention.ms", "-1"),
+            ("remote.copy.lag.ms", "11"),
+            ("cleanup.policy", "compact"),
+            ("remote.log.copy.disable", "true"),
+        ] {
+            assert!(!is_valid(extra), "{extra:?}");
+        }
+        let before = tiered(("retention.ms", "10"));
+        assert!(validate_tiering_change(&before, &values([])).is_err());
+        assert!(
+            validate_tiering_change(&before, &values([("remote.log.delete.on.disable", "true")])).is_ok()
+        );
     }
 
     fn error_message<const N: usize>(pairs: [(&str, &str); N]) -> String {
@@ -441,7 +518,7 @@ mod tests {
         assert_eq!(
             error_message([("remote.storage.enable", "true")]),
             "Tiered Storage functionality is disabled in the broker. Topic cannot be configured with remote log \
-             storage."
+             storage. Set klamm.remote.storage.url on all nodes first."
         );
         assert_eq!(validate_topic_configs(&values([("cleanup.policy", "")])), Ok(()));
         assert_eq!(validate_topic_configs(&values([("internal.segment.bytes", "5")])), Ok(()));

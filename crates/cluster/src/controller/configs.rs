@@ -10,13 +10,14 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::NodeId;
 use klamm_protocol::messages::metadata_records::{ClearElrRecord, ConfigRecord};
 use klamm_protocol::ordered::CollectOrdered;
+use klamm_protocol::topics::REMOTE_LOG_METADATA_TOPIC;
 
 use super::decision::Decision;
 use super::{AlterConfigs, ApiError, Controller, ControllerReply, check_topic_name};
 use crate::config::{
     AlterOp, ConfigChange, ConfigError, ConfigLayers, ConfigScope, apply_changes, parse_value,
     validate_broker_configs, validate_client_metrics_configs, validate_group_configs,
-    validate_topic_configs_with_layers,
+    validate_tiering_change, validate_topic_configs_with_layers,
 };
 use crate::image::{ConfigResource, ConfigResourceType};
 use crate::record::MetadataRecord;
@@ -93,6 +94,8 @@ impl Controller {
             |name: &str, value: &str| scope.definition(name).is_some_and(|it| parse_value(it, value).is_ok());
         values.retain(|name, value| written.contains_key(name) || is_valid(name, value));
         self.validate_configs(resource, scope, &values)?;
+        validate_tiering_change(&self.stored_configs(resource), &values)
+            .map_err(|error| to_api_error(scope, &error))?;
         Ok(self.config_records(resource, &written))
     }
 
@@ -105,6 +108,17 @@ impl Controller {
     ) -> Result<(), ApiError> {
         if scope == ConfigScope::Topic {
             self.check_known_to_voters(resource, values)?;
+            // Brokers read these topics only from their own disks.
+            let is_tiered =
+                values.get("remote.storage.enable").is_some_and(|it| it.trim().eq_ignore_ascii_case("true"));
+            if is_tiered
+                && (super::is_internal(&resource.name) || &*resource.name == REMOTE_LOG_METADATA_TOPIC)
+            {
+                return Err(ApiError::new(
+                    ErrorCode::InvalidConfig,
+                    "An internal topic cannot use remote storage.",
+                ));
+            }
         }
         let layers = self.layers();
         let per_broker = !resource.name.is_empty();

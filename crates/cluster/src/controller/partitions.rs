@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{NodeId, PartitionIndex};
+use klamm_protocol::topics::REMOTE_LOG_METADATA_TOPIC;
 
 use super::command::duplicates;
 use super::decision::Decision;
@@ -62,7 +63,7 @@ impl Controller {
             );
             return Err(ApiError::new(ErrorCode::InvalidPartitions, message));
         }
-        if is_internal(&request.name) {
+        if is_internal(&request.name) || request.name == REMOTE_LOG_METADATA_TOPIC {
             let message = format!(
                 "The internal topic {} must keep its {count} partition(s), because with a different \
                  partition count the coordinators could not find their state.",

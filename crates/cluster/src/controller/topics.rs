@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{NodeId, TopicId, Uuid};
 use klamm_protocol::messages::metadata_records::{ConfigRecord, RemoveTopicRecord, TopicRecord};
+use klamm_protocol::topics::REMOTE_LOG_METADATA_TOPIC;
 
 use super::command::duplicates;
 use super::decision::{Decision, DecisionContext};
@@ -196,6 +197,15 @@ impl Controller {
                 (TopicRef::Id(_), _) if repeated.contains(topic) => Some("Duplicate topic id."),
                 (TopicRef::Name(_), Ok(existing)) if is_requested(TopicRef::Id(existing.id)) => {
                     Some("The provided topic name maps to an ID that was already supplied.")
+                }
+                (_, Ok(existing))
+                    if *existing.name == *REMOTE_LOG_METADATA_TOPIC
+                        && self.image().first_tiered_topic().is_some() =>
+                {
+                    Some(
+                        "Tiered topics cannot be read without this topic. Delete them first, and wait until \
+                          `klamm remote check` shows no segments.",
+                    )
                 }
                 // The entry for the topic's name reports the error.
                 (TopicRef::Id(_), Ok(existing))

@@ -49,6 +49,18 @@ pub struct MetadataImage {
 }
 
 impl MetadataImage {
+    /// Returns the name of a topic that has `remote.storage.enable=true`, if there is one.
+    #[must_use]
+    pub fn first_tiered_topic(&self) -> Option<&str> {
+        let mut tiered = self.configs().iter().filter(|(resource, values)| {
+            resource.resource_type == ConfigResourceType::Topic
+                && values
+                    .get("remote.storage.enable")
+                    .is_some_and(|it| it.trim().eq_ignore_ascii_case("true"))
+        });
+        tiered.next().map(|(resource, _)| &*resource.name)
+    }
+
     /// Returns the offset after the last applied record.
     #[must_use]
     pub fn next_offset(&self) -> Offset {

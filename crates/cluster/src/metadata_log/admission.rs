@@ -8,10 +8,19 @@ use klamm_protocol::ids::{DirectoryId, NodeId};
 
 use super::quorum::Quorum;
 use crate::features::{FeatureError, KRAFT_VERSION, check_level};
-use crate::image::{ConfigResourceType, MetadataImage};
+use crate::image::MetadataImage;
 
 /// The topic config that moves segments to remote storage (KIP-405).
 const REMOTE_STORAGE: &str = "remote.storage.enable";
+
+/// The optional parts that a node is configured with.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Capabilities {
+    /// Whether the node enforces ACLs.
+    pub has_authorizer: bool,
+    /// Whether the node can read tiered topics.
+    pub has_remote_storage: bool,
+}
 
 /// The reason that this build cannot lead the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -56,8 +65,8 @@ pub enum AdmissionError {
     },
     /// A topic has records in remote storage.
     #[error(
-        "the topic {topic} has {REMOTE_STORAGE}=true, but remote storage is not supported: use Kafka \
-         to move its data back to local storage, or delete the topic"
+        "the topic {topic} has {REMOTE_STORAGE}=true, but this node has no remote storage: set \
+         klamm.remote.storage.url to the store that holds its records"
     )]
     RemoteStorage {
         /// The topic name.
@@ -82,13 +91,13 @@ pub enum AdmissionError {
 /// `quorum` and `image`.
 ///
 /// # Errors
-/// Returns the first [`AdmissionError`] found. ACLs are checked last, so that a caller with an authorizer can
-/// ignore that error.
+/// Returns the first [`AdmissionError`] found.
 pub fn admit(
     quorum: &Quorum,
     image: &MetadataImage,
     local_node: NodeId,
     directory: DirectoryId,
+    capabilities: Capabilities,
 ) -> Result<(), AdmissionError> {
     check_level(KRAFT_VERSION, quorum.kraft_version.unwrap_or(0))?;
     for (name, level) in image.features() {
@@ -111,15 +120,12 @@ pub fn admit(
     if let Some(other) = image.brokers().keys().copied().find(|broker| *broker != local_node) {
         return Err(AdmissionError::OtherBroker { other, local_node });
     }
-    for (resource, values) in image.configs() {
-        let is_remote = values.get(REMOTE_STORAGE).is_some_and(|value| value.eq_ignore_ascii_case("true"));
-        if is_remote && resource.resource_type == ConfigResourceType::Topic {
-            return Err(AdmissionError::RemoteStorage { topic: resource.name.to_string() });
-        }
+    if let Some(topic) = image.first_tiered_topic().filter(|_| !capabilities.has_remote_storage) {
+        return Err(AdmissionError::RemoteStorage { topic: topic.to_owned() });
     }
     match image.acls().len() {
-        0 => Ok(()),
-        count => Err(AdmissionError::Acls { count }),
+        count @ 1.. if !capabilities.has_authorizer => Err(AdmissionError::Acls { count }),
+        _ => Ok(()),
     }
 }
 
@@ -148,7 +154,13 @@ mod tests {
     }
 
     fn admit_records(records: &[MetadataRecord]) -> Result<(), AdmissionError> {
-        admit(&Quorum::dynamic(voter(1, 100)), &image_from_records(Offset(9), records), LOCAL_NODE, DIRECTORY)
+        admit(
+            &Quorum::dynamic(voter(1, 100)),
+            &image_from_records(Offset(9), records),
+            LOCAL_NODE,
+            DIRECTORY,
+            Capabilities::default(),
+        )
     }
 
     fn admit_quorum(
@@ -158,7 +170,7 @@ mod tests {
     ) -> Result<(), AdmissionError> {
         let last_election_voters = last_election_voters.iter().copied().map(NodeId).collect();
         let quorum = Quorum { kraft_version: Some(kraft_version), voters, last_election_voters };
-        admit(&quorum, &MetadataImage::default(), LOCAL_NODE, DIRECTORY)
+        admit(&quorum, &MetadataImage::default(), LOCAL_NODE, DIRECTORY, Capabilities::default())
     }
 
     #[test]

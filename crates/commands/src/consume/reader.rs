@@ -119,6 +119,7 @@ impl Reader {
         let idle = self.args.idle;
         let idle_end = || Instant::now().checked_add(idle?);
         // Time spent joining the group does not count as idle.
+        let mut admin = None;
         let mut deadline = if self.args.partitions.is_empty() { None } else { idle_end() };
         while self.printer.records_left > 0 {
             let event = self.next_event(deadline).await;
@@ -144,7 +145,19 @@ impl Reader {
                     break;
                 }
                 Ok(Some(_)) => {}
-                Err(ref error @ Error::Corrupt { ref partition, next_offset, .. }) => {
+                Err(ref error @ Error::Corrupt { ref partition, offset, next_offset, .. }) => {
+                    // A remote object can be restored, and skipping it would take one request for each of its offsets.
+                    if admin.is_none() {
+                        admin = session.admin().await.ok();
+                    }
+                    if let Some(admin) = &admin
+                        && let Ok(starts) = crate::remote::local_starts(admin, [partition.clone()]).await
+                        && offset < starts[partition]
+                    {
+                        anyhow::bail!(
+                            "{partition}: the remote segment with offset {offset} is damaged; run `klamm remote check`"
+                        );
+                    }
                     session.report.fail(partition, error);
                     self.consumer.seek(partition, Position::Offset(next_offset))?;
                 }

@@ -6,6 +6,7 @@ use anyhow::{Result, bail, ensure};
 use klamm_client::Admin;
 use klamm_client::admin::{ConfigChange, ConfigKind, ConfigResource, ConfigSource};
 use klamm_protocol::ordered::singleton;
+use klamm_protocol::topics::REMOTE_LOG_METADATA_TOPIC;
 
 use super::goal::Goal;
 use super::mover::{self, MoveOptions};
@@ -14,8 +15,8 @@ use super::verdicts::{INTERNAL_FACTOR, INTERNAL_TOPICS, TRANSACTION_TOPIC};
 use crate::session::{Consent, Session};
 
 const TRANSACTION_MIN_ISR: &str = "transaction.state.log.min.isr";
-/// Kafka's default for [`TRANSACTION_MIN_ISR`].
-const TRANSACTION_MIN_ISR_DEFAULT: usize = 2;
+/// Kafka's default for [`TRANSACTION_MIN_ISR`], and for the metadata of tiered storage.
+const INTERNAL_MIN_ISR: usize = 2;
 
 pub(crate) async fn balance(
     options: &MoveOptions,
@@ -44,29 +45,30 @@ pub(crate) async fn balance(
     };
     if is_confirmed {
         let cluster = mover::run(&goal, options, admin, session).await?;
-        let min_isr = configured(TRANSACTION_MIN_ISR).unwrap_or(TRANSACTION_MIN_ISR_DEFAULT);
-        raise_transaction_min_isr(&cluster, min_isr, admin, session).await?;
+        let min_isr = configured(TRANSACTION_MIN_ISR).unwrap_or(INTERNAL_MIN_ISR);
+        raise_min_isr(&cluster, TRANSACTION_TOPIC, min_isr, admin, session).await?;
+        raise_min_isr(&cluster, REMOTE_LOG_METADATA_TOPIC, INTERNAL_MIN_ISR, admin, session).await?;
         session.report.done_one("the cluster is", "balanced");
     }
     Ok(())
 }
 
-/// Raises the transaction log's minimum ISR, once every partition could meet it with one broker down.
-async fn raise_transaction_min_isr(
+/// Raises an internal topic's minimum ISR, once every partition could meet it with one broker down.
+async fn raise_min_isr(
     cluster: &ClusterState,
+    topic: &str,
     wanted: usize,
     admin: &Admin,
     session: &mut Session,
 ) -> Result<()> {
-    let partitions = cluster.partitions.iter().filter(|(name, _)| *name.topic == *TRANSACTION_TOPIC);
+    let partitions = cluster.partitions.iter().filter(|(name, _)| *name.topic == *topic);
     if partitions.map(|(_, it)| it.isr.len()).min().is_none_or(|smallest| smallest <= wanted) {
         return Ok(());
     }
-    if min_isrs(admin, singleton(TRANSACTION_TOPIC)).await?.values().any(|current| *current < wanted) {
+    if min_isrs(admin, singleton(topic)).await?.values().any(|current| *current < wanted) {
         let change = singleton((MIN_ISR.to_owned(), ConfigChange::Set(wanted.to_string())));
-        let results = admin
-            .alter_configs(singleton((ConfigResource::new(ConfigKind::Topic, TRANSACTION_TOPIC), change)))
-            .await?;
+        let results =
+            admin.alter_configs(singleton((ConfigResource::new(ConfigKind::Topic, topic), change))).await?;
         session.report.done(&format!("raised {MIN_ISR} to {wanted} for"), results);
     }
     Ok(())

@@ -2,14 +2,17 @@
 
 use std::collections::BTreeMap;
 
+use klamm_protocol::topics::REMOTE_LOG_METADATA_TOPIC;
+
 use super::quorum::Voters;
 use super::state::{ClusterState, id_list};
 
 /// The topics that the cluster creates for itself, with the broker setting for their replication factor.
-pub(super) const INTERNAL_TOPICS: [(&str, Option<&str>); 4] = [
+pub(super) const INTERNAL_TOPICS: [(&str, Option<&str>); 5] = [
     ("__consumer_offsets", Some("offsets.topic.replication.factor")),
     (TRANSACTION_TOPIC, Some("transaction.state.log.replication.factor")),
     ("__share_group_state", Some("share.coordinator.state.topic.replication.factor")),
+    (REMOTE_LOG_METADATA_TOPIC, Some("offsets.topic.replication.factor")),
     ("_schemas", None),
 ];
 pub(super) const TRANSACTION_TOPIC: &str = "__transaction_state";

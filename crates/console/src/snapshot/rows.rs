@@ -9,6 +9,7 @@ use klamm_client::admin::{
 };
 use klamm_client::{Admin, Error, TopicPartition};
 use klamm_protocol::ordered::CollectOrdered;
+use klamm_protocol::topics::REMOTE_LOG_METADATA_TOPIC;
 
 use super::reassignments::{self, ReassignmentRow};
 use super::risk::{DAY_MS, Retention, Risk};
@@ -16,13 +17,15 @@ use super::visibility::{MissingData, Visibility};
 use crate::lag::cluster::ClusterLag;
 use crate::lag::pair::Status;
 
-const KEYS: [&str; 6] = [
+const KEYS: [&str; 8] = [
     "cleanup.policy",
     "retention.ms",
     "retention.bytes",
     "segment.bytes",
     "min.insync.replicas",
     "unclean.leader.election.enable",
+    "local.retention.ms",
+    "local.retention.bytes",
 ];
 /// The shortest observation from which a daily rate is extrapolated.
 const OBSERVED_MS_MIN: i64 = 600_000;
@@ -49,6 +52,13 @@ pub(crate) struct ClusterSnapshot {
     pub(crate) is_complete: bool,
 }
 
+/// How much of a topic or a partition is in remote storage, and how much is waiting to be copied.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct RemoteUsage {
+    pub(crate) size_bytes: i64,
+    pub(crate) copy_lag_bytes: i64,
+}
+
 #[derive(Default)]
 pub(crate) struct TopicRow {
     pub(crate) name: String,
@@ -59,6 +69,10 @@ pub(crate) struct TopicRow {
     pub(crate) replication_factor: usize,
     pub(crate) rate: Option<f64>,
     pub(crate) retention: Option<Retention>,
+    /// This is `None` unless the topic is tiered.
+    pub(crate) remote: Option<RemoteUsage>,
+    /// The limits on the brokers' disks, which differ from `retention` for a tiered topic.
+    pub(crate) local_retention: Option<Retention>,
     pub(crate) min_isr: i64,
     /// The status and the lag by group name.
     pub(crate) lags: BTreeMap<String, (Status, i64)>,
@@ -93,6 +107,7 @@ pub(crate) struct BrokerRow {
 struct SnapshotBuilder {
     lag: Arc<ClusterLag>,
     sizes_bytes: BTreeMap<TopicPartition, i64>,
+    remote: BTreeMap<TopicPartition, RemoteUsage>,
     stable_offsets: BTreeMap<TopicPartition, i64>,
     reassignments: Result<Vec<ReassignmentRow>, Error>,
     topics: BTreeMap<String, TopicRow>,
@@ -127,11 +142,12 @@ impl ClusterSnapshot {
             .map(|(topic_partition, _)| topic_partition)
             .collect();
         let directories = missing.ok_or_record_each("log directories", directories);
-        let throughput = lag.throughput(topics.values().filter(|it| !it.is_internal).map(|it| &*it.name));
+        let throughput = lag.throughput(topics.values().filter(|it| !is_internal(it)).map(|it| &*it.name));
         let mut builder = SnapshotBuilder {
             reassignments: reassignments.map(|listed| reassignments::rows(listed, &topics, &directories)),
             lag,
             sizes_bytes: BTreeMap::new(),
+            remote: BTreeMap::new(),
             stable_offsets: missing
                 .ok_or_record_each("open transactions", admin.stable_offsets(with_leader).await),
             topics: BTreeMap::new(),
@@ -144,6 +160,13 @@ impl ClusterSnapshot {
         for (topic_partition, replica) in directories.values().flatten().flat_map(|it| &it.replicas) {
             let size = builder.sizes_bytes.entry(topic_partition.clone()).or_default();
             *size = replica.size_bytes.max(*size);
+            if let Some((size_bytes, copy_lag_bytes)) = replica.remote_bytes.zip(replica.copy_lag_bytes) {
+                // The replica that knows of the most copies is the most up to date.
+                let usage = builder.remote.entry(topic_partition.clone()).or_default();
+                if size_bytes >= usage.size_bytes {
+                    *usage = RemoteUsage { size_bytes, copy_lag_bytes };
+                }
+            }
         }
         for chunk in Vec::from_iter(topics.values()).chunks(TOPICS_PER_REQUEST) {
             let resources: Vec<_> =
@@ -197,6 +220,11 @@ impl ClusterSnapshot {
     }
 }
 
+/// Returns whether a topic belongs to the brokers.
+pub(crate) fn is_internal(topic: &TopicDescription) -> bool {
+    topic.is_internal || topic.name == REMOTE_LOG_METADATA_TOPIC
+}
+
 /// Returns the replicas that a reassignment is adding to a partition.
 pub(crate) fn adding_replicas<'a>(
     reassignments: &'a Result<Vec<ReassignmentRow>, Error>,
@@ -212,7 +240,10 @@ impl SnapshotBuilder {
         let ends = self.lag.end_offsets(topic_partition)?;
         // The size is more recent than the monitor's last round, so use the most recent offset.
         let count = ends.end().max(self.stable_offsets.get(topic_partition).copied())? - ends.start?;
-        let bytes_per_record = *self.sizes_bytes.get(topic_partition)? as f64 / count.max(1) as f64;
+        let closed_bytes =
+            self.remote.get(topic_partition).map_or(0, |it| it.size_bytes.saturating_add(it.copy_lag_bytes));
+        let bytes_per_record =
+            closed_bytes.max(*self.sizes_bytes.get(topic_partition)?) as f64 / count.max(1) as f64;
         Some((
             bytes_per_record,
             bytes_per_record * ends.rate(OBSERVED_MS_MIN..DAY_MS).unwrap_or(0.0) * 86_400.0,
@@ -220,12 +251,12 @@ impl SnapshotBuilder {
     }
 
     fn add_topic(&mut self, topic: &TopicDescription, configs: Option<&BTreeMap<String, ConfigEntry>>) {
-        let [policy, ms, bytes, segment_bytes, min_isr, unclean] = KEYS
+        let [policy, ms, bytes, segment_bytes, min_isr, unclean, local_ms, local_bytes] = KEYS
             .map(|key| configs.and_then(|entries| entries.get(key)?.value.as_deref()).unwrap_or_default());
         let limit = |text: &str| text.parse().ok().filter(|it| *it >= 0 && policy.contains("delete"));
         let mut row = TopicRow {
             name: topic.name.clone(),
-            is_internal: topic.is_internal,
+            is_internal: is_internal(topic),
             replication_factor: topic.partitions.iter().map(|it| it.replicas.len()).min().unwrap_or(0),
             retention: configs.map(|_| Retention {
                 is_compacted: policy.contains("compact"),
@@ -238,6 +269,11 @@ impl SnapshotBuilder {
         };
         for (topic_partition, partition) in topic.topic_partitions().zip(&topic.partitions) {
             row.sizes_bytes.push(self.sizes_bytes.get(&topic_partition).copied());
+            if let Some(usage) = self.remote.get(&topic_partition) {
+                let total = row.remote.get_or_insert_default();
+                total.size_bytes = total.size_bytes.saturating_add(usage.size_bytes);
+                total.copy_lag_bytes = total.copy_lag_bytes.saturating_add(usage.copy_lag_bytes);
+            }
             let open = self
                 .lag
                 .end_offsets(&topic_partition)
@@ -259,6 +295,12 @@ impl SnapshotBuilder {
                 }
             }
         }
+        let local_limit = |text: &str| limit(text).filter(|_| row.remote.is_some());
+        row.local_retention = row.retention.map(|total| Retention {
+            ms: local_limit(local_ms).or(total.ms),
+            bytes: local_limit(local_bytes).or(total.bytes),
+            ..total
+        });
         row.size_bytes = row.sizes_bytes.iter().flatten().copied().reduce(i64::saturating_add);
         if row.replication_factor == 1 && self.brokers.len() > 1 {
             row.risks.insert(Risk::SingleCopy, 1);
@@ -277,7 +319,7 @@ impl SnapshotBuilder {
                 Some(
                     self.topics
                         .get(&*topic_partition.topic)?
-                        .retention?
+                        .local_retention?
                         .growth_bytes(replica.size_bytes, self.byte_rates(topic_partition)?.1),
                 )
             })

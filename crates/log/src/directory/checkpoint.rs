@@ -57,11 +57,16 @@ pub(crate) fn read_lines(disk: &dyn Disk, path: &Path) -> Result<Option<Vec<(usi
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(LogError::io("read", path)(error)),
     };
+    parse_lines(bytes, path).map(Some)
+}
+
+/// Like [`read_lines`], for the contents of the file `path`.
+pub(crate) fn parse_lines(bytes: Vec<u8>, path: &Path) -> Result<Vec<(usize, String)>, LogError> {
     let malformed = |line, reason| LogError::Malformed { path: path.to_owned(), line, reason };
     let text =
         String::from_utf8(bytes).map_err(|_| malformed(1, "the file is not valid UTF-8".to_owned()))?;
     if text.is_empty() {
-        return Ok(Some(Vec::new()));
+        return Ok(Vec::new());
     }
     let mut lines = text.lines().enumerate().map(|(index, line)| (index + 1, line.to_owned()));
     match lines.next() {
@@ -71,7 +76,7 @@ pub(crate) fn read_lines(disk: &dyn Disk, path: &Path) -> Result<Option<Vec<(usi
     let count = lines.next().and_then(|(_, line)| line.trim().parse::<usize>().ok());
     let entries: Vec<(usize, String)> = lines.filter(|(_, line)| !line.trim().is_empty()).collect();
     match count {
-        Some(count) if count == entries.len() => Ok(Some(entries)),
+        Some(count) if count == entries.len() => Ok(entries),
         _ => Err(malformed(2, format!("expected the number of entries, which is {}", entries.len()))),
     }
 }
@@ -81,13 +86,17 @@ pub(crate) fn write_lines(
     path: &Path,
     lines: impl Iterator<Item = String>,
 ) -> Result<(), LogError> {
+    disk.write_file_atomically(path, format_lines(lines).as_bytes()).map_err(LogError::io("replace", path))
+}
+
+pub(crate) fn format_lines(lines: impl Iterator<Item = String>) -> String {
     let lines: Vec<String> = lines.collect();
     let mut text = format!("0\n{}\n", lines.len());
     for line in &lines {
         text.push_str(line);
         text.push('\n');
     }
-    disk.write_file_atomically(path, text.as_bytes()).map_err(LogError::io("replace", path))
+    text
 }
 
 #[cfg(test)]

@@ -63,7 +63,16 @@ pub(crate) fn read_snapshot(
     Ok(decode(&disk.read_file(path, FILE_BYTES_MAX)?))
 }
 
-fn encode(state: &ProducerState) -> Vec<u8> {
+/// Returns the contents of the snapshot at `offset`, if it can be read and is intact.
+pub(crate) fn intact_snapshot(disk: &dyn Disk, dir: &Path, offset: Offset) -> Option<Vec<u8>> {
+    disk.read_file(&snapshot_path(dir, offset), FILE_BYTES_MAX).ok().filter(|bytes| is_intact_snapshot(bytes))
+}
+
+pub(crate) fn is_intact_snapshot(bytes: &[u8]) -> bool {
+    decode(bytes).is_some()
+}
+
+pub(crate) fn encode(state: &ProducerState) -> Vec<u8> {
     let count = state.iter().count();
     let mut bytes = Vec::with_capacity(HEADER_BYTES + count * ENTRY_BYTES);
     bytes.extend(VERSION.to_be_bytes());

@@ -55,6 +55,30 @@ impl PartitionView {
         up_to: LogPosition,
     ) -> Result<Vec<AbortedTransaction>, ReadError> {
         let segments = self.segments();
+        let mut listed = self.aborted_in_segments(&segments, from, blocking_mode)?;
+        if listed.is_empty() {
+            return Ok(listed);
+        }
+        let end_offset = self.offset_after(&segments, region, up_to, blocking_mode)?;
+        listed.retain(|entry| entry.first_offset < end_offset);
+        Ok(listed)
+    }
+
+    /// Returns the aborted transactions whose markers are at or after `from`, which must be a local offset.
+    pub fn aborted_from(
+        &self,
+        from: Offset,
+        blocking_mode: BlockingMode,
+    ) -> Result<Vec<AbortedTransaction>, ReadError> {
+        self.aborted_in_segments(&self.segments(), from, blocking_mode)
+    }
+
+    fn aborted_in_segments(
+        &self,
+        segments: &Segments,
+        from: Offset,
+        blocking_mode: BlockingMode,
+    ) -> Result<Vec<AbortedTransaction>, ReadError> {
         let first = segments.floor(from);
         let mut listed = Vec::new();
         for segment in &segments[first..] {
@@ -70,11 +94,9 @@ impl PartitionView {
             let end = limits.end.offset;
             return Err(ReadError::OffsetOutOfRange { offset: from, log_start, end });
         }
-        if listed.is_empty() {
-            return Ok(listed);
+        if self.is_tiered() && from < self.local_start() {
+            return Err(ReadError::Tiered { offset: from });
         }
-        let end_offset = self.offset_after(&segments, region, up_to, blocking_mode)?;
-        listed.retain(|entry| entry.first_offset < end_offset);
         Ok(listed)
     }
 
@@ -220,27 +242,36 @@ fn find_unlisted(
 fn rebuild_transaction_index(limits: &LogLimits, segments: &Segments, index: usize) -> Result<(), ReadError> {
     let segment = &segments[index];
     let limit = segment.limit_for(limits.end);
-    let listed = aborted_in(segments, index, limit, limits.log_start).map_err(|error| match error {
-        LogError::Io { path, source, .. } => ReadError::Io { path, position: 0, source },
-        LogError::Corrupt { path, position, reason } => ReadError::Corrupt { path, position, reason },
-        other => ReadError::Io {
-            path: segment.file().path().to_owned(),
-            position: 0,
-            source: std::io::Error::other(other.to_string()),
-        },
-    })?;
+    let replayed =
+        replay_to(segments, index, limit, limits.log_start, WallMs(0)).map_err(|error| match error {
+            LogError::Io { path, source, .. } => ReadError::Io { path, position: 0, source },
+            LogError::Corrupt { path, position, reason } => ReadError::Corrupt { path, position, reason },
+            other => ReadError::Io {
+                path: segment.file().path().to_owned(),
+                position: 0,
+                source: std::io::Error::other(other.to_string()),
+            },
+        })?;
     let up_to = segments.get(index + 1).map_or(limits.end.offset, |next| next.base_offset());
-    segment.transactions.repair(listed, up_to).map_err(|source| segment.read_error(source))
+    segment.transactions.repair(replayed.aborted, up_to).map_err(|source| segment.read_error(source))
 }
 
-/// Returns the aborted transactions whose markers are in the segment at `index`, before the position `limit`.
-/// They are computed by replaying from the latest producer snapshot at or before the start of that segment.
-fn aborted_in(
+/// The result of [`replay_to`].
+pub(crate) struct Replayed {
+    pub(crate) producers: ProducerState,
+    /// The aborted transactions whose markers are in the last replayed segment.
+    aborted: Vec<AbortedTransaction>,
+}
+
+/// Replays the log up to the position `limit` in the segment at `index`, from the latest producer snapshot at or before
+/// the start of that segment. The batches count as appended at `now`.
+pub(crate) fn replay_to(
     segments: &Segments,
     index: usize,
     limit: u32,
     log_start: Offset,
-) -> Result<Vec<AbortedTransaction>, LogError> {
+    now: WallMs,
+) -> Result<Replayed, LogError> {
     let segment = &segments[index];
     let disk = segment.transactions.disk();
     let dir = segment.transactions.path().parent();
@@ -267,8 +298,8 @@ fn aborted_in(
     let mut aborted = Vec::new();
     for (at, segment) in segments.iter().enumerate().take(index + 1).skip(first) {
         let limit = if at == index { limit } else { segment.size_bytes() };
-        aborted = replay_batches(&mut state, segment, 0..limit, WallMs(0))
+        aborted = replay_batches(&mut state, segment, 0..limit, now)
             .map_err(|error| error.into_log_error(segment.file().path()))?;
     }
-    Ok(aborted)
+    Ok(Replayed { producers: state, aborted })
 }

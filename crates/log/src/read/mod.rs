@@ -8,12 +8,15 @@
 
 mod aborted;
 mod direct_io;
+mod expiry;
 mod timestamps;
 mod verify;
 mod view;
 
+pub(crate) use aborted::replay_to;
 pub(crate) use direct_io::BufferedBytes;
 pub use direct_io::ReadBuffer;
 pub use timestamps::TimestampOffset;
+pub(crate) use timestamps::first_record_in;
 pub use verify::{CheckedRead, Corruption};
 pub use view::{PartitionView, Segments};

@@ -171,12 +171,22 @@ fn first_record(
             Bytes::from(bytes)
         }
     };
-    let codec = header.attributes.compression().map_err(|error| invalid(error.to_string()))?;
+    first_record_in(header, &batch, timestamp, from).map_err(invalid)
+}
+
+/// Returns the first record of `batch` at or after `from` whose timestamp is at least `timestamp`.
+pub(crate) fn first_record_in(
+    header: &BatchHeader,
+    batch: &Bytes,
+    timestamp: i64,
+    from: Offset,
+) -> Result<Option<TimestampOffset>, String> {
+    let codec = header.attributes.compression().map_err(|error| error.to_string())?;
     let payload = batch.slice(BATCH_HEADER_BYTES..);
     let payload = decompress(codec, &payload, DECOMPRESSED_BYTES_MAX, &mut Scratch::new())
-        .map_err(|error| invalid(error.to_string()))?;
+        .map_err(|error| error.to_string())?;
     for record in RecordIter::new(header, &payload) {
-        let record = record.map_err(|error| invalid(error.to_string()))?;
+        let record = record.map_err(|error| error.to_string())?;
         if record.timestamp >= timestamp && record.offset >= from {
             return Ok(Some(TimestampOffset {
                 offset: record.offset,

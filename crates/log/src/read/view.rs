@@ -14,10 +14,10 @@
 
 use std::ops::Deref;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 
 use arc_swap::{ArcSwap, Guard};
 use klamm_protocol::ids::{LeaderEpoch, Offset, ProducerEpoch, ProducerId};
-use klamm_protocol::time::WallMs;
 
 use crate::disk::BlockingMode;
 use crate::error::ReadError;
@@ -26,7 +26,6 @@ use crate::leader_epochs::{EpochEnd, LeaderEpochs};
 use crate::limits::{LimitsCell, LogLimits, LogPosition};
 use crate::producer::UnstableTransaction;
 use crate::quarantine::QuarantinedRange;
-use crate::retention::{HeadTruncation, OffsetBounds, RetentionLimits, SegmentMetadata, decide};
 use crate::segment::{Entry, FileRegion, Segment, WalkError};
 
 /// The maximum number of attempts to load consistent limits and segments. Each retry means that something was
@@ -43,6 +42,8 @@ pub struct PartitionView {
     segments: ArcSwap<Segments>,
     leader_epochs: ArcSwap<LeaderEpochs>,
     unstable: ArcSwap<Vec<UnstableTransaction>>,
+    is_tiered: AtomicBool,
+    copied_end: AtomicI64,
 }
 
 impl Segments {
@@ -86,6 +87,8 @@ impl PartitionView {
             segments: ArcSwap::from_pointee(segments),
             leader_epochs: ArcSwap::from_pointee(epochs),
             unstable: ArcSwap::from_pointee(Vec::new()),
+            is_tiered: AtomicBool::new(false),
+            copied_end: AtomicI64::new(0),
         }
     }
 
@@ -93,6 +96,33 @@ impl PartitionView {
     #[must_use]
     pub fn limits(&self) -> LogLimits {
         self.limits.load()
+    }
+
+    /// Returns whether the log keeps records in remote storage.
+    #[must_use]
+    pub fn is_tiered(&self) -> bool {
+        self.is_tiered.load(Ordering::Acquire)
+    }
+
+    /// Returns the first offset on the local disk. Unless the log is tiered, this is the log start offset.
+    #[must_use]
+    pub fn local_start(&self) -> Offset {
+        let first_base = if self.is_tiered() { self.segments.load()[0].base_offset() } else { Offset(0) };
+        first_base.max(self.limits().log_start)
+    }
+
+    /// Returns the first local offset that is not known to have a copy in remote storage.
+    #[must_use]
+    pub fn copied_end(&self) -> Offset {
+        Offset(self.copied_end.load(Ordering::Acquire)).max(self.local_start())
+    }
+
+    /// Returns the size of the closed segments that are not known to have a copy in remote storage.
+    #[must_use]
+    pub fn uncopied_bytes(&self) -> u64 {
+        let segments = self.segments();
+        let closed = &segments[segments.floor(self.copied_end())..segments.len() - 1];
+        closed.iter().map(|segment| u64::from(segment.size_bytes())).sum()
     }
 
     /// Returns limits and segments that are consistent with each other.
@@ -251,38 +281,6 @@ impl PartitionView {
         self.segments.load().iter().map(|segment| u64::from(segment.size_bytes())).sum()
     }
 
-    /// Decides which segments retention deletes now. [`crate::Log::truncate_head`] applies the decision.
-    ///
-    /// This may block, because it reads the age of a segment from the disk the first time that it is needed.
-    ///
-    /// # Errors
-    /// Fails without a decision if the age of a segment cannot be read.
-    pub fn decide_retention(
-        &self,
-        limits: &RetentionLimits,
-        now: WallMs,
-    ) -> Result<HeadTruncation, ReadError> {
-        let (current, segments) = self.load();
-        let bounds = OffsetBounds {
-            log_start: current.log_start,
-            high_watermark: current.high_watermark.offset,
-            end: current.end.offset,
-        };
-        let summaries: Vec<SegmentMetadata> = segments
-            .iter()
-            .take_while(|segment| segment.base_offset() <= current.end.segment_base)
-            .map(|segment| SegmentMetadata {
-                base_offset: segment.base_offset(),
-                size_bytes: segment.size_bytes(),
-            })
-            .collect();
-        let decision = decide(limits, &bounds, &summaries, now, |index| {
-            let segment = &segments[index];
-            segment.timestamp_for_age().map_err(|error| segment.read_error(error))
-        })?;
-        Ok(HeadTruncation { generation: current.generation, ..decision })
-    }
-
     /// Runs `action` on consistent limits and segments. If it fails and the segments have changed in the
     /// meantime, it is retried, because their files may have been renamed.
     pub(crate) fn with_consistent_state<T>(
@@ -318,6 +316,14 @@ impl PartitionView {
 
     pub(crate) fn publish_segments(&self, segments: Segments) {
         self.segments.store(Arc::new(segments));
+    }
+
+    pub(crate) fn publish_tiered(&self, is_tiered: bool) {
+        self.is_tiered.store(is_tiered, Ordering::Release);
+    }
+
+    pub(crate) fn publish_copied_end(&self, end: Offset) {
+        self.copied_end.store(end.0, Ordering::Release);
     }
 
     pub(crate) fn publish_epochs(&self, epochs: LeaderEpochs) {
@@ -384,6 +390,15 @@ impl PartitionView {
             let up_to = if up_to.offset > limits.end.offset { limits.end } else { up_to };
             if from >= up_to.offset {
                 return Ok(None);
+            }
+            // The log start offset is read again, because retention or the end of tiering may just have moved it.
+            if from < segments[0].base_offset() {
+                if self.is_tiered() {
+                    return Err(ReadError::Tiered { offset: from });
+                }
+                if from < self.limits().log_start {
+                    continue;
+                }
             }
             let located = find_in(&segments, from, up_to, blocking_mode);
             match located.and_then(|located| check_within_log(located, limits.end.offset)) {

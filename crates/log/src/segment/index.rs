@@ -116,6 +116,23 @@ pub(crate) fn decode_valid_prefix<E: IndexEntry>(bytes: &[u8]) -> Vec<E> {
     entries
 }
 
+/// Searches the contents of an index file for the last entry for which `is_before` holds.
+pub(crate) fn last_entry_where<E: IndexEntry>(bytes: &[u8], is_before: impl Fn(&E) -> bool) -> Option<E> {
+    let mut candidates = 0..bytes.len() / E::BYTES;
+    let mut found = None;
+    while !candidates.is_empty() {
+        let middle = candidates.start.midpoint(candidates.end);
+        let entry = E::decode(&bytes[middle * E::BYTES..]);
+        if !entry.is_zero() && is_before(&entry) {
+            found = Some(entry);
+            candidates.start = middle + 1;
+        } else {
+            candidates.end = middle;
+        }
+    }
+    found
+}
+
 /// The offset index of a segment, in memory or in a file.
 pub(crate) enum OffsetIndex {
     Memory(Box<AppendOnly>),

@@ -35,11 +35,14 @@ pub(crate) use checked::{UNIT_BYTES, overlapping_units};
 pub(crate) use entry::{Entry, LOOKUP_BUFFER_BYTES, Walk, WalkError, is_intact, scan_buffer};
 pub use file::{FileRegion, SegmentFile};
 pub(crate) use index::{
-    OFFSET_ENTRY_BYTES, OffsetEntry, OffsetIndex, TIME_ENTRY_BYTES, TimeEntry, TimeIndex,
-    decode_valid_prefix, write_entries,
+    IndexEntry, OFFSET_ENTRY_BYTES, OffsetEntry, OffsetIndex, TIME_ENTRY_BYTES, TimeEntry, TimeIndex,
+    decode_valid_prefix, last_entry_where, write_entries,
 };
 pub use transaction_index::AbortedTransaction;
-pub(crate) use transaction_index::TransactionIndex;
+pub(crate) use transaction_index::{
+    ENTRY_BYTES as TRANSACTION_ENTRY_BYTES, TransactionIndex, decode as decode_transaction,
+    encode as encode_transaction,
+};
 
 /// Sentinel for a closed segment whose largest timestamp has not been looked up yet.
 const TIMESTAMP_UNKNOWN: i64 = i64::MIN;
@@ -155,7 +158,7 @@ impl Segment {
 
     /// Returns the timestamp that retention uses: the largest record timestamp, or the file's modification
     /// time if no record has one. Returns `None` if neither is known.
-    pub(crate) fn timestamp_for_age(&self) -> io::Result<Option<i64>> {
+    pub fn timestamp_for_age(&self) -> io::Result<Option<i64>> {
         let timestamp = self.max_timestamp()?;
         if timestamp >= 0 {
             return Ok(Some(timestamp));

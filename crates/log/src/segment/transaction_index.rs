@@ -19,7 +19,7 @@ use klamm_protocol::ids::{Offset, ProducerId};
 
 use crate::disk::{BlockingMode, Disk, DiskMutex, OpenMode, write_all_at};
 
-const ENTRY_BYTES: usize = 34;
+pub(crate) const ENTRY_BYTES: usize = 34;
 /// Enough for more aborted transactions than there can be markers in a 2 GiB segment.
 const FILE_BYTES_MAX: u64 = 1 << 30;
 
@@ -209,7 +209,7 @@ impl TransactionIndex {
     }
 }
 
-fn encode(entry: &AbortedTransaction) -> [u8; ENTRY_BYTES] {
+pub(crate) fn encode(entry: &AbortedTransaction) -> [u8; ENTRY_BYTES] {
     let mut bytes = [0; ENTRY_BYTES];
     // The first two bytes are the version, 0.
     let fields = [entry.producer_id.0, entry.first_offset.0, entry.last_offset.0, entry.last_stable_offset.0];
@@ -219,7 +219,7 @@ fn encode(entry: &AbortedTransaction) -> [u8; ENTRY_BYTES] {
     bytes
 }
 
-fn decode(bytes: &[u8]) -> Option<AbortedTransaction> {
+pub(crate) fn decode(bytes: &[u8]) -> Option<AbortedTransaction> {
     let field = |at: usize| {
         i64::from_be_bytes(bytes[at..at + 8].try_into().expect("slice should be eight bytes long"))
     };

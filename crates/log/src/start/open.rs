@@ -61,7 +61,9 @@ impl Log {
         let Recovered { mut segments, mut active, end, below_log_start } = recovered;
 
         let first_base = segments.first().map_or(active.shape.base_offset, |segment| segment.base_offset());
-        let log_start = options.log_start.max(first_base);
+        // The records that a tiered log lacks are in remote storage. Raising its start offset would delete them.
+        let log_start =
+            if options.config.is_tiered { options.log_start } else { options.log_start.max(first_base) };
         if end.offset < log_start {
             // According to the checkpoint, all data was deleted. Reset the log to the log start offset, but
             // set the segments aside instead of removing them, because the checkpoint itself may be corrupt.
@@ -104,6 +106,7 @@ impl Log {
             Segments::new(segments),
             epochs.clone(),
         ));
+        view.publish_tiered(options.config.is_tiered);
         let rebuilt = rebuild_producers(&options, &view, &mut report)?;
         let name = dir.file_name().map_or_else(String::new, |name| name.to_string_lossy().into_owned());
         let mut log = Self {
@@ -143,9 +146,11 @@ impl Log {
             None => limits.end,
             Some(offset) if offset >= limits.end.offset => limits.end,
             // Never exceed the checkpointed value: it is unknown how much of a corrupt range was committed.
-            Some(offset) => readable_position(&self.view, &self.dir, offset.max(limits.log_start), report)?,
+            Some(offset) => {
+                readable_position(&self.view, &self.dir, offset.max(self.view.local_start()), report)?
+            }
         };
-        let floor = LogPosition { offset: position.offset.max(limits.log_start), ..position };
+        let floor = LogPosition { offset: position.offset.max(self.view.local_start()), ..position };
         self.view.advance(|current| Some(LogLimits { high_watermark: floor, ..*current }));
         self.producers.remove_stable(floor.offset);
         self.publish_unstable();

@@ -139,6 +139,8 @@ fn rebuild_once(
         if options.was_clean { limits.end.offset } else { options.recovery_point.min(limits.end.offset) };
     // Use all data in the files, even below the log start offset, because markers there end transactions.
     let first_base = segments[0].base_offset();
+    // The snapshot at the start of a tiered log depends only on remote segments, and cannot be rebuilt.
+    let durable = if options.config.is_tiered { durable.max(first_base) } else { durable };
     // Ignore a snapshot older than the first segment, because the records in between are gone. A producer
     // that wrote some of them would be rejected as out of order forever, whereas an unknown producer may
     // continue at any sequence number.
@@ -180,7 +182,7 @@ fn transaction_start(
     first: Offset,
     report: &mut RecoveryReport,
 ) -> Result<LogPosition, LogError> {
-    let position = readable_position(view, dir, first.max(view.limits().log_start), report)?;
+    let position = readable_position(view, dir, first.max(view.local_start()), report)?;
     Ok(LogPosition { offset: first, ..position })
 }
 

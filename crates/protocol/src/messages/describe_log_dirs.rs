@@ -118,7 +118,7 @@ impl Structure for DescribeLogDirsResponse {
 message!(DescribeLogDirsResponse, 1..=5);
 
 /// Part of [`DescribeLogDirsResponse`].
-#[derive(Clone, Debug, PartialEq, Default)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct DescribeLogDirsPartition {
     /// Every version.
     pub partition_index: i32,
@@ -128,6 +128,23 @@ pub struct DescribeLogDirsPartition {
     pub offset_lag: i64,
     /// Every version.
     pub is_future_key: bool,
+    /// Versions 2+, tag 10000, default -1, ignorable.
+    pub remote_bytes: i64,
+    /// Versions 2+, tag 10001, default -1, ignorable.
+    pub copy_lag_bytes: i64,
+}
+
+impl Default for DescribeLogDirsPartition {
+    fn default() -> Self {
+        Self {
+            partition_index: 0,
+            partition_size: 0,
+            offset_lag: 0,
+            is_future_key: false,
+            remote_bytes: -1,
+            copy_lag_bytes: -1,
+        }
+    }
 }
 
 impl Structure for DescribeLogDirsPartition {
@@ -135,14 +152,23 @@ impl Structure for DescribeLogDirsPartition {
 
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
-        let this = Self {
+        let mut this = Self {
             partition_index: d.i32()?,
             partition_size: d.i64()?,
             offset_lag: d.i64()?,
             is_future_key: d.bool()?,
+            remote_bytes: -1,
+            copy_lag_bytes: -1,
         };
         if flexible {
-            d.no_tagged_fields()?;
+            d.tagged_fields(|d, tag| {
+                match tag {
+                    10000 => this.remote_bytes = d.i64()?,
+                    10001 => this.copy_lag_bytes = d.i64()?,
+                    _ => return Ok(false),
+                }
+                Ok(true)
+            })?;
         }
         Ok(this)
     }
@@ -154,7 +180,14 @@ impl Structure for DescribeLogDirsPartition {
         s.i64(self.offset_lag);
         s.bool(self.is_future_key);
         if flexible {
-            s.tag_count([]);
+            let present = [self.remote_bytes != -1, self.copy_lag_bytes != -1];
+            s.tag_count(present);
+            if present[0] {
+                s.tagged(10000, &self.remote_bytes, version)?;
+            }
+            if present[1] {
+                s.tagged(10001, &self.copy_lag_bytes, version)?;
+            }
         }
         Ok(())
     }

@@ -9,8 +9,9 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use klamm_log::{AppendContext, AppendError, AppendOrigin, Log, LogError};
+use klamm_log::{AppendContext, AppendError, AppendOrigin, BatchAppendInfo, Log, LogError};
 use klamm_protocol::records::ValidatedBatch;
+use klamm_protocol::topics::REMOTE_LOG_METADATA_TOPIC;
 
 use super::acks::AppendOwner;
 use super::{AppendFailure, AppendResult, PanicGuard, Partition, Ticket, Work};
@@ -31,6 +32,11 @@ impl PendingWrite {
     fn new() -> Self {
         Self { batches: Vec::new(), owners: Vec::new(), origin: AppendOrigin::Client }
     }
+}
+
+/// Returns whether a write has appended nothing because the disk is full.
+fn is_disk_full(results: &[Result<BatchAppendInfo, AppendError>]) -> bool {
+    matches!(results.first(), Some(Err(AppendError::Storage(error))) if error.is_full())
 }
 
 impl Partition {
@@ -135,6 +141,16 @@ impl Partition {
         AppendContext { now: host.wall(), leader_epoch: self.leader_epoch(), origin }
     }
 
+    /// Returns whether this replica can keep up with its ISR. On a full disk, that takes the reserve.
+    pub fn can_replicate(&self) -> bool {
+        self.is_writable() || !self.is_offline() && self.is_needed_to_free_space()
+    }
+
+    /// A tiered log can only delete a segment after its copy has been recorded in this topic.
+    pub(crate) fn is_needed_to_free_space(&self) -> bool {
+        *self.topic == *REMOTE_LOG_METADATA_TOPIC
+    }
+
     /// Checks that the directory accepts the batches, and rolls the active segment if the directory's cap
     /// requires smaller segments than the topic does. The cap rejects only the batches of producers.
     fn prepare_write<H: Host>(
@@ -145,7 +161,9 @@ impl Partition {
         origin: AppendOrigin,
     ) -> Result<(), Arc<LogError>> {
         let dir = self.dir.load();
-        if matches!(origin, AppendOrigin::Client | AppendOrigin::Mirror { .. }) && !dir.cap.admit(batch_count)
+        if matches!(origin, AppendOrigin::Client | AppendOrigin::Mirror { .. })
+            && !self.is_needed_to_free_space()
+            && !dir.cap.admit(batch_count)
         {
             return Err(Arc::new(dir.cap_error("append to")));
         }
@@ -176,12 +194,20 @@ impl Partition {
             let rejected = || Err(AppendError::Storage(error.clone()).into());
             return batches.iter().map(|_| rejected()).collect();
         }
-        let plan = log.plan(&self.context(host, origin), batches);
-        let results: Vec<AppendResult> = host
-            .maybe_slow(&self.dir.load().pressure, || log.write(plan))
-            .into_iter()
-            .map(|result| result.map_err(AppendFailure::from))
-            .collect();
+        let mut write = || {
+            let plan = log.plan(&self.context(host, origin), batches);
+            host.maybe_slow(&self.dir.load().pressure, || log.write(plan))
+        };
+        let mut results = write();
+        if is_disk_full(&results) && self.is_needed_to_free_space() {
+            let retry = || {
+                results = write();
+                if is_disk_full(&results) { Err(()) } else { Ok(()) }
+            };
+            let _ = self.dir().reserve.with_space(|()| true, retry);
+        }
+        let results: Vec<AppendResult> =
+            results.into_iter().map(|result| result.map_err(AppendFailure::from)).collect();
         let mut appended_records = 0;
         let mut appended_bytes = 0;
         for append_info in results.iter().flatten().filter(|append_info| !append_info.is_duplicate) {

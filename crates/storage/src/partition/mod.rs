@@ -181,6 +181,8 @@ pub struct Partition {
     pub waiters: Waiters,
     /// The traffic for the per-topic metrics.
     pub counters: Arc<TrafficCounters>,
+    /// The size of the records in remote storage, when it was last computed.
+    pub remote_bytes: AtomicU64,
     pub(crate) dirty_flags: DirtyFlags,
     flush_policy: AtomicFlushPolicy,
     /// The bytes appended since the last flush began.
@@ -231,6 +233,7 @@ impl Partition {
             view,
             waiters: Waiters::default(),
             counters: Arc::default(),
+            remote_bytes: AtomicU64::new(0),
             dirty_flags: DirtyFlags::default(),
             flush_policy: AtomicFlushPolicy::new(flush_policy),
             unflushed_bytes: AtomicU64::new(0),

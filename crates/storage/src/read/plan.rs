@@ -98,7 +98,7 @@ pub struct PartitionRead {
     pub limits: Option<LogLimits>,
     /// The file region that holds the records.
     pub region: Option<FileRegion>,
-    /// The region's contents, if it was read with direct I/O.
+    /// The region's contents, if it was read with direct I/O. Records from remote storage have no region.
     pub bytes: Option<Bytes>,
     /// The records in the region, for the metrics.
     pub tally: Option<Tally>,
@@ -106,6 +106,17 @@ pub struct PartitionRead {
     pub aborted: Option<Vec<(i64, i64)>>,
     /// The point at which the reader's log diverges from this one.
     pub diverging: Option<EpochEnd>,
+}
+
+/// Complete and verified batches from remote storage.
+#[derive(Debug, Default)]
+pub struct RemoteRecords {
+    /// The batches.
+    pub bytes: Bytes,
+    /// The number of offsets that they span.
+    pub offset_count: u64,
+    /// The aborted transactions as (producer id, first offset), for `read_committed`.
+    pub aborted: Option<Vec<(i64, i64)>>,
 }
 
 /// The result of reading all partitions of a request.
@@ -125,6 +136,8 @@ pub struct ReadResult {
     pub from_disk: Vec<DeferredRead>,
     /// The request's remaining byte budget.
     pub bytes_left: u64,
+    /// True if a partition has `OFFSET_MOVED_TO_TIERED_STORAGE`. Consumers get its records from remote storage instead.
+    pub has_remote: bool,
 }
 
 /// A partition read that is deferred to a thread that may block.
@@ -145,6 +158,33 @@ impl ReadResult {
         self.is_urgent = true;
     }
 
+    /// Returns whether no partition before `position` has records.
+    pub fn is_empty_before(&self, position: usize) -> bool {
+        self.partitions[..position].iter().all(|read| read.region.is_none() && read.bytes.is_none())
+    }
+
+    /// Removes the records of all partitions.
+    pub fn clear_records(&mut self) {
+        self.bytes = 0;
+        for read in &mut self.partitions {
+            read.region = None;
+            read.bytes = None;
+            read.tally = None;
+            read.aborted.iter_mut().for_each(Vec::clear);
+        }
+    }
+
+    /// Sets the result of the partition at `position` to records from remote storage.
+    pub fn add_remote(&mut self, position: usize, partition: &Partition, records: RemoteRecords) {
+        let size_bytes = records.bytes.len() as u64;
+        self.bytes += size_bytes;
+        let read = &mut self.partitions[position];
+        read.error = ErrorCode::None;
+        read.tally = Some(Tally::exact(partition, records.offset_count, size_bytes));
+        read.bytes = Some(records.bytes).filter(|bytes| !bytes.is_empty());
+        read.aborted = records.aborted;
+    }
+
     /// Removes the incomplete batch at the end of the records at `position`, which the reader would discard.
     pub fn drop_partial_batch(&mut self, position: usize) {
         let PartitionRead { region: Some(region), bytes, .. } = &mut self.partitions[position] else {
@@ -163,6 +203,11 @@ impl ReadResult {
         let len = read.region.as_ref().map_or(0, |region| u64::from(region.len_bytes));
         self.bytes += len;
         self.bytes_left = self.bytes_left.saturating_sub(len);
+        if read.error == ErrorCode::OffsetMovedToTieredStorage && !self.has_remote {
+            // Local partitions are read first, and must leave some of the budget.
+            self.has_remote = true;
+            self.bytes_left /= 2;
+        }
         let is_unknown = matches!(read.error, ErrorCode::UnknownTopicOrPartition | ErrorCode::UnknownTopicId);
         self.unknown_count += usize::from(is_unknown);
         let has_newer_segment = match (&read.region, &read.limits) {
@@ -477,6 +522,7 @@ fn is_ready(
 fn error_code(error: &ReadError) -> ErrorCode {
     match error {
         ReadError::OffsetOutOfRange { .. } => ErrorCode::OffsetOutOfRange,
+        ReadError::Tiered { .. } => ErrorCode::OffsetMovedToTieredStorage,
         ReadError::Io { .. } => ErrorCode::KafkaStorageError,
         // Clients stop and report this error, whereas they would silently retry a storage error forever.
         ReadError::Corrupt { .. } | ReadError::Quarantined { .. } => ErrorCode::CorruptMessage,

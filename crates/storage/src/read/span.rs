@@ -19,7 +19,9 @@ use klamm_protocol::ids::Offset;
 use klamm_protocol::records::{BATCH_HEADER_BYTES, BatchHeader, LOG_OVERHEAD_BYTES, MAGIC_V2};
 
 use super::buffers::ReadBuffers;
-use super::plan::{self, COPY_BYTES_MAX, FetchKey, FetchParams, Isolation, ReadLimits, ReadResult};
+use super::plan::{
+    self, COPY_BYTES_MAX, FetchKey, FetchParams, Isolation, ReadLimits, ReadResult, RemoteRecords,
+};
 use crate::partition::Partition;
 use crate::partition::registry::TopicIndex;
 
@@ -47,7 +49,8 @@ pub struct SpanRequest {
 pub struct Span {
     /// The batches. There is at least one.
     pub batches: Vec<SpanBatch>,
-    region: FileRegion,
+    /// This is `None` for records from remote storage, which are always in `bytes`.
+    region: Option<FileRegion>,
     bytes: Option<Bytes>,
 }
 
@@ -85,7 +88,7 @@ impl SpanRequest {
     fn needed_bytes(&self, blocking_mode: BlockingMode) -> Option<u64> {
         let view = &self.partition.view;
         let up_to = self.limits.isolation.limit(&view.limits());
-        if self.offsets.end >= up_to.offset {
+        if self.offsets.end >= up_to.offset || view.is_tiered() && self.offsets.start < view.local_start() {
             return Some(u64::MAX);
         }
         let batch_at = |offset| view.read_with_mode(blocking_mode, offset, up_to, 0, true).ok();
@@ -119,8 +122,22 @@ impl SpanRequest {
         let read = result.partitions.pop().expect("one partition was requested");
         ErrorCode::check(read.error.code())?;
         let Some(region) = read.region else { return Ok(None) };
-        let mut span = Span { batches: Vec::new(), region, bytes: read.bytes };
-        span.find_batches(&self.offsets, read.aborted.unwrap_or_default()).map_err(|error| {
+        let len_bytes = region.len_bytes;
+        self.with_batches(
+            Span { batches: Vec::new(), region: Some(region), bytes: read.bytes },
+            len_bytes,
+            read.aborted,
+        )
+    }
+
+    /// Returns the span in records from remote storage, after a read has failed with `OFFSET_MOVED_TO_TIERED_STORAGE`.
+    pub fn scan_remote(&self, RemoteRecords { bytes, aborted, .. }: RemoteRecords) -> SpanRead {
+        let len_bytes = bytes.len() as u32;
+        self.with_batches(Span { batches: Vec::new(), region: None, bytes: Some(bytes) }, len_bytes, aborted)
+    }
+
+    fn with_batches(&self, mut span: Span, len_bytes: u32, aborted: Option<Vec<(i64, i64)>>) -> SpanRead {
+        span.find_batches(&self.offsets, len_bytes, aborted.unwrap_or_default()).map_err(|error| {
             tracing::error!(topic = %self.partition.topic, partition = %self.partition.index, %error, "cannot read the partition");
             ErrorCode::KafkaStorageError
         })?;
@@ -156,17 +173,21 @@ impl Span {
     }
 
     fn subregion(&self, byte_range: &Range<u32>) -> FileRegion {
-        let mut part = self.region.clone();
+        let mut part = self.region.clone().expect("a span that is not in memory has a region");
         part.position += u64::from(byte_range.start);
         part.len_bytes = byte_range.end - byte_range.start;
         part
     }
 
     /// Parses the batch headers. `aborted` lists aborted transactions as (producer id, first offset).
-    fn find_batches(&mut self, offsets: &Range<Offset>, mut aborted: Vec<(i64, i64)>) -> io::Result<()> {
-        let len_bytes = self.region.len_bytes;
+    fn find_batches(
+        &mut self,
+        offsets: &Range<Offset>,
+        len_bytes: u32,
+        mut aborted: Vec<(i64, i64)>,
+    ) -> io::Result<()> {
         if self.bytes.is_none() && len_bytes <= COPY_BYTES_MAX {
-            self.bytes = Some(self.region.read()?.into());
+            self.bytes = Some(self.subregion(&(0..len_bytes)).read()?.into());
         }
         let mut buffer_start = 0;
         let mut buffer = self.bytes.clone().unwrap_or_default();

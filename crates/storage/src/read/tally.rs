@@ -34,6 +34,10 @@ impl Tally {
         let offsets_left = u64::try_from(end_offset.0 - region.base_offset.0).unwrap_or(0);
         let bytes_left = u64::from(end_position).saturating_sub(region.position).max(bytes).max(1);
         let records = offsets_left.saturating_mul(bytes).saturating_add(bytes_left / 2) / bytes_left;
+        Self::exact(partition, records, bytes)
+    }
+
+    pub(super) fn exact(partition: &Partition, records: u64, bytes: u64) -> Self {
         Self { counters: partition.counters.clone(), records, bytes }
     }
 

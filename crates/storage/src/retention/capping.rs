@@ -116,6 +116,10 @@ impl Capping {
 
 impl Replica {
     fn is_protected(&self, cap: &DiskCap) -> bool {
+        if self.partition.view.is_tiered() {
+            // Only segments that have a remote copy are evicted, so no record is lost.
+            return cap.keeps(&self.topic.name);
+        }
         self.topic.is_internal || cap.protects(&self.topic.name, &self.topic.config.load())
     }
 }
@@ -264,12 +268,15 @@ impl<H: Host> RetentionTask<H> {
 
     /// Removes the chosen segments from their logs. Returns true if any were removed.
     async fn evict(&mut self, dir: &DirState, cap: &Arc<DiskCap>, evictions: Vec<Eviction>) -> bool {
+        let mut has_evicted_copies = false;
         let mut newest_by_topic: BTreeMap<TopicId, (Arc<str>, i64)> = BTreeMap::new();
         for eviction in evictions {
             let partition = eviction.replica.partition.clone();
             let written_ms = eviction.written_at.0;
             match self.evict_from_log(cap, eviction).await {
                 Ok(0) => {}
+                // The records are still in remote storage.
+                Ok(_) if partition.view.is_tiered() => has_evicted_copies = true,
                 Ok(bytes) => {
                     partition.counters.record_evicted(bytes);
                     let entry = newest_by_topic.entry(partition.topic_id);
@@ -293,7 +300,7 @@ impl<H: Host> RetentionTask<H> {
                 );
             }
         }
-        !newest_by_topic.is_empty()
+        has_evicted_copies || !newest_by_topic.is_empty()
     }
 
     /// Returns the number of bytes that were removed from the log.
@@ -330,6 +337,13 @@ impl<H: Host> RetentionTask<H> {
                 "the records of {topic} are too recent to delete; slow its producers down, raise the cap or lower \
                  klamm.disk.min.retention.ms"
             ),
+            Some((topic, Hold::Unstable))
+                if topics.by_name(topic).is_some_and(|it| it.config.load().remote_storage_enable) =>
+            {
+                format!(
+                    "the records of {topic} are not in remote storage yet; check the store and the topic's copy lag"
+                )
+            }
             Some((topic, Hold::Unstable)) => format!(
                 "the records of {topic} are not committed yet; check its in-sync replicas and open transactions"
             ),
@@ -372,14 +386,20 @@ fn summarize(partition: &Partition, started_at: WallMs) -> (LogSummary, u64) {
     let (limits, segments) = partition.view.load();
     // A roll since the limits were read may have added segments, and an empty active segment frees nothing.
     let count = segments.partition_point(|segment| segment.base_offset() < limits.end.offset);
-    let summaries = (0..count).map(|index| SegmentSummary {
-        end: segments.get(index + 1).map_or(limits.end.offset, |next| next.base_offset()),
-        size_bytes: segments[index].size_bytes().into(),
-        written_at: segments[index].file().written_at().unwrap_or(started_at),
+    let summaries = (0..count).map(|index| {
+        let end = segments.get(index + 1).map_or(limits.end.offset, |next| next.base_offset());
+        SegmentSummary {
+            end,
+            size_bytes: segments[index].size_bytes().into(),
+            written_at: segments[index].file().written_at().unwrap_or(started_at),
+        }
     });
+    let is_tiered = partition.view.is_tiered();
+    let evictable_end = if is_tiered { partition.view.copied_end() } else { limits.end.offset };
     let summary = LogSummary {
         topic: partition.topic_id,
-        last_stable: limits.last_stable.offset,
+        last_stable: limits.last_stable.offset.min(evictable_end),
+        is_tiered,
         segments: summaries.collect(),
     };
     (summary, limits.generation)

@@ -79,7 +79,8 @@ fn compacted_interval_ms(layers: &ConfigLayers) -> u64 {
     layers.integer("log.cleaner.backoff.ms").and_then(|ms| u64::try_from(ms).ok()).unwrap_or(0).max(1)
 }
 
-fn retention_limits(config: &TopicConfig) -> RetentionLimits {
+/// Returns the limits that `retention.bytes` and `retention.ms` set for a whole log.
+pub fn retention_limits(config: &TopicConfig) -> RetentionLimits {
     match config.cleanup_policy.delete {
         true => RetentionLimits {
             bytes_max: u64::try_from(config.retention_bytes).ok(),
@@ -160,8 +161,11 @@ impl<H: Host> RetentionTask<H> {
             let limits = retention_limits(&config);
             let delay_ms = delete_delay_ms(&config);
             let partitions = topic.partitions.load();
-            let to_candidate =
-                |partition: &Arc<Partition>| Candidate { partition: partition.clone(), limits, delay_ms };
+            let to_candidate = |partition: &Arc<Partition>| {
+                // The broker applies retention to a tiered log, because it knows the remote segments.
+                let limits = if partition.view.is_tiered() { RetentionLimits::default() } else { limits };
+                Candidate { partition: partition.clone(), limits, delay_ms }
+            };
             candidates.extend(
                 partitions.iter().flatten().filter(|partition| !partition.is_offline()).map(to_candidate),
             );

@@ -109,7 +109,7 @@ async fn open<H: Host>(host: &H, config: &BrokerConfig) -> Result<(StandaloneOpt
     let paths = config.log_dirs.clone();
     let metadata_path = config.metadata_log_dir.clone();
     let node = config.node_id;
-    let has_authorizer = config.has_authorizer;
+    let capabilities = config.capabilities();
     let configured_id = config.cluster_id.clone();
     let now = host.wall();
     let rng_host = host.clone();
@@ -121,7 +121,7 @@ async fn open<H: Host>(host: &H, config: &BrokerConfig) -> Result<(StandaloneOpt
             })?;
         let voter = Voter { node, directory: dirs.metadata_directory_id(), endpoints };
         let was_clean = dirs.was_metadata_clean();
-        let inspected = match InspectedLog::read(&*disk, dirs.metadata_path(), &voter, has_authorizer) {
+        let inspected = match InspectedLog::read(&*disk, dirs.metadata_path(), &voter, capabilities) {
             Ok(inspected) => inspected,
             Err(error) => {
                 dirs.release_unused();

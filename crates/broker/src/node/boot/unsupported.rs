@@ -26,14 +26,12 @@ pub(crate) fn unsupported_reason(image: &MetadataImage, config: &BrokerConfig) -
                 .to_owned(),
         );
     }
-    let is_tiered = |name: &str| {
-        image
-            .topic_setting(name, "remote.storage.enable")
-            .is_some_and(|value| value.eq_ignore_ascii_case("true"))
-    };
-    let tiered = image.topic_ids().keys().find(|name| is_tiered(name))?;
+    if config.remote.is_some() || !config.is_broker {
+        return None;
+    }
+    let tiered = image.first_tiered_topic()?;
     Some(format!(
-        "keeps the topic {tiered} in remote storage, which Klamm cannot read yet; Klamm can only join \
-         clusters that have no such topics"
+        "keeps the topic {tiered} in remote storage, but this node has none; set klamm.remote.storage.url to the \
+         store that the other brokers use"
     ))
 }

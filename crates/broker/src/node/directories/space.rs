@@ -83,7 +83,7 @@ fn unwritable<H: Host>(broker: &Broker<H>) -> Vec<(TopicId, PartitionIndex)> {
             }
             let is_unwritable = match local.replica(*index) {
                 // A leader waits until its successor has all its records. The successor may be full, too.
-                Ok(replica) => !replica.is_writable() && (!replica.is_leader() || replica.is_committed()),
+                Ok(replica) => !replica.can_replicate() && (!replica.is_leader() || replica.is_committed()),
                 // The replica is offline, for example because there was no space to create it.
                 Err(error) => error == PartitionUnavailable::Offline,
             };

@@ -22,7 +22,9 @@ use crate::peers::connection::PeerError;
 const LIST_OFFSETS_VERSION_MIN: i16 = 4;
 /// The special timestamps that request the log end offset and the log start offset.
 const LATEST: i64 = -1;
-const EARLIEST: i64 = -2;
+pub(super) const EARLIEST: i64 = -2;
+/// The special timestamp that requests the first offset on the leader's disk.
+pub(super) const EARLIEST_LOCAL: i64 = -4;
 /// How often partitions in a full directory request their leader's log start offset.
 const START_CHECK_INTERVAL_MS: u64 = 2_000;
 
@@ -97,7 +99,7 @@ impl<H: Host> Fetcher<H> {
     }
 
     /// Returns the leader's offset for `timestamp` in each partition, in order.
-    async fn leader_offsets(
+    pub(super) async fn leader_offsets(
         &mut self,
         requested: &[(Arc<Partition>, FetchState)],
         timestamp: i64,

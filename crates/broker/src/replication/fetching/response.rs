@@ -21,6 +21,8 @@ use crate::broker::throttles::Side;
 
 /// The retry delay when the leader has not yet learned that it leads the partition.
 const NOT_LEADER_RETRY_MS: u64 = 20;
+/// The retry delay while the state of a remote segment is loading.
+const REMOTE_STATE_RETRY_MS: u64 = 200;
 /// How many partitions of a response are applied at once. Each can occupy a blocking thread. Hundreds of threads do
 /// not make the disk faster, and they slow down every later update of an `ArcSwap`, which checks one slot per thread.
 const CONCURRENT_PARTITIONS_MAX: usize = 32;
@@ -31,6 +33,8 @@ enum PartitionOutcome {
     Continue,
     /// Back off before the next fetch. Contains the error, unless the cause is only a leadership change.
     Pause(Option<String>),
+    /// The leader has the fetch offset only in remote storage.
+    SkipTiered,
 }
 
 impl<H: Host> Fetcher<H> {
@@ -91,6 +95,18 @@ impl<H: Host> Fetcher<H> {
                         tracing::warn!(topic = %partition.topic, partition = %partition.index, error, "failed to replicate a partition; retrying");
                     }
                     self.pause_one(key, fetch_state, pause_ms);
+                }
+                Some(PartitionOutcome::SkipTiered) => {
+                    match Box::pin(self.skip_tiered(&partition, fetch_state)).await {
+                        Ok(true) => {}
+                        Ok(false) => self.pause_one(key, fetch_state, REMOTE_STATE_RETRY_MS),
+                        Err(error) => {
+                            if self.failing_partitions.insert(key) {
+                                tracing::warn!(topic = %partition.topic, partition = %partition.index, %error, "cannot start a replica from remote storage; retrying");
+                            }
+                            self.pause_one(key, fetch_state, self.backoff_ms);
+                        }
+                    }
                 }
                 None => out_of_range.push((key, partition, fetch_state)),
             }
@@ -167,6 +183,7 @@ async fn apply_response<H: Host>(
             truncate(Truncation::To(to)).await
         }
         Ok(Step::ListOffsets) => return None,
+        Ok(Step::SkipTiered) => return Some(PartitionOutcome::SkipTiered),
         Ok(Step::Wait) => return Some(PartitionOutcome::Pause(None)),
         Ok(Step::Retry(error)) => Err(error.name().to_owned()),
         Err(reason) => Err(reason),

@@ -109,3 +109,26 @@ fn a_dead_letter_waits_for_its_topic_without_blocking_the_queue_and_survives_a_r
         assert_eq!(queue.start_and_lag().await, (2, 0));
     });
 }
+
+#[test]
+fn records_in_remote_storage_are_delivered_and_copied_to_dead_letters() {
+    run(&tiered::BROKER_SETTINGS, async |queue| {
+        let mut member = queue.with_dead_letters(&["a"]).await;
+        queue.set_group_config(COPY, "true").await;
+        for (key, value) in tiered::TOPIC_SETTINGS.into_iter().chain([("local.retention.ms", "1")]) {
+            queue.configure(TOPIC_RESOURCE, "t", key, value).await;
+        }
+        queue.produce(0, &["b", "c"]).await;
+        queue.sleep_ms(5_000).await;
+        assert!(
+            queue.running.broker().render_metrics().contains("klamm_remote_local_bytes{topic=\"t\"} 0\n")
+        );
+        assert_eq!(member.acquire(9).await, [(1, 2, 1)]);
+        member.acknowledge(0, 2, REJECT).await.unwrap();
+        let letters = queue.read_dead_letters("dlq.t").await;
+        assert_eq!(
+            Vec::from_iter(letters.iter().map(|letter| &letter[..7])),
+            ["a t 0 0", "b t 0 1", "c t 0 2"]
+        );
+    });
+}

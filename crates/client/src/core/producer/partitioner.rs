@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use klamm_protocol::murmur::murmur2;
+
 use crate::core::timing::Rng;
 use crate::record::EncodedRecord;
 
@@ -52,21 +54,6 @@ pub(crate) fn choose_by_queue_length(queues: &[(i32, usize)], rng: &mut Rng) -> 
         remaining < 0
     });
     chosen.map(|(partition, _)| *partition)
-}
-
-/// Computes MurmurHash2 with Kafka's seed, and clears the sign bit.
-pub(crate) fn murmur2(key: &[u8]) -> u32 {
-    let mix = |value: u32| value.wrapping_mul(0x5bd1_e995);
-    let (words, tail) = key.as_chunks::<4>();
-    let mut hash = words.iter().fold(0x9747_b28c ^ key.len() as u32, |hash, word| {
-        let word = mix(u32::from_le_bytes(*word));
-        mix(hash) ^ mix(word ^ word >> 24)
-    });
-    if !tail.is_empty() {
-        hash = mix(hash ^ tail.iter().rfold(0, |word, byte| word << 8 | u32::from(*byte)));
-    }
-    hash = mix(hash ^ hash >> 13);
-    (hash ^ hash >> 15) & 0x7fff_ffff
 }
 
 /// Computes FNV-1a in the same way as Sarama.

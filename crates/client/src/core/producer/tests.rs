@@ -14,7 +14,7 @@ use klamm_protocol::records::{BatchHeader, RecordIter, check_crc};
 use klamm_protocol::time::MonoMs;
 use proptest::prelude::*;
 
-use super::partitioner::{Partitioner, choose_by_queue_length, murmur2};
+use super::partitioner::{Partitioner, choose_by_queue_length};
 use super::receipt::Delivery;
 use super::sender::{Action, AppendError, InFlightProduce, Sender};
 use super::{ProducerSettings, batch};
@@ -23,6 +23,7 @@ use crate::core::metadata::View;
 use crate::core::timing::{Backoff, Rng, Timer};
 use crate::error::Error;
 use crate::record::EncodedRecord;
+use klamm_protocol::murmur::murmur2;
 
 struct Harness {
     sender: Sender,

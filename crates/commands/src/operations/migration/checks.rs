@@ -17,7 +17,7 @@ use crate::report::abbreviate;
 const FETCH_VERSION_OF_3_9: i16 = 17;
 /// The most topics or settings that one finding names.
 const NAMES_MAX: usize = 5;
-const REMOTE_STORAGE: &str = "remote.storage.enable";
+
 /// Each topic has dozens of settings, so this keeps a response at a few megabytes.
 const TOPICS_PER_REQUEST: usize = 1_000;
 /// The settings that resolve a blocker, with the value that does so. Kafka reveals only that they are set.
@@ -131,11 +131,13 @@ fn topic(
     for (key, entry) in entries.iter().filter(|(_, entry)| entry.source == ConfigSource::Topic) {
         let value = entry.value.as_deref().unwrap_or_default();
         match target {
-            Target::Klamm if key == REMOTE_STORAGE && value == "true" => {
-                let text = "Klamm cannot read remote storage, so use `klamm mirror` instead";
-                found.push((Level::Blocker, text.to_owned()));
-            }
             Target::Klamm => found.extend(checks.topic_setting(key, value)),
+            Target::Kafka if key == "remote.storage.enable" && value == "true" => {
+                found.push((
+                    Level::Warning,
+                    "Kafka needs Aiven's storage plugin, configured for the same store".to_owned(),
+                ));
+            }
             Target::Kafka if key.starts_with("klamm.") => {
                 found.push((
                     Level::Blocker,

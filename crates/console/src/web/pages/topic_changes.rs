@@ -10,6 +10,7 @@ use crate::display::{pluralize, truncate};
 use crate::page::form::Form;
 use crate::page::input::ValidationError;
 use crate::page::model::{Cell, Page, Tone, cells, labels};
+use crate::snapshot::rows::is_internal;
 use crate::snapshot::visibility::MissingData;
 use crate::web::context::{EarlyExit, PageResult, RequestContext, digest, wait_until_visible};
 
@@ -63,7 +64,7 @@ async fn is_available(context: &RequestContext<'_>, name: &str, partition_count:
 
 /// Describes a topic and rejects it if it is internal, as Kafka's own tool does.
 async fn user_topic(context: &RequestContext<'_>, name: &str) -> Result<TopicDescription, EarlyExit> {
-    let topic = Some(context.topic(name).await?).filter(|it| !it.is_internal);
+    let topic = Some(context.topic(name).await?).filter(|it| !is_internal(it));
     Ok(topic.ok_or_else(|| ValidationError("topic", "internal topics cannot be changed here".to_owned()))?)
 }
 

@@ -5,7 +5,7 @@ use crate::display::{format_bytes, format_duration, pluralize};
 use crate::page::form::Form;
 use crate::page::model::{Cell, Page, cells, labels};
 use crate::snapshot::risk::{Retention, Risk};
-use crate::snapshot::rows::{TopicRow, adding_replicas};
+use crate::snapshot::rows::{TopicRow, adding_replicas, is_internal};
 use crate::snapshot::visibility::MissingData;
 use crate::web::context::{PageResult, RequestContext};
 
@@ -117,6 +117,10 @@ pub(super) async fn detail(context: &RequestContext<'_>, page: &mut Page, name: 
             Cell::Code(topic.id.clone()),
         ],
     );
+    if let Some(remote) = row.remote {
+        page.facts(labels!["Remote size" => "remote_size", "Copy lag" => "copy_lag", "Local retention" => "local_retention"],
+cells![Cell::Bytes(remote.size_bytes), Cell::Bytes(remote.copy_lag_bytes), row.local_retention.map(retention_cell)]);
+    }
     show_throughput(page, context.cluster.lag.get().throughput([name].into_iter()));
     if !row.lags.is_empty() {
         page.heading("Groups");
@@ -163,7 +167,7 @@ pub(super) async fn detail(context: &RequestContext<'_>, page: &mut Page, name: 
             ]
         },
     )?);
-    if !topic.is_internal {
+    if !is_internal(&topic) {
         let actions = [
             ("Add partitions", "partitions"),
             ("Delete records", "delete-records"),

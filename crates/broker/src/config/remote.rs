@@ -1,0 +1,311 @@
+//! The settings of tiered storage: either `klamm.remote.storage.*`, or those of Aiven's plugin for Kafka.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+
+use klamm_cluster::config::ConfigLayers;
+use klamm_objects::{ObjectStore, Service, StoreConfig};
+use klamm_tiering::CHUNK_BYTES_MAX;
+
+use super::problem::Problem;
+use super::reader::ConfigReader;
+
+pub(crate) const URL: &str = "klamm.remote.storage.url";
+pub(crate) const SYSTEM_ENABLE: &str = "remote.log.storage.system.enable";
+pub(crate) const PLUGIN_CLASS: &str = "remote.log.storage.manager.class.name";
+pub(crate) const AIVEN_PLUGIN: &str = "io.aiven.kafka.tieredstorage.RemoteStorageManager";
+/// The settings that name the prefixes of the two plugins' settings, each with its default.
+pub(super) const PLUGIN_PREFIXES: [(&str, &str); 2] = [
+    ("remote.log.storage.manager.impl.prefix", "rsm.config."),
+    ("remote.log.metadata.manager.impl.prefix", "rlmm.config."),
+];
+const METADATA_CLASS: &str = "remote.log.metadata.manager.class.name";
+/// The chunk size that the plugin's documentation recommends.
+const CHUNK_BYTES: i32 = 4 << 20;
+/// Kafka's default. Kafka does not start if the topic has another partition count than its own settings say.
+const METADATA_PARTITIONS: i32 = 50;
+
+/// The static settings of a broker that has remote storage.
+#[derive(Clone, Debug, PartialEq)]
+pub struct RemoteConfig {
+    /// Where the objects are.
+    pub store: StoreConfig,
+    /// The client for the store, which the embedding program provides. Without it, the store must be a directory.
+    pub client: Option<StoreClient>,
+    /// The unit in which Kafka's plugin reads the segments that this broker copies.
+    pub(crate) chunk_bytes: u32,
+    pub(crate) metadata_partitions: i32,
+    pub(crate) metadata_replication_factor: i16,
+    pub(crate) metadata_min_isr: i32,
+    /// Whether Kafka's own switch is set. Klamm sets it for itself if there is a URL.
+    is_enabled_for_kafka: bool,
+}
+
+/// An open store. All clients compare equal, because a client is not a setting.
+#[derive(Clone)]
+pub struct StoreClient(pub Arc<dyn ObjectStore>);
+
+/// The settings of one of Kafka's plugins that have not been read yet.
+struct PluginSettings {
+    prefix: String,
+    unread: BTreeMap<String, String>,
+}
+
+impl PartialEq for StoreClient {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl fmt::Debug for StoreClient {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("StoreClient")
+    }
+}
+
+impl RemoteConfig {
+    /// Returns `None` if remote storage is disabled.
+    ///
+    /// Settings for Kafka that Klamm cannot use only disable it with a warning, because earlier releases started with
+    /// them. The node still refuses to start if the cluster has a tiered topic.
+    pub(super) fn read(
+        reader: &ConfigReader<'_>,
+        is_broker: bool,
+        warnings: &mut Vec<String>,
+    ) -> Result<Option<Self>, Problem> {
+        let [mut storage, mut metadata] = PLUGIN_PREFIXES.map(|(key, _)| PluginSettings::new(reader, key));
+        let mut config = None;
+        if let Some(url) = reader.text(URL) {
+            if reader.is_set(SYSTEM_ENABLE) && !reader.flag(SYSTEM_ENABLE) {
+                return Err((SYSTEM_ENABLE, format!("is false, but {URL} is set; remove one of the two")));
+            }
+            let store = StoreConfig::from_url(&url).map_err(|problem| (URL, problem.to_owned()))?;
+            let built = Self::with_store(store, reader, &mut storage, &mut metadata);
+            config = Some(built.map_err(|reason| (URL, format!("cannot be used, because {reason}")))?);
+        } else if reader.flag(SYSTEM_ENABLE) && is_broker {
+            let store = plugin_store(reader, &mut storage);
+            match store.and_then(|store| Self::with_store(store, reader, &mut storage, &mut metadata)) {
+                Ok(built) => config = Some(built),
+                Err(reason) => warnings.push(format!("remote storage is disabled, because {reason}")),
+            }
+        }
+        if config.as_ref().is_none_or(|config| config.store.service == Service::Directory) {
+            let keys = reader.layers.static_config.keys();
+            let unused = keys.filter(|key| key.starts_with("klamm.remote.storage.") && *key != URL);
+            warnings.extend(unused.map(|key| format!("{key} has no effect unless {URL} names a bucket")));
+        }
+        for PluginSettings { prefix, unread } in [storage, metadata] {
+            warnings.extend(unread.keys().map(|key| format!("{prefix}{key} has no effect in Klamm")));
+        }
+        Ok(config)
+    }
+
+    fn with_store(
+        mut store: StoreConfig,
+        reader: &ConfigReader<'_>,
+        storage: &mut PluginSettings,
+        metadata: &mut PluginSettings,
+    ) -> Result<Self, String> {
+        check_plugin_class(reader)?;
+        if let Some(class) =
+            reader.text(METADATA_CLASS).filter(|it| !it.ends_with(".TopicBasedRemoteLogMetadataManager"))
+        {
+            return Err(format!("Klamm cannot read the metadata of {class}"));
+        }
+        for (key, supported) in [("encryption.enabled", "false"), ("segment.format", "kafka")] {
+            if let Some(value) = storage.take(key).filter(|value| !value.eq_ignore_ascii_case(supported)) {
+                return Err(format!(
+                    "Klamm cannot read segments that were written with {}{key}={value}",
+                    storage.prefix
+                ));
+            }
+        }
+        let own = |name: &str| non_empty(reader.layers.text(&format!("klamm.remote.storage.{name}"))?);
+        store.endpoint = own("endpoint").or(store.endpoint).map(|url| url.trim_end_matches('/').to_owned());
+        if store.endpoint.as_ref().is_some_and(|url| url.contains(['@', '?', '#'])) {
+            return Err("the endpoint contains @, ? or #; credentials have their own settings".to_owned());
+        }
+        store.region = own("region").or(store.region);
+        store.access_key = own("access.key").or(store.access_key);
+        store.session_token.take_if(|_| own("secret.key").is_some());
+        store.secret_key = own("secret.key").or(store.secret_key);
+        store.ca_file = own("ca.file");
+        store.uses_instance_credentials = own("credentials").is_some_and(|source| source == "instance");
+        let default_replicas = reader.int("offsets.topic.replication.factor");
+        let replicas =
+            metadata.take_count("remote.log.metadata.topic.replication.factor", default_replicas)?;
+        Ok(Self {
+            store,
+            client: None,
+            is_enabled_for_kafka: reader.flag(SYSTEM_ENABLE),
+            chunk_bytes: storage.take_count("chunk.size", CHUNK_BYTES)?.unsigned_abs().min(CHUNK_BYTES_MAX),
+            metadata_partitions: metadata
+                .take_count("remote.log.metadata.topic.num.partitions", METADATA_PARTITIONS)?,
+            metadata_replication_factor: i16::try_from(replicas).unwrap_or(i16::MAX),
+            metadata_min_isr: metadata.take_count("remote.log.metadata.topic.min.isr", replicas.min(2))?,
+        })
+    }
+}
+
+/// Returns what Kafka would lack to use the same store with the settings in `layers`.
+pub(crate) fn kafka_problem(layers: &ConfigLayers, config: &RemoteConfig) -> Option<String> {
+    const LISTENER: &str = "remote.log.metadata.manager.listener.name";
+    let reader = ConfigReader { layers };
+    let location = |store: &StoreConfig| {
+        (store.service, format!("{}/{}", store.root.trim_end_matches('/'), store.prefix))
+    };
+    let plugin = plugin_store(&reader, &mut PluginSettings::new(&reader, PLUGIN_PREFIXES[0].0));
+    if !plugin.is_ok_and(|plugin| location(&plugin) == location(&config.store)) {
+        Some(format!("configure the plugin {AIVEN_PLUGIN} for {}", config.store))
+    } else if !config.is_enabled_for_kafka {
+        Some(format!("set {SYSTEM_ENABLE}=true"))
+    } else {
+        let has_servers = layers.static_config.keys().any(|key| key.ends_with(".client.bootstrap.servers"));
+        (!reader.is_set(LISTENER) && !has_servers).then(|| format!("set {LISTENER}"))
+    }
+}
+
+fn check_plugin_class(reader: &ConfigReader<'_>) -> Result<(), String> {
+    match reader.text(PLUGIN_CLASS).filter(|class| class != AIVEN_PLUGIN) {
+        Some(class) => Err(format!("Klamm does not know the object layout of the plugin {class}")),
+        None => Ok(()),
+    }
+}
+
+fn plugin_store(reader: &ConfigReader<'_>, settings: &mut PluginSettings) -> Result<StoreConfig, String> {
+    reader.text(PLUGIN_CLASS).ok_or(format!("{URL} is not set"))?;
+    check_plugin_class(reader)?;
+    let mut store =
+        StoreConfig { prefix: settings.take("key.prefix").unwrap_or_default(), ..StoreConfig::default() };
+    if store.prefix.starts_with('/') || store.prefix.contains("//") {
+        return Err(format!(
+            "Klamm cannot address objects whose {}key.prefix starts with / or contains //",
+            settings.prefix
+        ));
+    }
+    let backend = settings.require("storage.backend.class")?;
+    match backend.rsplit('.').next() {
+        Some("FileSystemStorage") => store.root = settings.require("storage.root")?,
+        Some("S3Storage") => {
+            store.service = Service::S3;
+            store.root = settings.require("storage.s3.bucket.name")?;
+            store.endpoint = settings.take("storage.s3.endpoint.url");
+            store.session_token = settings.take("storage.aws.session.token");
+            store.region = settings.take("storage.s3.region");
+            store.access_key = settings.take("storage.aws.access.key.id");
+            store.secret_key = settings.take("storage.aws.secret.access.key");
+        }
+        Some("GcsStorage") => {
+            store.service = Service::Gcs;
+            store.root = settings.require("storage.gcs.bucket.name")?;
+            store.endpoint = settings.take("storage.gcs.endpoint.url");
+            store.secret_key = settings
+                .take("storage.gcs.credentials.json")
+                .or(settings.take("storage.gcs.credentials.path"));
+        }
+        Some("AzureBlobStorage") => {
+            let connection = settings.take("storage.azure.connection.string").unwrap_or_default();
+            let field =
+                |name: &str| connection.split(';').find_map(|it| non_empty(it.trim().strip_prefix(name)?));
+            store.service = Service::Azure;
+            store.root = settings.require("storage.azure.container.name")?;
+            store.endpoint = settings.take("storage.azure.endpoint.url").or(field("BlobEndpoint="));
+            store.access_key = settings.take("storage.azure.account.name").or(field("AccountName="));
+            if let (Some(account), Some(suffix)) = (&store.access_key, field("EndpointSuffix=")) {
+                store.endpoint.get_or_insert(format!("https://{account}.blob.{suffix}"));
+            }
+            let signature = settings.take("storage.azure.sas.token").or(field("SharedAccessSignature="));
+            store.secret_key =
+                settings.take("storage.azure.account.key").or(field("AccountKey=")).or(signature);
+        }
+        _ => return Err(format!("Klamm does not support the storage backend {backend}")),
+    }
+    Ok(store)
+}
+
+fn non_empty(text: &str) -> Option<String> {
+    Some(text.trim().to_owned()).filter(|text| !text.is_empty())
+}
+
+impl PluginSettings {
+    fn new(reader: &ConfigReader<'_>, prefix_key: &str) -> Self {
+        let prefix = reader.text(prefix_key).expect("a prefix has a default, and cannot be empty");
+        let mut unread = BTreeMap::new();
+        for (key, value) in reader.layers.static_config.iter() {
+            unread.extend(key.strip_prefix(&prefix).map(|key| (key.to_owned(), value.clone())));
+        }
+        Self { prefix, unread }
+    }
+
+    fn take(&mut self, key: &str) -> Option<String> {
+        non_empty(&self.unread.remove(key)?)
+    }
+
+    fn require(&mut self, key: &str) -> Result<String, String> {
+        self.take(key).ok_or_else(|| format!("{}{key} is not set", self.prefix))
+    }
+
+    fn take_count(&mut self, key: &str, default: i32) -> Result<i32, String> {
+        let Some(text) = self.take(key) else { return Ok(default) };
+        text.parse()
+            .ok()
+            .filter(|count| *count > 0)
+            .ok_or_else(|| format!("{}{key} is not a positive number", self.prefix))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::config::{LoadedConfig, Sources, load};
+
+    const AIVEN: &str = "remote.log.storage.system.enable=true
+        remote.log.storage.manager.class.name=io.aiven.kafka.tieredstorage.RemoteStorageManager
+        rsm.config.storage.backend.class=io.aiven.kafka.tieredstorage.storage.s3.S3Storage
+        rsm.config.storage.s3.bucket.name=b rsm.config.key.prefix=p/ rsm.config.storage.aws.secret.access.key=s";
+
+    fn loaded(settings: &str) -> Result<LoadedConfig, String> {
+        let set = settings.split_whitespace().map(str::to_owned).collect();
+        load(&Sources { set, ..Sources::default() }, None).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn the_plugins_settings_equal_a_url() {
+        let plugin = loaded(&format!("{AIVEN} rsm.config.compression.enabled=true")).unwrap();
+        let own = loaded("klamm.remote.storage.url=s3://b/p klamm.remote.storage.secret.key=s").unwrap();
+        assert!(own.config.remote.is_some() && own.config.layers.has_remote_storage());
+        let remote = |loaded: &LoadedConfig| loaded.config.remote.clone().unwrap();
+        assert_eq!(remote(&plugin).store, remote(&own).store);
+        let problem =
+            |loaded: &LoadedConfig| super::kafka_problem(&loaded.config.layers, &remote(loaded)).unwrap();
+        assert!(problem(&own).contains("configure the plugin") && problem(&plugin).contains("listener.name"));
+        assert_eq!(plugin.warnings, ["rsm.config.compression.enabled has no effect in Klamm"]);
+    }
+
+    #[test]
+    fn unusable_settings_are_named() {
+        assert!(
+            loaded("klamm.remote.storage.url=/tmp")
+                .unwrap_err()
+                .contains("klamm.remote.storage.url: expected")
+        );
+        assert!(
+            loaded("klamm.remote.storage.url=file:///r remote.log.storage.manager.class.name=my.Plugin")
+                .is_err()
+        );
+        for (setting, expected) in [
+            ("rsm.config.encryption.enabled=true", "encryption.enabled"),
+            ("rsm.config.key.prefix=/p/", "key.prefix"),
+            ("rsm.config.storage.s3.endpoint.url=http://u:p@127.0.0.1", "endpoint"),
+            ("rsm.config.segment.format=iceberg", "iceberg"),
+            ("remote.log.storage.manager.class.name=my.Plugin", "my.Plugin"),
+        ] {
+            let LoadedConfig { config, warnings } = loaded(&format!("{AIVEN} {setting}")).unwrap();
+            assert!(config.remote.is_none() && !config.layers.has_remote_storage());
+            assert!(
+                warnings.iter().any(|it| it.contains("disabled") && it.contains(expected)),
+                "{warnings:?}"
+            );
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! The handle through which a broker uses its remote storage. The other modules add the operations.
+
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use klamm_host::Host;
+use klamm_protocol::ids::Uuid;
+use klamm_protocol::time::MonoMs;
+use klamm_storage::partition::Partition;
+use klamm_storage::throttle::Throttle;
+use klamm_tiering::{ObjectKeys, PartitionId, RemoteSegment};
+
+use super::error::RemoteError;
+use crate::broker::Broker;
+use crate::broker::remote_storage::RemoteStorage;
+
+/// A broker that has remote storage.
+#[derive(Clone)]
+pub(crate) struct Remote<H: Host> {
+    pub(super) broker: Arc<Broker<H>>,
+    pub(super) storage: Arc<RemoteStorage>,
+}
+
+pub(crate) fn partition_id(partition: &Partition) -> PartitionId {
+    PartitionId { topic: partition.topic.clone(), topic_id: partition.topic_id, index: partition.index }
+}
+
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().expect("the lock is not poisoned")
+}
+
+impl<H: Host> Remote<H> {
+    /// Returns `None` if remote storage is disabled, in which case no log is tiered.
+    pub(crate) fn of(broker: &Arc<Broker<H>>) -> Option<Self> {
+        Some(Self { storage: broker.remote_storage.clone()?, broker: broker.clone() })
+    }
+
+    /// Returns the segments that this broker currently does not rely on.
+    pub(crate) fn distrusted(&self) -> Vec<Uuid> {
+        self.storage.distrusted(self.now())
+    }
+
+    pub(super) fn now(&self) -> MonoMs {
+        self.broker.host.mono()
+    }
+
+    pub(super) async fn sleep(&self, ms: u64) {
+        self.broker.host.sleep_until(self.now().plus_ms(ms)).await;
+    }
+
+    /// Returns the current value of a broker setting that is a positive number.
+    pub(super) fn setting(&self, name: &str) -> u64 {
+        self.broker.config_layers.load().integer(name).expect("the setting has a default").unsigned_abs()
+    }
+
+    pub(super) fn interval_ms(&self) -> u64 {
+        self.setting("remote.log.manager.task.interval.ms")
+    }
+
+    /// Returns the delay after a task has failed `failure_count` times in a row.
+    pub(super) fn backoff_ms(&self, failure_count: u32) -> u64 {
+        let factor = 2_u64.saturating_pow(failure_count.saturating_sub(1));
+        let delay_ms = self.setting("remote.log.manager.task.retry.backoff.ms").saturating_mul(factor);
+        delay_ms.min(self.setting("remote.log.manager.task.retry.backoff.max.ms"))
+    }
+
+    /// Waits until the rate in `setting` allows a transfer of this size.
+    pub(super) async fn throttle(&self, throttle: &Mutex<Throttle>, setting: &str, size_bytes: u64) {
+        let now = self.now();
+        let allowed_at = lock(throttle).record(size_bytes, self.setting(setting) as f64, now);
+        if allowed_at > now {
+            self.broker.host.sleep_until(allowed_at).await;
+        }
+    }
+
+    pub(super) fn keys(&self, partition: &PartitionId, segment: &RemoteSegment) -> ObjectKeys {
+        ObjectKeys::new(&self.storage.config.store.prefix, partition, segment)
+    }
+
+    /// Counts and logs a failure to do `action`. An outage is logged once for all partitions, and a corrupt object once
+    /// for all its readers.
+    pub(super) fn report(&self, partition: &PartitionId, action: &str, error: &RemoteError) {
+        let PartitionId { topic, index, .. } = partition;
+        let (subject, is_outage) = match error {
+            RemoteError::Changed => return,
+            RemoteError::Store(_) => (action.to_owned(), true),
+            RemoteError::Metadata(code) => (code.to_string(), true),
+            RemoteError::Corrupt { key, .. } => (key.clone(), false),
+            _ => (format!("{action} {topic}-{index}"), false),
+        };
+        match self.storage.record_error(&subject, self.now()) {
+            true if is_outage => {
+                tracing::warn!(%topic, partition = %index, %error, "cannot {action}; retrying")
+            }
+            true => tracing::error!(%topic, partition = %index, %error, "cannot {action}"),
+            false => {}
+        }
+    }
+}

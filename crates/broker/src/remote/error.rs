@@ -1,0 +1,31 @@
+//! The ways in which work with remote storage fails.
+
+use klamm_log::{LogError, ReadError};
+use klamm_objects::StoreError;
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::ids::{Offset, Uuid};
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RemoteError {
+    #[error("{0}")]
+    Store(#[from] StoreError),
+    #[error(
+        "the remote object {key} is unusable: {reason}. Check that all brokers use the same store. If a follower \
+         still has its records, make that broker the leader, which copies them again. If no replica has them, restore the \
+         object, or delete the records below offset {end}"
+    )]
+    Corrupt { segment: Uuid, key: String, reason: String, end: Offset },
+    #[error("the topic __remote_log_metadata has no segment with offset {0}")]
+    Hole(Offset),
+    #[error("cannot use the topic __remote_log_metadata: {0}")]
+    Metadata(ErrorCode),
+    #[error("the records at offset {0} have no leader epoch, because they were written before Kafka 0.11")]
+    NoEpoch(Offset),
+    #[error(transparent)]
+    Log(#[from] LogError),
+    #[error(transparent)]
+    Read(#[from] ReadError),
+    /// This is a normal event, which is not logged.
+    #[error("the partition's state is loading or has changed")]
+    Changed,
+}

@@ -1,0 +1,296 @@
+//! Reads and writes `__remote_log_metadata`, whichever broker leads its partitions.
+//!
+//! A partition is read on demand: each task says how recent its view must be. Fetches use the last complete view, so
+//! they keep working while the topic is unavailable. That view is recent enough, because this broker has deleted local
+//! segments only on its basis.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use klamm_cluster::controller::NewTopic;
+use klamm_host::{Host, Pool};
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::ids::{LeaderEpoch, NodeId, Offset, PartitionIndex, TopicId};
+use klamm_protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
+use klamm_protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
+use klamm_protocol::records::{BatchBuilder, BatchRewriter, ScannedEntry, check_crc, scan_batches};
+use klamm_protocol::time::MonoMs;
+use klamm_protocol::topics::REMOTE_LOG_METADATA_TOPIC;
+use klamm_storage::partition::Partition;
+use klamm_storage::partition::registry::PartitionUnavailable;
+use klamm_tiering::{
+    Catalog, Change, EpochEntry, Event, Lineage, PartitionCatalog, PartitionId, RemoteSegment, SegmentState,
+};
+
+use super::context::{Remote, lock};
+use super::error::RemoteError;
+use crate::broker::own_writes::new_topic;
+use crate::broker::remote_storage::{MetadataPartition, MetadataState};
+
+/// The size of one read. Its records are applied under a lock that fetches need.
+const READ_BYTES: u32 = 256 << 10;
+/// The size limit of a decompressed batch. Brokers do not compress these records.
+const DECOMPRESSED_BYTES_MAX: usize = 16 << 20;
+/// The special timestamps of ListOffsets.
+const LATEST: i64 = -1;
+const EARLIEST: i64 = -2;
+
+/// A partition of the metadata topic, and its current leader.
+#[derive(Clone, Copy)]
+pub(super) struct Source {
+    topic: TopicId,
+    index: PartitionIndex,
+    pub(super) leader: NodeId,
+    leader_epoch: LeaderEpoch,
+}
+
+impl<H: Host> Remote<H> {
+    /// Combines a catalog with the current state of the log.
+    pub(super) fn lineage(&self, partition: &Partition, catalog: Arc<PartitionCatalog>) -> Lineage {
+        let view = &partition.view;
+        loop {
+            let before = view.limits();
+            let epochs = view.leader_epochs();
+            let local_start = view.local_start();
+            let after = view.limits();
+            if (before.generation, before.log_start) == (after.generation, after.log_start) {
+                let epochs = epochs
+                    .entries()
+                    .iter()
+                    .map(|it| EpochEntry { epoch: it.leader_epoch, start: it.start_offset });
+                let log_end = before.end.offset.max(local_start);
+                return Lineage {
+                    distrusted: self.distrusted(),
+                    catalog,
+                    epochs: epochs.collect(),
+                    log_start: after.log_start,
+                    local_start,
+                    log_end,
+                };
+            }
+        }
+    }
+
+    pub(super) async fn create_metadata_topic(&self) {
+        let config = &self.storage.config;
+        let settings = [
+            ("cleanup.policy", "delete"),
+            ("retention.ms", "-1"),
+            ("retention.bytes", "-1"),
+            ("remote.storage.enable", "false"),
+            ("unclean.leader.election.enable", "false"),
+            ("min.insync.replicas", &config.metadata_min_isr.to_string()),
+        ];
+        let topic = NewTopic {
+            partition_count: config.metadata_partitions,
+            replication_factor: config.metadata_replication_factor,
+            ..new_topic(REMOTE_LOG_METADATA_TOPIC, &settings)
+        };
+        self.broker.create_topic(topic).await;
+    }
+
+    /// Returns all partitions of the metadata topic.
+    pub(super) fn sources(&self) -> Vec<Source> {
+        let image = self.broker.image.load();
+        let Some(topic) = image.topic_by_name(REMOTE_LOG_METADATA_TOPIC) else { return Vec::new() };
+        let partitions = topic.partitions.iter();
+        partitions
+            .map(|(index, it)| Source {
+                topic: topic.id,
+                index: *index,
+                leader: it.leader,
+                leader_epoch: it.leader_epoch,
+            })
+            .collect()
+    }
+
+    /// Returns the last complete view of a partition's segments, without waiting.
+    pub(crate) fn catalog(&self, partition: &PartitionId) -> Result<Arc<PartitionCatalog>, RemoteError> {
+        let view = self.view(self.source(partition)?);
+        let state = lock(&view.state);
+        state.complete_at.map(|_| state.catalog.partition(partition)).ok_or(RemoteError::Changed)
+    }
+
+    /// Returns a view that includes everything that was committed more than `age_ms_max` ago.
+    pub(crate) async fn recent_catalog(
+        &self,
+        partition: &PartitionId,
+        age_ms_max: u64,
+    ) -> Result<Arc<PartitionCatalog>, RemoteError> {
+        self.catch_up(self.source(partition)?, age_ms_max).await.map_err(RemoteError::Metadata)?;
+        self.catalog(partition)
+    }
+
+    /// Returns everything that is committed in one partition of the metadata topic.
+    pub(super) async fn whole_catalog(&self, source: Source) -> Result<Catalog, ErrorCode> {
+        self.catch_up(source, 0).await?;
+        Ok(lock(&self.view(source).state).catalog.clone())
+    }
+
+    /// Commits an event. After an error, it may still be committed.
+    pub(super) async fn publish(&self, partition: &PartitionId, change: Change) -> Result<(), RemoteError> {
+        let source = self.source(partition)?;
+        let topic = self.broker.topics.load().by_id(source.topic).cloned().ok_or(RemoteError::Changed)?;
+        let now = self.broker.host.wall();
+        let value = Event { partition: partition.clone(), change }.encode(self.broker.config.node_id, now);
+        let mut batch = BatchBuilder::new();
+        batch.push(now.0, None, Some(&value), &[]);
+        let _permit = self.storage.metadata_writes.acquire().await;
+        Box::pin(self.broker.write_batch(source.leader, &topic, source.index, batch.build()))
+            .await
+            .map_err(RemoteError::Metadata)
+    }
+
+    pub(super) async fn publish_state(
+        &self,
+        partition: &PartitionId,
+        segment: &RemoteSegment,
+        state: SegmentState,
+    ) -> Result<(), RemoteError> {
+        // Kafka replaces the custom metadata with that of each update.
+        self.publish(
+            partition,
+            Change::Update { id: segment.id, state, custom_metadata: segment.custom_metadata.clone() },
+        )
+        .await
+    }
+
+    fn source(&self, partition: &PartitionId) -> Result<Source, RemoteError> {
+        let sources = self.sources();
+        let index = partition.metadata_partition(sources.len());
+        sources.into_iter().find(|source| source.index == index).ok_or(RemoteError::Changed)
+    }
+
+    fn view(&self, source: Source) -> Arc<MetadataPartition> {
+        lock(&self.storage.metadata).entry((source.topic, source.index)).or_default().clone()
+    }
+
+    async fn catch_up(&self, source: Source, age_ms_max: u64) -> Result<(), ErrorCode> {
+        let needed = MonoMs(self.now().0.saturating_sub(age_ms_max));
+        let view = self.view(source);
+        let _reading = view.reading.lock().await;
+        // The leader may have changed during the wait.
+        let is_same = |it: &Source| (it.topic, it.index) == (source.topic, source.index);
+        let source = self.sources().into_iter().find(is_same).ok_or(ErrorCode::UnknownTopicId)?;
+        if lock(&view.state).complete_at > Some(needed) {
+            return Ok(());
+        }
+        let started_at = self.now();
+        let end = Box::pin(self.list_offset(source, LATEST)).await?;
+        let mut next = lock(&view.state).next_offset;
+        if end < next {
+            tracing::warn!(partition = %source.index, "{REMOTE_LOG_METADATA_TOPIC} has lost records; reading it again");
+            *lock(&view.state) = MetadataState::default();
+            next = Offset(0);
+        }
+        while next < end {
+            let advanced = match Box::pin(self.read_batches(source, next)).await {
+                Err(ErrorCode::OffsetOutOfRange) => Box::pin(self.list_offset(source, EARLIEST)).await?,
+                batches => self.apply(&mut lock(&view.state), &batches?)?,
+            };
+            if advanced <= next {
+                return Err(ErrorCode::OffsetNotAvailable);
+            }
+            next = advanced;
+        }
+        lock(&view.state).complete_at = Some(started_at);
+        Ok(())
+    }
+
+    /// Applies the complete batches in `batches`, and returns the next offset to read.
+    fn apply(&self, state: &mut MetadataState, batches: &[u8]) -> Result<Offset, ErrorCode> {
+        let mut decoder = BatchRewriter::new();
+        for entry in scan_batches(batches) {
+            let Ok(ScannedEntry::Batch(batch)) = entry else { break };
+            if !check_crc(batch.bytes) {
+                return Err(ErrorCode::CorruptMessage);
+            }
+            let records = decoder.records(&batch.header, batch.bytes, DECOMPRESSED_BYTES_MAX);
+            for record in records.map_err(|_| ErrorCode::CorruptMessage)? {
+                let record = record.map_err(|_| ErrorCode::CorruptMessage)?;
+                match Event::decode(record.value.unwrap_or_default()) {
+                    Ok(event) => state.catalog.apply(event),
+                    Err(error) if self.storage.record_error(REMOTE_LOG_METADATA_TOPIC, self.now()) => {
+                        tracing::warn!(offset = %record.offset, %error, "ignoring a record in {REMOTE_LOG_METADATA_TOPIC}");
+                    }
+                    Err(_) => {}
+                }
+            }
+            state.next_offset = batch.header.next_offset();
+        }
+        Ok(state.next_offset)
+    }
+
+    /// Returns the partition if this broker leads it.
+    fn local(&self, source: Source) -> Result<Option<Arc<Partition>>, ErrorCode> {
+        if source.leader != self.broker.config.node_id {
+            return Ok(None);
+        }
+        let topic =
+            self.broker.topics.load().by_id(source.topic).cloned().ok_or(ErrorCode::UnknownTopicId)?;
+        topic.partition(source.index).map(Some).map_err(PartitionUnavailable::error_code)
+    }
+
+    /// Unlike Fetch, this fails while a new leader's high watermark is behind its predecessor's.
+    async fn list_offset(&self, source: Source, timestamp: i64) -> Result<Offset, ErrorCode> {
+        if let Some(partition) = self.local(source)? {
+            if !partition.is_watermark_current() || !self.broker.is_leadership_recent(&partition) {
+                return Err(ErrorCode::OffsetNotAvailable);
+            }
+            let limits = partition.view.limits();
+            return Ok(if timestamp == LATEST { limits.high_watermark.offset } else { limits.log_start });
+        }
+        let partition = ListOffsetsPartition {
+            partition_index: source.index.0,
+            current_leader_epoch: source.leader_epoch.0,
+            timestamp,
+        };
+        let topics =
+            vec![ListOffsetsTopic { name: REMOTE_LOG_METADATA_TOPIC.into(), partitions: vec![partition] }];
+        let request = ListOffsetsRequest { replica_id: -1, topics, ..Default::default() };
+        let response =
+            self.broker.brokers.send(&self.broker.image.load_full(), source.leader, &request, 0).await?;
+        let result = response.topics.first().and_then(|topic| topic.partitions.first());
+        let result = result.ok_or(ErrorCode::UnknownServerError)?;
+        ErrorCode::check(result.error_code).map(|()| Offset(result.offset))
+    }
+
+    async fn read_batches(&self, source: Source, from: Offset) -> Result<Bytes, ErrorCode> {
+        if let Some(partition) = self.local(source)? {
+            let limits = partition.view.limits();
+            if from < limits.log_start {
+                return Err(ErrorCode::OffsetOutOfRange);
+            }
+            let read =
+                move || partition.view.read(from, limits.high_watermark, READ_BYTES, true).ok()??.read().ok();
+            return self
+                .broker
+                .host
+                .offload(Pool::ColdRead, read)
+                .await
+                .map(Bytes::from)
+                .ok_or(ErrorCode::KafkaStorageError);
+        }
+        let partition = FetchPartition {
+            partition: source.index.0,
+            current_leader_epoch: source.leader_epoch.0,
+            fetch_offset: from.0,
+            partition_max_bytes: READ_BYTES.cast_signed(),
+            ..Default::default()
+        };
+        let topics = vec![FetchTopic {
+            topic: REMOTE_LOG_METADATA_TOPIC.into(),
+            topic_id: source.topic.0,
+            partitions: vec![partition],
+        }];
+        let request = FetchRequest { topics, ..Default::default() };
+        let response =
+            self.broker.brokers.fetch(&self.broker.image.load_full(), source.leader, &request).await?;
+        ErrorCode::check(response.error_code)?;
+        // A throttled response has no partitions.
+        let result = response.responses.first().and_then(|topic| topic.partitions.first());
+        let result = result.ok_or(ErrorCode::ThrottlingQuotaExceeded)?;
+        ErrorCode::check(result.error_code)?;
+        Ok(result.records.as_ref().and_then(|records| records.as_inline().cloned()).unwrap_or_default())
+    }
+}

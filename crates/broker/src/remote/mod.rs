@@ -1,0 +1,32 @@
+//! The I/O of tiered storage (KIP-405). `klamm_tiering` makes the decisions, and ADR 0039 explains the design.
+//!
+//! ```text
+//! tasks ──> replica (one for each tiered log) ──> copy, deletion ──> metadata topic, store
+//!       └─> sweeper (deleted topics) ───────────> deletion
+//! Fetch, ShareFetch, ListOffsets ──> read ──> batches ──> objects ──> cache ──> store
+//! ```
+//!
+//! **Invariants** (checked by `crate::simulation::cluster::tiered`):
+//! - No object is written before the metadata topic has committed a record that names its segment.
+//! - Local retention deletes a segment only after the metadata lists a finished copy, and this broker has found that
+//!   copy in its own store.
+//! - A remote segment is deleted only after the log start offset has durably passed it.
+//! - A reader gets verified batches without a hole, or an error. It never gets `OFFSET_OUT_OF_RANGE` for an offset at or
+//!   above the log start offset, because it would then skip records.
+
+mod batches;
+mod context;
+mod copy;
+mod deletion;
+mod error;
+pub(crate) mod fetch;
+mod metadata;
+mod objects;
+mod read;
+mod replica;
+mod sweeper;
+pub(crate) mod tasks;
+pub(crate) mod timestamps;
+
+pub(crate) use context::{Remote, partition_id};
+pub(crate) use objects::SegmentObjects;

@@ -1,0 +1,286 @@
+//! Random runs of a tiered partition on three brokers, with crashes, lost disks, unclean elections, reassignments and a
+//! failing store.
+//!
+//! Every replica must finally serve each offset from the log start offset once, as it was produced. The store must have
+//! exactly the objects that the metadata lists, and none after the topic is deleted.
+
+use std::collections::BTreeMap;
+
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::ids::{PartitionIndex, TopicId, Uuid};
+use klamm_storage::partition::Partition;
+use klamm_tiering::{ObjectKeys, SegmentState};
+
+use super::client::{TOPIC, fetch_by_id_request, produce};
+use super::*;
+use crate::remote::{Remote, partition_id};
+use crate::simulation::faulty_store::FaultyStore;
+use crate::simulation::share::{TOPIC_RESOURCE, contents, message, set_config_request};
+use crate::simulation::tiered::{BROKER_SETTINGS, TOPIC_SETTINGS, TWO_HOURS_MS};
+
+struct Run<'a> {
+    cluster: &'a mut Cluster,
+    store: Arc<FaultyStore>,
+    topic: Uuid,
+    acknowledged: BTreeMap<i64, String>,
+    /// The highest offset in a DeleteRecords request.
+    deleted_end: i64,
+}
+
+impl Run<'_> {
+    fn random(&self, bound: u64) -> u64 {
+        self.cluster.client.random() as u64 % bound
+    }
+
+    fn replica(&mut self, node: i32) -> Option<Arc<Partition>> {
+        let broker = self.cluster.machine(node).status.broker.borrow().upgrade()?;
+        broker.topics.load().by_id(TopicId(self.topic))?.replica(PartitionIndex(0)).ok()
+    }
+
+    fn leader(&mut self) -> i32 {
+        let epoch = |node: &i32| self.replica(*node).filter(|it| it.is_leader()).map(|it| it.leader_epoch());
+        NODES.into_iter().max_by_key(epoch).unwrap()
+    }
+
+    async fn configure(&mut self, key: &'static str, value: &'static str) {
+        let response = self
+            .cluster
+            .send_request(1, &set_config_request(TOPIC_RESOURCE, TOPIC, key, value))
+            .await
+            .unwrap();
+        assert_eq!(response.responses[0].error_code, 0, "{response:?}");
+    }
+
+    async fn produce(&mut self, count: u64) {
+        for _ in 0..count {
+            let value = self.random(1 << 40).to_string();
+            let leader = self.leader();
+            let response =
+                self.cluster.drive(produce(&self.cluster.client.clone(), leader, self.topic, &value)).await;
+            if let Some(response) = response.filter(|it| it.error_code == 0) {
+                assert_eq!(self.acknowledged.insert(response.base_offset, value), None);
+            }
+            self.cluster.sleep(self.random(300)).await;
+        }
+    }
+
+    /// Waits until all three replicas of every partition are in sync, and have the leader's log.
+    async fn recover(&mut self) {
+        self.cluster.heal();
+        self.store.set_faults(self.random(10), self.random(100));
+        for _ in 0..2 {
+            self.cluster.sleep(2_000).await;
+            let is_healthy = async |cluster: &mut Cluster| {
+                cluster.start_all();
+                NODES.into_iter().all(|node| cluster.is_synced(node))
+                    && cluster.describe_partition(1).await.is_some_and(|(_, it)| it.isr_nodes.len() == 3)
+            };
+            self.cluster.wait_until("all replicas are in sync", is_healthy).await;
+        }
+    }
+
+    async fn incident(&mut self) {
+        let leader = self.leader();
+        let node = if self.random(2) == 0 { leader } else { 1 + self.random(3) as i32 };
+        let others = Vec::from_iter(NODES.into_iter().filter(|other| *other != node));
+        let kind = self.random(9);
+        println!("{:?}: incident {kind} on node {node}, leader {leader}", self.cluster.client.mono());
+        match kind {
+            0 => self.cluster.kill(node),
+            1 => self.cluster.cut_power(node),
+            2 => self.cluster.lose_disk(node),
+            3 => self.cluster.set_suspended(node, true),
+            4 => self.store.set_faults(30 + self.random(90), self.random(2_000)),
+            5 => {
+                self.cluster.reassign(TOPIC, 0, &others).await;
+                self.produce(10).await;
+                self.cluster.reassign(TOPIC, 0, &[node, others[0], others[1]]).await;
+            }
+            6 => {
+                self.deleted_end += self.random(8) as i64;
+                let request = message!(delete_records::DeleteRecordsRequest { topics [name = TOPIC.into(), partitions [offset = self.deleted_end]] });
+                self.cluster.send_request(leader, &request).await;
+            }
+            7 => NODES.into_iter().for_each(|node| self.cluster.cut_power(node)),
+            _ => self.elect_uncleanly(node, &others).await,
+        }
+    }
+
+    /// Makes `node` the leader after the others have written and copied more records.
+    async fn elect_uncleanly(&mut self, node: i32, others: &[i32]) {
+        self.configure("unclean.leader.election.enable", "true").await;
+        self.cluster.kill(node);
+        self.cluster.sleep(4_000).await;
+        self.produce(self.random(20)).await;
+        others.iter().for_each(|other| self.cluster.kill(*other));
+        self.cluster.start(node);
+        let leads = async |cluster: &mut Cluster| {
+            cluster.describe_partition(node).await.is_some_and(|(_, it)| it.leader_id == node)
+        };
+        self.cluster.wait_until("the stale replica leads", leads).await;
+        let end = self.replica(node).unwrap().view.limits().end.offset.0;
+        self.acknowledged.split_off(&end);
+        self.recover().await;
+        self.configure("unclean.leader.election.enable", "false").await;
+    }
+
+    async fn check_records(&mut self, node: i32) {
+        let view = self.replica(node).unwrap().view.clone();
+        let limits = view.limits();
+        assert!(limits.log_start.0 <= self.deleted_end, "node {node} starts at {}", limits.log_start);
+        assert!(limits.end.offset.0 - view.local_start().0 < 12, "node {node} has kept its local segments");
+        assert!(self.acknowledged.keys().all(|offset| *offset < limits.end.offset.0));
+        let mut next = limits.log_start.0;
+        while next < limits.end.offset.0 {
+            let mut request = fetch_by_id_request(self.topic, next as usize);
+            request.rack_id = "any".into();
+            let data = self
+                .cluster
+                .send_request(node, &request)
+                .await
+                .unwrap()
+                .responses
+                .remove(0)
+                .partitions
+                .remove(0);
+            let records = contents(&data.records);
+            assert!(!records.is_empty(), "node {node}, offset {next}: {}", ErrorCode::of(data.error_code));
+            for (offset, values) in records {
+                assert_eq!(offset, next);
+                assert_eq!(
+                    *self.acknowledged.entry(offset).or_insert(values[0].clone()),
+                    values[0],
+                    "offset {offset}"
+                );
+                next += 1;
+            }
+        }
+    }
+
+    async fn check_objects(&mut self) {
+        let id = partition_id(&self.replica(1).unwrap());
+        let catalog = Remote::of(&self.cluster.broker(1)).unwrap().catalog(&id).unwrap();
+        let mut expected = Vec::new();
+        for segment in catalog.segments() {
+            assert_eq!(segment.state, SegmentState::CopyFinished, "{segment:?}");
+            expected.extend(ObjectKeys::new("", &id, segment).all().map(str::to_owned));
+        }
+        expected.sort();
+        assert_eq!(self.store.keys().await, expected);
+    }
+
+    /// Ends the store's faults, and lets unfinished copies become abandoned.
+    async fn settle(&mut self, ahead_ms: i64) {
+        self.recover().await;
+        self.store.set_faults(0, 2);
+        for node in NODES {
+            self.cluster.machine(node).process.as_ref().unwrap().host.set_wall_ahead_ms(ahead_ms);
+        }
+        self.cluster.sleep(45_000).await;
+    }
+}
+
+async fn history(cluster: &mut Cluster) {
+    let store = FaultyStore::new(&cluster.world.start("store", Arc::default()));
+    cluster.store = Some(config::StoreClient(store.clone()));
+    cluster
+        .settings
+        .extend(["broker.session.timeout.ms=2000", "broker.heartbeat.interval.ms=500"].map(str::to_owned));
+    cluster.machine(2).settings.push("follower.fetch.last.tiered.offset.enable=true".to_owned());
+    cluster.use_dedicated_controller();
+    cluster.start_all();
+    let topic = cluster.start_with_topic(&NODES).await;
+    let mut run = Run { cluster, store, topic, acknowledged: BTreeMap::new(), deleted_end: 0 };
+    for (key, value) in TOPIC_SETTINGS {
+        run.configure(key, value).await;
+    }
+    for _ in 0..8 {
+        run.recover().await;
+        run.produce(run.random(15)).await;
+        Box::pin(run.incident()).await;
+        run.produce(run.random(30)).await;
+    }
+    run.recover().await;
+    run.produce(10).await;
+    run.settle(TWO_HOURS_MS).await;
+    for node in NODES {
+        run.check_records(node).await;
+    }
+    run.check_objects().await;
+
+    run.store.set_faults(10, 200);
+    run.produce(10).await;
+    let deletion = message!(delete_topics::DeleteTopicsRequest { timeout_ms = 4_000, topics [name = Some(TOPIC.into())] });
+    assert_eq!(run.cluster.send_request(1, &deletion).await.unwrap().responses[0].error_code, 0);
+    run.cluster.send_request(1, &client::create_topic_request(TOPIC, &NODES)).await;
+    run.cluster.sleep(run.random(15_000)).await;
+    NODES.into_iter().for_each(|node| run.cluster.cut_power(node));
+    run.settle(2 * TWO_HOURS_MS).await;
+    assert_eq!(run.store.keys().await, [""; 0]);
+}
+
+#[test]
+fn no_record_is_lost_and_no_object_is_leaked() {
+    let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
+    let first = number("KLAMM_TIERED_SEED").unwrap_or(0);
+    for seed in first..first + number("KLAMM_TIERED_SEEDS").unwrap_or(3) {
+        println!("KLAMM_TIERED_SEED={seed}");
+        run(seed, &BROKER_SETTINGS, async |cluster| Box::pin(history(cluster)).await);
+    }
+}
+
+#[test]
+fn a_directory_that_is_not_shared_keeps_the_followers_segments() {
+    run(1, &[&BROKER_SETTINGS[..], &[STATIC_QUORUM]].concat(), async |cluster| {
+        let topic = cluster.start_with_topic(&NODES).await;
+        let store = FaultyStore::new(&cluster.client);
+        let mut run = Run { cluster, store, topic, acknowledged: BTreeMap::new(), deleted_end: 0 };
+        for (key, value) in TOPIC_SETTINGS {
+            run.configure(key, value).await;
+        }
+        run.produce(20).await;
+        run.cluster.sleep(5_000).await;
+        assert_eq!(
+            NODES.map(|node| run.replica(node).unwrap().view.local_start().0 > 0),
+            [true, false, false]
+        );
+    });
+}
+
+#[test]
+fn a_cluster_whose_disks_have_filled_up_in_an_outage_copies_its_segments_afterwards() {
+    let replicated = "rlmm.config.remote.log.metadata.topic.replication.factor=3";
+    run(1, &[&BROKER_SETTINGS[..], &[STATIC_QUORUM, replicated]].concat(), async |cluster| {
+        let store = FaultyStore::new(&cluster.world.start("store", Arc::default()));
+        store.set_faults(100, 0);
+        cluster.store = Some(config::StoreClient(store.clone()));
+        let disks = NODES.map(|node| cluster.machine(node).disk.clone());
+        // A disk of unlimited size gets no reserve.
+        disks.iter().for_each(|disk| disk.set_capacity_bytes(Some(1 << 30)));
+        let topic = cluster.start_with_topic(&NODES).await;
+        let mut run = Run { cluster, store, topic, acknowledged: BTreeMap::new(), deleted_end: 0 };
+        for (key, value) in TOPIC_SETTINGS {
+            run.configure(key, value).await;
+        }
+        run.produce(20).await;
+        run.cluster.sleep(5_000).await;
+        disks.iter().for_each(|disk| disk.set_capacity_bytes(Some(disk.used_bytes())));
+        for node in NODES {
+            // A broker notices that its disk is full when a write fails.
+            let leader = run.leader();
+            run.cluster.produce(leader, topic, &"x".repeat(200)).await;
+            run.cluster.sleep(2_000).await;
+            run.cluster.set_suspended(node, true);
+            run.cluster.sleep(15_000).await;
+            run.cluster.set_suspended(node, false);
+            run.cluster.sleep(8_000).await;
+        }
+        assert_eq!(NODES.map(|node| run.replica(node).unwrap().is_writable()), [false; 3]);
+        let image = run.cluster.machine(1).status.broker.borrow().upgrade().unwrap().image.load_full();
+        let metadata = image.topic_by_name("__remote_log_metadata").unwrap();
+        assert_eq!(Vec::from_iter(metadata.partitions.values().map(|it| it.isr.len())), [3, 3]);
+        run.store.set_faults(0, 0);
+        run.cluster.sleep(30_000).await;
+        assert_eq!(NODES.map(|node| run.replica(node).unwrap().view.local_start().0 > 0), [true; 3]);
+    });
+}

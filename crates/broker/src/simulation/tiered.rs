@@ -1,0 +1,478 @@
+//! Tests of tiered storage on a single node. The store is a directory on the node's own disk, so power cuts reach it.
+
+use std::path::PathBuf;
+
+use super::faulty_store::{FaultyStore, URL};
+use super::share::{TOPIC_RESOURCE, contents, message, set_config_request};
+use super::transactional_client::{TransactionVersion, TransactionalClient, small_internal_topics};
+use super::transactions::committed_values;
+use super::*;
+use crate::config::StoreClient;
+
+pub(super) const BROKER_SETTINGS: [&str; 5] = [
+    URL,
+    "remote.log.manager.task.interval.ms=500",
+    "remote.log.manager.task.retry.backoff.max.ms=1000",
+    "rlmm.config.remote.log.metadata.topic.num.partitions=2",
+    "log.segment.delete.delay.ms=100",
+];
+pub(super) const TOPIC_SETTINGS: [(&str, &str); 3] =
+    [("internal.segment.bytes", "300"), ("local.retention.bytes", "1"), ("remote.storage.enable", "true")];
+/// After this long, an unfinished copy counts as abandoned.
+pub(super) const TWO_HOURS_MS: i64 = 7_200_000;
+
+struct Node {
+    host: SimHost,
+    store: Arc<FaultyStore>,
+    running: RunningBroker<SimHost>,
+    client: Client,
+}
+
+fn run<T>(disk: &MemoryDisk, scenario: impl AsyncFnOnce(&mut Node) -> T) -> T {
+    let simulation = async |host: SimHost| {
+        let mut set = small_internal_topics();
+        set.extend(BROKER_SETTINGS.into_iter().chain(["log.dirs=/data"]).map(str::to_owned));
+        let mut config = config::load(&Sources { set, ..Default::default() }, None).unwrap().config;
+        let store = FaultyStore::new(&host);
+        config.remote.as_mut().unwrap().client = Some(StoreClient(store.clone()));
+        let running = Box::pin(Broker::start(host.clone(), config)).await.unwrap();
+        let mut node = Node { client: Client::connect(&host, &running), host, store, running };
+        node.client.create_topic_if_missing("t", 2).await;
+        for (key, value) in TOPIC_SETTINGS {
+            node.configure(key, value).await;
+        }
+        Box::pin(scenario(&mut node)).await
+    };
+    sim::run_on(1, Arc::new(disk.clone()), simulation).0
+}
+
+impl Node {
+    async fn sleep(&self, ms: u64) {
+        self.host.sleep_until(self.host.mono().plus_ms(ms)).await;
+    }
+
+    async fn configure(&mut self, key: &'static str, value: &'static str) {
+        let response = self.client.call(&set_config_request(TOPIC_RESOURCE, "t", key, value), 1).await;
+        assert_eq!(response.responses[0].error_code, 0, "{response:?}");
+    }
+
+    /// Produces one batch for each offset, four of which fill a segment. The timestamps ascend, except that the record
+    /// at offset 9 has the largest.
+    async fn produce(&mut self, offsets: std::ops::Range<i64>) {
+        for offset in offsets {
+            let mut builder = BatchBuilder::new();
+            let timestamp = sim::WALL_START_MS + if offset == 9 { 999 } else { offset };
+            builder.push(timestamp, None, Some(offset.to_string().as_bytes()), &[]);
+            assert_eq!(
+                base_offset(&self.client.call(&produce_request("t", 0, builder.build()), 9).await),
+                offset
+            );
+        }
+    }
+
+    async fn offset(&mut self, timestamp: i64) -> i64 {
+        let request = message!(list_offsets::ListOffsetsRequest { replica_id = -1, topics [name = "t".into(), partitions [timestamp = timestamp]] });
+        let found = self.client.call(&request, 11).await.topics.remove(0).partitions.remove(0);
+        assert_eq!(found.error_code, 0);
+        found.offset
+    }
+
+    /// Reads and checks the records from `offset` on. Returns where that ends, and with which error.
+    async fn read(&mut self, mut offset: i64) -> (i64, ErrorCode) {
+        loop {
+            let data = self
+                .client
+                .call(&fetch_request("t", 0, offset, 0), 11)
+                .await
+                .responses
+                .remove(0)
+                .partitions
+                .remove(0);
+            let records = contents(&data.records);
+            if records.is_empty() {
+                return (offset, ErrorCode::of(data.error_code));
+            }
+            for record in records {
+                assert_eq!(record, (offset, vec![offset.to_string()]));
+                offset += 1;
+            }
+        }
+    }
+
+    fn metric(&self, name: &str) -> u64 {
+        let prefix = format!("klamm_remote_{name}{{topic=\"t\"}} ");
+        self.running
+            .broker()
+            .render_metrics()
+            .lines()
+            .find_map(|line| line.strip_prefix(&prefix)?.parse().ok())
+            .unwrap()
+    }
+}
+
+/// Returns a disk on which offsets 0 to 11 are only in remote storage, and 12 and 13 only in the local log.
+fn tiered_disk() -> MemoryDisk {
+    let disk = MemoryDisk::default();
+    run(&disk, async |node| {
+        assert_eq!([node.offset(-5).await, node.offset(-6).await], [-1, -1]);
+        node.produce(0..14).await;
+        node.sleep(3_000).await;
+    });
+    disk
+}
+
+#[test]
+fn clients_see_one_log_even_after_the_loss_of_the_epoch_file() {
+    for is_file_lost in [false, true] {
+        let disk = tiered_disk();
+        if is_file_lost {
+            disk.remove_file("/data/t-0/leader-epoch-checkpoint".as_ref()).unwrap();
+        }
+        run(&disk, async |node| {
+            node.sleep(2_000).await;
+            for from in 0..14 {
+                assert_eq!(node.read(from).await, (14, ErrorCode::None));
+            }
+            let at = |ms| sim::WALL_START_MS + ms;
+            for (query, offset) in [
+                (-2, 0),
+                (-3, 9),
+                (-4, 12),
+                (-5, 11),
+                (-6, 12),
+                (0, 0),
+                (at(6), 6),
+                (at(13), 9),
+                (at(1_000), -1),
+            ] {
+                assert_eq!(node.offset(query).await, offset, "{query}");
+            }
+            assert_eq!(
+                ["size_bytes", "local_bytes", "copy_lag_bytes"].map(|name| node.metric(name)),
+                [830, 140, 0]
+            );
+        });
+    }
+}
+
+#[test]
+fn a_power_cut_at_any_step_loses_no_record_and_leaks_no_object() {
+    let prepared = MemoryDisk::default();
+    run(&prepared, async |node| {
+        node.produce(0..6).await;
+        node.sleep(3_000).await;
+    });
+    for steps in 0.. {
+        let disk = prepared.fork();
+        run(&disk, async |node| {
+            node.configure("retention.bytes", "600").await;
+            node.produce(6..14).await;
+            disk.cut_power_after(steps);
+            node.sleep(3_000).await;
+        });
+        run(&disk.after_power_cut(steps), async |node| {
+            node.host.set_wall_ahead_ms(TWO_HOURS_MS);
+            node.sleep(3_000).await;
+            assert_eq!([node.offset(-2).await, node.offset(-4).await], [4, 12], "step {steps}");
+            assert_eq!(node.read(4).await, (14, ErrorCode::None), "step {steps}");
+            assert_eq!(node.store.keys().await.len(), 6, "step {steps}");
+        });
+        if !disk.is_off() {
+            assert!(steps > 50, "the copies have ended before the power cuts began");
+            break;
+        }
+    }
+}
+
+#[test]
+fn an_outage_costs_only_disk_space_and_does_not_delay_other_partitions() {
+    run(&tiered_disk(), async |node| {
+        node.sleep(1_000).await;
+        node.store.set_faults(100, 5_000);
+        node.produce(14..22).await;
+        node.client.call(&produce_request("t", 1, batch(&["local"])), 9).await;
+        node.sleep(60_000).await;
+        assert_eq!(node.metric("copy_lag_bytes"), 560);
+        assert_eq!(node.read(12).await, (22, ErrorCode::None));
+        let mut both = fetch_request("t", 1, 0, 500);
+        both.topics.extend(fetch_request("t", 0, 0, 500).topics);
+        let started = node.host.mono();
+        assert_eq!(values(&node.client.call(&both, 11).await), ["local"]);
+        assert!(node.host.mono().since_ms(started) < 50);
+
+        node.store.set_faults(0, 100);
+        node.sleep(10_000).await;
+        assert_eq!(node.offset(-4).await, 20);
+        assert_eq!(node.read(0).await, (22, ErrorCode::None));
+        assert_eq!(node.store.keys().await.len(), 15);
+    });
+}
+
+#[test]
+fn a_damaged_object_never_makes_a_consumer_skip_a_record() {
+    let disk = tiered_disk();
+    run(&disk, async |node| {
+        node.sleep(1_000).await;
+        for key in &node.store.keys().await[4..6] {
+            let path = PathBuf::from("/remote").join(key);
+            let original = disk.read_file(&path, 9_999).unwrap();
+            let mut variants = vec![None, Some(Vec::new()), Some(original[..original.len() - 1].to_vec())];
+            // Nothing protects a batch's leader epoch, and the manifest has fields that only people read.
+            for position in
+                (0..original.len()).filter(|at| key.ends_with(".log") && !(12..16).contains(&(at % 69)))
+            {
+                for mask in [1, 2] {
+                    variants.push_mut(Some(original.clone())).as_mut().unwrap()[position] ^= mask;
+                }
+            }
+            for variant in variants {
+                match &variant {
+                    Some(bytes) => disk.write_file_atomically(&path, bytes).unwrap(),
+                    None => disk.remove_file(&path).unwrap(),
+                }
+                node.sleep(2_100).await;
+                node.read(6).await;
+                assert_eq!(node.read(0).await.1, ErrorCode::CorruptMessage, "{key}: {variant:?}");
+            }
+            disk.write_file_atomically(&path, &original).unwrap();
+        }
+        node.sleep(2_100).await;
+        assert_eq!(node.read(0).await, (14, ErrorCode::None));
+    });
+}
+
+#[test]
+fn aborted_records_stay_hidden_wherever_their_marker_is() {
+    run(&MemoryDisk::default(), async |node| {
+        let mut long =
+            TransactionalClient::begin(&node.host, &node.running, "long", TransactionVersion::V2).await;
+        let mut short =
+            TransactionalClient::begin(&node.host, &node.running, "short", TransactionVersion::V2).await;
+        for _ in 0..2 {
+            assert_eq!(long.write("t", 0, &["aborted"]).await, 0);
+            for value in ["committed", "aborted", "aborted", "committed"] {
+                assert_eq!(short.write("t", 0, &[value]).await, 0);
+                short.end(value == "committed").await;
+            }
+            node.sleep(100).await;
+            long.end(false).await;
+        }
+        node.sleep(3_000).await;
+        assert!(node.offset(-4).await > 15);
+        for bytes_max in [1, 9_999] {
+            let mut seen = Vec::new();
+            let mut offset = 0;
+            while offset < 20 {
+                let request = FetchRequest {
+                    isolation_level: 1,
+                    max_bytes: bytes_max,
+                    ..fetch_request("t", 0, offset, 0)
+                };
+                let response = node.client.call(&request, 11).await;
+                seen.extend(committed_values(&response).0);
+                offset = contents(&response.responses[0].partitions[0].records).last().unwrap().0 + 1;
+            }
+            assert_eq!(seen, ["committed"; 4]);
+        }
+    });
+}
+
+#[test]
+fn retention_by_time_moves_an_idle_log_to_the_store_and_then_deletes_it() {
+    run(&tiered_disk(), async |node| {
+        node.configure("local.retention.ms", "1000").await;
+        node.configure("retention.ms", "20000").await;
+        node.sleep(5_000).await;
+        assert_eq!([node.offset(-2).await, node.offset(-4).await], [0, 14]);
+        assert_eq!(node.read(0).await, (14, ErrorCode::None));
+        node.sleep(20_000).await;
+        assert_eq!(node.read(13).await, (13, ErrorCode::OffsetOutOfRange));
+        assert_eq!(node.store.keys().await, [""; 0]);
+    });
+}
+
+#[test]
+fn disabling_deletes_the_remote_records_and_enabling_starts_again() {
+    run(&tiered_disk(), async |node| {
+        node.configure("remote.log.delete.on.disable", "true").await;
+        node.configure("remote.storage.enable", "false").await;
+        node.produce(14..18).await;
+        node.sleep(3_000).await;
+        assert_eq!(node.store.keys().await, [""; 0]);
+        node.configure("remote.storage.enable", "true").await;
+        node.sleep(3_000).await;
+        assert_eq!([node.offset(-2).await, node.offset(-4).await], [12, 16]);
+        assert_eq!(node.read(12).await, (18, ErrorCode::None));
+    });
+}
+
+#[test]
+fn a_copy_that_is_lost_while_its_segment_is_local_is_made_again() {
+    let disk = MemoryDisk::default();
+    run(&disk, async |node| {
+        node.configure("local.retention.bytes", "-2").await;
+        node.produce(0..14).await;
+        node.sleep(3_000).await;
+        for key in node.store.keys().await.iter().filter(|key| key.ends_with(".log")) {
+            disk.remove_file(&PathBuf::from("/remote").join(key)).unwrap();
+        }
+        node.configure("local.retention.bytes", "1").await;
+        node.sleep(10_000).await;
+        assert_eq!(node.offset(-4).await, 12);
+    });
+    run(&disk, async |node| {
+        node.sleep(1_000).await;
+        assert_eq!(node.read(0).await, (14, ErrorCode::None));
+    });
+}
+
+#[test]
+fn neither_a_lost_log_nor_an_operator_destroys_the_archive() {
+    let disk = tiered_disk();
+    disk.remove_dir_all("/data/t-0".as_ref()).unwrap();
+    run(&disk, async |node| {
+        let name = "__remote_log_metadata";
+        let deletion = message!(delete_topics::DeleteTopicsRequest { topics [name = Some(name.into())] });
+        assert_eq!(
+            node.client.call(&deletion, 6).await.responses[0].error_code,
+            ErrorCode::InvalidRequest.code()
+        );
+        let growth = message!(create_partitions::CreatePartitionsRequest { topics [name = name.into(), count = 9, assignments = None] });
+        assert_eq!(
+            node.client.call(&growth, 3).await.results[0].error_code,
+            ErrorCode::InvalidPartitions.code()
+        );
+        node.sleep(10_000).await;
+        assert_eq!(node.store.keys().await.len(), 9);
+    });
+}
+
+#[test]
+fn a_timestamp_in_the_future_does_not_keep_a_segment_local() {
+    run(&MemoryDisk::default(), async |node| {
+        node.host.set_wall_ahead_ms(-600_000);
+        node.configure("local.retention.ms", "1000").await;
+        node.produce(0..2).await;
+        node.sleep(5_000).await;
+        assert_eq!(node.offset(-4).await, 2);
+    });
+}
+
+#[test]
+fn a_disk_that_has_filled_up_in_an_outage_is_freed_afterwards() {
+    for is_capped in [true, false] {
+        let disk = MemoryDisk::default();
+        // A disk of unlimited size gets no reserve.
+        disk.set_dir_capacity_bytes("/data".as_ref(), Some(1 << 30));
+        run(&disk, async |node| {
+            node.configure("internal.segment.bytes", "1000000").await;
+            node.store.set_faults(100, 0);
+            if is_capped {
+                node.configure("local.retention.bytes", "-2").await;
+                let cap = set_config_request(4, "1", "klamm.disk.max.bytes", "67108864");
+                assert_eq!(node.client.call(&cap, 1).await.responses[0].error_code, 0);
+            }
+            node.sleep(2_000).await;
+            let request = produce_request("t", 0, batch(&[&"x".repeat(900_000)]));
+            let is_accepted = async |node: &mut Node| {
+                node.client.call(&request, 9).await.responses[0].partition_responses[0].error_code == 0
+            };
+            for count in 0.. {
+                assert!(count < 200, "the disk does not fill up");
+                if count == 5 && !is_capped {
+                    disk.set_dir_capacity_bytes(
+                        "/data".as_ref(),
+                        Some(disk.dir_used_bytes("/data".as_ref())),
+                    );
+                }
+                if !is_accepted(node).await {
+                    break;
+                }
+            }
+            node.store.set_faults(0, 0);
+            node.sleep(20_000).await;
+            assert!(is_accepted(node).await, "capped: {is_capped}");
+            assert_eq!(node.offset(-2).await, 0);
+        });
+    }
+}
+
+#[test]
+fn copying_resumes_after_a_new_copy_was_lost() {
+    let disk = MemoryDisk::default();
+    run(&disk, async |node| {
+        node.sleep(2_000).await;
+        node.store.set_faults(0, 200);
+        node.produce(0..14).await;
+        while node.store.keys().await.len() < 2 {
+            node.sleep(50).await;
+        }
+        disk.remove_file(&PathBuf::from("/remote").join(&node.store.keys().await[1])).unwrap();
+        node.sleep(20_000).await;
+        assert_eq!(node.offset(-4).await, 0);
+        node.sleep(620_000).await;
+        // The broker has closed the idle connection.
+        node.client = Client::connect(&node.host, &node.running);
+        assert_eq!(node.offset(-4).await, 12);
+    });
+}
+
+#[test]
+fn nothing_is_copied_while_the_directory_is_not_mounted() {
+    let disk = tiered_disk();
+    disk.rename("/remote".as_ref(), "/unmounted".as_ref()).unwrap();
+    run(&disk, async |node| {
+        node.produce(14..22).await;
+        node.sleep(5_000).await;
+        disk.remove_dir_all("/remote".as_ref()).unwrap();
+        disk.rename("/unmounted".as_ref(), "/remote".as_ref()).unwrap();
+        node.sleep(5_000).await;
+        assert_eq!(node.offset(-4).await, 20);
+        assert_eq!(node.read(0).await, (22, ErrorCode::None));
+    });
+}
+
+#[test]
+fn the_disk_cap_does_not_rely_on_a_copy_that_was_lost_long_before() {
+    let disk = MemoryDisk::default();
+    run(&disk, async |node| {
+        node.configure("local.retention.bytes", "-2").await;
+        node.produce(0..14).await;
+        node.sleep(3_000).await;
+        disk.remove_file(&PathBuf::from("/remote").join(&node.store.keys().await[1])).unwrap();
+        node.configure("internal.segment.bytes", "1000000").await;
+        node.client.call(&set_config_request(4, "1", "klamm.disk.max.bytes", "67108864"), 1).await;
+        let request = produce_request("t", 1, batch(&[&"x".repeat(900_000)]));
+        for _ in 0..80 {
+            node.client.call(&request, 9).await;
+            node.sleep(1_000).await;
+        }
+        assert_eq!(node.offset(-4).await, 12);
+        assert_eq!(node.read(0).await, (14, ErrorCode::None));
+    });
+}
+
+#[test]
+fn the_first_partition_of_a_small_fetch_gets_its_remote_batch() {
+    run(&tiered_disk(), async |node| {
+        node.sleep(1_000).await;
+        node.client.call(&produce_request("t", 1, batch(&["local"])), 9).await;
+        node.read(0).await;
+        let mut both = FetchRequest { max_bytes: 1, ..fetch_request("t", 0, 0, 0) };
+        both.topics.extend(fetch_request("t", 1, 0, 0).topics);
+        assert_eq!(values(&node.client.call(&both, 11).await), ["0"]);
+    });
+}
+
+#[test]
+fn a_client_cannot_create_the_metadata_topic_with_the_default_retention() {
+    sim::run(1, async |host| {
+        let name = "__remote_log_metadata";
+        let running = start(&host).await;
+        let mut client = Client::connect(&host, &running);
+        client.call(&message!(metadata::MetadataRequest { allow_auto_topic_creation = true, topics = Some(vec![MetadataRequestTopic { name: Some(name.into()), ..Default::default() }]) }), 9).await;
+        assert!(running.broker().topics.load().by_name(name).is_none());
+        client.create_topic(name, 1).await;
+        assert_eq!(running.broker().topics.load().by_name(name).unwrap().config.load().retention_ms, -1);
+    });
+}

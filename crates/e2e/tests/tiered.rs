@@ -1,0 +1,30 @@
+//! Tests tiered storage with librdkafka, SeaweedFS and Kafka. The scenarios are the Python scripts in `tiered/`.
+
+use klamm_e2e::java::Tools;
+use klamm_e2e::skip;
+
+use crate::connect::scenario;
+
+#[test]
+#[ignore = "interop: needs Python"]
+fn the_quick_start_works_and_the_check_finds_damage() {
+    scenario("tiered/directory.py", |_, _| Some(()));
+}
+
+#[test]
+#[ignore = "interop: needs Python and SeaweedFS"]
+fn an_unreliable_bucket_loses_and_leaks_nothing() {
+    scenario("tiered/s3.py", |name, _| skip::require(name, "weed").map(drop));
+}
+
+#[test]
+#[ignore = "interop: needs Python and Java"]
+fn kafka_and_klamm_share_an_archive() {
+    scenario("tiered/beside_kafka.py", |name, command| {
+        let tests = concat!(env!("CARGO_MANIFEST_DIR"), "/tests");
+        command
+            .env("JAVA_LIBS", Tools::require(name)?.libs())
+            .env("PYTHONPATH", format!("{tests}/connect:{tests}/moving"));
+        Some(())
+    });
+}

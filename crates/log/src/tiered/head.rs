@@ -1,0 +1,125 @@
+//! Restores what a tiered log knows about its records in remote storage: their leader epochs and their producers.
+
+use std::path::Path;
+
+use bytes::Bytes;
+use klamm_protocol::ids::Offset;
+use klamm_protocol::time::WallMs;
+
+use crate::disk::BlockingMode;
+use crate::error::LogError;
+use crate::files::remove_segment;
+use crate::leader_epochs::LeaderEpochs;
+use crate::log::Log;
+use crate::producer::{is_intact_snapshot, snapshot_path};
+use crate::read::PartitionView;
+use crate::segment::scan_buffer;
+
+/// The state of a log at the end of a remote segment.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RemoteState {
+    end: Offset,
+    epochs: LeaderEpochs,
+    producers: Bytes,
+}
+
+impl RemoteState {
+    /// Parses the epoch file and the producer snapshot of a segment that ends at `end`. Returns `None` if either is
+    /// corrupt.
+    #[must_use]
+    pub fn parse(end: Offset, epochs: &[u8], producers: Bytes) -> Option<Self> {
+        let mut epochs = LeaderEpochs::decode(epochs.to_vec(), Path::new("")).ok()?;
+        epochs.truncate_from_end(end);
+        is_intact_snapshot(&producers).then_some(Self { end, epochs, producers })
+    }
+
+    /// Returns the leader epochs up to the end of the segment.
+    #[must_use]
+    pub fn epochs(&self) -> &LeaderEpochs {
+        &self.epochs
+    }
+}
+
+impl Log {
+    /// Deletes all local data, and continues the log after a remote segment. A crash in between leaves an empty log, so
+    /// the follower repeats this.
+    ///
+    /// # Panics
+    /// Panics if the segment ends at or below `log_start`.
+    pub fn restart_after(
+        &mut self,
+        log_start: Offset,
+        state: RemoteState,
+        now: WallMs,
+    ) -> Result<(), LogError> {
+        assert!(log_start < state.end);
+        self.truncate_fully_and_start_at(log_start, now)?;
+        if !self.config.is_tiered {
+            return Ok(());
+        }
+        let path = snapshot_path(&self.dir, state.end);
+        self.disk.write_file_atomically(&path, &state.producers).map_err(LogError::io("write", &path))?;
+        let result = self.skip_to(log_start, state, now);
+        result.inspect_err(|error| self.poison(error.to_string()))
+    }
+
+    /// Opening the log discards the snapshot and the epochs, unless the new segment exists too.
+    fn skip_to(&mut self, log_start: Offset, mut state: RemoteState, now: WallMs) -> Result<(), LogError> {
+        state.epochs.truncate_from_start(log_start);
+        self.epochs = state.epochs;
+        self.store_epochs()?;
+        remove_segment(&*self.disk, &self.dir, log_start)?;
+        self.disk.sync_dir(&self.dir).map_err(LogError::io("sync", &self.dir))?;
+        self.start_empty(log_start, state.end, now)?;
+        self.disk.sync_dir(&self.dir).map_err(LogError::io("sync", &self.dir))?;
+        self.rebuild_producers(&self.open_options(now))
+    }
+
+    /// Adds the epochs from `from` up to the first one that the log has, unless the log has been truncated since it had
+    /// this `generation`.
+    pub fn restore_epochs(
+        &mut self,
+        mut earlier: LeaderEpochs,
+        from: Offset,
+        generation: u64,
+    ) -> Result<(), LogError> {
+        self.check_not_poisoned()?;
+        let limits = self.view.limits();
+        if generation != limits.generation {
+            return Ok(());
+        }
+        for entry in self.epochs.entries() {
+            earlier.assign(entry.leader_epoch, entry.start_offset);
+        }
+        earlier.truncate_from_start(from.max(limits.log_start));
+        self.epochs = earlier;
+        self.version += 1;
+        self.store_epochs()
+    }
+}
+
+impl PartitionView {
+    /// Returns the epochs of `remote` below the first local segment, followed by those in the local batches that the log
+    /// has no epoch for. This reads their headers, and may block.
+    pub fn scan_missing_epochs(&self, mut remote: LeaderEpochs) -> Result<LeaderEpochs, LogError> {
+        let (limits, segments) = self.load();
+        let first_known =
+            self.leader_epochs().entries().first().map_or(limits.end.offset, |it| it.start_offset);
+        remote.truncate_from_end(segments[0].base_offset());
+        for segment in segments.iter().take_while(|segment| segment.base_offset() < first_known) {
+            let path = segment.file().path();
+            let file = segment.reader(BlockingMode::Blocking).map_err(LogError::io("open", path))?;
+            let limit = segment.limit_for(limits.end);
+            let mut buffer = scan_buffer(limit.into());
+            let mut walk = segment.walk(&file, 0, limit, &mut buffer);
+            while let Some(entry) = walk.next().map_err(|error| error.into_log_error(path))? {
+                if let Some(header) = entry.header {
+                    let start =
+                        if remote.latest().is_none() { segments[0].base_offset() } else { entry.base_offset };
+                    remote.assign(header.leader_epoch, start);
+                }
+            }
+        }
+        Ok(remote)
+    }
+}

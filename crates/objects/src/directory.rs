@@ -1,0 +1,229 @@
+//! A store whose objects are files. Each is written under a temporary name, flushed and renamed.
+//!
+//! Directories are never removed, because another broker may be about to write into them.
+
+use std::io;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use klamm_host::{Host, Pool};
+use klamm_log::disk::{Disk, DiskFile, OpenMode, read_full_at, write_all_at};
+use klamm_protocol::time::WallMs;
+use tokio::sync::Semaphore;
+
+use crate::config::is_valid_key;
+use crate::store::{ObjectInfo, ObjectStore, StoreError, StoreFuture, Upload};
+
+/// How many threads can be blocked in the file system, which may be a network mount that hangs.
+const JOBS_MAX: usize = 16;
+/// How much of a part is written at once. One large flush at the end of a segment would stall the logs' flushes.
+const WRITE_BYTES: usize = 512 << 10;
+
+/// A directory that is used as an object store. It is created by the first write.
+#[derive(Clone)]
+pub struct Directory<H: Host> {
+    host: H,
+    root: Arc<Path>,
+    jobs: Arc<Semaphore>,
+}
+
+struct FileUpload<H: Host> {
+    directory: Directory<H>,
+    key: String,
+    file: Arc<dyn DiskFile>,
+    position: u64,
+}
+
+impl<H: Host> Directory<H> {
+    /// Returns the store in `root` on the host's disk.
+    pub fn new(host: H, root: &Path) -> Self {
+        Self { host, root: root.into(), jobs: Arc::new(Semaphore::new(JOBS_MAX)) }
+    }
+
+    /// Runs `job` with the path of `key` on a thread that may block.
+    fn run<T: Send + 'static>(
+        &self,
+        key: &str,
+        job: impl FnOnce(&dyn Disk, &Path) -> io::Result<T> + Send + 'static,
+    ) -> StoreFuture<'static, T> {
+        let Self { host, root, jobs } = self.clone();
+        let path = root.join(key);
+        let is_inside = key.is_empty() || is_valid_key(key);
+        Box::pin(async move {
+            if !is_inside {
+                return Err(StoreError::Failed(format!(
+                    "{} is not a valid path within the store",
+                    path.display()
+                )));
+            }
+            let permit = jobs.acquire_owned().await;
+            let disk = host.disk();
+            let blocking = move || {
+                let _permit = permit;
+                job(&*disk, &path).map_err(|error| store_error(&*disk, &root, &path, &error))
+            };
+            // The pool for cold reads is small, and local reads must not wait for this store.
+            host.offload(Pool::Flush, blocking).await
+        })
+    }
+}
+
+fn store_error(disk: &dyn Disk, root: &Path, path: &Path, error: &io::Error) -> StoreError {
+    if error.kind() != io::ErrorKind::NotFound {
+        StoreError::Failed(format!("{}: {error}", path.display()))
+    } else if disk.list_dir(root).is_ok_and(|entries| !entries.is_empty()) {
+        StoreError::Missing
+    } else {
+        StoreError::Failed(format!(
+            "{} is missing or empty; check that it is mounted and shared",
+            root.display()
+        ))
+    }
+}
+
+/// Creates a directory and its missing parents durably.
+fn create_dir(disk: &dyn Disk, path: &Path) -> io::Result<()> {
+    disk.create_dir_all(path)?;
+    // A process that has crashed may have created them without syncing them. This one cannot have created an entry in a
+    // directory that it may not read or write.
+    for ancestor in path.ancestors().skip(1).filter(|ancestor| !ancestor.as_os_str().is_empty()) {
+        match disk.sync_dir(ancestor) {
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    io::ErrorKind::PermissionDenied
+                        | io::ErrorKind::ReadOnlyFilesystem
+                        | io::ErrorKind::InvalidInput
+                ) =>
+            {
+                break;
+            }
+            synced => synced?,
+        }
+    }
+    Ok(())
+}
+
+fn temporary(path: &Path) -> PathBuf {
+    path.with_added_extension("tmp")
+}
+
+fn parent(path: &Path) -> &Path {
+    path.parent().unwrap_or(path)
+}
+
+impl<H: Host> ObjectStore for Directory<H> {
+    fn put<'a>(&'a self, key: &'a str, bytes: Bytes) -> StoreFuture<'a, ()> {
+        self.run(key, move |disk, path| {
+            create_dir(disk, parent(path))?;
+            disk.write_file_atomically(path, &bytes)
+        })
+    }
+
+    fn begin_upload<'a>(&'a self, key: &'a str) -> StoreFuture<'a, Box<dyn Upload>> {
+        let directory = self.clone();
+        let owned_key = key.to_owned();
+        self.run(key, move |disk, path| {
+            create_dir(disk, parent(path))?;
+            let file = disk.open(&temporary(path), OpenMode::Create)?;
+            file.set_len(0)?;
+            Ok(Box::new(FileUpload { directory, key: owned_key, file, position: 0 }) as Box<dyn Upload>)
+        })
+    }
+
+    fn get<'a>(&'a self, key: &'a str, range: Range<u64>) -> StoreFuture<'a, Bytes> {
+        self.run(key, move |disk, path| {
+            let file = disk.open(path, OpenMode::Read)?;
+            let mut bytes = vec![0; range.end.min(file.len()?).saturating_sub(range.start) as usize];
+            let count = read_full_at(&*file, &mut bytes, range.start)?;
+            bytes.truncate(count);
+            Ok(bytes.into())
+        })
+    }
+
+    fn delete<'a>(&'a self, key: &'a str) -> StoreFuture<'a, ()> {
+        let deletion = self.run(key, |disk, path| {
+            for file in [&temporary(path), path] {
+                match disk.remove_file(file) {
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                    removed => removed?,
+                }
+            }
+            disk.sync_dir(parent(path))
+        });
+        Box::pin(async {
+            deletion.await.or_else(|error| if error == StoreError::Missing { Ok(()) } else { Err(error) })
+        })
+    }
+
+    fn check_folder<'a>(&'a self, key: &'a str) -> StoreFuture<'a, ()> {
+        self.run(key, |disk, path| {
+            if disk.exists(parent(path))? {
+                return Ok(());
+            }
+            Err(io::Error::other(
+                "its folder is missing; mount the store, or create the folder if its objects are lost",
+            ))
+        })
+    }
+
+    fn list<'a>(&'a self, prefix: &'a str) -> StoreFuture<'a, Vec<ObjectInfo>> {
+        let prefix = prefix.to_owned();
+        self.run("", move |disk, root| {
+            let mut objects = Vec::new();
+            let mut folders = vec![String::new()];
+            while let Some(folder) = folders.pop() {
+                for entry in disk.list_dir(&root.join(&folder))? {
+                    let key = format!("{folder}{}", entry.name);
+                    if entry.is_dir {
+                        // Only root can read this folder, which exists if the store is a whole file system.
+                        folders.extend((key != "lost+found").then(|| key + "/"));
+                    } else if key.starts_with(&prefix) {
+                        match disk.metadata(&root.join(&key)) {
+                            Ok(file) => objects.push(ObjectInfo {
+                                key,
+                                size_bytes: file.len_bytes,
+                                modified_at: WallMs(file.modified_ms),
+                            }),
+                            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                            Err(error) => return Err(error),
+                        }
+                    }
+                }
+            }
+            Ok(objects)
+        })
+    }
+}
+
+impl<H: Host> Upload for FileUpload<H> {
+    fn put_part(&mut self, bytes: Bytes) -> StoreFuture<'static, ()> {
+        let file = self.file.clone();
+        let position = self.position;
+        self.position += bytes.len() as u64;
+        self.directory.run(&self.key, move |_, _| {
+            for (chunk, position) in bytes.chunks(WRITE_BYTES).zip((position..).step_by(WRITE_BYTES)) {
+                write_all_at(&*file, chunk, position)?;
+                file.write_out(position, chunk.len() as u64)?;
+                // The copy should not fill the page cache.
+                file.evict_clean_pages(position, chunk.len() as u64)?;
+            }
+            Ok(())
+        })
+    }
+
+    fn complete(&mut self) -> StoreFuture<'_, ()> {
+        let file = self.file.clone();
+        self.directory.run(&self.key, move |disk, path| {
+            file.sync_all()?;
+            disk.rename(&temporary(path), path)?;
+            disk.sync_dir(parent(path))
+        })
+    }
+
+    fn abort(&mut self) -> StoreFuture<'_, ()> {
+        self.directory.run(&self.key, |disk, path| disk.remove_file(&temporary(path)))
+    }
+}

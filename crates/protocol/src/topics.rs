@@ -1,0 +1,5 @@
+//! The names of topics that have a special meaning.
+
+/// The topic that describes a cluster's remote segments (KIP-405). Kafka does not mark it as internal, and its brokers
+/// write it as ordinary producers.
+pub const REMOTE_LOG_METADATA_TOPIC: &str = "__remote_log_metadata";

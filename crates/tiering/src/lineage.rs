@@ -1,0 +1,161 @@
+//! Selects the remote records that belong to one replica's log.
+//!
+//! Remote segments can overlap, because replicas roll their segments at different offsets. After an unclean election,
+//! they can also hold records that the log no longer has. A remote record belongs to the log if both have the same
+//! leader epoch at its offset.
+//!
+//! For example, a leader copies offsets 0 to 99 in epoch 1. A replica that has only offsets 0 to 59 then becomes the
+//! leader in epoch 2. The first 60 records of the remote segment can still be read, but the segment no longer counts as
+//! a copy of anything, so the new leader copies its own.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use klamm_protocol::ids::{LeaderEpoch, Offset, Uuid};
+
+use crate::catalog::PartitionCatalog;
+use crate::segment::{EpochEntry, RemoteSegment};
+
+/// A partition's remote segments, together with the state of one replica's log.
+#[derive(Clone, Debug)]
+pub struct Lineage {
+    /// The remote segments.
+    pub catalog: Arc<PartitionCatalog>,
+    /// The log's leader epochs, in ascending order.
+    pub epochs: Vec<EpochEntry>,
+    /// The log start offset.
+    pub log_start: Offset,
+    /// The first offset on the local disk.
+    pub local_start: Offset,
+    /// The log end offset.
+    pub log_end: Offset,
+    /// The segments that this broker does not rely on, usually because their objects are damaged. They do not count as
+    /// copies, and are read only if there is no other.
+    pub distrusted: Vec<Uuid>,
+}
+
+/// A range of the log's offsets that one remote segment holds.
+#[derive(Clone, Debug)]
+pub struct Extent {
+    /// The segment.
+    pub segment: Arc<RemoteSegment>,
+    /// The offsets, which are never empty.
+    pub offsets: Range<Offset>,
+}
+
+impl Extent {
+    /// Returns the size, which is an estimate if the extent is only a part of its segment.
+    #[must_use]
+    pub fn size_bytes(&self) -> u64 {
+        let count = |offsets: &Range<Offset>| u128::from(offsets.end.0.abs_diff(offsets.start.0));
+        (u128::from(self.segment.size_bytes) * count(&self.offsets) / count(&self.segment.offsets)) as u64
+    }
+}
+
+impl Lineage {
+    /// Returns the extent that starts at `offset`, or `None` if no remote segment holds the log's record there.
+    #[must_use]
+    pub fn extent_at(&self, offset: Offset) -> Option<Extent> {
+        self.extents_at(offset).find(|it| self.trusts(it)).or_else(|| self.extents_at(offset).next())
+    }
+
+    /// Returns the extents within `offsets` in ascending order and without overlaps. Holes are skipped.
+    pub fn extents(&self, mut offsets: Range<Offset>) -> impl Iterator<Item = Extent> {
+        std::iter::from_fn(move || {
+            if offsets.is_empty() {
+                return None;
+            }
+            let after_hole = || {
+                let later = self.catalog.finished_from(offsets.start);
+                later.filter_map(|it| self.common_extent(it, offsets.start)).min_by_key(|it| it.offsets.start)
+            };
+            let mut extent = self.extent_at(offsets.start).or_else(after_hole)?;
+            extent.offsets.end = extent.offsets.end.min(offsets.end);
+            offsets.start = extent.offsets.end;
+            (!extent.offsets.is_empty()).then_some(extent)
+        })
+    }
+
+    /// Returns the segments that hold the log's records from `from` on, up to the first hole. Each of them agrees with
+    /// the log up to its end, so a new replica can start after any of them.
+    pub fn copies_from(&self, mut from: Offset) -> impl Iterator<Item = Arc<RemoteSegment>> {
+        std::iter::from_fn(move || {
+            let extent = self
+                .extents_at(from)
+                .find(|it| self.trusts(it) && it.offsets.end == it.segment.offsets.end)?;
+            from = extent.offsets.end;
+            Some(extent.segment)
+        })
+    }
+
+    /// Returns the first local offset that has no remote copy.
+    #[must_use]
+    pub fn copied_end(&self) -> Offset {
+        self.copies_from(self.local_start).last().map_or(self.local_start, |segment| segment.offsets.end)
+    }
+
+    /// Returns the size of the log's records in remote storage. No offset counts twice.
+    #[must_use]
+    pub fn remote_bytes(&self) -> u64 {
+        self.extents(self.log_start..self.log_end).map(|extent| extent.size_bytes()).sum()
+    }
+
+    /// Returns the log's epochs for a new segment with these offsets.
+    #[must_use]
+    pub fn epochs_within(&self, offsets: &Range<Offset>) -> Box<[EpochEntry]> {
+        let first = self.epochs.partition_point(|entry| entry.start <= offsets.start).saturating_sub(1);
+        let entries = self.epochs[first..].iter().take_while(|entry| entry.start < offsets.end);
+        entries.map(|entry| EpochEntry { start: entry.start.max(offsets.start), ..*entry }).collect()
+    }
+
+    /// Returns the first offset that has records but no leader epoch, which means that the log's epoch file was lost.
+    #[must_use]
+    pub fn first_without_epoch(&self) -> Option<Offset> {
+        let starts =
+            self.catalog.finished_from(self.log_start).map(|it| it.offsets.start.max(it.epochs[0].start));
+        let first = starts.fold(self.local_start, Offset::min).max(self.log_start);
+        (first < self.first_epoch_start()).then_some(first)
+    }
+
+    pub(crate) fn first_epoch_start(&self) -> Offset {
+        self.epochs.first().map_or(self.log_end, |entry| entry.start)
+    }
+
+    fn trusts(&self, extent: &Extent) -> bool {
+        !self.distrusted.contains(&extent.segment.id)
+    }
+
+    fn extents_at(&self, offset: Offset) -> impl Iterator<Item = Extent> {
+        let candidates = self.catalog.finished_from(offset).filter(move |it| it.offsets.start <= offset);
+        candidates
+            .filter_map(move |it| self.common_extent(it, offset))
+            .filter(move |it| it.offsets.start == offset)
+    }
+
+    /// Returns the part of `segment` at or above `from` that agrees with the log.
+    pub(crate) fn common_extent(&self, segment: &Arc<RemoteSegment>, from: Offset) -> Option<Extent> {
+        let start =
+            from.max(segment.offsets.start).max(segment.epochs[0].start).max(self.first_epoch_start());
+        let limit = segment.offsets.end.min(self.log_end);
+        let mut end = start;
+        while end < limit {
+            let (remote_epoch, remote_end) = epoch_at(&segment.epochs, end)?;
+            let (local_epoch, local_end) = epoch_at(&self.epochs, end)?;
+            // Replicas can disagree about where an epoch starts within a gap that compaction has left. Logs that have an epoch in
+            // common agree on all earlier records.
+            let is_shared =
+                |entry: &EpochEntry| self.epochs.binary_search_by_key(&entry.epoch, |it| it.epoch).is_ok();
+            if !segment.epochs.iter().any(|it| it.epoch >= remote_epoch.max(local_epoch) && is_shared(it)) {
+                break;
+            }
+            end = limit.min(remote_end).min(local_end);
+        }
+        (start < end).then(|| Extent { segment: segment.clone(), offsets: start..end })
+    }
+}
+
+/// Returns the epoch that contains `offset`, and where the next one starts.
+fn epoch_at(epochs: &[EpochEntry], offset: Offset) -> Option<(LeaderEpoch, Offset)> {
+    let next = epochs.partition_point(|entry| entry.start <= offset);
+    Some((epochs[next.checked_sub(1)?].epoch, epochs.get(next).map_or(Offset(i64::MAX), |entry| entry.start)))
+}
