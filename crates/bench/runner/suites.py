@@ -96,6 +96,17 @@ def moving(run: Run) -> None:
     run.execute(sys.executable, "-B", SCRIPTS / "moving.py", *run.arguments)
 
 
+def tiered(run: Run) -> None:
+    tools.require("kcat", "kcat")
+    tests = tools.ROOT / "crates/e2e/tests"
+    os.environ |= {
+        "KLAMM": str(run.klamm),
+        "JAVA_LIBS": str(tools.kafka_libraries()),
+        "PYTHONPATH": f"{tests / 'connect'}:{tests / 'tiered'}",
+    }
+    run.execute(sys.executable, "-B", SCRIPTS / "tiered.py", *run.arguments)
+
+
 def moves(run: Run) -> None:
     run.execute(sys.executable, SCRIPTS / "moves.py", run.klamm, tools.kafka_libraries(), *run.arguments)
 
@@ -133,6 +144,7 @@ SUITES = {
     "queues": Suite("share groups beside Kafka's", queues),
     "moves": Suite("partition moves and their throttles", moves),
     "moving": Suite("the pause of a replacement in place, and the mirror beside MirrorMaker 2", moving),
+    "tiered": Suite("copying to remote storage and reading from it, beside Kafka", tiered),
     "disk-cap": Suite("the peak size and the throughput with a disk cap", script("disk-cap.sh", True)),
     "quotas": Suite("the cost of quotas and of /metrics", script("quotas.sh")),
     "lag": Suite("the cost of the lag monitor", lag),
