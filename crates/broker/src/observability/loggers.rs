@@ -61,6 +61,7 @@ const LOGGERS: &[Logger] = loggers![
     "klamm_broker::metadata": ["klamm_broker::kraft"],
     "klamm_broker::net": ["klamm_broker::net", "klamm_broker::request::limits"],
     "klamm_broker::partition": ["klamm_storage::partition"],
+    "klamm_broker::remote": ["klamm_broker::remote"],
     "klamm_broker::replication": ["klamm_broker::replication", "klamm_broker::peers::brokers"],
     "klamm_broker::security": ["klamm_broker::security"],
     "klamm_broker::share": ["klamm_broker::share"],
