@@ -29,6 +29,7 @@ use klamm_protocol::wire::WireStr;
 use super::context::RequestContext;
 use super::{authorized_operations, create_topics, find_coordinator};
 use crate::broker::Broker;
+use crate::broker::own_writes::new_topic;
 use crate::kraft::topic_names::{is_internal, is_valid};
 use klamm_host::Host;
 
@@ -84,13 +85,6 @@ fn topics_to_create<H: Host>(
     if !request.allow_auto_topic_creation || !broker.config.auto_create_topics_enable {
         return Vec::new();
     }
-    let with_defaults = |name: &str| NewTopic {
-        name: name.to_owned(),
-        partition_count: -1,
-        replication_factor: -1,
-        assignments: Vec::new(),
-        configs: Vec::new(),
-    };
     request
         .topics
         .iter()
@@ -104,7 +98,7 @@ fn topics_to_create<H: Host>(
             if is_internal(name) {
                 find_coordinator::internal_topic_named(&broker.config, name)
             } else {
-                Some(with_defaults(name))
+                Some(new_topic(name, &[]))
             }
         })
         .collect()

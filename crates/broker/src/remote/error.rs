@@ -15,11 +15,15 @@ pub(crate) enum RemoteError {
          object, or delete the records below offset {end}"
     )]
     Corrupt { segment: Uuid, key: String, reason: String, end: Offset },
-    #[error("the topic __remote_log_metadata has no segment with offset {0}")]
+    #[error(
+        "the topic __remote_log_metadata has no segment with offset {0}; run `klamm remote check`, and check that topic's retention"
+    )]
     Hole(Offset),
     #[error("cannot use the topic __remote_log_metadata: {0}")]
     Metadata(ErrorCode),
-    #[error("the records at offset {0} have no leader epoch, because they were written before Kafka 0.11")]
+    #[error(
+        "the records at offset {0} have no leader epoch, because they were written before Kafka 0.11; delete them, so that later segments can be copied"
+    )]
     NoEpoch(Offset),
     #[error(transparent)]
     Log(#[from] LogError),

@@ -121,7 +121,7 @@ pub(crate) async fn read_span<H: Host>(
         match read {
             Ok(records) if records.bytes.is_empty() => Ok(None),
             Ok(records) => request.scan_remote(records),
-            // These errors pass, so the member only sees a delay.
+            // These errors are transient, so the member only sees a delay.
             Err(ErrorCode::ReplicaNotAvailable | ErrorCode::KafkaStorageError) => {
                 std::future::pending().await
             }

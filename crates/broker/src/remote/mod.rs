@@ -10,7 +10,7 @@
 //! - No object is written before the metadata topic has committed a record that names its segment.
 //! - Local retention deletes a segment only after the metadata lists a finished copy, and this broker has found that
 //!   copy in its own store.
-//! - A remote segment is deleted only after the log start offset has durably passed it.
+//! - A finished copy of a tiered log's records is deleted only after the log start offset has durably passed it.
 //! - A reader gets verified batches without a hole, or an error. It never gets `OFFSET_OUT_OF_RANGE` for an offset at or
 //!   above the log start offset, because it would then skip records.
 

@@ -76,7 +76,7 @@ pub(super) async fn run<H: Host>(remote: Remote<H>, partition: Arc<Partition>, w
             steps.iter().filter_map(|(action, result)| Some((action, result.as_ref().err()?))),
         );
         failure_count = if errors.is_empty() { 0 } else { failure_count.saturating_add(1) };
-        // A single failure is normal when a leader changes.
+        // The metadata topic is briefly unavailable when its leader changes, which is not worth a message.
         for (action, error) in errors
             .into_iter()
             .filter(|(_, error)| failure_count > 2 || !matches!(error, RemoteError::Metadata(_)))
@@ -124,10 +124,10 @@ impl<H: Host> Replica<H> {
         }
         // Retention can work with the last view of the metadata.
         steps.push(("apply local retention", self.apply_local_retention(confirmed_end).await));
-        if self.is_leader() {
+        if self.is_confirmed_leader() {
             steps.push(("apply retention", self.apply_total_retention().await));
         }
-        if self.is_leader() && has_metadata {
+        if self.is_confirmed_leader() && has_metadata {
             steps.push(("delete a remote segment", self.delete_segments().await));
         }
         // A leader with a full disk may be unable to confirm its leadership, but must copy to get space. A copy by a former
@@ -138,7 +138,7 @@ impl<H: Host> Replica<H> {
         steps
     }
 
-    fn is_leader(&self) -> bool {
+    fn is_confirmed_leader(&self) -> bool {
         self.partition.is_leader() && self.remote.broker.is_leadership_recent(&self.partition)
     }
 
@@ -156,7 +156,7 @@ impl<H: Host> Replica<H> {
         self.restore_epochs().await?;
         let lineage = self.lineage()?;
         self.partition.remote_bytes.store(lineage.remote_bytes(), Ordering::Relaxed);
-        if self.is_leader()
+        if self.is_confirmed_leader()
             && !self.has_warned
             && lineage.catalog.finished_from(lineage.log_start).any(|it| lineage.predates_log(it))
         {
@@ -344,7 +344,7 @@ impl<H: Host> Replica<H> {
         if broker.host.offload(Pool::Flush, move || dirs.checkpoint_log_starts(&partitions)).await != [true] {
             return Err(RemoteError::Changed);
         }
-        let is_leader = || self.is_leader() && self.partition.is_leader_since(leader_epoch);
+        let is_leader = || self.is_confirmed_leader() && self.partition.is_leader_since(leader_epoch);
         let result = self.remote.delete_segments(&self.id, &segments, &is_leader).await;
         self.remote.recent_catalog(&self.id, 0).await?;
         result.map(|()| true)

@@ -122,7 +122,7 @@ impl SegmentExport {
         self.indexes
     }
 
-    /// Data that is not in the page cache is read past it, so that a backlog does not evict what consumers need.
+    /// Data that is not in the page cache is read with direct I/O, so that a backlog does not evict what consumers need.
     fn read(&self, size_bytes: usize) -> io::Result<Bytes> {
         let file = self.segment.file().get()?;
         let position = u64::from(self.read_bytes);

@@ -276,7 +276,7 @@ fn a_cluster_whose_disks_have_filled_up_in_an_outage_copies_its_segments_afterwa
             run.cluster.sleep(8_000).await;
         }
         assert_eq!(NODES.map(|node| run.replica(node).unwrap().is_writable()), [false; 3]);
-        let image = run.cluster.machine(1).status.broker.borrow().upgrade().unwrap().image.load_full();
+        let image = run.cluster.broker(1).image.load_full();
         let metadata = image.topic_by_name("__remote_log_metadata").unwrap();
         assert_eq!(Vec::from_iter(metadata.partitions.values().map(|it| it.isr.len())), [3, 3]);
         run.store.set_faults(0, 0);
