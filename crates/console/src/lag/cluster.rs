@@ -33,6 +33,9 @@ pub(crate) struct ClusterLag {
     pub(crate) groups: BTreeMap<String, Group>,
     /// The incidents by group name.
     pub(crate) incidents: BTreeMap<String, Incident>,
+    /// The incidents that closed recently while another node was the notifier, by group name.
+    #[serde(skip)]
+    pub(crate) unreported_closures: BTreeMap<String, ClosedIncident>,
     /// The time at which the last round ended.
     pub(crate) time: i64,
     /// The monitor's polling interval and grace period.
@@ -96,10 +99,19 @@ pub(crate) struct Incident {
     /// Empty until the incident opens.
     pub(crate) id: String,
     pub(crate) since: i64,
-    /// The status in the last notification, and when that notification was sent.
-    pub(crate) told: Option<(Status, i64)>,
+    /// The status in this node's last notification, and when that notification was sent.
+    pub(crate) last_sent: Option<(Status, i64)>,
     /// Whether the group was healthy in the last round.
     pub(crate) is_calm: bool,
+    /// Whether another node has been the notifier since this node's last notification.
+    #[serde(skip)]
+    pub(crate) needs_resend: bool,
+}
+
+#[derive(Clone)]
+pub(crate) struct ClosedIncident {
+    pub(crate) incident: Incident,
+    pub(crate) closed_at: i64,
 }
 
 impl Group {

@@ -2,11 +2,24 @@
 //!
 //! An incident opens after two unhealthy rounds and closes after two healthy rounds. It keeps the same id
 //! throughout.
+//!
+//! Every node tracks incidents, but only one node, the notifier, reports those that are open. The nodes do not
+//! learn of a change of notifier at the same moment, and do not know what the others have sent. They therefore
+//! prefer a duplicate notification to a lost one:
+//!
+//! - A node that has reported an incident also reports its closure, even if it is no longer the notifier.
+//! - A new notifier reports the open incidents, and those that closed shortly before it took over.
 
 use regex::Regex;
 
-use super::cluster::{ClusterLag, Group, Incident};
+use super::cluster::{ClosedIncident, ClusterLag, Group, Incident};
 use super::pair::Status;
+
+/// How long a node remembers a closure that it left to the notifier. This covers the time that the cluster
+/// needs to replace a notifier that has crashed, even if the controller crashed with it.
+const HANDOVER_MS_MIN: i64 = 120_000;
+/// The same limit in rounds, for monitors that poll rarely.
+const HANDOVER_ROUNDS_MIN: i64 = 3;
 
 #[derive(Clone)]
 pub(crate) struct NotificationPolicy {
@@ -25,13 +38,11 @@ pub(crate) struct Notification {
 }
 
 impl NotificationPolicy {
-    /// Updates the incidents after a round, and returns the notifications to send.
-    ///
-    /// Every node tracks incidents, but only the node for which `is_notifier` is true sends notifications. A
-    /// node that takes over this role sends the open incidents once more.
+    /// Updates the incidents after a round, and returns the notifications that this node should send.
     pub(crate) fn update_incidents(&self, lag: &mut ClusterLag, is_notifier: bool) -> Vec<Notification> {
         let now = lag.time;
         let mut incidents = std::mem::take(&mut lag.incidents);
+        let mut unreported = std::mem::take(&mut lag.unreported_closures);
         let mut notifications = Vec::new();
         let unhealthy = |name: &str| {
             lag.group(name).filter(|group| group.status() >= self.status_min && self.groups.is_match(name))
@@ -40,39 +51,60 @@ impl NotificationPolicy {
             incidents.entry(name.clone()).or_insert_with(|| Incident { since: now, ..Incident::default() });
         }
         incidents.retain(|name, incident| {
-            let mut notify = |incident: &Incident, is_open| {
-                notifications.extend(is_notifier.then(|| Notification {
-                    id: incident.id.clone(),
-                    group: name.clone(),
-                    since: incident.since,
-                    is_open,
-                }))
-            };
-            let Some(group) = unhealthy(name) else {
-                let is_over = std::mem::replace(&mut incident.is_calm, true);
-                if is_over {
-                    notify(incident, false);
+            incident.needs_resend |= !is_notifier;
+            if let Some(group) = unhealthy(name) {
+                incident.is_calm = false;
+                if !incident.is_open() && group.seen_at > incident.since {
+                    incident.id = incident_id(&lag.cluster_id, name, group);
+                    // A late closure of the previous incident would resolve the alert for this one.
+                    unreported.remove(name);
                 }
-                return !is_over && !incident.id.is_empty();
-            };
-            if incident.id.is_empty() && group.seen_at > incident.since {
-                incident.id = incident_id(&lag.cluster_id, name, group);
+                if is_notifier && incident.is_open() && self.is_due(incident, group.status(), now) {
+                    incident.last_sent = Some((group.status(), now));
+                    incident.needs_resend = false;
+                    notifications.push(incident.notification(name, true));
+                }
+                return true;
             }
-            let is_due = incident.told.is_none_or(|(status, notified_at)| {
-                status < group.status() || (1..=now - notified_at).contains(&self.repeat_ms)
-            });
-            if is_due && !incident.id.is_empty() {
-                incident.told = Some((group.status(), now));
-                notify(incident, true);
+            if !incident.is_calm {
+                incident.is_calm = true;
+                return incident.is_open();
             }
-            incident.is_calm = false;
-            if !is_notifier {
-                incident.told = None;
+            if incident.last_sent.is_some() {
+                notifications.push(incident.notification(name, false));
+            } else {
+                unreported
+                    .insert(name.clone(), ClosedIncident { incident: incident.clone(), closed_at: now });
             }
-            true
+            false
         });
+        let handover_ms = HANDOVER_MS_MIN.max(lag.timing.interval_ms.saturating_mul(HANDOVER_ROUNDS_MIN));
+        unreported.retain(|_, closed| now - closed.closed_at <= handover_ms);
+        if is_notifier {
+            notifications
+                .extend(unreported.iter().map(|(name, closed)| closed.incident.notification(name, false)));
+        } else {
+            lag.unreported_closures = unreported;
+        }
         lag.incidents = incidents;
         notifications
+    }
+
+    /// Returns whether the notifier should report an open incident in this round.
+    fn is_due(&self, incident: &Incident, status: Status, now: i64) -> bool {
+        let Some((sent_status, sent_at)) = incident.last_sent else { return true };
+        let is_repeat_due = self.repeat_ms > 0 && now - sent_at >= self.repeat_ms;
+        incident.needs_resend || status > sent_status || is_repeat_due
+    }
+}
+
+impl Incident {
+    fn is_open(&self) -> bool {
+        !self.id.is_empty()
+    }
+
+    fn notification(&self, group: &str, is_open: bool) -> Notification {
+        Notification { id: self.id.clone(), group: group.to_owned(), since: self.since, is_open }
     }
 }
 

@@ -306,6 +306,49 @@ fn an_incident_keeps_its_id_across_repeats_restarts_and_notifier_changes() {
     assert!(sent.iter().all(|it| it.2 == sent[0].2));
 }
 
+/// Returns the round and the state of each notification from a node that is the notifier in the given rounds.
+/// The group's incident opens in round 11 and closes in round 21.
+fn notifications_of(is_notifier: impl Fn(i32) -> bool) -> Vec<(i32, &'static str)> {
+    let mut sim = Simulation::new();
+    let policy = ConsoleSettings::from_properties(&Default::default()).unwrap().policy;
+    let mut sent = Vec::new();
+    for round in 1..=50 {
+        sim.round(10, ALL.filter(|_| round >= 20));
+        for notification in policy.update_incidents(&mut sim.lag, is_notifier(round)) {
+            sent.push((round, if notification.is_open { "open" } else { "closed" }));
+        }
+    }
+    sent
+}
+
+#[test]
+fn a_former_notifier_closes_the_incidents_that_it_reported() {
+    assert_eq!(notifications_of(|round| round < 15), [(11, "open"), (21, "closed")]);
+    assert_eq!(notifications_of(|round| round != 21), [(11, "open"), (21, "closed")]);
+    assert_eq!(notifications_of(|round| round < 11), []);
+}
+
+#[test]
+fn a_new_notifier_reports_the_closures_of_the_last_two_minutes() {
+    for takeover in 21..=33 {
+        assert_eq!(notifications_of(|round| round >= takeover), [(takeover, "closed")]);
+    }
+    assert_eq!(notifications_of(|round| round >= 34), []);
+}
+
+#[test]
+fn a_new_notifier_does_not_close_the_alert_of_a_group_that_is_unhealthy_again() {
+    let mut sim = Simulation::new();
+    let policy = ConsoleSettings::from_properties(&Default::default()).unwrap().policy;
+    let mut sent = Vec::new();
+    for (round, is_unhealthy) in [true, true, false, false, true, true, true].into_iter().enumerate() {
+        sim.round(10, ALL);
+        sim.lag.groups.get_mut("g").unwrap().is_stranded = is_unhealthy;
+        sent.extend(policy.update_incidents(&mut sim.lag, round == 6).into_iter().map(|it| it.is_open));
+    }
+    assert_eq!(sent, [true]);
+}
+
 proptest! {
     #[test]
     fn lag_in_seconds_is_accurate_and_every_difference_from_burrow_is_intended(
