@@ -269,9 +269,7 @@ impl Fixture {
         }
         let view = log.view();
         let found = view.max_timestamp(view.limits().end).unwrap().map(|f| (f.offset.0, f.timestamp));
-        if model.batches.first().is_none_or(|batch| batch.header.base_offset.0 >= model.log_start) {
-            assert_eq!(found, model.record_with_max_timestamp());
-        }
+        assert_eq!(found, model.record_with_max_timestamp());
         check_producers(log, model);
     }
 }

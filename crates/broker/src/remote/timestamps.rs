@@ -80,10 +80,7 @@ impl<H: Host> Remote<H> {
         let timestamp = match query {
             TimeQuery::AtOrAfter(timestamp) => timestamp,
             TimeQuery::Largest => {
-                let remote = lineage
-                    .extents(lineage.log_start..lineage.local_start)
-                    .map(|it| it.segment.max_timestamp_ms);
-                remote.fold(local.map_or(0, |found| found.timestamp), i64::max)
+                self.largest_timestamp(&lineage, local.map_or(0, |found| found.timestamp)).await?
             }
         };
         let mut next = lineage.log_start;
@@ -97,6 +94,49 @@ impl<H: Host> Remote<H> {
             }
         }
         Ok(local)
+    }
+
+    /// Returns the largest timestamp of the remote records, or `largest` if that is larger.
+    async fn largest_timestamp(&self, lineage: &Lineage, mut largest: i64) -> Result<i64, RemoteError> {
+        let mut partial_extents = Vec::new();
+        for extent in lineage.extents(lineage.log_start..lineage.local_start) {
+            if extent.offsets == extent.segment.offsets {
+                largest = largest.max(extent.segment.max_timestamp_ms);
+            } else {
+                partial_extents.push(extent);
+            }
+        }
+        for extent in partial_extents {
+            if extent.segment.max_timestamp_ms > largest {
+                largest = largest.max(self.largest_in_extent(lineage, extent).await?);
+            }
+        }
+        Ok(largest)
+    }
+
+    /// Returns the largest timestamp in a part of a segment, or -1 if there is none. The record with the segment's largest
+    /// timestamp may have been deleted or truncated, in which case all batches of the extent are read.
+    async fn largest_in_extent(&self, lineage: &Lineage, extent: Extent) -> Result<i64, RemoteError> {
+        let of_segment = extent.segment.max_timestamp_ms;
+        if self.search_extent(lineage, extent.clone(), of_segment).await?.is_some() {
+            return Ok(of_segment);
+        }
+        let objects = SegmentObjects::new(self, lineage.catalog.id(), extent.segment);
+        let from = extent.offsets.start;
+        let mut batches = Batches::seek(&objects, from).await?;
+        let mut largest = -1;
+        while let Some(batch) = batches.peek().filter(|batch| batch.offsets().start < extent.offsets.end) {
+            let bytes = batches.take(batch).await?;
+            let of_batch = if batch.offsets().start < from {
+                let read =
+                    self.broker.host.offload(Pool::Cpu, move || batch.max_timestamp_from(&bytes, from)).await;
+                read.map_err(|reason| batches.corrupt(batch.bytes().start, &reason))?
+            } else {
+                batch.max_timestamp()
+            };
+            largest = largest.max(of_batch);
+        }
+        Ok(largest)
     }
 
     async fn search_extent(

@@ -156,6 +156,25 @@ fn clients_see_one_log_even_after_the_loss_of_the_epoch_file() {
 }
 
 #[test]
+fn deleted_records_do_not_count_for_the_largest_timestamp() {
+    run(&MemoryDisk::default(), async |node| {
+        for timestamps in [[1, 9, 5], [2, 7, 3], [4, 1, 1], [2, 2, 2]] {
+            let mut builder = BatchBuilder::new();
+            for timestamp in timestamps {
+                builder.push(sim::WALL_START_MS + timestamp, None, Some(b"x"), &[]);
+            }
+            node.client.call(&produce_request("t", 0, builder.build()), 9).await;
+        }
+        node.sleep(3_000).await;
+        assert_eq!(node.offset(-4).await, 9);
+        for (log_start, largest) in [(1, 1), (2, 4), (4, 4), (5, 6), (7, 9), (10, 10), (12, -1)] {
+            assert_eq!(super::retention::delete_records(&mut node.client, log_start).await.0, 0);
+            assert_eq!(node.offset(-3).await, largest, "from {log_start}");
+        }
+    });
+}
+
+#[test]
 fn a_power_cut_at_any_step_loses_no_record_and_leaks_no_object() {
     let prepared = MemoryDisk::default();
     run(&prepared, async |node| {

@@ -17,6 +17,6 @@ pub(crate) use aborted::replay_to;
 pub(crate) use direct_io::BufferedBytes;
 pub use direct_io::ReadBuffer;
 pub use timestamps::TimestampOffset;
-pub(crate) use timestamps::first_record_in;
+pub(crate) use timestamps::{first_record_in, largest_timestamp_in};
 pub use verify::{CheckedRead, Corruption};
 pub use view::{PartitionView, Segments};

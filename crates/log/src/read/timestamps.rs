@@ -58,9 +58,13 @@ impl PartitionView {
     /// `None` if that record is not below `up_to` or if no record has a timestamp.
     pub fn max_timestamp(&self, up_to: LogPosition) -> Result<Option<TimestampOffset>, ReadError> {
         self.with_consistent_state(|limits, segments| {
+            if limits.log_start >= limits.end.offset {
+                return Ok(None);
+            }
             let mut largest: Option<(i64, &Arc<Segment>)> = None;
             for segment in &segments[segments.floor(limits.log_start)..] {
-                let timestamp = segment.max_timestamp().map_err(|e| segment.read_error(e))?;
+                let timestamp = largest_retained(segment, limits.log_start, segment.limit_for(limits.end))
+                    .map_err(|error| error.into_read_error(segment.file().path()))?;
                 if timestamp >= 0 && largest.is_none_or(|(largest_so_far, _)| timestamp > largest_so_far) {
                     largest = Some((timestamp, segment));
                 }
@@ -72,6 +76,32 @@ impl PartitionView {
             Ok(found.filter(|found| found.offset < up_to.offset))
         })
     }
+}
+
+/// Returns the largest timestamp of the segment's records from `log_start` on, or -1 if there is none.
+fn largest_retained(segment: &Segment, log_start: Offset, limit: u32) -> Result<i64, WalkError> {
+    let io = |source| WalkError::Io { position: 0, source };
+    let of_segment = segment.max_timestamp().map_err(io)?;
+    if segment.base_offset() >= log_start || search(segment, of_segment, log_start, limit)?.is_some() {
+        return Ok(of_segment);
+    }
+    // The record with the segment's largest timestamp was deleted, and the time index has no later entries.
+    let file = segment.reader(BlockingMode::Blocking).map_err(io)?;
+    let mut buffer = scan_buffer(limit.into());
+    let mut walk = segment.walk(&file, 0, limit, &mut buffer);
+    let mut largest = -1;
+    while let Some(entry) = walk.next()? {
+        let of_batch = match &entry.header {
+            _ if entry.last_offset < log_start => continue,
+            Some(header) if entry.base_offset < log_start => {
+                largest_timestamp_in(header, &read_batch(&walk, &entry)?, log_start)
+                    .map_err(|reason| invalid(&entry, reason))?
+            }
+            _ => entry.max_timestamp,
+        };
+        largest = largest.max(of_batch);
+    }
+    Ok(largest)
 }
 
 fn search(
@@ -116,7 +146,8 @@ fn search_from(
     while let Some(entry) = walk.next()? {
         if entry.max_timestamp >= timestamp && entry.last_offset >= from {
             let found = match &entry.header {
-                Some(header) => first_record(&walk, &entry, header, timestamp, from)?,
+                Some(header) => first_record_in(header, &read_batch(&walk, &entry)?, timestamp, from)
+                    .map_err(|reason| invalid(&entry, reason))?,
                 // The offsets inside a compressed message set of the old formats are unknown without reading
                 // it. Returning the lowest possible offset skips no records.
                 None => Some(TimestampOffset {
@@ -129,12 +160,11 @@ fn search_from(
                 // The CRC does not cover the base offset, so check the offset against the next batch.
                 return match walk.next() {
                     Ok(Some(next)) if entry.header.is_some() && next.base_offset <= entry.last_offset => {
-                        let position = u64::from(entry.position);
                         let reason = format!(
                             "the batch ends at offset {}, but the next batch starts at offset {}",
                             entry.last_offset, next.base_offset
                         );
-                        Err(WalkError::Invalid { position, reason })
+                        Err(invalid(&entry, reason))
                     }
                     _ => Ok(found),
                 };
@@ -145,33 +175,46 @@ fn search_from(
     Ok(None)
 }
 
-fn first_record(
-    walk: &Walk<'_>,
-    entry: &Entry,
-    header: &BatchHeader,
-    timestamp: i64,
-    from: Offset,
-) -> Result<Option<TimestampOffset>, WalkError> {
+fn invalid(entry: &Entry, reason: String) -> WalkError {
+    WalkError::Invalid { position: entry.position.into(), reason }
+}
+
+/// Returns the bytes of a batch after checking its CRC.
+fn read_batch(walk: &Walk<'_>, entry: &Entry) -> Result<Bytes, WalkError> {
     let position = u64::from(entry.position);
-    let invalid = |reason: String| WalkError::Invalid { position, reason };
-    if !walk.is_intact(entry).map_err(|source| WalkError::Io { position, source })? {
-        return Err(invalid("a wrong CRC".to_owned()));
+    let io = |source| WalkError::Io { position, source };
+    if !walk.is_intact(entry).map_err(io)? {
+        return Err(invalid(entry, "a wrong CRC".to_owned()));
     }
-    let batch = match walk.buffered_bytes(entry) {
-        Some(bytes) => Bytes::copy_from_slice(bytes),
-        None => {
-            // The allocation is bounded, because `Walk` has checked the batch size against the size of the
-            // file.
-            let mut bytes = vec![0; entry.size_bytes as usize];
-            let read = read_full_at(walk.file(), &mut bytes, position)
-                .map_err(|source| WalkError::Io { position, source })?;
-            if read < bytes.len() {
-                return Err(WalkError::Torn { position });
-            }
-            Bytes::from(bytes)
+    if let Some(bytes) = walk.buffered_bytes(entry) {
+        return Ok(Bytes::copy_from_slice(bytes));
+    }
+    // The allocation is bounded, because `Walk` has checked the batch size against the size of the file.
+    let mut bytes = vec![0; entry.size_bytes as usize];
+    if read_full_at(walk.file(), &mut bytes, position).map_err(io)? < bytes.len() {
+        return Err(WalkError::Torn { position });
+    }
+    Ok(bytes.into())
+}
+
+fn decompressed_records(header: &BatchHeader, batch: &Bytes) -> Result<Bytes, String> {
+    let codec = header.attributes.compression().map_err(|error| error.to_string())?;
+    let payload = batch.slice(BATCH_HEADER_BYTES..);
+    decompress(codec, &payload, DECOMPRESSED_BYTES_MAX, &mut Scratch::new())
+        .map_err(|error| error.to_string())
+}
+
+/// Returns the largest timestamp of the records of `batch` at or after `from`, or -1 if there is none.
+pub(crate) fn largest_timestamp_in(header: &BatchHeader, batch: &Bytes, from: Offset) -> Result<i64, String> {
+    let payload = decompressed_records(header, batch)?;
+    let mut largest = -1;
+    for record in RecordIter::new(header, &payload) {
+        let record = record.map_err(|error| error.to_string())?;
+        if record.offset >= from {
+            largest = largest.max(record.timestamp);
         }
-    };
-    first_record_in(header, &batch, timestamp, from).map_err(invalid)
+    }
+    Ok(largest)
 }
 
 /// Returns the first record of `batch` at or after `from` whose timestamp is at least `timestamp`.
@@ -181,10 +224,7 @@ pub(crate) fn first_record_in(
     timestamp: i64,
     from: Offset,
 ) -> Result<Option<TimestampOffset>, String> {
-    let codec = header.attributes.compression().map_err(|error| error.to_string())?;
-    let payload = batch.slice(BATCH_HEADER_BYTES..);
-    let payload = decompress(codec, &payload, DECOMPRESSED_BYTES_MAX, &mut Scratch::new())
-        .map_err(|error| error.to_string())?;
+    let payload = decompressed_records(header, batch)?;
     for record in RecordIter::new(header, &payload) {
         let record = record.map_err(|error| error.to_string())?;
         if record.timestamp >= timestamp && record.offset >= from {

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use klamm_protocol::ids::{LeaderEpoch, Offset};
 
-use crate::read::{TimestampOffset, first_record_in};
+use crate::read::{TimestampOffset, first_record_in, largest_timestamp_in};
 use crate::segment::{
     AbortedTransaction, Entry, OffsetEntry, TRANSACTION_ENTRY_BYTES, TimeEntry, WalkError,
     decode_transaction, last_entry_where,
@@ -51,6 +51,14 @@ impl StoredBatch {
     #[must_use]
     pub fn is_intact(&self, batch: &[u8]) -> bool {
         self.0.is_intact(batch)
+    }
+
+    /// Returns the largest timestamp of the records of `batch` at or after `from`, or -1 if there is none.
+    pub fn max_timestamp_from(&self, batch: &Bytes, from: Offset) -> Result<i64, String> {
+        match &self.0.header {
+            Some(header) => largest_timestamp_in(header, batch, from),
+            None => Ok(self.0.max_timestamp),
+        }
     }
 
     /// Returns the first record of `batch` at or after `from` whose timestamp is at least `timestamp`.

@@ -177,9 +177,7 @@ impl Model {
     }
 
     pub fn record_with_max_timestamp(&self) -> Option<(i64, i64)> {
-        let max = self.batches.iter().filter(|b| b.header.last_offset().0 >= self.log_start);
-        let max = max.flat_map(|batch| &batch.timestamps).max()?;
-        self.records().find(|(_, at)| at == max)
+        self.record_for_timestamp(self.records().map(|(_, at)| at).max()?)
     }
 
     fn records(&self) -> impl Iterator<Item = (i64, i64)> {
