@@ -163,10 +163,6 @@ class Cluster:
             return seen == {node.id: node.product for node in self.nodes.values()} or time.sleep(0.5)
 
         wait_until(lambda: f"the cluster is healthy: {last}", is_healthy, 240)
-        # A new combined node is listed as a voter before its broker has registered.
-        admin = AdminClient(self.client)
-        brokers = {node.id for node in self.nodes.values() if "broker" in node.roles}
-        wait_until("all brokers have registered", lambda: set(admin.list_topics(timeout=60).brokers) == brokers)
         self.described = json.loads(last.stdout)["nodes"]
 
     def in_order(self):

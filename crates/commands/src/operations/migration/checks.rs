@@ -167,6 +167,13 @@ pub(super) fn node(
     findings: &mut Findings,
 ) {
     let mut add = |level, text: String| findings.add(level, Some(node.id), text);
+    if node.is_unregistered_broker() {
+        add(
+            Level::Blocker,
+            "has the broker role, but its broker has not registered; wait for it, or check its log"
+                .to_owned(),
+        );
+    }
     let settings = match &node.settings {
         Err(reason) => return add(Level::Unchecked, format!("cannot read the node's settings: {reason}")),
         Ok(settings) if target == Target::Kafka || settings.is_klamm => return,

@@ -28,6 +28,11 @@ pub(super) struct Node {
 }
 
 impl Node {
+    /// Returns whether the node has both roles, but the cluster knows it only as a voter.
+    pub(super) fn is_unregistered_broker(&self) -> bool {
+        !self.is_broker && self.settings.as_ref().is_ok_and(NodeSettings::has_broker_role)
+    }
+
     /// Returns whether the node runs Klamm, if that is known.
     pub(super) fn is_klamm(&self) -> Option<bool> {
         self.settings.as_ref().ok().map(|settings| settings.is_klamm)
@@ -44,6 +49,11 @@ pub(super) struct NodeSettings {
 }
 
 impl NodeSettings {
+    fn has_broker_role(&self) -> bool {
+        let roles = self.from_file.get("process.roles").and_then(Option::as_deref).unwrap_or_default();
+        roles.split(',').any(|role| role.trim() == "broker")
+    }
+
     /// Records one source of a setting. The sources of a key must be given in order of precedence.
     fn add(&mut self, source: i8, key: &str, value: Option<&str>) {
         self.is_klamm |= key == KLAMM_KEY && value.is_some();
@@ -139,4 +149,28 @@ async fn controller_settings(
         settings.add(synonym.source, &synonym.name, synonym.value.as_deref());
     }
     Ok(settings)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_voter_with_the_broker_role_must_be_registered_as_a_broker() {
+        let voter = |roles, is_broker| {
+            let mut settings = NodeSettings::default();
+            settings.add(ConfigSource::File as i8, "process.roles", Some(roles));
+            Node {
+                id: 1,
+                host: String::new(),
+                is_broker,
+                is_voter: true,
+                is_leader: false,
+                settings: Ok(settings),
+            }
+        };
+        assert!(voter("controller, broker", false).is_unregistered_broker());
+        assert!(!voter("controller, broker", true).is_unregistered_broker());
+        assert!(!voter("controller", false).is_unregistered_broker());
+    }
 }
