@@ -66,7 +66,8 @@ pub async fn run<H: Host>(storage: Arc<Storage<H>>, mut stop: watch::Receiver<bo
     let expiration_ms = configured_ms("producer.id.expiration.check.interval.ms", EXPIRATION_INTERVAL_MS);
     let started_mono = storage.host.mono();
     let started_wall = storage.host.wall();
-    let error_throttle = Arc::default();
+    let preparation_errors = Arc::default();
+    let checkpoint_errors = ErrorThrottle::default();
     let mut next_expiration = storage.host.mono().plus_ms(expiration_ms);
     loop {
         let next = storage.host.mono().plus_ms(interval_ms);
@@ -88,9 +89,10 @@ pub async fn run<H: Host>(storage: Arc<Storage<H>>, mut stop: watch::Receiver<bo
                 tokio::task::coop::consume_budget().await;
             }
         }
-        prepare_recovery_points(&storage, &error_throttle).await;
+        prepare_recovery_points(&storage, &preparation_errors).await;
         let dirs = storage.dirs.clone();
         if let Err(error) = storage.host.offload(Pool::Flush, move || dirs.checkpoint_flushed(&topics)).await
+            && checkpoint_errors.should_log_error(storage.host.mono())
         {
             tracing::error!(%error, "cannot write the checkpoints; recovery after an unclean shutdown will take longer");
         }
