@@ -21,7 +21,7 @@ const BATCH_BYTES_MAX: usize = 256 << 20;
 /// A position in a remote segment.
 pub(super) struct Batches<'a, H: Host> {
     objects: &'a SegmentObjects<'a, H>,
-    manifest: Manifest,
+    manifest: &'a Manifest,
     /// The block that was used last, and its byte range.
     block: Bytes,
     block_range: Range<u32>,
@@ -67,7 +67,7 @@ impl<'a, H: Host> Batches<'a, H> {
     /// Starts to load what follows the position.
     pub(super) fn read_ahead(&self) {
         if let Some(batch) = self.current {
-            self.objects.read_ahead(&self.manifest, batch.bytes().start);
+            self.objects.read_ahead(self.manifest, batch.bytes().start);
         }
     }
 

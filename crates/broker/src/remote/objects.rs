@@ -1,8 +1,8 @@
 //! Reads the objects of one remote segment through the cache.
 
 use std::ops::Range;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use klamm_host::{Host, Pool};
@@ -22,11 +22,12 @@ pub(crate) struct SegmentObjects<'a, H: Host> {
     remote: &'a Remote<H>,
     pub(super) segment: Arc<RemoteSegment>,
     pub(super) keys: ObjectKeys,
+    manifest: OnceLock<Manifest>,
 }
 
 impl<'a, H: Host> SegmentObjects<'a, H> {
     pub(crate) fn new(remote: &'a Remote<H>, partition: &PartitionId, segment: Arc<RemoteSegment>) -> Self {
-        Self { remote, keys: remote.keys(partition, &segment), segment }
+        Self { remote, keys: remote.keys(partition, &segment), segment, manifest: OnceLock::new() }
     }
 
     /// Returns the log's leader epochs and producer state at the end of the segment.
@@ -61,8 +62,12 @@ impl<'a, H: Host> SegmentObjects<'a, H> {
         Ok(())
     }
 
-    pub(super) async fn manifest(&self) -> Result<Manifest, RemoteError> {
-        self.parse_manifest(self.cached(Part::Manifest, 0..MANIFEST_BYTES_MAX, None).await)
+    pub(super) async fn manifest(&self) -> Result<&Manifest, RemoteError> {
+        if let Some(manifest) = self.manifest.get() {
+            return Ok(manifest);
+        }
+        let manifest = self.parse_manifest(self.cached(Part::Manifest, 0..MANIFEST_BYTES_MAX, None).await)?;
+        Ok(self.manifest.get_or_init(|| manifest))
     }
 
     pub(super) async fn index(&self, kind: IndexKind) -> Result<Bytes, RemoteError> {
