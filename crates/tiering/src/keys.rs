@@ -1,6 +1,8 @@
 //! The names of a segment's three objects: a prefix, then `TOPIC-TOPICID/PARTITION/BASEOFFSET-SEGMENTID` and a suffix.
 
+use bytes::Bytes;
 use klamm_protocol::ids::{TopicId, Uuid};
+use klamm_protocol::wire::{Decoder, Source, WireStr};
 
 use crate::segment::{PartitionId, RemoteSegment};
 
@@ -8,8 +10,8 @@ const SUFFIXES: [&str; 3] = [".log", ".indexes", ".rsm-manifest"];
 /// The length of a UUID in base64.
 const UUID_CHARS: usize = 22;
 /// The tags with which the plugin's custom metadata replaces the two parts of a key.
-const PREFIX_TAG: usize = 1;
-const STEM_TAG: usize = 2;
+const PREFIX_TAG: u32 = 1;
+const STEM_TAG: u32 = 2;
 
 /// The keys of one segment's objects.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,8 +34,9 @@ impl ObjectKeys {
         // A key must end with its own segment's id, so that deleting one segment cannot delete another.
         let stem = tagged_text(&segment.custom_metadata, STEM_TAG)
             .filter(|it| it.ends_with(&segment.id.to_string()));
-        let stem = stem.unwrap_or(&default_stem);
-        let prefix = tagged_text(&segment.custom_metadata, PREFIX_TAG).unwrap_or(prefix);
+        let stem = stem.as_deref().unwrap_or(&default_stem);
+        let custom_prefix = tagged_text(&segment.custom_metadata, PREFIX_TAG);
+        let prefix = custom_prefix.as_deref().unwrap_or(prefix);
         let [log, indexes, manifest] = SUFFIXES.map(|suffix| format!("{prefix}{stem}{suffix}"));
         Self { log, indexes, manifest }
     }
@@ -57,20 +60,14 @@ pub fn parse_key(key: &str) -> Option<(TopicId, Uuid)> {
 }
 
 /// Finds a compact string in a section of tagged fields.
-fn tagged_text(mut bytes: &[u8], wanted_tag: usize) -> Option<&str> {
-    for _ in 0..varint(&mut bytes)? {
-        let tag = varint(&mut bytes)?;
-        let size = varint(&mut bytes)?;
-        let mut field = bytes.split_off(..size)?;
+fn tagged_text(bytes: &[u8], wanted_tag: u32) -> Option<WireStr> {
+    let mut text = None;
+    let read_field = |field: &mut Decoder, tag: u32| {
         if tag == wanted_tag {
-            let length = varint(&mut field)?.checked_sub(1)?;
-            return str::from_utf8(field.get(..length)?).ok();
+            text = field.nullable_string(true)?;
         }
-    }
-    None
-}
-
-fn varint(bytes: &mut &[u8]) -> Option<usize> {
-    let last = bytes.iter().take(4).position(|byte| byte & 0x80 == 0)?;
-    Some(bytes.split_off(..=last)?.iter().rfold(0, |value, byte| value << 7 | usize::from(byte & 0x7f)))
+        Ok(tag == wanted_tag)
+    };
+    Decoder::new(Bytes::copy_from_slice(bytes), 0).tagged_fields(read_field).ok()?;
+    text
 }
