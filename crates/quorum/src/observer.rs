@@ -29,11 +29,10 @@ use klamm_protocol::messages::fetch_snapshot::{
     RequestTopicSnapshot,
 };
 use klamm_protocol::time::MonoMs;
+use klamm_protocol::topics::METADATA_TOPIC;
 
 use crate::log_summary::LogSummary;
 
-/// The topic of the metadata log. It has only partition 0.
-pub(crate) const METADATA_TOPIC: &str = "__cluster_metadata";
 /// How long the leader may delay a fetch when it has nothing to send.
 const FETCH_WAIT_MS: i32 = 500;
 /// The backoff after an unusable response. The value matches Kafka's `reconnect.backoff.max.ms`.

@@ -11,11 +11,11 @@ use klamm_protocol::messages::describe_quorum::{
     DescribeQuorumRequest, DescribeQuorumResponse, Listener, Node, ReplicaState, ResponsePartitionData,
     ResponseTopicData,
 };
+use klamm_protocol::topics::METADATA_TOPIC;
 
 use super::context::RequestContext;
 use klamm_host::Host;
 
-const METADATA_TOPIC: &str = "__cluster_metadata";
 /// The first version with fields for directory ids and endpoints.
 const ENDPOINT_VERSION_MIN: i16 = 2;
 

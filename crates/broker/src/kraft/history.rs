@@ -6,7 +6,6 @@
 
 use std::path::Path;
 
-use klamm_cluster::controller::METADATA_TOPIC;
 use klamm_cluster::history::{Ancestor, HistoryId};
 use klamm_cluster::metadata_log::METADATA_TOPIC_ID;
 use klamm_log::disk::Disk;
@@ -14,6 +13,7 @@ use klamm_protocol::ids::Offset;
 use klamm_protocol::messages::fetch::{
     AbortedTransaction, FetchPartition, FetchRequest, FetchResponse, FetchTopic,
 };
+use klamm_protocol::topics::METADATA_TOPIC;
 
 use super::error::{MetadataError, io_error};
 

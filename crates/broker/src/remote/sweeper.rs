@@ -13,6 +13,7 @@ use klamm_protocol::ids::Offset;
 use klamm_protocol::messages::describe_quorum::{
     DescribeQuorumRequest, RequestPartitionData, RequestTopicData,
 };
+use klamm_protocol::topics::METADATA_TOPIC;
 use klamm_tiering::{PartitionCatalog, PartitionId};
 
 use super::context::Remote;
@@ -67,7 +68,7 @@ async fn await_current_metadata<H: Host>(remote: &Remote<H>) -> bool {
     let Some(controller) = broker.controller.remote() else { return true };
     remote.sleep(CONTROLLER_CHANGE_MS).await;
     let topic = RequestTopicData {
-        topic_name: "__cluster_metadata".into(),
+        topic_name: METADATA_TOPIC.into(),
         partitions: vec![RequestPartitionData::default()],
     };
     let Ok(response) =

@@ -6,6 +6,7 @@ use std::ops::RangeInclusive;
 use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::messages::{describe_quorum, unregister_broker, update_features};
 use klamm_protocol::ordered::CollectOrdered;
+use klamm_protocol::topics::METADATA_TOPIC;
 
 use super::scatter::{Route, item, metadata_request};
 use super::{Admin, AdminResults, Call, DryRun, non_negative};
@@ -264,7 +265,7 @@ impl Admin {
         Box::pin(async move {
             use describe_quorum::*;
             let topics = vec![RequestTopicData {
-                topic_name: "__cluster_metadata".into(),
+                topic_name: METADATA_TOPIC.into(),
                 partitions: vec![Default::default()],
             }];
             self.call_one(Route::Any, DescribeQuorumRequest { topics }, |response| {

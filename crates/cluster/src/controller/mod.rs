@@ -53,7 +53,7 @@ pub use command::{
     TokenChange, TopicRef, UpdateFeatures,
 };
 pub use decision::{Decision, DecisionContext};
-pub use names::{METADATA_TOPIC, check_topic_name, collision_key, is_internal};
+pub use names::{check_topic_name, collision_key, is_internal};
 pub use nodes::bootstrap_records_with_users;
 pub use placement::check_assignment;
 pub use scram::SCRAM_ITERATIONS;

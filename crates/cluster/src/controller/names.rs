@@ -3,9 +3,6 @@
 /// Kafka's limit, which keeps a partition's directory name within 255 bytes.
 const NAME_BYTES_MAX: usize = 249;
 
-/// The name of Kafka's metadata log. Clients cannot create a topic with this name.
-pub const METADATA_TOPIC: &str = "__cluster_metadata";
-
 /// The topics in which the coordinators store their state.
 const INTERNAL_TOPICS: [&str; 3] = ["__consumer_offsets", "__transaction_state", "__share_group_state"];
 

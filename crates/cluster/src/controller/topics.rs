@@ -5,15 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{NodeId, TopicId, Uuid};
 use klamm_protocol::messages::metadata_records::{ConfigRecord, RemoveTopicRecord, TopicRecord};
-use klamm_protocol::topics::REMOTE_LOG_METADATA_TOPIC;
+use klamm_protocol::topics::{METADATA_TOPIC, REMOTE_LOG_METADATA_TOPIC};
 
 use super::command::duplicates;
 use super::decision::{Decision, DecisionContext};
 use super::names::{collision_key, may_collide};
 use super::placement::{check_assignment, new_partition, place_replicas};
 use super::{
-    ApiError, Controller, ControllerReply, CreateTopics, CreatedTopic, DeletedTopic, METADATA_TOPIC,
-    NewTopic, RECORDS_PER_BATCH_MAX, TopicRef, check_topic_name,
+    ApiError, Controller, ControllerReply, CreateTopics, CreatedTopic, DeletedTopic, NewTopic,
+    RECORDS_PER_BATCH_MAX, TopicRef, check_topic_name,
 };
 use crate::config::ConfigScope;
 use crate::image::{ConfigResource, ConfigResourceType};

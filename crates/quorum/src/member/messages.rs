@@ -17,10 +17,11 @@ use klamm_protocol::messages::fetch_snapshot::{
     ResponsePartitionSnapshot, ResponseTopicSnapshot,
 };
 use klamm_protocol::messages::vote::{self, VoteRequest, VoteResponse};
+use klamm_protocol::topics::METADATA_TOPIC;
 
 use super::ReplicaKey;
 use crate::log_summary::Continuation;
-use crate::observer::{Address, LeaderHint, METADATA_TOPIC};
+use crate::observer::{Address, LeaderHint};
 
 /// A request for a vote.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -8,10 +8,11 @@ use klamm_protocol::ids::{LeaderEpoch, NodeId, Offset};
 use klamm_protocol::messages::fetch::{FetchResponse, PartitionData};
 use klamm_protocol::messages::fetch_snapshot::{FetchSnapshotResponse, ResponsePartitionSnapshot};
 use klamm_protocol::time::MonoMs;
+use klamm_protocol::topics::METADATA_TOPIC;
 use klamm_protocol::wire::Records;
 
 use super::records::contiguous_batches;
-use super::{Address, Download, InvalidResponse, Leader, LeaderHint, LogChange, METADATA_TOPIC, Observer};
+use super::{Address, Download, InvalidResponse, Leader, LeaderHint, LogChange, Observer};
 use crate::log_summary::LogSummary;
 
 impl Observer {

@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use klamm_cluster::controller::METADATA_TOPIC;
 use klamm_cluster::history::HistoryId;
 use klamm_cluster::metadata_log::METADATA_DIRECTORY;
 use klamm_cluster::metadata_log::control::Voter;
@@ -21,6 +20,7 @@ use klamm_log::directory::{
 use klamm_log::disk::Disk;
 use klamm_protocol::ids::{DirectoryId, NodeId, Offset, PartitionIndex};
 use klamm_protocol::time::WallMs;
+use klamm_protocol::topics::METADATA_TOPIC;
 use klamm_storage::log_dirs::LogDirsError;
 
 use super::cluster::discover_controller;
