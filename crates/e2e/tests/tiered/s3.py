@@ -23,6 +23,8 @@ from harness import (
 
 SECRET = "the+SECRET/key"
 SEGMENT_BYTES = 10 << 20
+# SeaweedFS accepts any region, so the proxy rejects these with the two errors that Amazon S3 documents.
+WRONG_REGIONS = {"eu-west-1": (400, "AuthorizationHeaderMalformed"), "eu-west-2": (301, "PermanentRedirect")}
 
 
 class Seaweed(Process):
@@ -57,6 +59,10 @@ class Proxy(http.server.BaseHTTPRequestHandler):
         body = self.rfile.read(size // 2 if fault == "cut the request" else size)
         if fault in (500, 503):
             return self.send_error(fault)
+        for region, (status, code) in WRONG_REGIONS.items():
+            if f"/{region}/" in self.headers["authorization"]:
+                self.error_message_format = f"<Error><Code>{code}</Code></Error>"
+                return self.send_error(status)
         self.close_connection = True
         if len(body) < size:
             return None
@@ -120,6 +126,7 @@ for change, expected in (
     ({"secret.key": "x"}, "secret key"),
     ({"access.key": "x"}, "access key"),
     ({"url": "s3://other"}, "bucket"),
+    *(({"region": region}, "correct klamm.remote.storage.region") for region in WRONG_REGIONS),
 ):
     result = check(change)
     assert result.returncode == 1 and expected in result.stderr, result
