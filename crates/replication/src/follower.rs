@@ -3,6 +3,8 @@
 //! A follower never truncates to the high watermark. It truncates only where leader epochs show that its log
 //! diverges from the leader's (KIP-101, KIP-279, KIP-320).
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{LeaderEpoch, Offset};
@@ -38,6 +40,8 @@ pub struct LeaderResponse {
     pub diverging: Option<(LeaderEpoch, Offset)>,
     /// The leader's log start offset.
     pub log_start: Offset,
+    /// The leader's high watermark.
+    pub high_watermark: Offset,
     /// The records. The last batch may be incomplete.
     pub records: Bytes,
 }
@@ -50,6 +54,8 @@ pub enum Step {
     /// The leader's log starts inside its first batch. Reset the log to this offset, where that batch starts,
     /// and append the batches.
     ResetAndAppend(Offset, Bytes),
+    /// Restart the empty log at this lower offset, and fetch again.
+    Reset(Offset),
     /// Truncate the log to this offset and fetch again.
     Truncate(Offset),
     /// The fetch offset is out of range. Request the leader's log start and end offsets, and pass them to
@@ -94,6 +100,16 @@ pub fn next_step(
             false => Err("the leader reports a diverging epoch, but the logs do not diverge".to_owned()),
         };
     }
+    // The leader cannot check an empty log without epochs for divergence. After an unclean election, it may have new records
+    // below this log's start offset, which this replica would delete once it became the leader. A replica below the high
+    // watermark cannot be elected cleanly, so it is safe to lower its end offset.
+    let is_unverified = log.start == log.end && log.epochs.is_empty();
+    if is_unverified
+        && (Offset(0)..log.start).contains(&response.log_start)
+        && log.end < response.high_watermark
+    {
+        return Ok(Step::Reset(response.log_start));
+    }
     // A batch may start before the log end offset only if the log holds nothing that the leader still has.
     let may_reset = log.start == log.end || response.log_start >= log.end;
     let mut next = position.offset;
@@ -123,20 +139,19 @@ pub fn next_step(
 pub enum OutOfRange {
     /// The leader's log ends before the follower's. Truncate to the leader's log end offset.
     Truncate(Offset),
-    /// The leader's log starts after the follower's ends. Delete all records and restart at the leader's log
-    /// start offset.
+    /// The two logs have no offset in common. Delete all records and restart at the leader's log start offset.
     Reset(Offset),
     /// The leader's log has grown since the fetch. Keep fetching from the same offset.
     Continue,
 }
 
-/// Compares the follower's log end offset with the start and end offsets of the leader's log.
+/// Compares the offsets of the follower's log with those of the leader's.
 #[must_use]
-pub fn out_of_range(follower_end: Offset, leader_start: Offset, leader_end: Offset) -> OutOfRange {
-    if leader_end < follower_end {
-        OutOfRange::Truncate(leader_end)
-    } else if leader_start > follower_end {
-        OutOfRange::Reset(leader_start)
+pub fn out_of_range(follower: Range<Offset>, leader: Range<Offset>) -> OutOfRange {
+    if leader.start > follower.end || leader.end < follower.start {
+        OutOfRange::Reset(leader.start)
+    } else if leader.end < follower.end {
+        OutOfRange::Truncate(leader.end)
     } else {
         OutOfRange::Continue
     }

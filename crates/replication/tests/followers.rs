@@ -27,6 +27,7 @@ fn response(records: &[Bytes]) -> LeaderResponse {
         error: ErrorCode::None,
         diverging: None,
         log_start: Offset(0),
+        high_watermark: Offset(0),
         records: records.concat().into(),
     }
 }
@@ -76,9 +77,31 @@ fn only_complete_valid_batches_up_to_the_request_epoch_are_appended() {
 fn out_of_range_is_resolved_with_the_leaders_offsets() {
     let error = |error| step(&LeaderResponse { error, ..response(&[]) });
     assert_eq!(error(ErrorCode::OffsetOutOfRange), Ok(Step::ListOffsets));
-    assert_eq!(out_of_range(Offset(10), Offset(0), Offset(7)), OutOfRange::Truncate(Offset(7)));
-    assert_eq!(out_of_range(Offset(10), Offset(12), Offset(20)), OutOfRange::Reset(Offset(12)));
-    assert_eq!(out_of_range(Offset(10), Offset(10), Offset(20)), OutOfRange::Continue);
+    assert_eq!(out_of_range(Offset(5)..Offset(10), Offset(0)..Offset(7)), OutOfRange::Truncate(Offset(7)));
+    assert_eq!(out_of_range(Offset(5)..Offset(10), Offset(12)..Offset(20)), OutOfRange::Reset(Offset(12)));
+    assert_eq!(out_of_range(Offset(5)..Offset(10), Offset(10)..Offset(20)), OutOfRange::Continue);
+    assert_eq!(out_of_range(Offset(5)..Offset(10), Offset(1)..Offset(4)), OutOfRange::Reset(Offset(1)));
+}
+
+#[test]
+fn an_empty_log_without_epochs_restarts_where_the_leader_starts() {
+    let step = |epochs, log_start, high_watermark| {
+        let response = LeaderResponse {
+            log_start: Offset(log_start),
+            high_watermark: Offset(high_watermark),
+            ..response(&[])
+        };
+        next_step(POSITION, FollowerLog { epochs, start: Offset(10), end: Offset(10) }, &response).unwrap()
+    };
+    let keeps_its_start = Step::Append(Bytes::new());
+    assert_eq!(step(&[], 2, 11), Step::Reset(Offset(2)));
+    assert_eq!(step(&[], 10, 11), keeps_its_start);
+    assert_eq!(step(&[], 2, 10), keeps_its_start, "the replica may be in the ISR");
+    assert_eq!(
+        step(&[(LeaderEpoch(3), Offset(10))], 2, 11),
+        keeps_its_start,
+        "the leader has checked the epoch"
+    );
 }
 
 #[test]

@@ -80,6 +80,7 @@ fn follower_replays_recorded_fetches_from_kafka_leaders() {
                 error: ErrorCode::of(data.error_code),
                 diverging: None,
                 log_start: Offset(0),
+                high_watermark: Offset(data.high_watermark),
                 records,
             };
             let position = FetchPosition { leader_epoch: LeaderEpoch(*leader_epoch), offset: Offset(*end) };

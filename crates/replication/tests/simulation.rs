@@ -77,7 +77,7 @@ struct Broker {
     image_index: usize,
     leader: Option<Leader>,
     last_fetches: BTreeMap<NodeId, ReplicaFetch>,
-    response: Option<(FetchPosition, LeaderResponse, i64)>,
+    response: Option<(FetchPosition, LeaderResponse)>,
 }
 
 struct Simulation {
@@ -306,6 +306,7 @@ impl Simulation {
             error: ErrorCode::None,
             diverging: None,
             log_start: Offset(0),
+            high_watermark: Offset(leader_broker.watermark),
             records: Bytes::new(),
         };
         if is_diverging {
@@ -319,9 +320,9 @@ impl Simulation {
             let batches = records.zip(position.offset.0..).map(|(epoch, offset)| batch(offset, *epoch));
             response.records = batches.collect::<Vec<_>>().concat().into();
         }
-        let watermark = leader_broker.watermark;
+
         self.advance(to.0 as usize);
-        self.brokers[index].response = Some((position, response, watermark));
+        self.brokers[index].response = Some((position, response));
     }
 
     fn is_isr_eligible(&self, image: &MetadataImage, index: usize, epoch: Option<BrokerEpoch>) -> bool {
@@ -337,7 +338,7 @@ impl Simulation {
         let epoch = partition.leader_epoch;
         let leads = partition.leader == id(index);
         let broker = &mut self.brokers[index];
-        let Some((position, response, watermark)) = broker.response.take().filter(|_| broker.is_alive) else {
+        let Some((position, response)) = broker.response.take().filter(|_| broker.is_alive) else {
             return;
         };
         let is_stale = position != FetchPosition { leader_epoch: epoch, offset: broker.log.end() } || leads;
@@ -355,7 +356,7 @@ impl Simulation {
             Step::Truncate(to) => broker.log.truncate(to),
             other => panic!("{other:?}"),
         }
-        broker.watermark = broker.watermark.max(watermark).min(broker.log.end().0);
+        broker.watermark = broker.watermark.max(response.high_watermark.0).min(broker.log.end().0);
     }
 
     fn apply_metadata(&mut self) {

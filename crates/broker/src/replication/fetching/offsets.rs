@@ -39,11 +39,12 @@ impl<H: Host> Fetcher<H> {
         let to_peer_error = |error: ErrorCode| PeerError::Io(std::io::Error::other(error.name()));
         let start = self.leader_offsets(&requested, EARLIEST).await?[0].map_err(to_peer_error)?;
         let end = self.leader_offsets(&requested, LATEST).await?[0].map_err(to_peer_error)?;
-        let truncation = match follower::out_of_range(fetch_state.position.offset, start, end) {
-            OutOfRange::Truncate(to) => Truncation::To(to),
-            OutOfRange::Reset(offset) => Truncation::Reset(offset),
-            OutOfRange::Continue => return Ok(()),
-        };
+        let truncation =
+            match follower::out_of_range(fetch_state.log_start..fetch_state.position.offset, start..end) {
+                OutOfRange::Truncate(to) => Truncation::To(to),
+                OutOfRange::Reset(offset) => Truncation::Reset(offset),
+                OutOfRange::Continue => return Ok(()),
+            };
         let broker = &self.broker;
         let truncated = broker
             .dirs

@@ -147,15 +147,16 @@ async fn apply_response<H: Host>(
         diverging: (diverging.epoch >= 0 || diverging.end_offset >= 0)
             .then_some((LeaderEpoch(diverging.epoch), Offset(diverging.end_offset))),
         log_start: Offset(data.log_start_offset),
+        high_watermark: Offset(data.high_watermark),
         records: data.records.and_then(|records| records.as_inline().cloned()).unwrap_or_default(),
     };
     let leader_epoch = fetch_state.position.leader_epoch;
-    let high_watermark = Offset(data.high_watermark);
+
     let leader_data = |from, batches| LeaderData {
         leader_epoch,
         fetch_offset: from,
         batches,
-        high_watermark,
+        high_watermark: response.high_watermark,
         log_start: response.log_start,
         received_at,
     };
@@ -176,6 +177,7 @@ async fn apply_response<H: Host>(
             Ok(()) => copy(broker, partition, leader_data(offset, batches)).await,
             failed => failed,
         },
+        Ok(Step::Reset(offset)) => truncate(Truncation::Reset(offset)).await,
         Ok(Step::Truncate(to)) => {
             if to < local_log.end {
                 tracing::info!(topic = %partition.topic, partition = %partition.index, %to, "the log has diverged from the leader's; truncating it");

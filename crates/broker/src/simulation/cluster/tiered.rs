@@ -120,6 +120,7 @@ impl Run<'_> {
         self.cluster.wait_until("the stale replica leads", leads).await;
         let end = self.replica(node).unwrap().view.limits().end.offset.0;
         self.acknowledged.split_off(&end);
+        self.deleted_end = self.deleted_end.min(end);
         self.recover().await;
         self.configure("unclean.leader.election.enable", "false").await;
     }
