@@ -8,12 +8,13 @@
 //! prefer a duplicate notification to a lost one:
 //!
 //! - A node that has reported an incident also reports its closure, even if it is no longer the notifier.
+//!   It then waits until the group has caught up, because it could not correct a premature closure.
 //! - A new notifier reports the open incidents, and those that closed shortly before it took over.
 
 use regex::Regex;
 
 use super::cluster::{ClosedIncident, ClusterLag, Group, Incident};
-use super::pair::Status;
+use super::pair::{Status, Timing};
 
 /// How long a node remembers a closure that it left to the notifier. This covers the time that the cluster
 /// needs to replace a notifier that has crashed, even if the controller crashed with it.
@@ -71,6 +72,9 @@ impl NotificationPolicy {
                 return incident.is_open();
             }
             if incident.last_sent.is_some() {
+                if !is_notifier && lag.group(name).is_some_and(|group| may_be_late(group, lag.timing)) {
+                    return true;
+                }
                 notifications.push(incident.notification(name, false));
             } else {
                 unreported
@@ -106,6 +110,11 @@ impl Incident {
     fn notification(&self, group: &str, is_open: bool) -> Notification {
         Notification { id: self.id.clone(), group: group.to_owned(), since: self.since, is_open }
     }
+}
+
+/// Returns whether another node, which has observed other commits, might find the group unhealthy.
+fn may_be_late(group: &Group, timing: Timing) -> bool {
+    group.lag() > 0 && group.age_ms().is_none_or(|age_ms| age_ms >= timing.grace_ms)
 }
 
 /// Derives an incident id from the group's committed offset, so that all nodes compute the same id for a

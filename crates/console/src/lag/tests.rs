@@ -329,6 +329,25 @@ fn a_former_notifier_closes_the_incidents_that_it_reported() {
 }
 
 #[test]
+fn a_former_notifier_does_not_close_an_incident_while_the_group_is_far_behind() {
+    let mut sim = Simulation::new();
+    let policy = ConsoleSettings::from_properties(&Default::default()).unwrap().policy;
+    let mut sent = Vec::new();
+    for round in 1..=40 {
+        let read = match round {
+            ..20 => None,
+            20..30 => Some(11),
+            _ => ALL,
+        };
+        assert_eq!(sim.round(10, read) == Status::Ok, !(10..20).contains(&round));
+        sent.extend(
+            policy.update_incidents(&mut sim.lag, round < 15).into_iter().map(|it| (round, it.is_open)),
+        );
+    }
+    assert_eq!(sent, [(11, true), (30, false)]);
+}
+
+#[test]
 fn a_new_notifier_reports_the_closures_of_the_last_two_minutes() {
     for takeover in 21..=33 {
         assert_eq!(notifications_of(|round| round >= takeover), [(takeover, "closed")]);
