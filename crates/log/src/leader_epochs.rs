@@ -78,7 +78,7 @@ impl LeaderEpochs {
 
     /// Records that `epoch` starts at `start_offset`, and removes conflicting entries. Returns whether
     /// anything changed.
-    pub(crate) fn assign(&mut self, epoch: LeaderEpoch, start_offset: Offset) -> bool {
+    pub fn assign(&mut self, epoch: LeaderEpoch, start_offset: Offset) -> bool {
         if epoch.0 < 0
             || self
                 .latest()

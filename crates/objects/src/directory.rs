@@ -70,14 +70,15 @@ impl<H: Host> Directory<H> {
     }
 }
 
+/// An object counts as missing only if the store has a folder. A bare mount point may hold a marker file or a probe.
 fn store_error(disk: &dyn Disk, root: &Path, path: &Path, error: &io::Error) -> StoreError {
     if error.kind() != io::ErrorKind::NotFound {
         StoreError::Failed(format!("{}: {error}", path.display()))
-    } else if disk.list_dir(root).is_ok_and(|entries| !entries.is_empty()) {
+    } else if disk.list_dir(root).is_ok_and(|entries| entries.iter().any(|entry| entry.is_dir)) {
         StoreError::Missing
     } else {
         StoreError::Failed(format!(
-            "{} is missing or empty; check that it is mounted and shared",
+            "{} is missing or has no topic folders; check that it is mounted and shared",
             root.display()
         ))
     }

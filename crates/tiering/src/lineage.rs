@@ -76,22 +76,25 @@ impl Lineage {
         })
     }
 
-    /// Returns the segments that hold the log's records from `from` on, up to the first hole. Each of them agrees with
-    /// the log up to its end, so a new replica can start after any of them.
-    pub fn copies_from(&self, mut from: Offset) -> impl Iterator<Item = Arc<RemoteSegment>> {
-        std::iter::from_fn(move || {
-            let extent = self
-                .extents_at(from)
-                .find(|it| self.trusts(it) && it.offsets.end == it.segment.offsets.end)?;
-            from = extent.offsets.end;
-            Some(extent.segment)
+    /// Returns the trusted extents from `from` on, up to the first hole. The last one's segment agrees with the log up to
+    /// its end, so a new replica can start after it.
+    pub fn copies_from(&self, from: Offset) -> impl Iterator<Item = Extent> {
+        std::iter::successors(self.copy_at(from), |extent| self.copy_at(extent.offsets.end))
+    }
+
+    /// A segment that has diverged from the log counts up to that point, but only if another copy continues from there.
+    fn copy_at(&self, offset: Offset) -> Option<Extent> {
+        let trusted = || self.extents_at(offset).filter(|it| self.trusts(it));
+        trusted().find(|it| it.offsets.end == it.segment.offsets.end).or_else(|| {
+            let longest = trusted().max_by_key(|it| it.offsets.end)?;
+            self.copy_at(longest.offsets.end).and(Some(longest))
         })
     }
 
     /// Returns the first local offset that has no remote copy.
     #[must_use]
     pub fn copied_end(&self) -> Offset {
-        self.copies_from(self.local_start).last().map_or(self.local_start, |segment| segment.offsets.end)
+        self.copies_from(self.local_start).last().map_or(self.local_start, |extent| extent.offsets.end)
     }
 
     /// Returns the size of the log's records in remote storage. No offset counts twice.
@@ -117,7 +120,32 @@ impl Lineage {
         (first < self.first_epoch_start()).then_some(first)
     }
 
-    pub(crate) fn first_epoch_start(&self) -> Offset {
+    /// Returns the epochs before the log's first that the remote segments prove, in ascending order. A segment that has an epoch
+    /// in common with the log agrees with it on all earlier records.
+    #[must_use]
+    pub fn earlier_epochs(&self) -> Vec<EpochEntry> {
+        let mut descending = Vec::new();
+        while let Some(first) = descending.last().or(self.epochs.first()).copied()
+            && first.start > self.log_start
+        {
+            let before = first.start.plus(-1);
+            let mut holders = self.catalog.finished_from(before).filter(|it| it.epochs[0].start <= before);
+            let Some(segment) = holders.find(|it| it.epochs.iter().any(|entry| entry.epoch == first.epoch))
+            else {
+                break;
+            };
+            descending.extend(
+                segment.epochs.iter().rev().filter(|it| it.start <= before && it.epoch <= first.epoch),
+            );
+        }
+        descending.reverse();
+        descending.dedup_by_key(|entry| entry.epoch);
+        descending
+    }
+
+    /// Returns the first offset that has a leader epoch.
+    #[must_use]
+    pub fn first_epoch_start(&self) -> Offset {
         self.epochs.first().map_or(self.log_end, |entry| entry.start)
     }
 

@@ -141,6 +141,31 @@ fn an_epoch_may_start_anywhere_within_a_gap() {
 }
 
 #[test]
+fn the_start_of_a_diverged_segment_is_a_copy_once_another_continues_it() {
+    let history = [0, 0, 0, 1, 1, 1];
+    let mut catalog = Catalog::default();
+    add(&mut catalog, segment(1, &[0; 4], 0..4), &[CopyFinished]);
+    assert_eq!(lineage(&catalog, &history, 0, 0).copied_end(), Offset(0));
+    add(&mut catalog, segment(2, &history, 2..5), &[CopyFinished]);
+    let lineage = lineage(&catalog, &history, 0, 0);
+    assert_eq!(Vec::from_iter(lineage.copies_from(Offset(0)).map(|it| it.offsets.end.0)), [3, 5]);
+}
+
+#[test]
+fn earlier_epochs_come_only_from_segments_that_share_an_epoch_with_the_log() {
+    let history = [0, 1, 1, 1, 3, 3, 3, 4];
+    let mut catalog = Catalog::default();
+    add(&mut catalog, segment(1, &[2; 6], 0..6), &[CopyFinished]);
+    let earlier = |catalog: &Catalog| {
+        Lineage { log_start: Offset(0), ..lineage(catalog, &history, 5, 8) }.earlier_epochs()
+    };
+    assert_eq!(earlier(&catalog), []);
+    add(&mut catalog, segment(2, &history, 0..2), &[CopyFinished]);
+    add(&mut catalog, segment(3, &history, 2..8), &[CopyFinished]);
+    assert_eq!(earlier(&catalog), epochs(&history, 0..5));
+}
+
+#[test]
 fn either_copy_lag_ends_the_wait() {
     let lag = CopyLag { bytes: Some(10), age_ms: Some(5) };
     assert_eq!(
@@ -219,7 +244,17 @@ proptest! {
         }
         prop_assert_eq!(lineage.remote_bytes(), 10 * found.len() as u64);
         prop_assert_eq!(found, Vec::from_iter((start..log.len()).filter(|at| (0..model.len()).any(|id| holds(id, *at)))));
-        let is_copied = |at| (0..model.len()).any(|id| holds(id, at) && holds(id, model[id].1.end - 1));
-        prop_assert_eq!(Some(lineage.copied_end().0 as usize), (start..=log.len()).find(|at| !is_copied(*at)));
+        let is_in_whole_copy = |at| (0..model.len()).any(|id| holds(id, at) && holds(id, model[id].1.end - 1));
+        let mut copied_end = start;
+        let mut at = start;
+        while let Some(last_held) = (at..log.len()).rfind(|last| (0..model.len()).any(|id| holds(id, at) && holds(id, *last))) {
+            if is_in_whole_copy(at) {
+                at += 1;
+                copied_end = at;
+            } else {
+                at = last_held + 1;
+            }
+        }
+        prop_assert_eq!(lineage.copied_end().0 as usize, copied_end);
     }
 }

@@ -25,6 +25,10 @@ pub(crate) enum RemoteError {
         "the records at offset {0} have no leader epoch, because they were written before Kafka 0.11; delete them, so that later segments can be copied"
     )]
     NoEpoch(Offset),
+    #[error(
+        "the log has no leader epochs below offset {0}, so its earlier remote records cannot be read; restore its leader-epoch-checkpoint file, or delete the records below that offset"
+    )]
+    LostEpochs(Offset),
     #[error(transparent)]
     Log(#[from] LogError),
     #[error(transparent)]

@@ -1,5 +1,6 @@
 //! Reads the records of one partition that are only in remote storage.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -32,15 +33,17 @@ impl<H: Host> Remote<H> {
         Box::pin(async move {
             let from = offsets.start;
             let end = offsets.end.min(isolation.limit(&partition.view.limits()).offset);
-            let mut read = self.read_records(partition, from..end, bytes_max, isolation).await;
-            if matches!(read, Err(RemoteError::Corrupt { .. })) {
-                // The segment is now distrusted, so this reads another copy if there is one.
-                read = self.read_records(partition, from..end, bytes_max, isolation).await;
-            }
-            match read {
-                Ok(records) => Ok(records),
-                Err(_) if from < partition.view.limits().log_start => Err(ErrorCode::OffsetOutOfRange),
-                Err(error) => Err(self.error_code(partition, error).await),
+            let mut damaged = BTreeSet::new();
+            loop {
+                match self.read_records(partition, from..end, bytes_max, isolation).await {
+                    Ok(records) => return Ok(records),
+                    // The segment is now distrusted, so the next attempt reads another copy if there is one.
+                    Err(RemoteError::Corrupt { segment, .. }) if damaged.insert(segment) => {}
+                    Err(_) if from < partition.view.limits().log_start => {
+                        return Err(ErrorCode::OffsetOutOfRange);
+                    }
+                    Err(error) => return Err(self.error_code(partition, error).await),
+                }
             }
         })
     }

@@ -16,7 +16,7 @@ use klamm_protocol::ids::{Offset, Uuid};
 use klamm_protocol::time::{MonoMs, WallMs};
 use klamm_storage::partition::Partition;
 use klamm_storage::retention::{delete_delay_ms, retention_limits};
-use klamm_tiering::{CopyLag, Lineage, PartitionId, RemoteSegment, Retention, SegmentState};
+use klamm_tiering::{CopyLag, Extent, Lineage, PartitionId, RemoteSegment, Retention, SegmentState};
 use tokio::sync::Notify;
 
 use super::context::{Remote, partition_id};
@@ -204,6 +204,13 @@ impl<H: Host> Replica<H> {
             .await?;
         self.change_log(move |log| log.restore_epochs(epochs.clone(), from, generation).map(|()| None))
             .await?;
+        // That segment's epochs begin at the log start offset of its time. If that offset was lost too, earlier ones are needed.
+        let mut earlier = LeaderEpochs::default();
+        for entry in self.lineage()?.earlier_epochs() {
+            earlier.assign(entry.epoch, entry.start);
+        }
+        self.change_log(move |log| log.restore_epochs(earlier.clone(), from, generation).map(|()| None))
+            .await?;
         self.epochs_restored_in = Some(generation);
         Ok(())
     }
@@ -215,7 +222,7 @@ impl<H: Host> Replica<H> {
             return Ok(false);
         }
         let lineage = self.lineage()?;
-        for segment in lineage.copies_from(lineage.local_start).take(SEGMENTS_PER_ROUND_MAX) {
+        for Extent { segment, .. } in lineage.copies_from(lineage.local_start).take(SEGMENTS_PER_ROUND_MAX) {
             SegmentObjects::new(&self.remote, &self.id, segment).verify().await?;
         }
         self.next_recheck_at = self.remote.now().plus_ms(RECHECK_INTERVAL_MS);
@@ -229,9 +236,9 @@ impl<H: Host> Replica<H> {
         let generation = view.generation();
         let lineage = self.lineage()?;
         let mut end = view.copied_end().min(lineage.copied_end());
-        let segments = Vec::from_iter(lineage.copies_from(end).take(SEGMENTS_PER_ROUND_MAX));
-        let mut result = Ok(segments.len() == SEGMENTS_PER_ROUND_MAX);
-        for segment in segments {
+        let copies = Vec::from_iter(lineage.copies_from(end).take(SEGMENTS_PER_ROUND_MAX));
+        let mut result = Ok(copies.len() == SEGMENTS_PER_ROUND_MAX);
+        for Extent { segment, offsets } in copies {
             if let Err(error) = SegmentObjects::new(&self.remote, &self.id, segment.clone()).verify().await {
                 // A damaged copy is made again, but a store that loses whatever it gets must not cause an endless loop.
                 if self.last_copy == Some(segment.id) && matches!(error, RemoteError::Corrupt { .. }) {
@@ -241,7 +248,7 @@ impl<H: Host> Replica<H> {
                 result = Err(error);
                 break;
             }
-            end = segment.offsets.end;
+            end = offsets.end;
         }
         if end != view.copied_end() {
             self.partition
@@ -284,8 +291,9 @@ impl<H: Host> Replica<H> {
         if end > next {
             let lineage = self.lineage()?;
             while next < end.min(confirmed_end) {
-                let segment = lineage.copies_from(next).next().ok_or(RemoteError::Changed)?;
-                next = segment.offsets.end;
+                let Extent { segment, offsets } =
+                    lineage.copies_from(next).next().ok_or(RemoteError::Changed)?;
+                next = offsets.end;
                 SegmentObjects::new(&self.remote, &self.id, segment).verify().await?;
             }
             self.change_log(move |log| {
@@ -303,7 +311,11 @@ impl<H: Host> Replica<H> {
         let LogLimits { generation, log_start: old_start, .. } = view.limits();
         let now = self.remote.broker.host.wall();
         if old_start < view.local_start() {
-            let start = self.lineage()?.retained_start(self.retention(), view.size_bytes(), now);
+            let lineage = self.lineage()?;
+            if self.epochs_restored_in == Some(generation) && lineage.first_without_epoch().is_some() {
+                return Err(RemoteError::LostEpochs(lineage.first_epoch_start()));
+            }
+            let start = lineage.retained_start(self.retention(), view.size_bytes(), now);
             if start > old_start {
                 self.change_log(move |log| {
                     (log.view().generation() == generation).then(|| log.advance_log_start(start)).transpose()

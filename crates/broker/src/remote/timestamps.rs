@@ -1,5 +1,6 @@
 //! Finds offsets by timestamp in a tiered log, whose remote records come before its local ones.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
@@ -40,14 +41,14 @@ impl<H: Host> Remote<H> {
         deadline: MonoMs,
     ) -> BoxFuture<'a, Result<Option<TimestampOffset>, ErrorCode>> {
         let search = async move {
-            let mut is_first_attempt = true;
+            let mut damaged = BTreeSet::new();
             loop {
                 let local_start = partition.view.local_start();
                 match self.search_log(partition, query, up_to).await {
                     // A segment that has left the disk in the meantime may have been missed.
                     _ if partition.view.local_start() != local_start => {}
                     // There may be another copy of the segment.
-                    Err(RemoteError::Corrupt { .. }) if is_first_attempt => is_first_attempt = false,
+                    Err(RemoteError::Corrupt { segment, .. }) if damaged.insert(segment) => {}
                     Ok(found) => return Ok(found.filter(|found| found.offset < up_to.offset)),
                     Err(error) => return Err(self.error_code(partition, error).await),
                 }

@@ -346,6 +346,74 @@ fn a_copy_that_is_lost_while_its_segment_is_local_is_made_again() {
 }
 
 #[test]
+fn one_read_gets_past_many_copies_that_were_replaced() {
+    let disk = MemoryDisk::default();
+    run(&disk, async |node| {
+        node.configure("local.retention.bytes", "-2").await;
+        let mut long =
+            TransactionalClient::begin(&node.host, &node.running, "long", TransactionVersion::V2).await;
+        assert_eq!(long.write("t", 0, &["committed"]).await, 0);
+        // A reader of the first record needs the transaction index of every segment that has an abort.
+        let mut short =
+            TransactionalClient::begin(&node.host, &node.running, "short", TransactionVersion::V2).await;
+        for _ in 0..25 {
+            assert_eq!(short.write("t", 0, &["aborted"]).await, 0);
+            short.end(false).await;
+        }
+        long.end(true).await;
+        node.sleep(3_000).await;
+        for key in node.store.keys().await {
+            disk.remove_file(&PathBuf::from("/remote").join(key)).unwrap();
+        }
+        node.configure("local.retention.bytes", "1").await;
+        node.sleep(30_000).await;
+        assert!(node.offset(-4).await > 45);
+    });
+    run(&disk, async |node| {
+        node.sleep(1_000).await;
+        let request = FetchRequest { isolation_level: 1, max_bytes: 1, ..fetch_request("t", 0, 0, 0) };
+        assert_eq!(committed_values(&node.client.call(&request, 11).await).0, ["committed"]);
+    });
+}
+
+#[test]
+fn a_log_that_has_lost_its_start_offset_starts_at_its_first_remote_segment() {
+    let disk = tiered_disk();
+    run(&disk, async |node| {
+        assert_eq!(super::retention::delete_records(&mut node.client, 6).await.0, 0);
+        node.produce(14..22).await;
+        node.sleep(3_000).await;
+    });
+    // Opening the log removes the epochs below its start offset from their file.
+    run(&disk, async |_| {});
+    disk.remove_file("/data/log-start-offset-checkpoint".as_ref()).unwrap();
+    run(&disk, async |node| {
+        node.sleep(3_000).await;
+        assert_eq!(node.offset(-2).await, 4);
+        assert_eq!(node.read(4).await, (22, ErrorCode::None));
+    });
+}
+
+#[test]
+fn a_leader_far_below_its_cap_copies_the_large_active_segments_that_a_follower_may_need_to_evict() {
+    run(&MemoryDisk::default(), async |node| {
+        node.configure("internal.segment.bytes", "1000000").await;
+        node.configure("local.retention.bytes", "-2").await;
+        let growth = message!(create_partitions::CreatePartitionsRequest { topics [name = "t".into(), count = 32, assignments = None] });
+        node.client.call(&growth, 3).await;
+        for (key, value) in [("klamm.disk.max.bytes", "67108864"), ("klamm.disk.min.retention.ms", "1000")] {
+            node.client.call(&set_config_request(4, "1", key, value), 1).await;
+        }
+        for (partition, size_bytes) in [(0, 600_000), (1, 400_000)] {
+            node.client.call(&produce_request("t", partition, batch(&[&"x".repeat(size_bytes)])), 9).await;
+        }
+        node.sleep(5_000).await;
+        assert_eq!(node.offset(-5).await, 0);
+        assert_eq!(node.store.keys().await.len(), 3);
+    });
+}
+
+#[test]
 fn neither_a_lost_log_nor_an_operator_destroys_the_archive() {
     let disk = tiered_disk();
     disk.remove_dir_all("/data/t-0".as_ref()).unwrap();
@@ -443,6 +511,8 @@ fn nothing_is_copied_while_the_directory_is_not_mounted() {
     run(&disk, async |node| {
         node.produce(14..22).await;
         node.sleep(5_000).await;
+        disk.write_file_atomically("/remote/NOT_MOUNTED".as_ref(), b"").unwrap();
+        assert_eq!(node.read(0).await, (0, ErrorCode::KafkaStorageError));
         disk.remove_dir_all("/remote".as_ref()).unwrap();
         disk.rename("/unmounted".as_ref(), "/remote".as_ref()).unwrap();
         node.sleep(5_000).await;

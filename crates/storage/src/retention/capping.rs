@@ -149,9 +149,7 @@ impl<H: Host> RetentionTask<H> {
         stop: &watch::Receiver<bool>,
     ) -> bool {
         let Some(measurement) = self.measure(dir, cap, SCAN_INTERVAL_MS).await else { return false };
-        if measurement.usage.is_above_percent(ROLL_PERCENT) {
-            self.roll_old_segments(measurement.replicas, cap).await;
-        }
+        self.roll_old_segments(measurement.replicas, measurement.usage, cap).await;
         if !measurement.usage.is_above_percent(100) {
             dir.cap.set_exhausted(false);
             return false;
@@ -240,10 +238,17 @@ impl<H: Host> RetentionTask<H> {
 
     /// Rolls the active segments that have reached the minimum retention time. A segment that keeps receiving
     /// records would otherwise never become old enough to be evicted.
-    async fn roll_old_segments(&self, mut replicas: Vec<Replica>, cap: &DiskCap) {
-        replicas.retain(|replica| !replica.is_protected(cap));
-        let log_bytes: u64 = replicas.iter().map(|replica| replica.partition.view.size_bytes()).sum();
-        let size_bytes_min = log_bytes / SMALL_SEGMENTS_DIVISOR / replicas.len().max(1) as u64;
+    ///
+    /// Tiered logs also roll while this directory has space, because a follower can only evict what its leader has copied.
+    async fn roll_old_segments(&self, mut replicas: Vec<Replica>, usage: CapUsage, cap: &DiskCap) {
+        let is_nearly_full = usage.is_above_percent(ROLL_PERCENT);
+        replicas.retain(|it| (is_nearly_full || it.partition.view.is_tiered()) && !it.is_protected(cap));
+        let total_bytes: u64 = if is_nearly_full {
+            replicas.iter().map(|replica| replica.partition.view.size_bytes()).sum()
+        } else {
+            usage.cap_bytes
+        };
+        let size_bytes_min = total_bytes / SMALL_SEGMENTS_DIVISOR / replicas.len().max(1) as u64;
         replicas.retain(|it| u64::from(it.partition.view.load().1.active().size_bytes()) >= size_bytes_min);
         if replicas.is_empty() {
             return;
