@@ -39,6 +39,19 @@ fn names_of(disk: &MemoryDisk, suffix: &str) -> Vec<String> {
 }
 
 #[test]
+fn an_emptied_log_keeps_its_last_epoch_across_restarts() {
+    let disk = MemoryDisk::new();
+    let mut log = populated_log(&disk, 30);
+    apply_retention(&mut log, BY_AGE, WallMs(1000)).mark_deleted(true).unwrap();
+    drop(log);
+    for _ in 0..2 {
+        let mut options = open_params(&disk, small_config());
+        options.log_start = Offset(30);
+        assert_eq!(Log::open(options).unwrap().0.view().latest_epoch(), Some(EPOCH));
+    }
+}
+
+#[test]
 fn idle_log_becomes_empty_and_continues_at_its_end_offset() {
     let disk = MemoryDisk::new();
     let mut log = populated_log(&disk, 30);

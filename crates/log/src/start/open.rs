@@ -86,7 +86,10 @@ impl Log {
             },
             _ => end,
         };
-        epochs.truncate_from_end(end.offset);
+        // A log whose records were all deleted keeps the epoch at its start offset, so that a leader can still detect that it has
+        // diverged. The metadata log has no checkpointed start offset, and takes that epoch from its snapshot.
+        let is_emptied = options.log_start > Offset(0) && log_start == end.offset;
+        epochs.truncate_from_end(if is_emptied { end.offset.plus(1) } else { end.offset });
         epochs.truncate_from_start(log_start);
         if epochs != stored {
             epochs.store(&**disk, dir)?;

@@ -177,7 +177,10 @@ async fn apply_response<H: Host>(
             Ok(()) => copy(broker, partition, leader_data(offset, batches)).await,
             failed => failed,
         },
-        Ok(Step::Reset(offset)) => truncate(Truncation::Reset(offset)).await,
+        Ok(Step::Reset(offset)) => {
+            tracing::info!(topic = %partition.topic, partition = %partition.index, %offset, "restarting an empty log at the leader's log start offset");
+            truncate(Truncation::Reset(offset)).await
+        }
         Ok(Step::Truncate(to)) => {
             if to < local_log.end {
                 tracing::info!(topic = %partition.topic, partition = %partition.index, %to, "the log has diverged from the leader's; truncating it");
