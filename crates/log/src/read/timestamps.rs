@@ -62,10 +62,15 @@ impl PartitionView {
                 return Ok(None);
             }
             let mut largest: Option<(i64, &Arc<Segment>)> = None;
-            for segment in &segments[segments.floor(limits.log_start)..] {
-                let timestamp = largest_retained(segment, limits.log_start, segment.limit_for(limits.end))
+            // The first segment may have to be scanned, so it is visited last, and only if it can still have the result.
+            for segment in segments[segments.floor(limits.log_start)..].iter().rev() {
+                let largest_so_far = largest.map_or(0, |(timestamp, _)| timestamp);
+                if segment.max_timestamp().map_err(|e| segment.read_error(e))? < largest_so_far {
+                    continue;
+                }
+                let timestamp = largest_retained(segment, limits.log_start)
                     .map_err(|error| error.into_read_error(segment.file().path()))?;
-                if timestamp >= 0 && largest.is_none_or(|(largest_so_far, _)| timestamp > largest_so_far) {
+                if timestamp >= largest_so_far {
                     largest = Some((timestamp, segment));
                 }
             }
@@ -79,9 +84,10 @@ impl PartitionView {
 }
 
 /// Returns the largest timestamp of the segment's records from `log_start` on, or -1 if there is none.
-fn largest_retained(segment: &Segment, log_start: Offset, limit: u32) -> Result<i64, WalkError> {
+fn largest_retained(segment: &Segment, log_start: Offset) -> Result<i64, WalkError> {
     let io = |source| WalkError::Io { position: 0, source };
     let of_segment = segment.max_timestamp().map_err(io)?;
+    let limit = segment.size_bytes();
     if segment.base_offset() >= log_start || search(segment, of_segment, log_start, limit)?.is_some() {
         return Ok(of_segment);
     }
