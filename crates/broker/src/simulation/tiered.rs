@@ -1,6 +1,6 @@
 //! Tests of tiered storage on a single node. The store is a directory on the node's own disk, so power cuts reach it.
 
-use std::path::PathBuf;
+mod failures;
 
 use super::faulty_store::{FaultyStore, URL};
 use super::share::{TOPIC_RESOURCE, contents, message, set_config_request};
@@ -175,92 +175,6 @@ fn deleted_records_do_not_count_for_the_largest_timestamp() {
 }
 
 #[test]
-fn a_power_cut_at_any_step_loses_no_record_and_leaks_no_object() {
-    let prepared = MemoryDisk::default();
-    run(&prepared, async |node| {
-        node.produce(0..6).await;
-        node.sleep(3_000).await;
-    });
-    for steps in 0.. {
-        let disk = prepared.fork();
-        run(&disk, async |node| {
-            node.configure("retention.bytes", "600").await;
-            node.produce(6..14).await;
-            disk.cut_power_after(steps);
-            node.sleep(3_000).await;
-        });
-        run(&disk.after_power_cut(steps), async |node| {
-            node.host.set_wall_ahead_ms(TWO_HOURS_MS);
-            node.sleep(3_000).await;
-            assert_eq!([node.offset(-2).await, node.offset(-4).await], [4, 12], "step {steps}");
-            assert_eq!(node.read(4).await, (14, ErrorCode::None), "step {steps}");
-            assert_eq!(node.store.keys().await.len(), 6, "step {steps}");
-        });
-        if !disk.is_off() {
-            assert!(steps > 50, "the copies have ended before the power cuts began");
-            break;
-        }
-    }
-}
-
-#[test]
-fn an_outage_costs_only_disk_space_and_does_not_delay_other_partitions() {
-    run(&tiered_disk(), async |node| {
-        node.sleep(1_000).await;
-        node.store.set_faults(100, 5_000);
-        node.produce(14..22).await;
-        node.client.call(&produce_request("t", 1, batch(&["local"])), 9).await;
-        node.sleep(60_000).await;
-        assert_eq!(node.metric("copy_lag_bytes"), 560);
-        assert_eq!(node.read(12).await, (22, ErrorCode::None));
-        let mut both = fetch_request("t", 1, 0, 500);
-        both.topics.extend(fetch_request("t", 0, 0, 500).topics);
-        let started = node.host.mono();
-        assert_eq!(values(&node.client.call(&both, 11).await), ["local"]);
-        assert!(node.host.mono().since_ms(started) < 50);
-
-        node.store.set_faults(0, 100);
-        node.sleep(10_000).await;
-        assert_eq!(node.offset(-4).await, 20);
-        assert_eq!(node.read(0).await, (22, ErrorCode::None));
-        assert_eq!(node.store.keys().await.len(), 15);
-    });
-}
-
-#[test]
-fn a_damaged_object_never_makes_a_consumer_skip_a_record() {
-    let disk = tiered_disk();
-    run(&disk, async |node| {
-        node.sleep(1_000).await;
-        for key in &node.store.keys().await[4..6] {
-            let path = PathBuf::from("/remote").join(key);
-            let original = disk.read_file(&path, 9_999).unwrap();
-            let mut variants = vec![None, Some(Vec::new()), Some(original[..original.len() - 1].to_vec())];
-            // Nothing protects a batch's leader epoch, and the manifest has fields that only people read.
-            for position in
-                (0..original.len()).filter(|at| key.ends_with(".log") && !(12..16).contains(&(at % 69)))
-            {
-                for mask in [1, 2] {
-                    variants.push_mut(Some(original.clone())).as_mut().unwrap()[position] ^= mask;
-                }
-            }
-            for variant in variants {
-                match &variant {
-                    Some(bytes) => disk.write_file_atomically(&path, bytes).unwrap(),
-                    None => disk.remove_file(&path).unwrap(),
-                }
-                node.sleep(2_100).await;
-                node.read(6).await;
-                assert_eq!(node.read(0).await.1, ErrorCode::CorruptMessage, "{key}: {variant:?}");
-            }
-            disk.write_file_atomically(&path, &original).unwrap();
-        }
-        node.sleep(2_100).await;
-        assert_eq!(node.read(0).await, (14, ErrorCode::None));
-    });
-}
-
-#[test]
 fn aborted_records_stay_hidden_wherever_their_marker_is() {
     run(&MemoryDisk::default(), async |node| {
         let mut long =
@@ -326,75 +240,6 @@ fn disabling_deletes_the_remote_records_and_enabling_starts_again() {
 }
 
 #[test]
-fn a_copy_that_is_lost_while_its_segment_is_local_is_made_again() {
-    let disk = MemoryDisk::default();
-    run(&disk, async |node| {
-        node.configure("local.retention.bytes", "-2").await;
-        node.produce(0..14).await;
-        node.sleep(3_000).await;
-        for key in node.store.keys().await.iter().filter(|key| key.ends_with(".log")) {
-            disk.remove_file(&PathBuf::from("/remote").join(key)).unwrap();
-        }
-        node.configure("local.retention.bytes", "1").await;
-        node.sleep(10_000).await;
-        assert_eq!(node.offset(-4).await, 12);
-    });
-    run(&disk, async |node| {
-        node.sleep(1_000).await;
-        assert_eq!(node.read(0).await, (14, ErrorCode::None));
-    });
-}
-
-#[test]
-fn one_read_gets_past_many_copies_that_were_replaced() {
-    let disk = MemoryDisk::default();
-    run(&disk, async |node| {
-        node.configure("local.retention.bytes", "-2").await;
-        let mut long =
-            TransactionalClient::begin(&node.host, &node.running, "long", TransactionVersion::V2).await;
-        assert_eq!(long.write("t", 0, &["committed"]).await, 0);
-        // A reader of the first record needs the transaction index of every segment that has an abort.
-        let mut short =
-            TransactionalClient::begin(&node.host, &node.running, "short", TransactionVersion::V2).await;
-        for _ in 0..25 {
-            assert_eq!(short.write("t", 0, &["aborted"]).await, 0);
-            short.end(false).await;
-        }
-        long.end(true).await;
-        node.sleep(3_000).await;
-        for key in node.store.keys().await {
-            disk.remove_file(&PathBuf::from("/remote").join(key)).unwrap();
-        }
-        node.configure("local.retention.bytes", "1").await;
-        node.sleep(30_000).await;
-        assert!(node.offset(-4).await > 45);
-    });
-    run(&disk, async |node| {
-        node.sleep(1_000).await;
-        let request = FetchRequest { isolation_level: 1, max_bytes: 1, ..fetch_request("t", 0, 0, 0) };
-        assert_eq!(committed_values(&node.client.call(&request, 11).await).0, ["committed"]);
-    });
-}
-
-#[test]
-fn a_log_that_has_lost_its_start_offset_starts_at_its_first_remote_segment() {
-    let disk = tiered_disk();
-    run(&disk, async |node| {
-        assert_eq!(super::retention::delete_records(&mut node.client, 6).await.0, 0);
-        node.produce(14..22).await;
-        node.sleep(3_000).await;
-    });
-    // Opening the log removes the epochs below its start offset from their file.
-    run(&disk, async |_| {});
-    disk.remove_file("/data/log-start-offset-checkpoint".as_ref()).unwrap();
-    run(&disk, async |node| {
-        node.sleep(3_000).await;
-        assert_eq!(node.offset(-2).await, 4);
-        assert_eq!(node.read(4).await, (22, ErrorCode::None));
-    });
-}
-
-#[test]
 fn a_leader_far_below_its_cap_copies_the_large_active_segments_that_a_follower_may_need_to_evict() {
     run(&MemoryDisk::default(), async |node| {
         node.configure("internal.segment.bytes", "1000000").await;
@@ -414,27 +259,6 @@ fn a_leader_far_below_its_cap_copies_the_large_active_segments_that_a_follower_m
 }
 
 #[test]
-fn neither_a_lost_log_nor_an_operator_destroys_the_archive() {
-    let disk = tiered_disk();
-    disk.remove_dir_all("/data/t-0".as_ref()).unwrap();
-    run(&disk, async |node| {
-        let name = "__remote_log_metadata";
-        let deletion = message!(delete_topics::DeleteTopicsRequest { topics [name = Some(name.into())] });
-        assert_eq!(
-            node.client.call(&deletion, 6).await.responses[0].error_code,
-            ErrorCode::InvalidRequest.code()
-        );
-        let growth = message!(create_partitions::CreatePartitionsRequest { topics [name = name.into(), count = 9, assignments = None] });
-        assert_eq!(
-            node.client.call(&growth, 3).await.results[0].error_code,
-            ErrorCode::InvalidPartitions.code()
-        );
-        node.sleep(10_000).await;
-        assert_eq!(node.store.keys().await.len(), 9);
-    });
-}
-
-#[test]
 fn a_timestamp_in_the_future_does_not_keep_a_segment_local() {
     run(&MemoryDisk::default(), async |node| {
         node.host.set_wall_ahead_ms(-600_000);
@@ -442,102 +266,6 @@ fn a_timestamp_in_the_future_does_not_keep_a_segment_local() {
         node.produce(0..2).await;
         node.sleep(5_000).await;
         assert_eq!(node.offset(-4).await, 2);
-    });
-}
-
-#[test]
-fn a_disk_that_has_filled_up_in_an_outage_is_freed_afterwards() {
-    for is_capped in [true, false] {
-        let disk = MemoryDisk::default();
-        // A disk of unlimited size gets no reserve.
-        disk.set_dir_capacity_bytes("/data".as_ref(), Some(1 << 30));
-        run(&disk, async |node| {
-            node.configure("internal.segment.bytes", "1000000").await;
-            node.store.set_faults(100, 0);
-            if is_capped {
-                node.configure("local.retention.bytes", "-2").await;
-                let cap = set_config_request(4, "1", "klamm.disk.max.bytes", "67108864");
-                assert_eq!(node.client.call(&cap, 1).await.responses[0].error_code, 0);
-            }
-            node.sleep(2_000).await;
-            let request = produce_request("t", 0, batch(&[&"x".repeat(900_000)]));
-            let is_accepted = async |node: &mut Node| {
-                node.client.call(&request, 9).await.responses[0].partition_responses[0].error_code == 0
-            };
-            for count in 0.. {
-                assert!(count < 200, "the disk does not fill up");
-                if count == 5 && !is_capped {
-                    disk.set_dir_capacity_bytes(
-                        "/data".as_ref(),
-                        Some(disk.dir_used_bytes("/data".as_ref())),
-                    );
-                }
-                if !is_accepted(node).await {
-                    break;
-                }
-            }
-            node.store.set_faults(0, 0);
-            node.sleep(20_000).await;
-            assert!(is_accepted(node).await, "capped: {is_capped}");
-            assert_eq!(node.offset(-2).await, 0);
-        });
-    }
-}
-
-#[test]
-fn copying_resumes_after_a_new_copy_was_lost() {
-    let disk = MemoryDisk::default();
-    run(&disk, async |node| {
-        node.sleep(2_000).await;
-        node.store.set_faults(0, 200);
-        node.produce(0..14).await;
-        while node.store.keys().await.len() < 2 {
-            node.sleep(50).await;
-        }
-        disk.remove_file(&PathBuf::from("/remote").join(&node.store.keys().await[1])).unwrap();
-        node.sleep(20_000).await;
-        assert_eq!(node.offset(-4).await, 0);
-        node.sleep(620_000).await;
-        // The broker has closed the idle connection.
-        node.client = Client::connect(&node.host, &node.running);
-        assert_eq!(node.offset(-4).await, 12);
-    });
-}
-
-#[test]
-fn nothing_is_copied_while_the_directory_is_not_mounted() {
-    let disk = tiered_disk();
-    disk.rename("/remote".as_ref(), "/unmounted".as_ref()).unwrap();
-    run(&disk, async |node| {
-        node.produce(14..22).await;
-        node.sleep(5_000).await;
-        disk.write_file_atomically("/remote/NOT_MOUNTED".as_ref(), b"").unwrap();
-        assert_eq!(node.read(0).await, (0, ErrorCode::KafkaStorageError));
-        disk.remove_dir_all("/remote".as_ref()).unwrap();
-        disk.rename("/unmounted".as_ref(), "/remote".as_ref()).unwrap();
-        node.sleep(5_000).await;
-        assert_eq!(node.offset(-4).await, 20);
-        assert_eq!(node.read(0).await, (22, ErrorCode::None));
-    });
-}
-
-#[test]
-fn the_disk_cap_does_not_rely_on_a_copy_that_was_lost_long_before() {
-    let disk = MemoryDisk::default();
-    run(&disk, async |node| {
-        node.configure("local.retention.bytes", "-2").await;
-        node.produce(0..14).await;
-        node.sleep(3_000).await;
-        disk.remove_file(&PathBuf::from("/remote").join(&node.store.keys().await[1])).unwrap();
-        node.configure("internal.segment.bytes", "1000000").await;
-        node.client.call(&set_config_request(4, "1", "klamm.disk.max.bytes", "67108864"), 1).await;
-        let request = produce_request("t", 1, batch(&[&"x".repeat(900_000)]));
-        for _ in 0..80 {
-            node.client.call(&request, 9).await;
-            node.sleep(1_000).await;
-        }
-        assert_eq!(node.offset(-4).await, 12);
-        assert_eq!(node.read(0).await, (14, ErrorCode::None));
     });
 }
 
