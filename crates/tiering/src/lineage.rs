@@ -5,8 +5,8 @@
 //! leader epoch at its offset.
 //!
 //! For example, a leader copies offsets 0 to 99 in epoch 1. A replica that has only offsets 0 to 59 then becomes the
-//! leader in epoch 2. The first 60 records of the remote segment can still be read, but the segment no longer counts as
-//! a copy of anything, so the new leader copies its own.
+//! leader in epoch 2. The first 60 records of the remote segment can still be read, but a new replica cannot start
+//! after that segment. They therefore count as copied only once another copy continues from offset 60.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -120,7 +120,7 @@ impl Lineage {
         (first < self.first_epoch_start()).then_some(first)
     }
 
-    /// Returns the epochs before the log's first that the remote segments prove, in ascending order. A segment that has an epoch
+    /// Returns the epochs before the log's first, taken from remote segments, in ascending order. A segment that has an epoch
     /// in common with the log agrees with it on all earlier records.
     #[must_use]
     pub fn earlier_epochs(&self) -> Vec<EpochEntry> {

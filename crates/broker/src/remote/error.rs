@@ -26,7 +26,7 @@ pub(crate) enum RemoteError {
     )]
     NoEpoch(Offset),
     #[error(
-        "the log has no leader epochs below offset {0}, so its earlier remote records cannot be read; restore its leader-epoch-checkpoint file, or delete the records below that offset"
+        "the log has no leader epochs below offset {0}, so its earlier remote records cannot be read; restore the files leader-epoch-checkpoint and log-start-offset-checkpoint, or delete the records below that offset"
     )]
     LostEpochs(Offset),
     #[error(transparent)]

@@ -204,7 +204,8 @@ impl<H: Host> Replica<H> {
             .await?;
         self.change_log(move |log| log.restore_epochs(epochs.clone(), from, generation).map(|()| None))
             .await?;
-        // That segment's epochs begin at the log start offset of its time. If that offset was lost too, earlier ones are needed.
+        // A remote segment stores only the epochs from the log start offset at the time of its copy.
+        // If the log has lost that offset too, it needs earlier epochs.
         let mut earlier = LeaderEpochs::default();
         for entry in self.lineage()?.earlier_epochs() {
             earlier.assign(entry.epoch, entry.start);

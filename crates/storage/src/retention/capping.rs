@@ -32,10 +32,11 @@ use crate::partition::{Partition, Readers};
 const SCAN_INTERVAL_MS: u64 = 10_000;
 /// The age of the oldest scan that may justify an eviction.
 const EVICTION_SCAN_AGE_MS_MAX: u64 = 1_000;
-/// Above this percentage of the cap, active segments roll so that they can be evicted later.
+/// Above this percentage of the cap, the active segments of untiered logs roll so that they can be evicted later.
 const ROLL_PERCENT: u64 = 80;
 /// The active segments that are too small to be worth rolling hold at most this fraction of the unprotected
-/// logs together. Rolling them all would give every quiet partition another segment every few minutes.
+/// logs together, or of the cap while the directory has space. Rolling them all would give every quiet
+/// partition another segment every few minutes.
 const SMALL_SEGMENTS_DIVISOR: u64 = 4;
 /// The minimum time between two log messages about the same topic or directory.
 const LOG_INTERVAL_MS: u64 = 60_000;
