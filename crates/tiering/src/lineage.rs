@@ -82,7 +82,8 @@ impl Lineage {
         std::iter::successors(self.copy_at(from), |extent| self.copy_at(extent.offsets.end))
     }
 
-    /// A segment that has diverged from the log counts up to that point, but only if another copy continues from there.
+    /// Returns a trusted extent that starts at `offset`. An extent that ends where its segment diverges from
+    /// the log qualifies only if another copy continues from there.
     fn copy_at(&self, offset: Offset) -> Option<Extent> {
         let trusted = || self.extents_at(offset).filter(|it| self.trusts(it));
         trusted().find(|it| it.offsets.end == it.segment.offsets.end).or_else(|| {

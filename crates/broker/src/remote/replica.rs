@@ -210,8 +210,10 @@ impl<H: Host> Replica<H> {
         for entry in self.lineage()?.earlier_epochs() {
             earlier.assign(entry.epoch, entry.start);
         }
-        self.change_log(move |log| log.restore_epochs(earlier.clone(), from, generation).map(|()| None))
-            .await?;
+        if !earlier.entries().is_empty() {
+            self.change_log(move |log| log.restore_epochs(earlier.clone(), from, generation).map(|()| None))
+                .await?;
+        }
         self.epochs_restored_in = Some(generation);
         Ok(())
     }

@@ -118,9 +118,9 @@ impl<H: Host> Remote<H> {
     /// Returns the largest timestamp in a part of a segment, or -1 if there is none. The record with the segment's largest
     /// timestamp may have been deleted or truncated, in which case all batches of the extent are read.
     async fn largest_in_extent(&self, lineage: &Lineage, extent: Extent) -> Result<i64, RemoteError> {
-        let of_segment = extent.segment.max_timestamp_ms;
-        if self.search_extent(lineage, extent.clone(), of_segment).await?.is_some() {
-            return Ok(of_segment);
+        let segment_max = extent.segment.max_timestamp_ms;
+        if self.search_extent(lineage, extent.clone(), segment_max).await?.is_some() {
+            return Ok(segment_max);
         }
         let objects = SegmentObjects::new(self, lineage.catalog.id(), extent.segment);
         let from = extent.offsets.start;
@@ -128,14 +128,14 @@ impl<H: Host> Remote<H> {
         let mut largest = -1;
         while let Some(batch) = batches.peek().filter(|batch| batch.offsets().start < extent.offsets.end) {
             let bytes = batches.take(batch).await?;
-            let of_batch = if batch.offsets().start < from {
+            let batch_max = if batch.offsets().start < from {
                 let read =
                     self.broker.host.offload(Pool::Cpu, move || batch.max_timestamp_from(&bytes, from)).await;
                 read.map_err(|reason| batches.corrupt(batch.bytes().start, &reason))?
             } else {
                 batch.max_timestamp()
             };
-            largest = largest.max(of_batch);
+            largest = largest.max(batch_max);
         }
         Ok(largest)
     }

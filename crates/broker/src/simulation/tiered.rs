@@ -47,6 +47,7 @@ fn run<T>(disk: &MemoryDisk, scenario: impl AsyncFnOnce(&mut Node) -> T) -> T {
 }
 
 impl Node {
+    /// Lets virtual time pass.
     async fn sleep(&self, ms: u64) {
         self.host.sleep_until(self.host.mono().plus_ms(ms)).await;
     }

@@ -7,8 +7,8 @@
 //! learn of a change of notifier at the same moment, and do not know what the others have sent. They therefore
 //! prefer a duplicate notification to a lost one:
 //!
-//! - A node that has reported an incident also reports its closure, even if it is no longer the notifier.
-//!   It then waits until the group has caught up, because it could not correct a premature closure.
+//! - A node closes every incident that it has reported. If another node is the notifier, it first waits until
+//!   the group has caught up, because only the notifier can reopen an incident that was closed too early.
 //! - A new notifier reports the open incidents, and those that closed shortly before it took over.
 
 use regex::Regex;

@@ -86,10 +86,10 @@ impl PartitionView {
 /// Returns the largest timestamp of the segment's records from `log_start` on, or -1 if there is none.
 fn largest_retained(segment: &Segment, log_start: Offset) -> Result<i64, WalkError> {
     let io = |source| WalkError::Io { position: 0, source };
-    let of_segment = segment.max_timestamp().map_err(io)?;
+    let segment_max = segment.max_timestamp().map_err(io)?;
     let limit = segment.size_bytes();
-    if segment.base_offset() >= log_start || search(segment, of_segment, log_start, limit)?.is_some() {
-        return Ok(of_segment);
+    if segment.base_offset() >= log_start || search(segment, segment_max, log_start, limit)?.is_some() {
+        return Ok(segment_max);
     }
     // The record with the segment's largest timestamp was deleted, and the time index has no later entries.
     let file = segment.reader(BlockingMode::Blocking).map_err(io)?;
@@ -97,7 +97,7 @@ fn largest_retained(segment: &Segment, log_start: Offset) -> Result<i64, WalkErr
     let mut walk = segment.walk(&file, 0, limit, &mut buffer);
     let mut largest = -1;
     while let Some(entry) = walk.next()? {
-        let of_batch = match &entry.header {
+        let batch_max = match &entry.header {
             _ if entry.last_offset < log_start => continue,
             Some(header) if entry.base_offset < log_start => {
                 largest_timestamp_in(header, &read_batch(&walk, &entry)?, log_start)
@@ -105,7 +105,7 @@ fn largest_retained(segment: &Segment, log_start: Offset) -> Result<i64, WalkErr
             }
             _ => entry.max_timestamp,
         };
-        largest = largest.max(of_batch);
+        largest = largest.max(batch_max);
     }
     Ok(largest)
 }
