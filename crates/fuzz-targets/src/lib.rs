@@ -6,6 +6,7 @@
 
 pub mod client;
 pub mod connect;
+pub mod exporter;
 pub mod record_batch;
 pub mod recovery;
 pub mod registry;
@@ -30,9 +31,10 @@ pub struct Target {
 }
 
 /// Every target.
-pub const TARGETS: [Target; 12] = [
+pub const TARGETS: [Target; 13] = [
     Target { name: "client", run: client::run, generated_seeds: client::seeds },
     Target { name: "connect", run: connect::run, generated_seeds: connect::seeds },
+    Target { name: "exporter", run: exporter::run, generated_seeds: exporter::seeds },
     Target { name: "record_batch", run: record_batch::run, generated_seeds: Vec::new },
     Target { name: "recovery", run: recovery::run, generated_seeds: recovery::seeds },
     Target { name: "registry", run: registry::run, generated_seeds: Vec::new },

@@ -29,6 +29,7 @@ macro_rules! fuzz_tests {
 fuzz_tests! {
     client: 5_000,
     connect: 20_000,
+    exporter: 1_000,
     record_batch: 20_000,
     recovery: 1_000,
     registry: 1_000,

@@ -12,8 +12,17 @@ const FILE_LINES_MAX: usize = 800;
 const FILE_LINES_LONG: usize = 500;
 
 /// The crates (folders under `crates/`) that must not use I/O, clocks, threads or randomness directly.
-const PURE: &[&str] =
-    &["balance", "cluster", "coordinator", "quorum", "replication", "schema", "security", "tiering"];
+const PURE: &[&str] = &[
+    "balance",
+    "cluster",
+    "coordinator",
+    "exporter",
+    "quorum",
+    "replication",
+    "schema",
+    "security",
+    "tiering",
+];
 
 /// Folders with the same restriction, in crates that do I/O elsewhere.
 const PURE_FOLDERS: &[&str] = &[
