@@ -107,6 +107,10 @@ impl Bootstrap {
 
     pub(crate) fn values(&self, role: Role) -> Result<ConfigValues, Error> {
         let values = ConfigValues::check(&self.properties, role, &resolve_config_provider)?;
+        if values.addresses_controllers() && role != Role::Any {
+            return Err(values
+                .error("bootstrap.controllers", "works only for the admin client; set bootstrap.servers"));
+        }
         for warning in values.unknown.values() {
             tracing::warn!("{warning}");
         }

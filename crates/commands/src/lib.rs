@@ -32,6 +32,7 @@ mod schema;
 mod schemas;
 mod session;
 pub mod spec;
+mod token;
 mod topic;
 mod transaction;
 mod user;
@@ -79,6 +80,8 @@ pub enum Command {
     Quota(WithOptions<quota::QuotaCommand>),
     /// Manage SCRAM users.
     User(WithOptions<user::UserCommand>),
+    /// Create, list, renew and revoke delegation tokens.
+    Token(WithOptions<token::TokenCommand>),
     /// Measure throughput and latency.
     Bench(WithOptions<bench::BenchCommand>),
     /// Manage contexts, which are named sets of connection settings.
@@ -112,6 +115,7 @@ impl Command {
             Self::Acl(args) => Session::run(args.options, args.command, acl::run),
             Self::Quota(args) => Session::run(args.options, args.command, quota::run),
             Self::User(args) => Session::run(args.options, args.command, user::run),
+            Self::Token(args) => Session::run(args.options, args.command, token::run),
             Self::Bench(args) => Session::run(args.options, args.command, bench::run),
             Self::Context(command) => exit::finish(context::run(command).map(|()| 0)),
         }

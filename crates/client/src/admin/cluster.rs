@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use klamm_protocol::api_key::ApiKey;
-use klamm_protocol::messages::{describe_quorum, unregister_broker, update_features};
+use klamm_protocol::messages::{describe_quorum, metadata, unregister_broker, update_features};
 use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::topics::METADATA_TOPIC;
 
 use super::scatter::{Route, item, metadata_request};
 use super::{Admin, AdminResults, Call, DryRun, non_negative};
 use crate::core::api::api_versions_request;
+use crate::core::metadata::{controllers_as_metadata, controllers_request};
 use crate::error::Error;
 
 /// A cluster's ID and brokers, as returned by [`Admin::describe_cluster`].
@@ -119,14 +120,14 @@ pub struct QuorumReplica {
 type FeatureLevels = BTreeMap<String, (i16, Upgrade)>;
 
 impl Admin {
-    /// Returns the cluster's ID and its live brokers.
+    /// Returns the cluster's ID and its live brokers. With `bootstrap.controllers`, it lists the controllers instead.
     pub async fn describe_cluster(&self) -> Result<ClusterDescription, Error> {
         self.describe_cluster_boxed().await
     }
 
     fn describe_cluster_boxed(&self) -> Call<'_, ClusterDescription> {
         Box::pin(async move {
-            self.call_one(Route::Any, metadata_request([""; 0]), |mut response| {
+            let read = |mut response: metadata::MetadataResponse| {
                 response.brokers.sort_by_key(|it| it.node_id);
                 let brokers = response.brokers.iter().map(|broker| Broker {
                     id: broker.node_id,
@@ -144,8 +145,15 @@ impl Admin {
                     },
                 )
                 .1
-            })
-            .await
+            };
+            if self.cluster.values.addresses_controllers() {
+                self.call_one(Route::Any, controllers_request(), |response| {
+                    read(controllers_as_metadata(response)?)
+                })
+                .await
+            } else {
+                self.call_one(Route::Any, metadata_request([""; 0]), read).await
+            }
         })
     }
 

@@ -26,6 +26,7 @@ mod replicas;
 mod results;
 mod scatter;
 mod share_offsets;
+mod tokens;
 mod topics;
 mod transactions;
 #[cfg(feature = "tls")]
@@ -49,6 +50,7 @@ pub use self::results::AdminResults;
 #[deprecated(note = "renamed to `AdminResults`")]
 pub use self::results::AdminResults as Each;
 pub use self::share_offsets::ShareOffset;
+pub use self::tokens::DelegationToken;
 pub use self::topics::{ListedOffset, NewPartitions, NewTopic, PartitionDescription, TopicDescription};
 pub use self::transactions::{HangingTransaction, ProducerState, TransactionDescription, TransactionListing};
 #[cfg(feature = "tls")]
@@ -102,6 +104,9 @@ impl Admin {
     ///
     /// `to` is an address, a set of [`Properties`](crate::Properties), or a reference to another client. See
     /// [`Bootstrap`].
+    ///
+    /// With `bootstrap.controllers` in place of `bootstrap.servers`, the client connects to the controllers. They serve only
+    /// the calls for the quorum, features, configuration, ACLs and the membership of the cluster.
     ///
     /// The properties of producers and consumers are ignored, including `isolation.level`. Use
     /// [`stable_offsets`](Self::stable_offsets) to find where a partition's committed records end.

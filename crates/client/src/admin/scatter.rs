@@ -202,6 +202,11 @@ impl Admin {
             let mut batches = BTreeMap::<_, Vec<_>>::new();
             for (index, last) in items {
                 let target = match &routes[index] {
+                    // New metadata directs the next attempt to the active controller.
+                    Route::Any if last.is_some() && self.cluster.values.addresses_controllers() => {
+                        self.cluster.hint(Hints { is_stale: true, ..Hints::default() });
+                        Ok(Target::Any)
+                    }
                     // In a ZooKeeper cluster, one of the brokers is the controller.
                     Route::Any if last == Some(Code::NotController) => {
                         self.cluster.hint(Hints { is_stale: true, ..Hints::default() });

@@ -37,6 +37,7 @@ pub(super) const TABLE: [(Role, &[Definition]); 3] =
 
 const COMMON: &[Definition] = &[
     ("bootstrap.servers", Text, ""),
+    ("bootstrap.controllers", Text, ""),
     ("client.id", Text, "klamm"),
     ("request.timeout.ms", POSITIVE, "30000"),
     ("default.api.timeout.ms", COUNT, "60000"),

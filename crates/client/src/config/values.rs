@@ -146,6 +146,11 @@ impl ConfigValues {
         items(self.text(key))
     }
 
+    /// Returns whether the client connects to the controllers instead of the brokers.
+    pub(crate) fn addresses_controllers(&self) -> bool {
+        self.text("bootstrap.servers").is_empty() && !self.text("bootstrap.controllers").is_empty()
+    }
+
     pub(crate) fn flag(&self, key: &str) -> bool {
         self.text(key) == "true"
     }

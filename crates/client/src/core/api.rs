@@ -45,6 +45,8 @@ pub(crate) trait ClientRequest: Request<Response: Send> + Send + 'static {
 }
 
 const ANY: RangeInclusive<i16> = 0..=i16::MAX;
+/// The endpoint type with which `DescribeCluster` lists the controllers.
+pub(crate) const ENDPOINT_CONTROLLER: i8 = 2;
 
 macro_rules! client_requests {
     ($($request:ty, $since:literal $(, |$response:ident| $code:expr)? $(=> { $($more:item)* })?;)*) => {$(
@@ -203,6 +205,21 @@ client_requests! {
     delete_acls::DeleteAclsRequest, "0.11";
     describe_user_scram_credentials::DescribeUserScramCredentialsRequest, "2.7";
     alter_user_scram_credentials::AlterUserScramCredentialsRequest, "2.7";
+    create_delegation_token::CreateDelegationTokenRequest, "1.1" => {
+        fn versions(&self) -> RangeInclusive<i16> {
+            if self.owner_principal_name.is_some() { 3..=i16::MAX } else { ANY }
+        }
+
+        fn downgrade(&mut self, version: i16) {
+            if version < 3 {
+                let renewers = std::mem::take(&mut self.renewers);
+                *self = Self { renewers, max_lifetime_ms: self.max_lifetime_ms, ..Self::default() };
+            }
+        }
+    };
+    describe_delegation_token::DescribeDelegationTokenRequest, "1.1";
+    expire_delegation_token::ExpireDelegationTokenRequest, "1.1";
+    renew_delegation_token::RenewDelegationTokenRequest, "1.1";
     describe_log_dirs::DescribeLogDirsRequest, "1.0";
     alter_replica_log_dirs::AlterReplicaLogDirsRequest, "1.1";
     update_features::UpdateFeaturesRequest, "2.7";
@@ -212,7 +229,11 @@ client_requests! {
     remove_raft_voter::RemoveRaftVoterRequest, "3.9";
     describe_cluster::DescribeClusterRequest, "2.8" => {
         fn versions(&self) -> RangeInclusive<i16> {
-            if self.include_fenced_brokers { 2..=i16::MAX } else { ANY }
+            match self.endpoint_type {
+                _ if self.include_fenced_brokers => 2..=i16::MAX,
+                ENDPOINT_CONTROLLER => 1..=i16::MAX,
+                _ => ANY,
+            }
         }
     };
     elect_leaders::ElectLeadersRequest, "2.2";

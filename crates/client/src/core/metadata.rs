@@ -9,12 +9,14 @@ use std::sync::Arc;
 
 use klamm_protocol::error_code::ErrorCode as Code;
 use klamm_protocol::ids::Uuid;
+use klamm_protocol::messages::describe_cluster::{DescribeClusterRequest, DescribeClusterResponse};
 use klamm_protocol::messages::metadata::{
-    MetadataRequest, MetadataRequestTopic, MetadataResponse, MetadataResponseTopic,
+    MetadataRequest, MetadataRequestTopic, MetadataResponse, MetadataResponseBroker, MetadataResponseTopic,
 };
 use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::time::MonoMs;
 
+use super::api::ENDPOINT_CONTROLLER;
 use super::timing::{Backoff, Timer};
 use crate::config::ConfigValues;
 use crate::error::Error;
@@ -214,6 +216,8 @@ pub(crate) struct Metadata {
     propagation_ms: u64,
     rebootstrap_ms: Option<u64>,
     creates_topics: bool,
+    /// Whether the view lists the controllers in place of the brokers (KIP-919).
+    is_for_controllers: bool,
 }
 
 /// After this long without a request, the next failure counts as a new problem and the backoff is reset.
@@ -221,7 +225,8 @@ const BACKOFF_RESET_MS: u64 = 5_000;
 
 impl Metadata {
     pub(crate) fn new(values: &ConfigValues, seed: u64) -> Result<Self, Error> {
-        let key = "bootstrap.servers";
+        let is_for_controllers = values.addresses_controllers();
+        let key = if is_for_controllers { "bootstrap.controllers" } else { "bootstrap.servers" };
         let parse = |text| {
             Address::parse(text)
                 .ok_or_else(|| values.error(key, format!("{text:?} is not a valid HOST:PORT")))
@@ -249,6 +254,7 @@ impl Metadata {
             propagation_ms: values.number("topic.metadata.propagation.max.ms"),
             rebootstrap_ms: rebootstraps.then(|| values.number("metadata.recovery.rebootstrap.trigger.ms")),
             creates_topics: values.flag("allow.auto.create.topics"),
+            is_for_controllers,
         })
     }
 
@@ -338,6 +344,10 @@ impl Metadata {
             has_all_topics: self.requested_all,
             ..View::default()
         };
+        // Unlike brokers, controllers do not forward requests to the active one.
+        if let Some(active) = view.brokers.get(&view.controller).filter(|_| self.is_for_controllers) {
+            self.source = active.clone();
+        }
         for topic in &response.topics {
             let name: Arc<str> = topic.name.as_deref().unwrap_or_default().into();
             if topic.error_code == 0 && !topic.partitions.is_empty() {
@@ -422,9 +432,30 @@ impl Metadata {
     }
 }
 
+/// Returns the request that takes the place of Metadata on a controller.
+pub(crate) fn controllers_request() -> DescribeClusterRequest {
+    DescribeClusterRequest { endpoint_type: ENDPOINT_CONTROLLER, ..Default::default() }
+}
+
+pub(crate) fn controllers_as_metadata(response: DescribeClusterResponse) -> Result<MetadataResponse, Error> {
+    Error::check(response.error_code, "bootstrap.controllers", response.error_message.as_deref())?;
+    let controllers = response.brokers.into_iter().map(|node| MetadataResponseBroker {
+        node_id: node.broker_id,
+        host: node.host,
+        port: node.port,
+        rack: node.rack,
+    });
+    Ok(MetadataResponse {
+        brokers: controllers.collect(),
+        cluster_id: Some(response.cluster_id),
+        controller_id: response.controller_id,
+        ..Default::default()
+    })
+}
+
 #[cfg(test)]
 mod tests {
-    use klamm_protocol::messages::metadata::{MetadataResponseBroker, MetadataResponsePartition};
+    use klamm_protocol::messages::metadata::MetadataResponsePartition;
 
     use super::*;
     use crate::config::Role;

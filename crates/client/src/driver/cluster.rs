@@ -13,7 +13,7 @@ use super::dialer::{Dialer, ReadyConnection, RequestLimits};
 use super::runtime::{BoxFuture, Runtime, TokenSource};
 use crate::config::ConfigValues;
 use crate::core::api::ClientRequest;
-use crate::core::metadata::{Address, Hints, Metadata, View};
+use crate::core::metadata::{Address, Hints, Metadata, View, controllers_as_metadata, controllers_request};
 use crate::core::promise::lock;
 use crate::core::timing::{Backoff, Timer};
 use crate::error::Error;
@@ -154,6 +154,10 @@ impl Cluster {
         let address = lock(&self.metadata).source.clone();
         let response = async {
             let ready = self.connect_to_address(&address, ConnectionKind::Other).await?;
+            if self.values.addresses_controllers() {
+                let response = ready.send(controllers_request(), RequestLimits::NONE).await?;
+                return Ok((controllers_as_metadata(response)?, false));
+            }
             let has_epochs = ready.api_versions.choose(&request, i16::MAX)? >= 9;
             Ok((ready.send(request, RequestLimits::NONE).await?, has_epochs))
         };
