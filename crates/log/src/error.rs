@@ -34,6 +34,16 @@ pub enum LogError {
         /// A description of the problem.
         reason: String,
     },
+    /// The directory belongs to a broker whose metadata is in ZooKeeper.
+    #[error(
+        "{} was written by Kafka in ZooKeeper mode, and Klamm cannot read ZooKeeper; start Klamm with an empty \
+         directory and copy the topics with `klamm mirror`, or first migrate Kafka 3.9 to KRaft",
+        path.display()
+    )]
+    ZooKeeperMode {
+        /// The directory.
+        path: PathBuf,
+    },
     /// One of Kafka's text metadata files cannot be parsed.
     #[error("{} line {line}: {reason}; correct or remove the file", path.display())]
     Malformed {
@@ -105,6 +115,7 @@ impl LogError {
             Self::Poisoned { .. } => true,
             Self::Corrupt { .. }
             | Self::Malformed { .. }
+            | Self::ZooKeeperMode { .. }
             | Self::TopicIdMismatch { .. }
             | Self::CaseCollision { .. }
             | Self::Locked { .. }

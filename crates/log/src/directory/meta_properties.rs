@@ -52,6 +52,9 @@ pub fn read(disk: &dyn Disk, dir: &Path) -> Result<Option<MetaProperties>, LogEr
         value.ok_or_else(|| malformed(1, format!("{key} is missing")))
     };
     let (line, version) = required("version", take("version"))?;
+    if version == "0" {
+        return Err(LogError::ZooKeeperMode { path: dir.to_owned() });
+    }
     if version != "1" {
         return Err(malformed(line, format!("version {version} is not supported; only version 1 is")));
     }
@@ -139,11 +142,14 @@ mod tests {
     }
 
     #[test]
-    fn unsupported_version_error_reports_the_line() {
+    fn other_versions_are_refused_with_their_cause() {
         let disk = MemoryDisk::new();
         disk.create_dir_all(Path::new("/d")).unwrap();
         let file = disk.open(Path::new("/d/meta.properties"), OpenMode::Create).unwrap();
         write_all_at(&*file, b"#\nversion=0\nbroker.id=1\n", 0).unwrap();
+        assert!(matches!(read(&disk, Path::new("/d")), Err(LogError::ZooKeeperMode { .. })));
+
+        write_all_at(&*file, b"#\nversion=2", 0).unwrap();
         match read(&disk, Path::new("/d")).unwrap_err() {
             LogError::Malformed { line, .. } => assert_eq!(line, 2),
             other => panic!("{other}"),
