@@ -30,6 +30,7 @@ pub use node::boot::{
 };
 pub use node::http;
 pub use node::in_process::{MonitorConnector, RegistryConnector, UserConnector};
+pub use node::kafka_metrics::KafkaMetrics;
 pub use node::migration;
 pub use node::server::{
     BrokerServer, BrokerStatus, ControllerServer, Health, check_security, debug_bundle_from_files,
@@ -38,4 +39,5 @@ pub use node::server::{
 #[cfg(feature = "sim")]
 pub use node::simulated_server::SimulatedBroker;
 pub use observability::loggers;
+pub use observability::mbeans::{MBean, MBeanSink, MBeanValue};
 pub use security::SecurityError;

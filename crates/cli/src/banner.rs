@@ -5,6 +5,9 @@ use std::net::SocketAddr;
 
 use klamm_broker::config::Durability;
 
+/// Testcontainers and similar tools wait for one of these two phrases from Kafka's log.
+pub const STARTED_LINE: &str = "Transitioning from RECOVERY to RUNNING. Kafka Server started.\n";
+
 /// The information that the banner shows.
 pub struct Banner<'a> {
     pub cluster_id: &'a str,

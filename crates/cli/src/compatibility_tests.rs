@@ -122,7 +122,12 @@ fn add_lines(root: &mut Command, path: &str, command: &Command, lines: &mut BTre
 
 #[test]
 fn command_lines_stay_valid() {
-    for mut root in [crate::Cli::command(), crate::storage_tool::Tool::command()] {
+    for mut root in [
+        crate::Cli::command(),
+        crate::storage_tool::Tool::command(),
+        crate::server_scripts::Start::command(),
+        crate::server_scripts::Stop::command(),
+    ] {
         root.build();
         let command = root.clone();
         let snapshot = Snapshot::load(&format!("commands/{}", command.get_name()));

@@ -1,7 +1,7 @@
 //! Loads a node's configuration from a file, the environment and command-line options. Also implements
 //! `klamm config check`, which reports the errors and warnings that startup would report.
 
-use std::io::Read as _;
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -27,6 +27,9 @@ pub enum ConfigCommand {
         #[arg(long = "set", value_name = "KEY=VALUE")]
         set: Vec<String>,
     },
+    /// Print the KAFKA_* variables as a properties file, including passwords. The container image's start script uses this.
+    #[command(hide = true)]
+    Variables,
 }
 
 /// Runs `klamm config`. The `check` subcommand fails whenever startup would fail. Warnings do not affect the
@@ -34,6 +37,7 @@ pub enum ConfigCommand {
 pub fn run(command: ConfigCommand) -> anyhow::Result<ExitCode> {
     let (file, set) = match command {
         ConfigCommand::Cluster(command) => return Ok(command.run()),
+        ConfigCommand::Variables => return print_variables(),
         ConfigCommand::Check { file, set } => (file, set),
     };
     let LoadedConfig { config, warnings } = load(&sources(Some(&file), &set)?)?;
@@ -44,9 +48,18 @@ pub fn run(command: ConfigCommand) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
+fn print_variables() -> anyhow::Result<ExitCode> {
+    let escaped = |text: &str| text.replace('\\', r"\\").replace('\n', r"\n").replace('\r', r"\r");
+    for (key, value) in config::variable_settings(&sources(None, &[])?) {
+        writeln!(std::io::stdout(), "{}={}", escaped(&key), escaped(&value))?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
 /// Opens the key stores and the other files that `config` names, as startup would. Returns the warnings.
 pub fn check_files(config: &BrokerConfig) -> anyhow::Result<Vec<String>> {
-    let warnings = klamm_broker::check_security(config)?;
+    let mut warnings = klamm_broker::check_security(config)?;
+    warnings.extend(crate::exporter::check(config));
     crate::console::PreparedConsole::from_config(config)?;
     crate::http_auth::HttpAuth::from_config(config)?;
     if let Some(remote) = config.remote.as_ref().filter(|_| config.is_broker) {
@@ -82,18 +95,18 @@ pub fn sources(file: Option<&Path>, set: &[String]) -> anyhow::Result<Sources> {
     let environment = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .collect();
-    Ok(Sources { file, environment, set: set.to_vec(), read_file: Some(read_provider_file) })
+    Ok(Sources {
+        file,
+        environment,
+        set: set.to_vec(),
+        read_file: Some(crate::files::read_limited),
+        is_kafka_script: false,
+    })
 }
 
-/// Reads a file for a config provider. It reads until EOF because a pipe has no length. The size limit guards
-/// against devices such as `/dev/zero`.
-fn read_provider_file(path: &Path) -> std::io::Result<Vec<u8>> {
-    const BYTES_MAX: u64 = 8 << 20;
-    let mut bytes = Vec::new();
-    match std::fs::File::open(path)?.take(BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 {
-        ..=BYTES_MAX => Ok(bytes),
-        _ => Err(std::io::Error::other(format!("the file is larger than {BYTES_MAX} bytes"))),
-    }
+/// Collects the sources as one of Kafka's scripts would read them.
+pub fn script_sources(file: &Path, set: &[String]) -> anyhow::Result<Sources> {
+    Ok(Sources { is_kafka_script: true, ..sources(Some(file), set)? })
 }
 
 /// Loads the configuration. Looking up the host name can be slow, and it is only needed by a node that

@@ -19,7 +19,7 @@ use klamm_client::admin::Operation;
 use klamm_client::{Bootstrap, Error, Properties};
 use klamm_http::{Admission, AuthError, Authenticator, Credential, Peer, Port};
 
-use crate::{configuration, logging};
+use crate::{configuration, dump, logging};
 
 const ROUTE: &str = "/debug/bundle";
 const BUNDLE_BYTES_MAX: usize = 256 << 20;
@@ -31,6 +31,8 @@ pub enum DebugCommand {
     /// Write a node's settings, metadata, file names, metrics and recent log lines to one text file, without
     /// secrets.
     Bundle(BundleArgs),
+    /// Print the batches and records in a segment file, and verify their checksums.
+    Dump(dump::DumpArgs),
 }
 
 /// Options of `klamm debug bundle`.
@@ -61,8 +63,16 @@ pub struct BundleArgs {
     output: PathBuf,
 }
 
+/// Runs `klamm debug`.
+pub fn run(command: DebugCommand) -> Result<ExitCode> {
+    match command {
+        DebugCommand::Bundle(args) => write_bundle(args),
+        DebugCommand::Dump(args) => dump::run(&args),
+    }
+}
+
 /// Writes a support bundle. If the bundle cannot be collected, no file is written.
-pub fn run(DebugCommand::Bundle(args): DebugCommand) -> Result<ExitCode> {
+fn write_bundle(args: BundleArgs) -> Result<ExitCode> {
     let text = if args.offline {
         let config = configuration::load(&configuration::sources(args.config.as_deref(), &args.set)?)?.config;
         anyhow::ensure!(

@@ -14,6 +14,8 @@ use tracing_subscriber::fmt::{self, MakeWriter};
 use tracing_subscriber::prelude::*;
 use tracing_subscriber::{EnvFilter, reload};
 
+use crate::server_log::CopiedStderr;
+
 const LINES_MAX: usize = 10_000;
 const RING_BYTES_MAX: usize = 2 << 20;
 const LINE_BYTES_MAX: usize = 16 << 10;
@@ -47,7 +49,7 @@ pub fn init(format: LogFormat) -> anyhow::Result<()> {
     let is_colourful =
         io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
 
-    let stderr_layer = fmt::layer().with_ansi(is_colourful).with_writer(io::stderr);
+    let stderr_layer = fmt::layer().with_ansi(is_colourful).with_writer(|| CopiedStderr);
     let stderr_layer = match format {
         LogFormat::Text => stderr_layer.with_target(false).boxed(),
         LogFormat::Json => stderr_layer.json().boxed(),

@@ -9,6 +9,9 @@ mod connect;
 mod console;
 mod debug;
 mod dev_cluster;
+mod dump;
+mod exporter;
+mod files;
 mod host_name;
 mod http_auth;
 mod logging;
@@ -22,6 +25,8 @@ mod quorum;
 mod registry;
 mod secure;
 mod serve;
+mod server_log;
+mod server_scripts;
 mod storage_tool;
 mod store;
 
@@ -63,7 +68,7 @@ enum Command {
     /// Repair the controller quorum of a stopped cluster.
     #[command(subcommand)]
     Quorum(quorum::QuorumCommand),
-    /// Collect diagnostics for a support request.
+    /// Collect diagnostics for a support request, or inspect a segment file.
     #[command(subcommand)]
     Debug(debug::DebugCommand),
     /// Check the health of the node in this container. Exits with 0 if it is ready.
@@ -107,14 +112,21 @@ fn move_leading_options(mut arguments: Vec<OsString>) -> Vec<OsString> {
 
 fn main() -> ExitCode {
     memory::limit_arenas();
-    if let Some(code) = klamm_commands::kafka::run(std::env::args_os().collect()) {
+    let arguments: Vec<OsString> = std::env::args_os().collect();
+    if let Some(code) = klamm_commands::kafka::run(&arguments, probe::broker_for_zookeeper) {
         return code;
     }
-    let is_storage_tool =
-        std::env::args_os().next().is_some_and(|program| storage_tool::is_invoked_as(&program));
-    let outcome = if is_storage_tool { storage_tool::run() } else { run_command() };
+
+    let outcome = match klamm_commands::kafka::invoked_tool(&arguments) {
+        Some(("kafka-server-start", arguments)) => server_scripts::start(arguments),
+        Some(("kafka-server-stop", arguments)) => server_scripts::stop(arguments),
+        Some(("kafka-storage", arguments)) => storage_tool::run(arguments),
+        _ => run_command(),
+    };
     outcome.unwrap_or_else(|error| {
-        eprintln!("klamm: {}", klamm_commands::format_error(&error));
+        let line = format!("klamm: {}\n", klamm_commands::format_error(&error));
+        server_log::append(line.as_bytes());
+        eprint!("{line}");
         ExitCode::FAILURE
     })
 }

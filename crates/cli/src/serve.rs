@@ -21,17 +21,14 @@ use klamm_http::HttpClient;
 use klamm_security::scram;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::banner::Banner;
+use crate::banner::{Banner, STARTED_LINE};
 use crate::http_auth::HttpAuth;
 use crate::logging::{self, LogFormat};
 use crate::probe::{self, ProbeSocket};
 use crate::process::{raise_open_files_limit, shutdown_signal};
 use crate::secure::SecureSetup;
-use crate::{configuration, console, debug, dev_cluster, notify, registry};
+use crate::{configuration, console, debug, dev_cluster, exporter, notify, registry, server_log};
 use klamm_http::HttpPort;
-
-/// Testcontainers and similar tools wait for one of these two phrases from Kafka's log.
-const STARTED_LINE: &str = "Transitioning from RECOVERY to RUNNING. Kafka Server started.\n";
 
 /// Options of `klamm serve`.
 #[derive(Args)]
@@ -63,6 +60,17 @@ pub struct ServeArgs {
     /// The format of the log on stderr. Set the log level with KLAMM_LOG (default: warn).
     #[arg(long, value_enum, default_value_t = LogFormat::Text)]
     log: LogFormat,
+    /// Read the configuration as Kafka would. kafka-server-start.sh passes this option.
+    #[arg(long, hide = true, value_parser = ["kafka.Kafka"])]
+    in_place_of: Option<String>,
+}
+
+/// What the node's surroundings expect of it.
+#[derive(Clone, Copy)]
+struct Surroundings {
+    image: Option<Image>,
+    /// Whether scripts may be waiting for the lines that Kafka logs.
+    expect_kafka: bool,
 }
 
 /// Runs the node until a signal stops it.
@@ -72,8 +80,16 @@ pub fn run(args: ServeArgs) -> anyhow::Result<ExitCode> {
     if args.dev_cluster.is_some() {
         dev_cluster::check(&configuration::sources(None, &args.set)?.merge()?.0)?;
     }
-    let sources = configuration::sources(args.config.as_deref(), &args.set)?;
+    let is_kafka_script = args.in_place_of.is_some();
+    if let Some(dir) = std::env::var_os("LOG_DIR").filter(|dir| is_kafka_script && !dir.is_empty())
+        && let Err(error) = server_log::open(Path::new(&dir))
+    {
+        tracing::warn!(%error, "cannot write server.log in LOG_DIR; logging only to standard error");
+    }
+
+    let sources = Sources { is_kafka_script, ..configuration::sources(args.config.as_deref(), &args.set)? };
     let image = sources.image();
+    let surroundings = Surroundings { image, expect_kafka: is_kafka_script || image == Some(Image::DropIn) };
     let (mut config, mut secure) = load_config(&args, sources)?;
     if let Some(secure) = &mut secure {
         secure.prepare(&mut config)?;
@@ -89,7 +105,7 @@ pub fn run(args: ServeArgs) -> anyhow::Result<ExitCode> {
         .thread_name("klamm")
         .build()
         .context("cannot start the worker threads")?;
-    let outcome = runtime.block_on(serve(config, secure, image, started));
+    let outcome = runtime.block_on(serve(config, secure, surroundings, started));
 
     // A thread that waits for a hanging disk must not keep a failed node from exiting.
     runtime.shutdown_timeout(Duration::from_secs(5));
@@ -99,7 +115,7 @@ pub fn run(args: ServeArgs) -> anyhow::Result<ExitCode> {
 async fn serve(
     config: BrokerConfig,
     secure: Option<SecureSetup>,
-    image: Option<Image>,
+    surroundings: Surroundings,
     started: Instant,
 ) -> anyhow::Result<ExitCode> {
     // The handlers are installed first, so that signals received during startup are not lost.
@@ -126,9 +142,19 @@ async fn serve(
         port.serve(http::starting_router(move || progress.text())).await?;
     }
     if !config.is_broker {
-        return serve_controller(&config, http_port, &progress, image, [terminate, interrupt], started).await;
+        return serve_controller(
+            &config,
+            http_port,
+            &progress,
+            surroundings,
+            [terminate, interrupt],
+            started,
+        )
+        .await;
     }
-    let probes = ProbeSocket::bind_in(image);
+    let probes = ProbeSocket::bind_in(surroundings.image, &config);
+    let closing_lines = closing_lines(&config, surroundings);
+    let exporter = exporter::PreparedExporter::bind(&config).await;
     let registry = registry::PreparedRegistry::from_config(&config, &http_auth.port_settings).await?;
     let log_dirs = config.log_dirs.iter().map(|dir| absolute(dir)).collect::<Vec<_>>();
     let is_plaintext = config.protocols[&config.listeners[0].name] == SecurityProtocol::Plaintext;
@@ -185,7 +211,8 @@ async fn serve(
         durability: server.durability(),
         start_ms: started.elapsed().as_millis(),
     };
-    announce(&banner.render(), image);
+    let exporter_line = exporter.serve(server.kafka_metrics()).await;
+    announce(&(banner.render() + &exporter_line + &closing_lines));
     loop {
         tokio::select! {
             _ = terminate.recv() => tracing::info!("SIGTERM: stopping"),
@@ -221,11 +248,12 @@ async fn serve_controller(
     config: &BrokerConfig,
     http_port: Option<HttpPort>,
     progress: &StartupProgress,
-    image: Option<Image>,
+    surroundings: Surroundings,
     [mut terminate, mut interrupt]: [Signal; 2],
     started: Instant,
 ) -> anyhow::Result<ExitCode> {
-    let probes = ProbeSocket::bind_in(image);
+    let probes = ProbeSocket::bind_in(surroundings.image, config);
+    let exporter = exporter::PreparedExporter::bind(config).await;
     let start = ControllerServer::start(config, progress);
     let server = tokio::select! { biased;
         server = probes.respond_during(start, || probe::starting(&progress.text())) => server?,
@@ -248,7 +276,8 @@ async fn serve_controller(
         started.elapsed().as_millis(),
         absolute(&config.metadata_log_dir),
     );
-    announce(&text, image);
+    let exporter_line = exporter.serve(server.kafka_metrics()).await;
+    announce(&(text + &exporter_line + &closing_lines(config, surroundings)));
     tokio::select! {
         () = shutdown_signal(&mut terminate, &mut interrupt) => {}
         reason = probes.respond_during(server.fatal_error(), || server.health()) => anyhow::bail!("{reason}"),
@@ -257,11 +286,24 @@ async fn serve_controller(
     Ok(if server.stop().await { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
+/// Returns the lines that follow the banner.
+fn closing_lines(config: &BrokerConfig, surroundings: Surroundings) -> String {
+    let mut text =
+        config.replaced_image.as_ref().map_or(String::new(), |image| format!("  replaces   {image}\n"));
+    if surroundings.expect_kafka {
+        if config.zookeeper.is_some() {
+            text += &format!("[KafkaServer id={}] started (kafka.server.KafkaServer)\n", config.node_id);
+        }
+        text += STARTED_LINE;
+    }
+    text
+}
+
 /// Reports that the node serves, on standard output and to systemd.
-fn announce(banner: &str, image: Option<Image>) {
-    let started_line = if image == Some(Image::DropIn) { STARTED_LINE } else { "" };
+fn announce(text: &str) {
+    server_log::append(text.as_bytes());
     // Standard output may be closed. The node keeps running regardless.
-    let _ = std::io::stdout().write_all(format!("{banner}{started_line}").as_bytes());
+    let _ = std::io::stdout().write_all(text.as_bytes());
     let _ = std::io::stdout().flush();
     notify::report(notify::State::Ready);
 }

@@ -1,15 +1,24 @@
-//! The part of `kafka-storage.sh` that the start scripts of containers use. It runs when the binary is invoked under that name.
+//! `kafka-storage.sh`, which runs when the binary is invoked under that name.
 #![allow(clippy::disallowed_methods, reason = "this code is never simulated and uses the real host")]
 
-use std::ffi::OsStr;
+use std::ffi::OsString;
+use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::{Result, anyhow, bail, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::{Args, Parser};
 use klamm_broker::Formatting;
-use klamm_broker::config::is_free_form_cluster_id;
+use klamm_broker::config::{
+    BrokerConfig, ControllerQuorum, HostPort, LoadedConfig, Sources, is_free_form_cluster_id,
+    parse_properties,
+};
 use klamm_broker::host::{Host as _, RealHost};
+use klamm_cluster::config::split_list;
+use klamm_cluster::features::{
+    BOOTSTRAP_FEATURE_LEVELS, ELIGIBLE_LEADER_REPLICAS_VERSION, KRAFT_VERSION, METADATA_VERSION,
+    MetadataVersion, check_level,
+};
 use klamm_security::scram;
 
 use crate::configuration;
@@ -22,6 +31,12 @@ pub enum Tool {
     RandomUuid,
     /// Format the log directories of a node.
     Format(FormatArgs),
+    /// Show the cluster that a node's directories belong to. Exits with 1 unless all of them are formatted.
+    Info {
+        /// The node's server.properties file.
+        #[arg(long, short, value_name = "FILE")]
+        config: PathBuf,
+    },
 }
 
 #[derive(Args)]
@@ -44,22 +59,27 @@ pub struct FormatArgs {
     /// Check that the listed controllers will create the quorum, as they always do in Klamm.
     #[arg(long, short = 'N', conflicts_with = "standalone")]
     no_initial_controllers: bool,
+    /// Check that these are the listed controllers, which create the quorum. They choose their own directory IDs.
+    #[arg(long, short = 'I', value_name = "ID@HOST:PORT:DIRECTORY,...", conflicts_with_all = ["standalone", "no_initial_controllers"])]
+    initial_controllers: Option<String>,
+    /// Start the cluster with the feature levels of this Kafka release, from 3.9 on.
+    #[arg(long, short, value_name = "RELEASE")]
+    release_version: Option<String>,
+    /// Start the cluster with this level of a feature. May be repeated.
+    #[arg(long = "feature", short, value_name = "NAME=LEVEL")]
+    features: Vec<String>,
 }
 
-/// Returns whether `program`, the first argument of the process, names this tool.
-pub fn is_invoked_as(program: &OsStr) -> bool {
-    Path::new(program).file_name().is_some_and(|name| name == "kafka-storage" || name == "kafka-storage.sh")
-}
-
-/// Runs the tool with the arguments of the process.
-pub fn run() -> Result<ExitCode> {
-    let tool = Tool::parse();
+/// Runs the tool.
+pub fn run(arguments: &[OsString]) -> Result<ExitCode> {
+    let tool = Tool::parse_from([OsString::from("kafka-storage")].iter().chain(arguments));
     // The real host needs a runtime.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let _guard = runtime.enter();
     match tool {
         Tool::RandomUuid => println!("{}", klamm_broker::new_cluster_id(&RealHost::new())),
         Tool::Format(args) => format(&args)?,
+        Tool::Info { config } => return info(&config),
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -72,7 +92,7 @@ fn parse_cluster_id(text: &str) -> Result<String, &'static str> {
 }
 
 fn format(args: &FormatArgs) -> Result<()> {
-    let mut config = configuration::load(&configuration::sources(Some(&args.config), &[])?)?.config;
+    let mut config = configuration::load(&configuration::script_sources(&args.config, &[])?)?.config;
     let quorum = config.controller_quorum.as_ref();
     ensure!(
         !args.standalone || quorum.is_none_or(|quorum| quorum.voter.is_some()),
@@ -83,12 +103,17 @@ fn format(args: &FormatArgs) -> Result<()> {
         "with --no-initial-controllers this node would join a quorum, but it lists no other controller; list all \
          controllers in controller.quorum.bootstrap.servers"
     );
+    if let Some(list) = &args.initial_controllers {
+        check_initial_controllers(list, &config)?;
+    }
+    let features = feature_levels(args, &config)?;
+
     for user in &args.add_scram {
         let user = scram::parse_user(user, RealHost::new().random())
             .map_err(|reason| anyhow!("--add-scram: {reason}"))?;
         config.bootstrap_users.for_new_cluster.push(user);
     }
-    match klamm_broker::format_directories(&config, &args.cluster_id)? {
+    match klamm_broker::format_directories(&config, &args.cluster_id, &features)? {
         Formatting::Done => println!("Formatted the directories for cluster {}.", args.cluster_id),
         Formatting::AlreadyFormatted(path) if args.ignore_formatted => {
             println!("Log directory {} is already formatted.", path.display());
@@ -102,4 +127,128 @@ fn format(args: &FormatArgs) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// A node that lists fewer controllers would create a quorum of its own.
+fn check_initial_controllers(list: &str, config: &BrokerConfig) -> Result<()> {
+    let address = |entry: &str| HostPort::parse(entry.trim().split_once('@')?.1.rsplit_once(':')?.0);
+    let addresses: Option<Vec<_>> = list.split(',').map(|entry| Some(address(entry)?.to_string())).collect();
+    let addresses = addresses.context("--initial-controllers must be a list of ID@HOST:PORT:DIRECTORY")?;
+
+    let listed_count = match &config.controller_quorum {
+        None => 1,
+        Some(ControllerQuorum { voter: None, .. }) => return Ok(()),
+        Some(ControllerQuorum { voter: Some(voter), servers, .. }) => voter.voters.len().max(servers.len()),
+    };
+    ensure!(
+        listed_count == addresses.len(),
+        "--initial-controllers names {} controllers, but the configuration lists {listed_count}; set \
+         controller.quorum.bootstrap.servers={} on every node",
+        addresses.len(),
+        addresses.join(",")
+    );
+    Ok(())
+}
+
+fn feature_levels(args: &FormatArgs, config: &BrokerConfig) -> Result<Vec<(String, i16)>> {
+    let mut levels = match &args.release_version {
+        Some(release) => klamm_commands::kafka::release_levels(release)?,
+        None => BOOTSTRAP_FEATURE_LEVELS.iter().map(|(name, level)| ((*name).to_owned(), *level)).collect(),
+    };
+    levels.retain(|(name, _)| name != KRAFT_VERSION);
+    let metadata_version = MetadataVersion(levels[0].1);
+    ensure!(metadata_version >= MetadataVersion::KAFKA_3_9, "--release-version must be 3.9 or later");
+
+    for feature in &args.features {
+        let parsed =
+            feature.split_once('=').and_then(|(name, level)| Some((name.trim(), level.trim().parse().ok()?)));
+        let (name, level) = parsed.with_context(|| format!("--feature {feature}: expected NAME=LEVEL"))?;
+        ensure!(check_level(name, level).is_ok(), "--feature {feature}: Klamm has no such feature level");
+
+        match name {
+            METADATA_VERSION => bail!("use --release-version to choose {METADATA_VERSION}"),
+            KRAFT_VERSION => {
+                let is_static = config
+                    .layers
+                    .text("controller.quorum.voters")
+                    .is_some_and(|voters| !voters.trim().is_empty());
+                ensure!(
+                    is_static == (level == 0),
+                    "{KRAFT_VERSION} is 0 with controller.quorum.voters, and 1 without"
+                );
+            }
+            ELIGIBLE_LEADER_REPLICAS_VERSION
+                if level > 0 && !metadata_version.has_eligible_leader_replicas() =>
+            {
+                bail!("--feature {feature} needs --release-version 4.0 or later")
+            }
+            _ => {
+                let known = levels.iter_mut().find(|(known, _)| known == name);
+                known.with_context(|| format!("--feature {feature}: Klamm has no such feature"))?.1 = level;
+            }
+        }
+    }
+    Ok(levels)
+}
+
+fn info(file: &Path) -> Result<ExitCode> {
+    let mut found = Vec::new();
+    let mut problems = Vec::new();
+    let mut first: Option<Vec<String>> = None;
+    for dir in directories(file)? {
+        let name = dir.display();
+        found.extend(dir.is_dir().then(|| name.to_string()));
+        match std::fs::read_to_string(dir.join("meta.properties")) {
+            Ok(text) => {
+                let mut pairs = Vec::from_iter(
+                    parse_properties(&text)?.iter().map(|line| format!("{}={}", line.key, line.value)),
+                );
+                pairs.sort();
+                let expected = first.get_or_insert_with(|| pairs.clone());
+                for key in ["cluster.id", "node.id"] {
+                    if pairs.iter().any(|pair| pair.starts_with(key) && !expected.contains(pair)) {
+                        problems.push(format!("{name} has another {key} than the first directory."));
+                    }
+                }
+            }
+            Err(error) if error.kind() != ErrorKind::NotFound => {
+                problems.push(format!("{name} cannot be read: {error}"))
+            }
+            Err(_) if dir.is_dir() => problems.push(format!("{name} is not formatted.")),
+            Err(_) => problems.push(format!("{name} does not exist")),
+        }
+    }
+
+    let section = |[singular, plural]: [&str; 2], lines: &[String]| match lines.len() {
+        0 => String::new(),
+        count => {
+            format!("Found {}:\n  {}\n\n", if count == 1 { singular } else { plural }, lines.join("\n  "))
+        }
+    };
+    let text = section(["log directory", "log directories"], &found)
+        + &first.map_or(String::new(), |pairs| format!("Found metadata: {{{}}}\n\n", pairs.join(", ")))
+        + &section(["problem", "problems"], &problems);
+    std::io::stdout().write_all(text.as_bytes())?;
+    Ok(if problems.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Returns the node's directories, even if Klamm would refuse another of its settings. Some scripts delete the metadata if
+/// `info` fails.
+fn directories(file: &Path) -> Result<Vec<PathBuf>> {
+    let sources = configuration::script_sources(file, &[])?;
+    let mut dirs = match configuration::load(&sources) {
+        Ok(LoadedConfig { config, .. }) if !config.is_broker => vec![config.metadata_log_dir],
+        Ok(LoadedConfig { config, .. }) => [config.log_dirs, vec![config.metadata_log_dir]].concat(),
+        Err(error) => {
+            let environment =
+                if sources.image().is_some() { sources.environment.clone() } else { Vec::new() };
+            let (settings, _) = Sources { environment, ..sources }.merge()?;
+            let log_dirs = settings.get("log.dirs").or(settings.get("log.dir")).ok_or(error)?;
+            let lists = [log_dirs].into_iter().chain(settings.get("metadata.log.dir"));
+            lists.flat_map(|setting| split_list(&setting.value)).map(PathBuf::from).collect()
+        }
+    };
+    dirs.sort();
+    dirs.dedup();
+    Ok(dirs)
 }

@@ -95,7 +95,20 @@ impl Tools {
         Some(home.join("plugins"))
     }
 
+    /// Returns the agent of the Prometheus JMX exporter, or `None` if the test is skipped.
+    ///
+    /// # Panics
+    /// Panics under the same conditions as [`Tools::require`].
+    pub fn jmx_exporter(&self, name: &str) -> Option<PathBuf> {
+        self.jar(name, "io.prometheus.jmx", "jmx_prometheus_javaagent", "1.0.1")
+    }
+
     fn class_path_with(&self, name: &str, group: &str, artifact: &str, version: &str) -> Option<String> {
+        let jar = self.jar(name, group, artifact, version)?;
+        Some(format!("{}/libs/*:{}", self.home.display(), jar.display()))
+    }
+
+    fn jar(&self, name: &str, group: &str, artifact: &str, version: &str) -> Option<PathBuf> {
         let jar = self.home.join(format!("{artifact}-{version}.jar"));
         cache::fill_once(&jar, || {
             // Maven would keep a partial file from an interrupted download.
@@ -105,7 +118,7 @@ impl Tools {
             run(mvn.arg(format!("-Dartifact={group}:{artifact}:{version}")), b"", FETCH_TIMEOUT).success();
             Some(())
         })?;
-        Some(format!("{}/libs/*:{}", self.home.display(), jar.display()))
+        Some(jar)
     }
 
     /// Returns a shell script that runs `class`, as the corresponding script in Kafka's distribution does.

@@ -14,6 +14,7 @@ mod console;
 mod containers;
 mod corruption;
 mod cut_connections;
+mod drop_in;
 mod exactly_once;
 mod first_minute;
 mod full_disk;

@@ -55,6 +55,14 @@ pub fn cpu_time() -> Duration {
     clock_gettime(ClockId::ProcessCPUTime).try_into().unwrap_or_default()
 }
 
+/// Returns the bytes that the process has read from and written to storage devices. Only Linux reports them.
+#[must_use]
+pub fn disk_bytes() -> Option<[u64; 2]> {
+    let text = std::fs::read_to_string("/proc/self/io").ok()?;
+    let field = |name: &str| text.lines().find_map(|line| line.strip_prefix(name))?.trim().parse().ok();
+    Some([field("read_bytes:")?, field("write_bytes:")?])
+}
+
 /// Returns the release of the operating system's kernel.
 #[must_use]
 pub fn kernel_release() -> String {

@@ -271,7 +271,22 @@ impl Member {
         self.observer.leader().0
     }
 
-    fn vote(&self) -> Option<ReplicaKey> {
+    /// Kafka's name for this node's role.
+    #[must_use]
+    pub fn role_name(&self, log: &LogSummary) -> &'static str {
+        match self.role {
+            Role::Leader(_) => "leader",
+            Role::Resigned => "resigned",
+            Role::Candidate(_) => "candidate",
+            Role::Follower if !log.voters.all.iter().any(|voter| self.key().matches(voter)) => "observer",
+            Role::Follower if self.observer.leader().1.is_some() => "follower",
+            Role::Follower => "unattached",
+        }
+    }
+
+    /// The candidate for which this node has voted in the latest epoch.
+    #[must_use]
+    pub fn vote(&self) -> Option<ReplicaKey> {
         self.voted.filter(|(epoch, _)| *epoch == self.epoch()).map(|(_, voted)| voted)
     }
 

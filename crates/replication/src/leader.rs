@@ -75,6 +75,8 @@ pub struct IsrChange {
     pub partition_epoch: i32,
     /// The members of the new ISR, each with its broker epoch if that is known.
     pub isr: Vec<(NodeId, Option<BrokerEpoch>)>,
+    /// Whether a replica leaves the ISR.
+    pub is_shrink: bool,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -503,6 +505,11 @@ impl Leader {
             leader_epoch: self.assignment.leader_epoch,
             partition_epoch: self.assignment.partition_epoch,
             isr: proposal.isr.clone(),
+            is_shrink: self
+                .assignment
+                .isr
+                .iter()
+                .any(|node| proposal.isr.iter().all(|(member, _)| member != node)),
         })
     }
 

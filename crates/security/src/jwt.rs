@@ -1,6 +1,8 @@
 //! Validates signed JWTs (RFC 7519) against their issuer's public keys (RFC 7517), for OAUTHBEARER.
 //!
-//! **Invariants:**
+//! A test setup can ask for unsigned tokens instead, with [`ExpectedClaims::is_unsigned`].
+//!
+//! **Invariants** for signed tokens:
 //! - An algorithm is accepted only with a key of the matching type, so `none` and HMAC algorithms are never
 //!   accepted.
 //! - No claim is read before the signature has been verified.
@@ -45,6 +47,10 @@ pub enum Rejection {
          strings"
     )]
     Scope,
+    #[error("the token lacks a scope that unsecuredValidatorRequiredScope lists")]
+    MissingScope,
+    #[error("the token is not an unsigned JWT, and this listener has no signing keys")]
+    NotUnsigned,
 }
 
 /// The issuer's public keys for verifying signatures.
@@ -167,6 +173,10 @@ pub struct ExpectedClaims {
     pub scope_claim: String,
     /// The maximum allowed difference from the issuer's clock.
     pub skew_ms: u64,
+    /// The scopes that a token must have.
+    pub required_scopes: Vec<String>,
+    /// Whether tokens have no signature, so that anyone can claim to be any user.
+    pub is_unsigned: bool,
 }
 
 impl ExpectedClaims {
@@ -175,12 +185,17 @@ impl ExpectedClaims {
     /// # Errors
     /// Returns a [`Rejection`] if the signature or a claim is invalid.
     pub fn check(&self, keys: &KeySet, token: &str, now: WallMs) -> Result<(String, WallMs), Rejection> {
-        let claims = keys.verified_claims(token)?;
+        let claims = match self.is_unsigned {
+            true => unsigned_claims(token).ok_or(Rejection::NotUnsigned)?,
+            false => keys.verified_claims(token)?,
+        };
         let time = |name: &str| claims[name].as_f64().map(|seconds| WallMs((seconds * 1e3) as i64));
         let claim_values = |name: &str| {
             claims[name].as_array().map_or(std::slice::from_ref(&claims[name]), Vec::as_slice).iter()
         };
-        let expiry = time("iat").and(time("exp")).ok_or(Rejection::MissingTimestamps)?;
+        let expiry = time("exp")
+            .filter(|_| self.is_unsigned || time("iat").is_some())
+            .ok_or(Rejection::MissingTimestamps)?;
         // Add the skew to an expiry time in the past, because a session that is already over would be
         // useless.
         let expiry = if expiry > now { expiry } else { expiry.plus_ms(self.skew_ms) };
@@ -198,6 +213,12 @@ impl ExpectedClaims {
                 claim_values(&self.scope_claim).all(|scope| scope.is_null() || scope.is_string()),
                 Rejection::Scope,
             ),
+            (
+                self.required_scopes
+                    .iter()
+                    .all(|required| claim_values(&self.scope_claim).any(|scope| scope == required)),
+                Rejection::MissingScope,
+            ),
         ];
         for (passed, rejection) in checks {
             if !passed {
@@ -207,6 +228,12 @@ impl ExpectedClaims {
         let user = claims[&self.subject_claim].as_str().map(str::trim_ascii).filter(|user| !user.is_empty());
         Ok((user.ok_or(Rejection::Subject)?.to_owned(), expiry))
     }
+}
+
+fn unsigned_claims(token: &str) -> Option<Value> {
+    let json = |part| serde_json::from_slice::<Value>(&decode(part)?).ok();
+    let (header, claims) = token.strip_suffix('.')?.split_once('.')?;
+    json(header).filter(|header| header["alg"] == "none").and(json(claims))
 }
 
 /// Decodes base64url leniently, because some issuers add padding or use the standard alphabet.
@@ -250,6 +277,7 @@ mod tests {
             subject_claim: "sub".into(),
             scope_claim: "scope".into(),
             skew_ms: 30_000,
+            ..ExpectedClaims::default()
         };
         expected.check(&keys, &token, WallMs(100_000)).map(|(_, expiry)| expiry.0 / 1_000)
     }
@@ -296,5 +324,28 @@ mod tests {
             validate_signed(json!({"alg": "EdDSA", "crit": ["x"]}), &signer(1)),
             Err(Rejection::Malformed)
         );
+    }
+
+    #[test]
+    fn unsigned_tokens_are_accepted_only_on_request() {
+        let check = |is_unsigned, algorithm: &str, claims: &str| {
+            let expected = ExpectedClaims {
+                subject_claim: "sub".to_owned(),
+                scope_claim: "scope".to_owned(),
+                required_scopes: vec!["write".to_owned()],
+                is_unsigned,
+                ..ExpectedClaims::default()
+            };
+            let parts = [&format!(r#"{{"alg":"{algorithm}"}}"#), claims, ""]
+                .map(|part| BASE64_URL_SAFE_NO_PAD.encode(part));
+            expected.check(&KeySet::default(), &parts.join("."), WallMs(5_000))
+        };
+        let claims = r#"{"sub":"ann","exp":1.5E1,"scope":["write"]}"#;
+
+        assert_eq!(check(true, "none", claims), Ok(("ann".to_owned(), WallMs(15_000))));
+        assert_eq!(check(false, "none", claims), Err(Rejection::Malformed));
+        assert_eq!(check(true, "RS256", claims), Err(Rejection::NotUnsigned));
+        assert_eq!(check(true, "none", &claims.replace("E1", "")), Err(Rejection::Expired));
+        assert_eq!(check(true, "none", &claims.replace("write", "read")), Err(Rejection::MissingScope));
     }
 }

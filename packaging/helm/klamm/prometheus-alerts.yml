@@ -32,6 +32,12 @@ groups:
         annotations:
           summary: "Partitions without a leader: {{ $value }}. Start the brokers that hold their replicas."
 
+      - alert: KlammUncleanElection
+        expr: max by (job) (increase(klamm_unclean_elections_total[1h])) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "A replica that was out of sync has become a leader, so records may be lost. Each node's log names the partition."
+
       - alert: KlammUnderMinIsrPartitions
         expr: sum by (job) (klamm_under_min_isr_partitions) > 0
         for: 1m

@@ -143,6 +143,7 @@ pub(crate) struct FetchSessions {
     slots_max: usize,
     by_id: Mutex<BTreeMap<i32, Slot>>,
     refused_count: AtomicU64,
+    evicted_count: AtomicU64,
 }
 
 impl FetchSessions {
@@ -164,6 +165,10 @@ impl FetchSessions {
     /// Returns how many requests got no session because the cache was full.
     pub(crate) fn refused_count(&self) -> u64 {
         self.refused_count.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn evicted_count(&self) -> u64 {
+        self.evicted_count.load(Ordering::Relaxed)
     }
 
     /// Resolves a request to its context and the partitions to read, in order.
@@ -188,7 +193,10 @@ impl FetchSessions {
                 return Ok((FetchContext::Sessionless, request.partitions));
             }
             let is_follower = request.follower.is_some();
-            if !evict_to_fit(&mut by_id, self.slots_max, request.partitions.len(), is_follower, now) {
+            let count_before = by_id.len();
+            let fits = evict_to_fit(&mut by_id, self.slots_max, request.partitions.len(), is_follower, now);
+            self.evicted_count.fetch_add((count_before - by_id.len()) as u64, Ordering::Relaxed);
+            if !fits {
                 self.refused_count.fetch_add(1, Ordering::Relaxed);
                 return Ok((FetchContext::Sessionless, request.partitions));
             }

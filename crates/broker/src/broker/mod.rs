@@ -36,7 +36,10 @@ use crate::kraft::follower::FollowerHandle;
 use crate::observability::activity::ClientActivity;
 use crate::observability::exposition::Exposition;
 use crate::observability::metrics::Metrics;
+use crate::observability::quorum::QuorumMetrics;
+use crate::observability::requests::RequestMetrics;
 use crate::observability::telemetry::Telemetry;
+use crate::observability::topics::TopicTotals;
 use crate::observability::{cluster, disks, replicas};
 use crate::peers::brokers::BrokerClient;
 use crate::request::limits::concurrency::OwnerPermits;
@@ -96,6 +99,9 @@ pub struct Broker<H: Host> {
     /// Enforces the broker-wide `max.connection.creation.rate`.
     pub(crate) connection_rate: Mutex<Throttle>,
     pub(crate) metrics: Metrics,
+    pub(crate) quorum_metrics: Arc<QuorumMetrics>,
+    /// `None` unless Kafka's metrics are served.
+    pub(crate) request_metrics: Option<Arc<RequestMetrics>>,
     pub(crate) quotas: Quotas,
     pub(crate) activity: ClientActivity,
     pub(crate) telemetry: Telemetry,
@@ -175,8 +181,16 @@ impl<H: Host> Broker<H> {
         }
         disks::render_volumes(&mut out, &self.dirs);
         disks::render_log_dirs(&mut out, &self.dirs, &topics);
-        self.metrics.topic_totals.lock().expect("lock is not poisoned").render(&mut out, &topics);
+        self.topic_totals().render(&mut out, &topics);
+        self.quorum_metrics.render(&mut out);
         out.text
+    }
+
+    /// Returns the current traffic of all topics.
+    pub(crate) fn topic_totals(&self) -> TopicTotals {
+        // The index is read under the lock, because an older one would make the totals forget a new topic.
+        let mut totals = self.metrics.topic_totals.lock().expect("lock is not poisoned");
+        totals.update(&self.topics.load())
     }
 
     /// Returns true once shutdown has begun. From then on, no request may keep waiting.

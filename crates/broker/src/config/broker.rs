@@ -7,10 +7,12 @@
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
 use klamm_cluster::config::{ConfigLayers, validate_log_times};
+use klamm_cluster::controller::NewTopic;
 use klamm_cluster::metadata_log::admission::Capabilities;
 use klamm_protocol::ids::NodeId;
 use klamm_protocol::ordered::CollectOrdered;
 
+use super::java_agents::EXPORTER_LISTENER;
 use super::{
     consistency::{
         check_disk_cap, check_groups, check_per_ip_overrides, check_quorum, has_authorizer,
@@ -69,6 +71,12 @@ pub struct BrokerConfig {
     pub remote: Option<RemoteConfig>,
     /// The users to create at startup.
     pub bootstrap_users: BootstrapUsers,
+    /// The topics to create at startup, unless they exist.
+    pub initial_topics: Vec<NewTopic>,
+    /// The container image that this one replaces, with the reason for that decision.
+    pub replaced_image: Option<String>,
+    /// `zookeeper.connect`, if the node stands in for a broker in ZooKeeper mode. The node never connects to it.
+    pub zookeeper: Option<String>,
     /// `inter.broker.listener.name`, or the listener that is used if it is not set.
     pub inter_broker_listener_name: String,
     /// `klamm.await.own.address`.
@@ -78,6 +86,8 @@ pub struct BrokerConfig {
     /// True if the HTTP address was not configured. Another port may then be used if the default one is
     /// taken.
     pub is_http_listener_default: bool,
+    /// `klamm.jmx.exporter.listener`, or `None` if Kafka's metrics are not served.
+    pub exporter_listener: Option<HostPort>,
     /// `broker.session.timeout.ms`: how long a controller considers a broker alive without a heartbeat.
     pub broker_session_timeout_ms: u64,
     /// `leader.imbalance.check.interval.seconds`: how often leadership moves back to the preferred replicas.
@@ -247,11 +257,15 @@ impl BrokerConfig {
             key_fetcher: None,
             remote,
             bootstrap_users: BootstrapUsers::default(),
+            initial_topics: Vec::new(),
+            replaced_image: None,
+            zookeeper: None,
             is_broker: role != NodeRole::Controller,
             listeners,
             controller_listeners,
             awaits_own_address: reader.flag("klamm.await.own.address"),
-            http_listener: http_listener(&reader)?,
+            http_listener: http_listener(&reader, "klamm.http.listener")?,
+            exporter_listener: http_listener(&reader, EXPORTER_LISTENER)?,
             is_http_listener_default: !reader.is_set("klamm.http.listener"),
             broker_session_timeout_ms: u64::try_from(reader.long("broker.session.timeout.ms")).unwrap_or(0),
             leader_balance_interval_ms: reader.flag("auto.leader.rebalance.enable").then(|| {
@@ -353,8 +367,7 @@ fn metadata_log_dir(reader: &ConfigReader<'_>, log_dirs: &[PathBuf]) -> PathBuf 
     configured.map_or_else(|| log_dirs[0].clone(), PathBuf::from)
 }
 
-fn http_listener(reader: &ConfigReader<'_>) -> Result<Option<HostPort>, Problem> {
-    let key = "klamm.http.listener";
+fn http_listener(reader: &ConfigReader<'_>, key: &'static str) -> Result<Option<HostPort>, Problem> {
     let Some(text) = reader.text(key) else { return Ok(None) };
     match HostPort::parse(&text) {
         Some(address) => Ok(Some(address)),

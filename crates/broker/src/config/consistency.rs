@@ -13,6 +13,8 @@ use super::listeners::Listener;
 use super::problem::Problem;
 use super::reader::ConfigReader;
 
+pub(super) const STANDARD_AUTHORIZER: &str = "org.apache.kafka.metadata.authorizer.StandardAuthorizer";
+
 /// Returns `node.id`, or `broker.id` if only that is set. Stores the id under both keys, because
 /// DescribeConfigs shows both, as in Kafka.
 pub(super) fn node_id(values: &mut BTreeMap<String, String>) -> Result<i32, Problem> {
@@ -94,14 +96,14 @@ pub(super) fn check_quorum(reader: &ConfigReader<'_>, node_id: i32) -> Result<()
 
 /// Returns true if ACL checks are enabled.
 pub(super) fn has_authorizer(reader: &ConfigReader<'_>) -> Result<bool, Problem> {
-    const STANDARD: &str = "org.apache.kafka.metadata.authorizer.StandardAuthorizer";
     let key = "authorizer.class.name";
     match reader.text(key).as_deref() {
         None => Ok(false),
-        Some(STANDARD) => Ok(true),
-        Some(other) => {
-            Err((key, format!("{other} is not supported; the only supported authorizer is {STANDARD}")))
-        }
+        Some(STANDARD_AUTHORIZER) => Ok(true),
+        Some(other) => Err((
+            key,
+            format!("{other} is not supported; the only supported authorizer is {STANDARD_AUTHORIZER}"),
+        )),
     }
 }
 

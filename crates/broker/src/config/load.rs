@@ -12,14 +12,17 @@ use klamm_cluster::config::{
     nearest_key, parse_value, topic_definitions, without_listener_prefix,
 };
 
+use super::image::ReplacedImage;
+use super::sources::{Image, RawSettings, raw_text};
 use super::{
     broker::BrokerConfig,
-    image,
+    image, java_agents, kafka_script, legacy,
     listeners::SecurityProtocol,
     providers,
     remote::PLUGIN_PREFIXES,
     secrets::{is_stray_continuation, redact_embedded},
     sources::{Origin, RawSetting, SourceError, Sources, env_var_to_key, key_to_env_var},
+    zookeeper,
 };
 
 const UNKNOWN_KEY_WARNING: &str = "is not a known key and has no effect";
@@ -68,48 +71,94 @@ pub enum ConfigProblems {
 /// Parses and validates the configuration. `host_name` is the machine's name, which is advertised for
 /// listeners that bind all interfaces.
 pub fn load(sources: &Sources, host_name: Option<&str>) -> Result<LoadedConfig, ConfigProblems> {
-    let (mut settings, mut warnings) = sources.merge()?;
+    let replaced = (sources.image() == Some(Image::DropIn)).then(|| ReplacedImage::detect(sources));
+    let replaced =
+        replaced.transpose().map_err(|problem| with_origins(&RawSettings::new(), vec![problem]))?;
+
+    let mut warnings = Vec::new();
+    let mut effective = sources.clone();
+    if let Some(replaced) = &replaced {
+        image::remove_original_lines(&mut effective);
+        image::remove_leftovers(replaced, &mut effective, &mut warnings);
+    } else if sources.is_kafka_script && sources.image().is_none() {
+        kafka_script::remove_variables(&mut effective);
+    }
+
+    let (mut settings, merge_warnings) = effective.merge()?;
+    warnings.extend(merge_warnings);
     if sources.image().is_some() {
         image::remove_variables(&mut settings);
     }
-    let mut problems = providers::resolve(&mut settings, sources);
-    let mut extras = image::Extras::default();
-    if let Some(image) = sources.image()
-        && problems.is_empty()
-    {
-        match image::adapt(image, sources, &mut settings, &mut warnings) {
-            Ok(adapted) => extras = adapted,
-            Err(problem) => problems.push(problem),
+
+    // Providers may refer to any variable, including those that are not settings here.
+    let built = none_of(providers::resolve(&mut settings, sources))
+        .and_then(|()| build(&effective, replaced.as_ref(), host_name, &mut settings, &mut warnings));
+    built
+        .map(|config| LoadedConfig { config, warnings })
+        .map_err(|problems| with_origins(&settings, problems))
+}
+
+/// Keys, each with its problem.
+type Problems = Vec<(String, String)>;
+
+fn build(
+    sources: &Sources,
+    replaced: Option<&ReplacedImage>,
+    host_name: Option<&str>,
+    settings: &mut RawSettings,
+    warnings: &mut Vec<String>,
+) -> Result<BrokerConfig, Problems> {
+    let extras = match sources.image() {
+        Some(_) => image::adapt(replaced, sources, settings, warnings).map_err(|problem| vec![problem])?,
+        None => {
+            adapt_to_host(sources, settings);
+            image::Extras::default()
         }
+    };
+    let zookeeper = zookeeper::admit(sources, settings, warnings).map_err(|problem| vec![problem])?;
+    legacy::translate_names(settings, warnings);
+    java_agents::apply(sources, settings, warnings);
+
+    none_of(validate_keys(settings, sources.image().is_some(), warnings))?;
+    let (mut config, build_warnings) =
+        BrokerConfig::build(settings, host_name).map_err(|(key, problem)| vec![(key.to_owned(), problem)])?;
+    warnings.extend(build_warnings);
+    none_of(check_security_settings(&config, settings, warnings))?;
+
+    config.java_properties = sources.java_properties();
+    config.jaas_file = sources.jaas_file().or(extras.jaas_file);
+    config.bootstrap_users.from_variables = extras.scram_users;
+    config.initial_topics = extras.topics;
+    config.replaced_image = replaced.map(ReplacedImage::to_string);
+    config.zookeeper = zookeeper;
+    match sources.cluster_id() {
+        Ok(id) => config.cluster_id = id.or(extras.cluster_id),
+        Err(warning) => warnings.push(warning),
     }
-    if problems.is_empty() {
-        problems = validate_keys(&settings, sources.image().is_some(), &mut warnings);
+    Ok(config)
+}
+
+fn adapt_to_host(sources: &Sources, settings: &mut RawSettings) {
+    if raw_text(settings, "process.roles").is_none() {
+        // Only Kafka's script has Kafka's default of listening on every interface.
+        legacy::translate_addresses(settings, if sources.is_kafka_script { "" } else { "127.0.0.1" });
     }
-    if problems.is_empty() {
-        match BrokerConfig::build(&settings, host_name) {
-            Ok((mut config, build_warnings)) => {
-                warnings.extend(build_warnings);
-                problems = check_security_settings(&config, &settings, &mut warnings);
-                config.java_properties = sources.java_properties();
-                config.jaas_file = sources.jaas_file().or(extras.jaas_file);
-                config.bootstrap_users.from_variables = extras.scram_users;
-                match sources.cluster_id() {
-                    Ok(id) => config.cluster_id = id.or(extras.cluster_id),
-                    Err(warning) => warnings.push(warning),
-                }
-                if problems.is_empty() {
-                    return Ok(LoadedConfig { config, warnings });
-                }
-            }
-            Err((key, problem)) => problems.push((key.to_owned(), problem)),
-        }
+    if sources.is_kafka_script {
+        kafka_script::add_defaults(settings);
     }
+}
+
+fn none_of(problems: Problems) -> Result<(), Problems> {
+    if problems.is_empty() { Ok(()) } else { Err(problems) }
+}
+
+fn with_origins(settings: &RawSettings, problems: Problems) -> ConfigProblems {
     let to_problem = |(key, problem): (String, String)| ConfigProblem {
-        origin: origin_label(&settings, &key),
+        origin: origin_label(settings, &key),
         problem: redact_embedded(&problem, settings.get(&key).map_or("", |setting| &setting.value)),
         key,
     };
-    Err(ConfigProblems::Values(problems.into_iter().map(to_problem).collect()))
+    ConfigProblems::Values(problems.into_iter().map(to_problem).collect())
 }
 
 /// Validates each key individually. Returns (key, problem) pairs.
@@ -119,6 +168,7 @@ fn validate_keys(
     warnings: &mut Vec<String>,
 ) -> Vec<(String, String)> {
     let mut problems = Vec::new();
+    let mut harmless = Vec::new();
     let plugin_prefixes =
         PLUGIN_PREFIXES.map(|(key, default)| settings.get(key).map_or(default, |it| it.value.trim()));
     for (key, setting) in settings {
@@ -139,6 +189,7 @@ fn validate_keys(
         }
         match validate_key(key, setting) {
             Ok(None) => {}
+            Ok(Some(_)) if is_harmless_to_ignore(key) => harmless.push(key.as_str()),
             Ok(Some(warning))
                 if warning == UNKNOWN_KEY_WARNING
                     && matches!(origin, Origin::File { .. })
@@ -153,7 +204,24 @@ fn validate_keys(
             Err(problem) => problems.push((key.clone(), problem)),
         }
     }
+
+    // These share a line, so that they do not hide a warning that matters.
+    if !harmless.is_empty() {
+        warnings.push(format!("these settings have no effect in Klamm: {}", harmless.join(", ")));
+    }
     problems
+}
+
+/// Returns whether `key` only tunes Kafka, or belongs to a part of Kafka or Confluent Server that Klamm does not have.
+fn is_harmless_to_ignore(key: &str) -> bool {
+    let concerns_security =
+        ["ssl.", "sasl.", "security.", "principal.", "auth"].iter().any(|part| key.contains(part));
+    match broker_definition(key) {
+        _ if legacy::is_removed(key) => true,
+        _ if concerns_security => false,
+        Some(definition) => matches!(definition.support, Support::NotImplemented | Support::NotApplicable),
+        None => key.starts_with("confluent."),
+    }
 }
 
 /// Finds security settings that have no effect. Returns (key, problem) pairs.
@@ -191,6 +259,9 @@ fn missing_prerequisite(config: &BrokerConfig, key: &str, setting: &RawSetting) 
     match definition.name {
         "super.users" | "allow.everyone.if.no.acl.found" if !config.has_authorizer => {
             Some("authorizer.class.name")
+        }
+        java_agents::EXPORTER_RULES if config.exporter_listener.is_none() => {
+            Some(java_agents::EXPORTER_LISTENER)
         }
         "sasl.jaas.config" if listener_name.is_none() => Some("the prefix listener.name.NAME.MECHANISM."),
         name if name.starts_with("ssl.") && !protocols.any(|it| it.has_tls()) => {
@@ -369,20 +440,22 @@ mod tests {
     #[test]
     fn keys_without_effect_cause_warnings() {
         assert_eq!(
-            warnings("num.partition=3\nretention.ms=5\nremote.storage.enable=true\nzookeeper.connect=a:1\n"),
+            warnings("num.partition=3\nretention.ms=5\nremote.storage.enable=true\nzoo.animals=3\n"),
             [
                 "server.properties:1: num.partition is not a known key and has no effect; did you mean num.partitions?",
                 "server.properties:3: remote.storage.enable is a topic setting and has no effect here",
                 "server.properties:2: retention.ms is a topic setting and has no effect here; to \
                  change the default for all topics, set log.retention.ms",
-                "server.properties:4: zookeeper.connect is not a known key and has no effect",
+                "server.properties:4: zoo.animals is not a known key and has no effect",
             ]
         );
         assert_eq!(
-            warnings("log.preallocate=true\nnum.io.threads=8\nnum.partitions=2\n"),
+            warnings(
+                "log.preallocate=true\nnum.io.threads=8\nssl.provider=a\nconfluent.a=1\nlog.message.format.version=2.8"
+            ),
             [
-                "server.properties:1: log.preallocate is not supported yet and has no effect",
-                "server.properties:2: num.io.threads does not apply to Klamm and has no effect",
+                "server.properties:3: ssl.provider does not apply to Klamm and has no effect",
+                "these settings have no effect in Klamm: confluent.a, log.message.format.version, log.preallocate, num.io.threads",
             ]
         );
         assert_eq!(
@@ -510,6 +583,8 @@ mod tests {
             controller.listener.names=CONTROLLER\n\
             listener.security.protocol.map=CONTROLLER:PLAINTEXT,PLAINTEXT:PLAINTEXT,SSL:SSL,\
             SASL_PLAINTEXT:SASL_PLAINTEXT,SASL_SSL:SASL_SSL\n\
+            num.io.threads=8\nsocket.send.buffer.bytes=102400\nsocket.receive.buffer.bytes=102400\n\
+            num.recovery.threads.per.data.dir=2\n\
             num.network.threads=3\nsocket.request.max.bytes=104857600\nlog.dirs=/tmp/kraft-combined-logs\n\
             num.partitions=1\noffsets.topic.replication.factor=1\nlog.retention.hours=168\n";
         let loaded = load(&sources(file), None).expect("the configuration is valid");

@@ -11,7 +11,10 @@ mod balancer;
 mod broker;
 mod consistency;
 mod image;
+mod java_agents;
+mod kafka_script;
 mod key_fetcher;
+mod legacy;
 mod listeners;
 mod load;
 mod metadata_log;
@@ -23,7 +26,10 @@ pub(crate) mod remote;
 pub(crate) mod secrets;
 mod sources;
 mod users;
+mod zookeeper;
 
+#[cfg(test)]
+mod legacy_tests;
 #[cfg(test)]
 mod page;
 
@@ -34,6 +40,8 @@ pub(crate) use providers::has_intended_placeholder;
 
 pub use self::{
     broker::{BrokerConfig, FetchCheckCrcs, InternalTopicConfig},
+    image::variable_settings,
+    java_agents::{EXPORTER_LISTENER, EXPORTER_RULES, EXPORTER_VERSION},
     key_fetcher::KeyFetcher,
     listeners::{HostPort, Listener, SecurityProtocol},
     load::{ConfigProblem, ConfigProblems, LoadedConfig, load},

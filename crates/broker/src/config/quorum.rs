@@ -2,17 +2,26 @@
 
 use std::collections::BTreeMap;
 
-use klamm_cluster::config::broker_definitions;
+use klamm_cluster::config::{broker_definitions, split_list};
 use klamm_protocol::ids::NodeId;
 
 use super::listeners::HostPort;
 use super::problem::Problem;
 use super::reader::ConfigReader;
+use super::sources::{RawSettings, raw_text};
 
 const VOTERS: &str = "controller.quorum.voters";
 const AUTO_JOIN: &str = "controller.quorum.auto.join.enable";
 const REGISTRATION_TIMEOUT: &str = "initial.broker.registration.timeout.ms";
 const SERVERS: &str = "controller.quorum.bootstrap.servers";
+/// The settings of the internal topics whose defaults differ between a single node and a cluster.
+pub(super) const INTERNAL_REPLICATION_KEYS: [&str; 5] = [
+    "offsets.topic.replication.factor",
+    "share.coordinator.state.topic.min.isr",
+    "share.coordinator.state.topic.replication.factor",
+    "transaction.state.log.min.isr",
+    "transaction.state.log.replication.factor",
+];
 
 /// The settings of a controller in a multi-node cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -123,14 +132,7 @@ pub(super) fn node_role(reader: &ConfigReader<'_>) -> Result<NodeRole, Problem> 
 /// Applies Kafka's replication defaults for the internal topics. The single-node defaults would keep only one
 /// replica of the data that all groups and transactions depend on.
 pub(super) fn add_cluster_defaults(values: &mut BTreeMap<String, String>) {
-    const KEYS: [&str; 5] = [
-        "offsets.topic.replication.factor",
-        "share.coordinator.state.topic.min.isr",
-        "share.coordinator.state.topic.replication.factor",
-        "transaction.state.log.min.isr",
-        "transaction.state.log.replication.factor",
-    ];
-    for key in KEYS {
+    for key in INTERNAL_REPLICATION_KEYS {
         let default = broker_definitions().get(key).and_then(|definition| definition.kafka_default.flatten());
         let default = default.expect("the definitions include Kafka's default for this key");
         values.entry(key.to_owned()).or_insert_with(|| default.to_owned());
@@ -142,7 +144,10 @@ pub(super) fn add_cluster_defaults(values: &mut BTreeMap<String, String>) {
 pub(super) fn replication_warning(reader: &ConfigReader<'_>, quorum: &ControllerQuorum) -> Option<String> {
     const KEY: &str = "default.replication.factor";
     let takes_effect = quorum.voter.is_some() || reader.is_set(KEY);
-    (takes_effect && reader.int(KEY) == 1).then(|| {
+    // Most brokers that are the only controller are also the only broker.
+    let may_be_alone = reader.list("process.roles").is_some_and(|roles| roles.len() > 1)
+        && [VOTERS, SERVERS].iter().all(|key| reader.list(key).unwrap_or_default().len() <= 1);
+    (takes_effect && !may_be_alone && reader.int(KEY) == 1).then(|| {
         format!(
             "{KEY} is 1, so a topic that is created without a replication factor loses records if a \
              single disk fails; with three or more brokers, set {KEY}=3 and min.insync.replicas=2"
@@ -184,6 +189,12 @@ impl ControllerQuorum {
             peer_request_timeout_ms: ms("request.timeout.ms"),
         })
     }
+}
+
+/// Returns the controllers in settings that have not been validated yet.
+pub(super) fn listed_controllers(settings: &RawSettings) -> Vec<HostPort> {
+    let entries = split_list(raw_text(settings, VOTERS).or(raw_text(settings, SERVERS)).unwrap_or_default());
+    entries.iter().filter_map(|entry| HostPort::parse(entry.rsplit('@').next()?.trim())).collect()
 }
 
 pub(super) fn bootstrap_servers(reader: &ConfigReader<'_>) -> Vec<HostPort> {

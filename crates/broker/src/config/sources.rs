@@ -3,15 +3,16 @@
 //!
 //! This module treats keys as plain names. `load` checks whether a key exists and whether its value is valid.
 
+use std::path::Path;
 use std::{collections::BTreeMap, fmt, path::PathBuf};
 
 use klamm_cluster::config::{broker_definition, broker_synonyms};
 use klamm_protocol::ids::Uuid;
 
-use klamm_protocol::properties::{MalformedEscape, parse_properties};
+use klamm_protocol::properties::{MalformedEscape, decode_text, parse_properties};
 
 /// The prefix of the environment variables from which Bitnami's image takes settings.
-const BITNAMI_PREFIX: &str = "KAFKA_CFG_";
+pub(super) const BITNAMI_PREFIX: &str = "KAFKA_CFG_";
 
 /// The settings for which Bitnami's image also reads the plain `KAFKA_` variable, and prefers it.
 const BITNAMI_ALIASED_KEYS: [&str; 7] = [
@@ -47,8 +48,14 @@ pub enum Origin {
     Environment(String),
     /// With `--set`.
     CommandLine,
-    /// It is a default of the container image.
-    Image,
+    /// It is a default of the container image or the start script.
+    Default,
+}
+
+impl Origin {
+    pub(super) fn is_variable(&self) -> bool {
+        matches!(self, Self::Environment(_))
+    }
 }
 
 impl fmt::Display for Origin {
@@ -57,7 +64,7 @@ impl fmt::Display for Origin {
             Self::File { name, line } => write!(f, "{name}:{line}"),
             Self::Environment(variable) => f.write_str(variable),
             Self::CommandLine => f.write_str("--set"),
-            Self::Image => f.write_str("the image's default"),
+            Self::Default => f.write_str("the default"),
         }
     }
 }
@@ -69,6 +76,14 @@ pub struct RawSetting {
     pub value: String,
     /// Where the value was set.
     pub origin: Origin,
+}
+
+/// The merged settings by key, before they are validated.
+pub(super) type RawSettings = BTreeMap<String, RawSetting>;
+
+/// Returns the value of a setting, unless it is unset or blank.
+pub(super) fn raw_text<'a>(settings: &'a RawSettings, key: &str) -> Option<&'a str> {
+    settings.get(key).map(|setting| setting.value.trim()).filter(|value| !value.is_empty())
 }
 
 /// The operator's configuration sources, not yet parsed.
@@ -83,10 +98,12 @@ pub struct Sources {
     pub set: Vec<String>,
     /// Reads the files that configuration providers refer to.
     pub read_file: Option<FileReader>,
+    /// Whether the process was started under the name of one of Kafka's scripts.
+    pub is_kafka_script: bool,
 }
 
 /// Reads a whole file.
-pub type FileReader = fn(&std::path::Path) -> std::io::Result<Vec<u8>>;
+pub type FileReader = fn(&Path) -> std::io::Result<Vec<u8>>;
 
 /// The reason why a source cannot be parsed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -127,6 +144,17 @@ impl Sources {
 
     pub(super) fn has_bitnami_variables(&self) -> bool {
         self.environment.iter().any(|(name, _)| name.starts_with(BITNAMI_PREFIX))
+    }
+
+    /// Returns the contents of a file, if it can be read.
+    pub(super) fn read_text(&self, path: &Path) -> Option<String> {
+        self.read_file?(path).ok().map(|bytes| decode_text(&bytes))
+    }
+
+    /// Returns the id of the node whose data is in `dir`. Data from ZooKeeper mode has none.
+    pub(super) fn stored_node_id(&self, dir: &Path) -> Option<i32> {
+        let properties = parse_properties(&self.read_text(&dir.join("meta.properties"))?).ok()?;
+        properties.iter().find(|property| property.key == "node.id")?.value.trim().parse().ok()
     }
 
     /// Returns the JAAS file that a JVM would read.
@@ -343,7 +371,7 @@ fn unquoted(text: &str) -> &str {
     ['"', '\''].into_iter().find_map(|quote| text.strip_prefix(quote)?.strip_suffix(quote)).unwrap_or(text)
 }
 
-fn synonyms(key: &str) -> Vec<&str> {
+pub(super) fn synonyms(key: &str) -> Vec<&str> {
     const DIRECTORIES: [&str; 2] = ["log.dir", "log.dirs"];
     if DIRECTORIES.contains(&key) { DIRECTORIES.to_vec() } else { broker_synonyms(key) }
 }
@@ -388,7 +416,7 @@ mod tests {
                 "broker.rack=a=b".to_owned(),
                 "log.dir=/b".to_owned(),
             ],
-            read_file: None,
+            ..Sources::default()
         }
     }
 

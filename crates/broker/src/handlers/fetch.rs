@@ -374,6 +374,9 @@ impl PendingFetch {
             FetchPayment::Afterwards { throttle_ms } => throttle_ms.cast_signed(),
             FetchPayment::InAdvance { throttle_ms } => return self.respond_throttled(broker, throttle_ms),
         };
+        if broker.request_metrics.is_some() {
+            self.count_reads(broker, &result);
+        }
         let mut regions: VecDeque<OutPart> = VecDeque::new();
         let mut responses: Vec<FetchableTopicResponse> = Vec::new();
         let mut has_error = false;
@@ -424,6 +427,19 @@ impl PendingFetch {
         match self.meta.encode_with(&body, |_| regions.pop_front()) {
             Ok(response) => HandlerOutcome::Reply(response),
             Err(reason) => HandlerOutcome::Close(reason),
+        }
+    }
+
+    fn count_reads<H: Host>(&self, broker: &Broker<H>, result: &ReadResult) {
+        let index = broker.topics.load();
+        for ((key, _), read) in self.partitions.iter().zip(&result.partitions) {
+            let Ok(partition) = plan::find(&index, key, self.limits) else { continue };
+            partition
+                .counters
+                .record_fetch(matches!(read.error, ErrorCode::CorruptMessage | ErrorCode::KafkaStorageError));
+        }
+        if self.is_replica {
+            broker.metrics.replication_bytes_out.inc_by(result.bytes);
         }
     }
 

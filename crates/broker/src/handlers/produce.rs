@@ -454,6 +454,7 @@ fn validate_partition_data<H: Host>(
 ) -> Result<Option<(Arc<Partition>, ValidatedBatch)>, PartitionRejection> {
     let partition = topic.partition(PartitionIndex(data.index)).map_err(PartitionUnavailable::error_code)?;
     if acks == -1 && !partition.has_enough_in_sync() {
+        partition.counters.record_produces(1);
         return Err(ErrorCode::NotEnoughReplicas.into());
     }
     let records = match data.records {
@@ -470,6 +471,7 @@ fn validate_partition_data<H: Host>(
         Ok(batch) => Ok(Some((partition, batch))),
         Err(reject) if is_limited && reject.kind == ProduceRejectKind::DecompressedTooLarge => Ok(None),
         Err(reject) => {
+            partition.counters.record_produces(1);
             let log_start_offset = partition.view.limits().log_start.0;
             Err(PartitionRejection { log_start_offset, ..PartitionRejection::from(reject) })
         }
@@ -516,6 +518,7 @@ pub(crate) fn append<H: Host>(
             append_group.tickets.push(next.ticket);
         }
         broker.metrics.record_batches(&append_group.batches);
+        partition.counters.record_produces(append_group.batches.len());
         let tickets = append_group.tickets.clone();
         match partition.append(&broker.host, append_group, &owner) {
             AppendOutcome::Queued => {}
@@ -603,6 +606,7 @@ impl ParkedProduce {
     fn encode<H: Host>(mut self, cx: &ConnectionContext<H>) -> Result<Response, CloseReason> {
         let mut partitions = self.response.responses.iter().flat_map(|topic| &topic.partition_responses);
         if partitions.any(|partition| partition.error_code != ErrorCode::None.code()) {
+            count_failures(&cx.broker, &self.response);
             leader_hints::add_to_produce(
                 &cx.broker,
                 &cx.listener_name,
@@ -611,6 +615,28 @@ impl ParkedProduce {
             );
         }
         self.meta.encode(&self.response)
+    }
+}
+
+/// Counts the errors that Kafka's metrics count as failed produce requests.
+fn count_failures<H: Host>(broker: &Broker<H>, response: &ProduceResponse) {
+    let index = broker.topics.load();
+    for data in &response.responses {
+        let Some(topic) = index.by_id(TopicId(data.topic_id)).or(index.by_name(&data.name)) else { continue };
+        for response in &data.partition_responses {
+            let error = ErrorCode::of(response.error_code);
+            let is_failure = includes_log_start_offset(error)
+                && !matches!(
+                    error,
+                    ErrorCode::None
+                        | ErrorCode::RequestTimedOut
+                        | ErrorCode::ConcurrentTransactions
+                        | ErrorCode::TopicAuthorizationFailed
+                );
+            if is_failure && let Ok(partition) = topic.replica(PartitionIndex(response.index)) {
+                partition.counters.record_failed_produce();
+            }
+        }
     }
 }
 

@@ -4,6 +4,8 @@
 //! resulting records and reports which of them are committed. The controller stops when the leader epoch
 //! ends, and waiting callers then get an error that directs them to another controller.
 
+use std::sync::Arc;
+
 use klamm_cluster::controller::requests::TypedRequest;
 use klamm_cluster::controller::{Controller, ControllerCommand};
 use klamm_cluster::record::MetadataRecord;
@@ -13,6 +15,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::controller_host::{CommandOutcome, ControllerHost, ControllerMessage};
 use super::error::ControllerCallError;
 use super::log::MetadataLog;
+use crate::observability::quorum::QuorumMetrics;
 use klamm_host::Host;
 
 /// The maximum number of queued commands. Further callers wait until the queue has space.
@@ -37,6 +40,7 @@ impl ActiveController {
         epoch: LeaderEpoch,
         end: Offset,
         bootstrap: Option<Vec<MetadataRecord>>,
+        metrics: Arc<QuorumMetrics>,
     ) -> Self {
         let log = MetadataLog::new(end);
         let (commands, receiver) = mpsc::channel(QUEUE_COMMANDS_MAX);
@@ -50,7 +54,10 @@ impl ActiveController {
             let (reply_to, _) = oneshot::channel();
             let _ = commands.try_send(ControllerMessage { command, reply_to });
         }
-        host.spawn("controller", ControllerHost::new(host.clone(), log.clone(), controller).run(receiver));
+        host.spawn(
+            "controller",
+            ControllerHost::new(host.clone(), log.clone(), controller, metrics).run(receiver),
+        );
         Self { epoch, log, commands }
     }
 

@@ -10,6 +10,7 @@
 //! - If the log rejects a decision, that decision and all later ones are rolled back.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use klamm_cluster::controller::{Controller, ControllerCommand, ControllerReply, DecisionContext};
 use klamm_protocol::ids::Offset;
@@ -17,6 +18,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::error::ControllerCallError;
 use super::log::{MetadataLog, ProposalError};
+use crate::observability::quorum::QuorumMetrics;
 use klamm_host::Host;
 
 /// The maximum number of commands that are decided before their records are handed to the writer.
@@ -43,6 +45,7 @@ pub(super) struct ControllerHost<H: Host> {
     controller: Controller,
     /// Uncommitted commands, in the order in which they were decided.
     pending: VecDeque<PendingCommand>,
+    metrics: Arc<QuorumMetrics>,
 }
 
 struct PendingCommand {
@@ -50,11 +53,18 @@ struct PendingCommand {
     reply_to: ReplySender,
     /// The controller's state before this command, which a rollback restores.
     before: Controller,
+    /// When the command was decided, if it has records.
+    decided_us: Option<u64>,
 }
 
 impl<H: Host> ControllerHost<H> {
-    pub(super) fn new(host: H, log: MetadataLog, controller: Controller) -> Self {
-        Self { host, log, controller, pending: VecDeque::new() }
+    pub(super) fn new(
+        host: H,
+        log: MetadataLog,
+        controller: Controller,
+        metrics: Arc<QuorumMetrics>,
+    ) -> Self {
+        Self { host, log, controller, pending: VecDeque::new(), metrics }
     }
 
     #[cfg(test)]
@@ -86,6 +96,7 @@ impl<H: Host> ControllerHost<H> {
 
     /// Decides a command and queues its records for the next write.
     pub(super) fn decide(&mut self, command: ControllerCommand, reply_to: ReplySender) {
+        let started_us = self.host.mono_us();
         let before = self.controller.clone();
         let mut reply = None;
         let host = &self.host;
@@ -100,6 +111,10 @@ impl<H: Host> ControllerHost<H> {
             reply = Some(decision.reply);
             (decision.records, controller.image().metadata_version())
         });
+
+        let now_us = self.host.mono_us();
+        self.metrics.decision_time.record(now_us - started_us, 1);
+        let has_records = self.controller.image().next_offset() != before.image().next_offset();
         match proposed {
             Ok(end_offset) => {
                 let reply = reply.expect("a successful proposal has run the closure");
@@ -107,6 +122,7 @@ impl<H: Host> ControllerHost<H> {
                     outcome: CommandOutcome { reply, end_offset },
                     reply_to,
                     before,
+                    decided_us: has_records.then_some(now_us),
                 });
             }
             Err(reason) => {
@@ -120,6 +136,9 @@ impl<H: Host> ControllerHost<H> {
     pub(super) fn complete_pending(&mut self) -> Result<(), ProposalError> {
         let (committed, status) = self.log.progress();
         while let Some(first) = self.pending.pop_front_if(|first| first.outcome.end_offset <= committed) {
+            if let Some(decided_us) = first.decided_us {
+                self.metrics.commit_time.record(self.host.mono_us() - decided_us, 1);
+            }
             // The caller may have gone away. Its command has taken effect regardless.
             let _ = first.reply_to.send(Ok(first.outcome));
         }

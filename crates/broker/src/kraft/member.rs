@@ -44,6 +44,7 @@ use super::observed::ObservedCluster;
 use super::replica::MetadataReplica;
 pub(crate) use super::replica::SoleCopy;
 use crate::config::MetadataLogLimits;
+use crate::observability::quorum::QuorumMetrics;
 use crate::peers::connection::IdlePeers;
 use crate::security::OutboundIdentity;
 use compaction::CompactionTimers;
@@ -150,6 +151,7 @@ pub(crate) struct MemberHandle {
     replica: oneshot::Receiver<Result<MetadataReplica, MetadataError>>,
     commands: mpsc::Sender<MemberCommand>,
     active: watch::Receiver<Option<ActiveController>>,
+    metrics: Arc<QuorumMetrics>,
 }
 
 impl MemberHandle {
@@ -161,6 +163,7 @@ impl MemberHandle {
     ) -> Result<(Self, watch::Receiver<ObservedCluster>), MetadataError> {
         let (member, observed) = MemberTask::open(host, settings, log, controller).await?;
         let active = member.active.subscribe();
+        let metrics = member.metrics.clone();
         let (stop, stopped) = oneshot::channel::<()>();
         let (result_sender, replica) = oneshot::channel();
         let (commands, command_receiver) = mpsc::channel(QUEUE_LEN_MAX);
@@ -168,7 +171,7 @@ impl MemberHandle {
             let stopped = async move { drop(stopped.await) };
             let _ = result_sender.send(member.run(command_receiver, stopped).await);
         });
-        Ok((Self { stop, replica, commands, active }, observed))
+        Ok((Self { stop, replica, commands, active, metrics }, observed))
     }
 
     /// Returns the sender through which requests from other nodes reach the task.
@@ -179,6 +182,10 @@ impl MemberHandle {
     /// Returns a receiver for the active controller, which is set while this node leads.
     pub(crate) fn active(&self) -> watch::Receiver<Option<ActiveController>> {
         self.active.clone()
+    }
+
+    pub(crate) fn metrics(&self) -> Arc<QuorumMetrics> {
+        self.metrics.clone()
     }
 
     /// Stops the task, and returns the log or the error that ended the task earlier.
@@ -216,6 +223,7 @@ struct MemberTask<H: Host> {
     problem: Option<String>,
     logged_problems: LoggedProblems,
     published: watch::Sender<ObservedCluster>,
+    metrics: Arc<QuorumMetrics>,
 }
 
 /// Stops the active controller when the task ends for any reason, so that no caller waits for it forever.
@@ -299,6 +307,7 @@ impl<H: Host> MemberTask<H> {
             last_responder: None,
             problem: None,
             logged_problems: LoggedProblems::default(),
+            metrics: Arc::default(),
             published,
         };
         Ok((task, observed))
@@ -433,6 +442,7 @@ impl<H: Host> MemberTask<H> {
         self = self.bind_history().await?;
         self.publish(!committed.is_empty());
         self.update_active_controller();
+        self.update_metrics();
         self.compact_if_due().await
     }
 
@@ -452,6 +462,7 @@ impl<H: Host> MemberTask<H> {
                     peers: self.peers.clone(),
                     identity: self.log.identity.clone(),
                     cluster_id: self.cluster_id.clone(),
+                    metrics: self.metrics.clone(),
                 };
                 let responses = self.responses.0.clone();
                 let timeout_ms = self.log.request_timeout_ms;
@@ -533,6 +544,7 @@ impl<H: Host> MemberTask<H> {
             epoch,
             committed,
             Some(bootstrap_records_with_users(self.bootstrap.clone(), &options.initial_users)),
+            self.metrics.clone(),
         );
         self.active.send_replace(Some(active));
     }
@@ -580,16 +592,21 @@ impl<H: Host> MemberTask<H> {
     }
 
     fn apply_committed(&mut self, batch: &DecodedBatch) {
-        apply(&mut self.replay, batch);
+        // The records that a node reads at startup describe the past.
+        let metrics = self.published.borrow().has_caught_up.then_some(&*self.metrics);
+        apply(&mut self.replay, batch, metrics);
         self.last_written_at = WallMs(batch.max_timestamp_ms);
     }
 }
 
-fn apply(replay: &mut Replay, batch: &DecodedBatch) {
+fn apply(replay: &mut Replay, batch: &DecodedBatch, metrics: Option<&QuorumMetrics>) {
     if let BatchContent::Records(records) = &batch.content {
         // A batch may start before the end of the snapshot.
         let start = replay.image().next_offset();
         for (offset, record) in records.iter().filter(|(offset, _)| *offset >= start) {
+            if let Some(metrics) = metrics {
+                metrics.observe(replay.image(), record);
+            }
             replay.apply(*offset, record);
         }
     }

@@ -39,6 +39,7 @@ use crate::handlers::context::{ConnectionContext, RequestContext};
 use crate::handlers::produce::{ParkedProduce, ProduceGroup, ProduceOutcome, UnverifiedProduce};
 use crate::net::input::InputBuffer;
 use crate::observability::audit;
+use crate::observability::requests::ConnectionTracker;
 use crate::request::CloseReason;
 use crate::request::limits::RETRY_MS;
 use crate::request::limits::connections::ConnectionPermit;
@@ -91,6 +92,8 @@ pub(crate) async fn serve<H: Host>(
     probation: Option<Arc<Probation>>,
 ) {
     let client_software = Arc::default();
+    let tracker =
+        broker.request_metrics.as_ref().map(|metrics| metrics.track(&listener_name, &client_software));
     let context = |session| {
         let mut context = ConnectionContext::new(broker.clone(), listener_name.clone(), session);
         context.client_port = peer.port();
@@ -119,6 +122,7 @@ pub(crate) async fn serve<H: Host>(
         Ok((channel, session, sasl_session)) => {
             let mut connection = new_connection(channel, context(session), sasl_session, stop);
             connection.probation = probation;
+            connection.tracker = tracker;
             connection.run().await
         }
         Err(reason) => reason,
@@ -182,6 +186,7 @@ fn new_connection<H: Host>(
         request_eviction: Arc::default(),
         close_reason: None,
         probation: None,
+        tracker: None,
         transport,
         broker,
     };
@@ -241,6 +246,8 @@ struct Connection<H: Host> {
     close_reason: Option<CloseReason>,
     /// Set until a connection beyond the limit has turned out to come from a node.
     probation: Option<Arc<Probation>>,
+    /// Set while Kafka's metrics are served.
+    tracker: Option<Box<ConnectionTracker>>,
 }
 
 /// A request that must not overlap with any other.
@@ -303,11 +310,21 @@ impl<H: Host> Connection<H> {
                 let _ = self.append_group();
             }
             self.send_ready();
-            handled?;
+            if handled? > 0
+                && self.has_request_in_flight()
+                && let Some(tracker) = &mut self.tracker
+            {
+                tracker.begin_waiting(self.turn_us, self.broker.host.mono_us());
+            }
             if let Some(probation) = self.probation.take_if(|_| self.context.account.is_node()) {
                 probation.pass();
             }
             let is_full = self.flush()?;
+            if let Some(tracker) =
+                self.tracker.as_mut().filter(|tracker| tracker.has_finished(self.out.is_empty()))
+            {
+                tracker.finish(self.broker.host.mono_us(), self.context.account.is_node());
+            }
             self.update_reservation();
             self.context.account.charge_thread_time(&self.broker.host, self.turn_us);
             // Commit after all appends, so that the requests of one read share a flush.
@@ -440,8 +457,8 @@ impl<H: Host> Connection<H> {
         !self.has_request_in_flight() && self.out.is_empty()
     }
 
-    /// Handles complete frames, up to the limit for one turn.
-    fn handle_frames(&mut self) -> Result<(), CloseReason> {
+    /// Handles complete frames, up to the limit for one turn. Returns their number.
+    fn handle_frames(&mut self) -> Result<usize, CloseReason> {
         let mut handled_count = 0;
         if self.is_peer_closed && self.is_long_poll {
             // Cancel the long poll, because the peer is no longer there to read its response.
@@ -486,7 +503,7 @@ impl<H: Host> Connection<H> {
                 self.waiting_barrier = Some(barrier);
             }
         }
-        self.append_group()
+        self.append_group().map(|()| handled_count)
     }
 
     /// Parks a produce request in its response slot, or returns it if it is a barrier.
@@ -499,6 +516,9 @@ impl<H: Host> Connection<H> {
             ProduceOutcome::NoResponse(meta) => {
                 self.reserved_bytes = self.reserved_bytes.saturating_sub(meta.cost_bytes);
                 self.context.account.counts.record_response(ApiKey::Produce, 0, 0);
+                if let Some(tracker) = &mut self.tracker {
+                    tracker.record(&meta, 0, None);
+                }
                 None
             }
             ProduceOutcome::Unverified(produce) => {
@@ -629,6 +649,9 @@ impl<H: Host> Connection<H> {
 
     fn send(&mut self, Response { parts, meta, outcome }: Response, now_us: u64) {
         self.context.account.counts.record_response(meta.api, now_us - meta.started_us, outcome.error_code);
+        if let Some(tracker) = &mut self.tracker {
+            tracker.record(&meta, outcome.error_code, Some(now_us));
+        }
         self.last_response_us = now_us;
         self.reserved_bytes = self.reserved_bytes.saturating_sub(meta.cost_bytes);
         if outcome.throttle_time_ms > meta.throttle_ms.cast_signed() {

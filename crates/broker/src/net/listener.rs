@@ -57,6 +57,7 @@ pub(crate) async fn accept_loop<H: Host>(
         };
         match accepted {
             Ok((transport, peer)) => {
+                let accepted_us = broker.host.mono_us();
                 let admitted = tokio::select! { biased;
                     _ = stop.wait_for(|stop| *stop) => return,
                     admitted = admit(&broker, &listener_limits, &listener_name, peer.ip()) => admitted,
@@ -87,6 +88,9 @@ pub(crate) async fn accept_loop<H: Host>(
                                 _ = stop.wait_for(|stop| *stop) => return,
                                 () = broker.host.sleep_until(until) => {}
                             }
+                        }
+                        if let Some(metrics) = &broker.request_metrics {
+                            metrics.record_blocked(&listener_name, broker.host.mono_us() - accepted_us);
                         }
                         broker.metrics.connections_accepted.inc();
                         let is_short = broker.connection_limits.count() > broker.connections_max() / 2;

@@ -20,6 +20,7 @@ use tokio::sync::{Mutex, watch};
 use crate::broker::{Broker, STALLED_DISK, conditions};
 use crate::kraft::observed::ObservedCluster;
 use crate::observability::exposition::Exposition;
+use crate::observability::quorum::QuorumMetrics;
 use crate::observability::{cluster, disks, process};
 use klamm_host::{Host, Pool};
 
@@ -82,10 +83,12 @@ pub(crate) fn controller_router<H: Host>(
     dirs: &Arc<LogDirs>,
     observed: watch::Receiver<ObservedCluster>,
     voter: ReplicaKey,
+    quorum: Arc<QuorumMetrics>,
 ) -> Router {
     let for_metrics = Arc::new(Mutex::new(ControllerMetrics {
         host,
         node: voter.node,
+        quorum,
         observed: observed.clone(),
         dirs: Arc::downgrade(dirs),
     }));
@@ -122,6 +125,7 @@ pub(crate) fn controller_router<H: Host>(
 struct ControllerMetrics<H> {
     host: H,
     node: NodeId,
+    quorum: Arc<QuorumMetrics>,
     observed: watch::Receiver<ObservedCluster>,
     /// A weak reference, so that the routes do not keep the directories locked after the controller stops.
     dirs: Weak<LogDirs>,
@@ -135,6 +139,7 @@ async fn controller_metrics<H: Host>(sources: Arc<Mutex<ControllerMetrics<H>>>) 
         let observed = sources.observed.borrow().clone();
         let mut out = Exposition::default();
         cluster::render(&mut out, &observed.image);
+        sources.quorum.render(&mut out);
         if let Some(dirs) = sources.dirs.upgrade() {
             disks::render_volumes(&mut out, &dirs);
             conditions::render_counts(&mut out, &conditions::disk_conditions(&dirs));

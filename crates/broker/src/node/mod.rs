@@ -8,6 +8,8 @@ pub(crate) mod bundle;
 pub(crate) mod directories;
 pub mod http;
 pub(crate) mod in_process;
+mod initial_topics;
+pub(crate) mod kafka_metrics;
 pub mod migration;
 pub(crate) mod running;
 pub(crate) mod server;

@@ -16,7 +16,7 @@ use klamm_protocol::ids::NodeId;
 use klamm_security::quota::Quotas;
 use tokio::sync::watch;
 
-use super::warnings;
+use super::{initial_topics, warnings};
 use crate::broker::Broker;
 use crate::broker::fetch_sessions::FetchSessions;
 use crate::broker::membership::Membership;
@@ -30,6 +30,7 @@ use crate::net::listener::accept_loop;
 use crate::node::boot::{self, BootedNode, StartError, StartupProgress};
 use crate::node::directories::{moving, space, stalls, watching};
 use crate::observability::metrics::Metrics;
+use crate::observability::requests::RequestMetrics;
 use crate::peers::brokers::BrokerClient;
 use crate::remote;
 use crate::replication::{fetching, isr, replicated_ends, resignation, timeouts};
@@ -131,6 +132,11 @@ impl<H: Host> Broker<H> {
             ip_overrides: IpOverrides::default(),
             connection_rate: Mutex::default(),
             metrics: Metrics::new(&security.failed_logins, &security.failed_reloads),
+            quorum_metrics: member.metrics(),
+            request_metrics: config
+                .exporter_listener
+                .is_some()
+                .then(|| RequestMetrics::new(&config.listeners)),
             quotas: Quotas::new(&config.layers),
             activity: Default::default(),
             telemetry: Default::default(),
@@ -226,6 +232,7 @@ impl<H: Host> Broker<H> {
             }
         }
         remote::tasks::start(&broker, &stopping);
+        initial_topics::create(&broker, stopping.clone()).await;
         if let Some(user) = broker.config.bootstrap_users.first_missing(&broker.image.load()) {
             tracing::warn!(
                 user,

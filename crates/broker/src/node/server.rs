@@ -16,6 +16,7 @@ use klamm_protocol::ids::NodeId;
 use klamm_quorum::observer::ObserverSettings;
 use tokio::sync::watch;
 
+use super::kafka_metrics::KafkaMetrics;
 use crate::broker::Broker;
 use crate::config::BrokerConfig;
 use crate::kraft::error::MetadataError;
@@ -87,6 +88,12 @@ impl BrokerServer {
     #[must_use]
     pub fn status(&self) -> BrokerStatus {
         BrokerStatus(self.0.broker().clone())
+    }
+
+    /// The broker's state as Kafka's MBeans.
+    #[must_use]
+    pub fn kafka_metrics(&self) -> KafkaMetrics {
+        KafkaMetrics::of_broker(self.0.broker().clone())
     }
 
     /// Connects the lag monitor in this process to the cluster.
@@ -207,7 +214,19 @@ impl ControllerServer {
 
     /// The routes `/metrics`, `/livez`, `/readyz` and `/syncedz`.
     pub fn router(&self) -> Router {
-        http::controller_router(self.0.host.clone(), &self.0.dirs, self.0.observed(), self.0.replica_key())
+        http::controller_router(
+            self.0.host.clone(),
+            &self.0.dirs,
+            self.0.observed(),
+            self.0.replica_key(),
+            self.0.metrics(),
+        )
+    }
+
+    /// The controller's state as Kafka's MBeans.
+    #[must_use]
+    pub fn kafka_metrics(&self) -> KafkaMetrics {
+        KafkaMetrics::of_controller(&self.0)
     }
 
     /// Resolves, with the reason, when the controller cannot continue.
@@ -222,11 +241,16 @@ impl ControllerServer {
 }
 
 /// Formats the node's directories for the cluster `cluster_id`, unless one of them is formatted already.
+/// `features` are the levels of a new cluster, starting with `metadata.version`.
 ///
 /// # Errors
 /// Fails if a directory is locked or cannot be written.
-pub fn format_directories(config: &BrokerConfig, cluster_id: &str) -> Result<Formatting, StartError> {
-    boot::format(&RealHost::new(), config, cluster_id)
+pub fn format_directories(
+    config: &BrokerConfig,
+    cluster_id: &str,
+    features: &[(String, i16)],
+) -> Result<Formatting, StartError> {
+    boot::format(&RealHost::new(), config, cluster_id, features)
 }
 
 /// Opens the key stores and checks the listeners as startup would, and returns the warnings. This may block.

@@ -34,6 +34,11 @@ pub(crate) struct Metrics {
     pub(crate) request_memory_bytes: Gauge,
     pub(crate) topics: Gauge,
     pub(crate) isr_changes: Counter,
+    /// These four are reported only as Kafka's MBeans.
+    pub(crate) isr_shrinks: Counter,
+    pub(crate) isr_expansions: Counter,
+    pub(crate) replication_bytes_in: Counter,
+    pub(crate) replication_bytes_out: Counter,
     pub(crate) replica_repairs: Counter,
     pub(crate) metadata_offset: Gauge,
     pub(crate) metadata_lag: Gauge,
@@ -75,6 +80,10 @@ impl Metrics {
         );
         Self {
             topic_totals: Mutex::default(),
+            isr_shrinks: Counter::default(),
+            isr_expansions: Counter::default(),
+            replication_bytes_in: Counter::default(),
+            replication_bytes_out: Counter::default(),
             connections_accepted: metric!("connections_accepted", "Connections accepted since startup"),
             connections_refused: metric!(
                 "connections_refused",

@@ -11,27 +11,69 @@ use klamm_storage::partition::counters::Traffic;
 use klamm_storage::partition::registry::TopicIndex;
 
 use super::exposition::Exposition;
+use super::mbeans::{MBeans, mbean};
 
 /// The traffic of each topic that has had a replica on this broker.
-#[derive(Debug, Default)]
-pub(crate) struct TopicTotals(BTreeMap<TopicId, Traffic>);
+#[derive(Clone, Debug, Default)]
+pub(crate) struct TopicTotals {
+    by_topic: BTreeMap<TopicId, Traffic>,
+    /// This includes deleted topics.
+    all: Traffic,
+}
 
 impl TopicTotals {
-    pub(crate) fn render(&mut self, out: &mut Exposition, topics: &TopicIndex) {
-        self.0.retain(|id, _| topics.by_id(*id).is_some());
+    /// Adds the traffic since the last call, and returns a copy that can be reported without a lock.
+    pub(crate) fn update(&mut self, topics: &TopicIndex) -> Self {
+        self.by_topic.retain(|id, _| topics.by_id(*id).is_some());
+        for topic in topics.topics() {
+            for partition in topic.partitions.load().iter().flatten() {
+                let traffic = partition.counters.take();
+                *self.by_topic.entry(topic.id).or_default() += traffic;
+                self.all += traffic;
+            }
+        }
+        self.clone()
+    }
+
+    /// Reports Kafka's MBeans. As in Kafka, a topic's meter appears with its first event.
+    pub(crate) fn describe(&self, out: &mut MBeans<'_>, topics: &TopicIndex) {
+        let meters = |traffic: &Traffic| {
+            [
+                ("MessagesInPerSec", traffic.produced_records),
+                ("BytesInPerSec", traffic.produced_bytes),
+                ("BytesOutPerSec", traffic.fetched_bytes),
+                ("TotalProduceRequestsPerSec", traffic.produces),
+                ("FailedProduceRequestsPerSec", traffic.failed_produces),
+                ("TotalFetchRequestsPerSec", traffic.fetches),
+                ("FailedFetchRequestsPerSec", traffic.failed_fetches),
+                // Batches are never converted to another format.
+                ("ProduceMessageConversionsPerSec", 0),
+                ("FetchMessageConversionsPerSec", 0),
+            ]
+        };
+        for (name, count) in meters(&self.all) {
+            out.meter(mbean!("kafka.server", "BrokerTopicMetrics", name), count);
+        }
+        for topic in topics.topics() {
+            let counts = self.by_topic.get(&topic.id).into_iter().flat_map(meters);
+            for (name, count) in counts.filter(|(_, count)| *count > 0) {
+                out.meter(mbean!("kafka.server", "BrokerTopicMetrics", name; topic = &topic.name), count);
+            }
+        }
+    }
+
+    pub(crate) fn render(&self, out: &mut Exposition, topics: &TopicIndex) {
         out.family("log_size_bytes", "gauge", "Bytes of a topic's segments on this broker");
         for topic in topics.topics() {
-            let mut size_bytes = 0;
-            for partition in topic.partitions.load().iter().flatten() {
-                size_bytes += partition.view.size_bytes();
-                *self.0.entry(topic.id).or_default() += partition.counters.take();
-            }
+            let partitions = topic.partitions.load();
+            let size_bytes: u64 =
+                partitions.iter().flatten().map(|partition| partition.view.size_bytes()).sum();
             out.sample("", &[("topic", &topic.name)], size_bytes);
         }
         let mut by_topic = |name, help, value: fn(&Traffic) -> u64| {
             out.family(name, "counter", help);
             for topic in topics.topics() {
-                if let Some(traffic) = self.0.get(&topic.id) {
+                if let Some(traffic) = self.by_topic.get(&topic.id) {
                     out.sample("_total", &[("topic", &topic.name)], value(traffic));
                 }
             }

@@ -121,6 +121,9 @@ pub(crate) struct Peer<T> {
     features: BTreeMap<String, i16>,
     correlation_id: i32,
     input: BytesMut,
+    /// The traffic since the owner has last reset these counts.
+    pub(crate) sent_bytes: u64,
+    pub(crate) received_bytes: u64,
     /// If the SASL session expires: when to re-authenticate (KIP-368), and the client to do it with.
     reauthentication: Option<(MonoMs, Box<dyn SaslClient>)>,
 }
@@ -200,6 +203,8 @@ impl<T: Transport> Peer<T> {
             features: BTreeMap::new(),
             correlation_id: 0,
             input: BytesMut::new(),
+            sent_bytes: 0,
+            received_bytes: 0,
             reauthentication: None,
         };
         let request = ApiVersionsRequest {
@@ -309,6 +314,7 @@ impl<T: Transport> Peer<T> {
     async fn round_trip<R: Request>(&mut self, request: &R, version: i16) -> Result<R::Response, PeerError> {
         self.correlation_id = self.correlation_id.wrapping_add(1);
         let frame = encode_request(request, version, self.correlation_id, Some(&self.client_id))?;
+        self.sent_bytes += frame.len() as u64;
         let mut output = OutQueue::default();
         output.push(OutPart::Bytes(frame));
         send_all(&mut self.transport, output).await?;
@@ -316,6 +322,7 @@ impl<T: Transport> Peer<T> {
             if R::API_KEY == ApiKey::Fetch { FETCH_RESPONSE_BYTES_MAX } else { RESPONSE_BYTES_MAX };
         let frame = read_frame(&mut self.transport, &mut self.input, bytes_max).await?;
         let frame = frame.ok_or(PeerError::Closed)?;
+        self.received_bytes += (size_of::<i32>() + frame.len()) as u64;
         let (correlation_id, response) = decode_response(frame.freeze(), R::API_KEY, version)?;
         if correlation_id != self.correlation_id {
             return Err(PeerError::UnexpectedResponse);

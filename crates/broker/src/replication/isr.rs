@@ -131,6 +131,9 @@ fn handle_response<H: Host>(
         };
         if result.is_ok() {
             broker.metrics.isr_changes.inc();
+            let by_kind =
+                if change.is_shrink { &broker.metrics.isr_shrinks } else { &broker.metrics.isr_expansions };
+            by_kind.inc();
         }
         if let Err(error) = &result
             && *error != ErrorCode::NewLeaderElected

@@ -29,6 +29,7 @@ const POLL_INTERVAL_MS: u64 = 1_000;
 /// can send.
 const UNKNOWN_KEY_REFRESH_MS: u64 = 5_000;
 const URL_KEY: &str = "jwks.endpoint.url";
+pub(super) const ALLOW_UNSIGNED: &str = "klamm.sasl.oauthbearer.allow.unsigned";
 
 pub(super) struct TokenIssuer {
     pub(super) expected: Arc<ExpectedClaims>,
@@ -44,6 +45,8 @@ pub(super) struct TokenIssuer {
 }
 
 enum KeySource {
+    /// Tokens are not signed.
+    None,
     File(PathBuf),
     /// A URL with its `ssl.*` properties.
     Url(String, BTreeMap<String, String>, Option<KeyFetcher>),
@@ -62,17 +65,24 @@ impl TokenIssuer {
         let text = |suffix| configs.get(&key(suffix)).map(str::to_owned);
         let number = |suffix| text(suffix).and_then(|text| text.parse().ok()).unwrap_or(0_u64);
         let source = KeySource::from_configs(configs, &key(URL_KEY), fetcher)?;
-        let expected = ExpectedClaims {
+        let mut expected = ExpectedClaims {
             issuer: text("expected.issuer"),
             audiences: configs.list(&key("expected.audience")),
             subject_claim: text("sub.claim.name").unwrap_or_default(),
             scope_claim: text("scope.claim.name").unwrap_or_default(),
             skew_ms: number("clock.skew.seconds") * 1_000,
+            ..ExpectedClaims::default()
         };
+        if let KeySource::None = source {
+            expect_unsigned(configs, &mut expected)?;
+        }
         for (claim, is_missing) in
             [("issuer", expected.issuer.is_none()), ("audience", expected.audiences.is_empty())]
         {
-            if is_missing && !configs.is(&key(&format!("allow.unverified.{claim}")), "true") {
+            if is_missing
+                && !expected.is_unsigned
+                && !configs.is(&key(&format!("allow.unverified.{claim}")), "true")
+            {
                 let problem = format!(
                     "is missing, so tokens with any {claim} would be accepted; set it, or set \
                      sasl.oauthbearer.allow.unverified.{claim}=true"
@@ -81,6 +91,7 @@ impl TokenIssuer {
             }
         }
         let (initial_keys, refresh_ms) = match &source {
+            KeySource::None => (KeySet::default(), POLL_INTERVAL_MS),
             KeySource::File(path) => (
                 read_key_file(disk, path).map_err(|reason| configs.error(&key(URL_KEY), reason))?,
                 POLL_INTERVAL_MS,
@@ -137,6 +148,7 @@ impl TokenIssuer {
     async fn refresh<H: Host>(&self, host: &H) -> Result<(), String> {
         self.saw_unknown_key.store(false, Ordering::Relaxed);
         let keys = match &self.source {
+            KeySource::None => return Ok(()),
             KeySource::File(path) => {
                 let disk = host.disk();
                 let path = path.clone();
@@ -169,11 +181,20 @@ impl KeySource {
         key: &str,
         fetcher: Option<KeyFetcher>,
     ) -> Result<Self, SecurityError> {
-        let invalid = |problem| {
+        let invalid = |problem: &str| {
             configs.error(key, format!("{problem}; specify the issuer's keys as https://… or file:/…"))
         };
-        let url =
-            configs.get(key).ok_or_else(|| invalid("is missing, and unsigned tokens are not accepted"))?;
+        let Some(url) = configs.get(key) else {
+            let handler = configs
+                .get(&configs.mechanism_key(Mechanism::OAuthBearer, "sasl.server.callback.handler.class"));
+            return match handler.is_none_or(|class| class.contains(".unsecured.")) {
+                true if configs.is(ALLOW_UNSIGNED, "true") => Ok(Self::None),
+                true => Err(invalid(&format!(
+                    "is missing, and unsigned tokens are not accepted unless a test sets {ALLOW_UNSIGNED}=true"
+                ))),
+                false => Err(invalid("is missing")),
+            };
+        };
         if let Some(path) = url.strip_prefix("file:") {
             return Ok(Self::File(path.strip_prefix("//").unwrap_or(path).replace("%20", " ").into()));
         }
@@ -203,6 +224,26 @@ impl KeySource {
         ssl.retain(|key, _| key.starts_with("ssl."));
         Ok(Self::Url(url.to_owned(), ssl, fetcher))
     }
+}
+
+/// Applies the JAAS options of Kafka's validator for unsigned tokens.
+fn expect_unsigned(configs: &SecurityConfigs, expected: &mut ExpectedClaims) -> Result<(), SecurityError> {
+    let options = jaas_options(configs, Mechanism::OAuthBearer)?;
+    let option = |name: &str, default: &str| {
+        options.get(&format!("unsecuredValidator{name}")).map_or(default, |value| value.trim()).to_owned()
+    };
+
+    expected.is_unsigned = true;
+    expected.subject_claim = option("PrincipalClaimName", "sub");
+    expected.scope_claim = option("ScopeClaimName", "scope");
+    expected.required_scopes = option("RequiredScope", "").split_whitespace().map(str::to_owned).collect();
+    expected.skew_ms = option("AllowableClockSkewMs", "0").parse().map_err(|_| {
+        configs.error(
+            "sasl.jaas.config",
+            "unsecuredValidatorAllowableClockSkewMs must be a number that is not negative",
+        )
+    })?;
+    Ok(())
 }
 
 fn read_key_file(disk: &dyn Disk, path: &std::path::Path) -> Result<KeySet, String> {

@@ -16,7 +16,7 @@ use prometheus_client::metrics::counter::Counter;
 use tokio::sync::Notify;
 
 use super::access::{allows_without_acl, configured_authorizer};
-use super::issuer::TokenIssuer;
+use super::issuer::{ALLOW_UNSIGNED, TokenIssuer};
 use super::keys::{SecurityConfigs, SecurityError};
 use super::listener::ListenerSecurity;
 use super::support::{ListenerUsage, unsupported_settings};
@@ -273,6 +273,11 @@ impl NodeSecurity {
             }
             let issuer = || TokenIssuer::new(&configs, config.key_fetcher, &*host.disk()).map(Arc::new);
             let issuer = security.mechanisms.contains(&Mechanism::OAuthBearer).then(issuer).transpose()?;
+            if issuer.as_ref().is_some_and(|issuer| issuer.expected.is_unsigned) {
+                warnings.push(format!(
+                    "{ALLOW_UNSIGNED}: anyone who can reach {name} can claim to be any user; use this only for tests"
+                ));
+            }
             let current = ArcSwap::from_pointee(security);
             let last_attempt = Mutex::new((configs, 0));
             this.listeners.insert(

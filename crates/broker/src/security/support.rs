@@ -13,8 +13,13 @@ const SUPPORTED_MECHANISMS: &str =
     "the supported mechanisms are PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 and OAUTHBEARER";
 /// Kafka's own classes whose behaviour is built into Klamm.
 const OAUTH_PACKAGE: &str = "org.apache.kafka.common.security.oauthbearer.";
-const OAUTH_CLASSES: [&str; 3] =
-    ["OAuthBearerValidatorCallbackHandler", "OAuthBearerLoginCallbackHandler", "BrokerJwtValidator"];
+const OAUTH_CLASSES: [&str; 5] = [
+    "internals.unsecured.OAuthBearerUnsecuredValidatorCallbackHandler",
+    "internals.unsecured.OAuthBearerUnsecuredLoginCallbackHandler",
+    "OAuthBearerValidatorCallbackHandler",
+    "OAuthBearerLoginCallbackHandler",
+    "BrokerJwtValidator",
+];
 /// The settings that name a class that would change how authentication works.
 const SASL_CLASS_KEYS: [&str; 4] = [
     "sasl.client.callback.handler.class",

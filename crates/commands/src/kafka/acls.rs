@@ -11,14 +11,14 @@ use klamm_protocol::ordered::CollectOrdered;
 
 use super::Tool;
 use super::exception::Exception;
-use super::options::{NO_CONTROLLERS, Options, Syntax, parse};
+use super::options::{Options, Syntax, parse};
 use super::print::{display_or, joined, out};
 use crate::acl::Role;
 use crate::exit::usage_error;
 
 pub(super) const TOOL: Tool = Tool {
     name: "kafka-acls",
-    syntax: Syntax { unsupported: &[NO_CONTROLLERS], ..Syntax::new("klamm acl", GRAMMAR) },
+    syntax: Syntax { reaches_controllers: true, ..Syntax::new("klamm acl", GRAMMAR) },
     failure_text: Some(|it| format!("Error while executing ACL command: {}\n{it}\n", it.message)),
     run: |options| Box::pin(run(options)),
 };

@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 
-use super::options::{NO_CONTROLLERS, Options, Syntax};
+use super::options::{Options, Syntax};
 use super::print::Width::{Fit, Fixed};
 use super::print::{cells, display_or, out, table};
 use super::{Tool, broker_api_versions};
@@ -18,7 +18,8 @@ pub(super) const TOOL: Tool = Tool {
             ("-i", "id"),
         ],
         deprecated: &[("config", "command-config")],
-        unsupported: &[NO_CONTROLLERS, ("--include-fenced-brokers", "only live brokers are listed")],
+        reaches_controllers: true,
+        unsupported: &[("--include-fenced-brokers", "only live brokers are listed")],
         ..Syntax::new("klamm cluster", GRAMMAR)
     },
     failure_text: None,
@@ -52,7 +53,8 @@ async fn run(options: &Options) -> Result<()> {
             let brokers = options.admin().await?.describe_cluster().await?.brokers;
             let rack =
                 Fixed(brokers.iter().filter_map(|it| Some(it.rack.as_ref()?.len())).max().unwrap_or(10));
-            let columns = [
+            let kind = if options.has("bootstrap-controller") { "controller" } else { "broker" };
+            let mut columns = vec![
                 ("ID", Fixed(10)),
                 ("HOST", Fit(0)),
                 ("PORT", Fixed(10)),
@@ -60,10 +62,16 @@ async fn run(options: &Options) -> Result<()> {
                 ("STATE", Fixed(10)),
                 ("ENDPOINT_TYPE", Fixed(15)),
             ];
-            let rows = brokers
-                .into_iter()
-                .map(|it| cells![it.id, it.host, it.port, display_or(it.rack, "null"), "unfenced", "broker"]);
-            out!("{}", table(&columns, &Vec::from_iter(rows)));
+            let rows = brokers.into_iter().map(|node| {
+                cells![node.id, node.host, node.port, display_or(node.rack, "null"), "unfenced", kind]
+            });
+            let mut rows = Vec::from_iter(rows);
+            if kind == "controller" {
+                const STATE: usize = 4;
+                columns.remove(STATE);
+                rows.iter_mut().for_each(|row| drop(row.remove(STATE)));
+            }
+            out!("{}", table(&columns, &rows));
         }
     }
     Ok(())

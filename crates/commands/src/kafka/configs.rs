@@ -10,13 +10,13 @@ use klamm_client::{Admin, Error, ErrorCode, Properties};
 use klamm_protocol::ordered::{CollectOrdered, singleton};
 
 use super::exception::Exception;
-use super::options::{NO_CONTROLLERS, Options, Syntax};
+use super::options::{Options, Syntax};
 use super::print::{display_or, joined, out};
 use super::{Tool, groups, java};
 
 pub(super) const TOOL: Tool = Tool {
     name: "kafka-configs",
-    syntax: Syntax { unsupported: &[NO_CONTROLLERS], ..Syntax::new("klamm config", GRAMMAR) },
+    syntax: Syntax { reaches_controllers: true, ..Syntax::new("klamm config", GRAMMAR) },
     failure_text: None,
     run: |options| Box::pin(run(options)),
 };

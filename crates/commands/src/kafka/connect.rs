@@ -16,8 +16,14 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(250);
 
 impl Options {
     pub(super) async fn admin(&self) -> Result<Admin> {
-        self.required::<String>("bootstrap-server")?;
-        let properties = self.client_properties(&[])?;
+        self.excludes("bootstrap-server", &["bootstrap-controller"])?;
+        let properties = match self.get("bootstrap-controller") {
+            Some(list) => self
+                .client_properties(&[])?
+                .set("bootstrap.servers", "")
+                .set("bootstrap.controllers", with_hosts(list)),
+            None => self.required::<String>("bootstrap-server").and_then(|_| self.client_properties(&[]))?,
+        };
         connect_with_retry(&properties, || Admin::connect(&properties)).await
     }
 
@@ -27,13 +33,7 @@ impl Options {
         let defaults =
             defaults.iter().fold(Properties::new(), |properties, (key, value)| properties.set(key, value));
         let properties = defaults.and(&self.properties("command-config", "command-property")?);
-        // Java resolves an empty host to the loopback address, and health checks rely on that.
-        let with_host = |server: &str| {
-            if server.starts_with(':') { format!("localhost{server}") } else { server.to_owned() }
-        };
-        let servers = self
-            .get("bootstrap-server")
-            .map(|list| list.split(',').map(with_host).collect::<Vec<_>>().join(","));
+        let servers = self.get("bootstrap-server").map(with_hosts);
         Ok(crate::session::with_flags(properties, [("bootstrap.servers", servers.as_deref())]))
     }
 
@@ -65,6 +65,13 @@ impl Options {
     }
 }
 
+/// Java resolves an empty host to the loopback address, and health checks rely on that.
+fn with_hosts(list: &str) -> String {
+    let with_host =
+        |server: &str| if server.starts_with(':') { format!("localhost{server}") } else { server.to_owned() };
+    list.split(',').map(with_host).collect::<Vec<_>>().join(",")
+}
+
 /// Calls `connect` repeatedly until a broker is reachable or the timeout expires. Startup scripts rely on
 /// Kafka's tools waiting like this.
 pub(super) async fn connect_with_retry<T, F: Future<Output = Result<T, Error>>>(
@@ -84,6 +91,11 @@ pub(super) async fn connect_with_retry<T, F: Future<Output = Result<T, Error>>>(
             Err(error @ Error::Network { .. }) => {
                 if !std::mem::replace(&mut has_warned, true) {
                     print_stderr(format_args!("WARN {error}; retrying for up to {after_ms} ms ({property})"));
+                    if properties.get("bootstrap.controllers").is_some() {
+                        print_stderr(
+                            "WARN a single Klamm node opens no controller port; for one, use --bootstrap-server",
+                        );
+                    }
                 }
                 tokio::time::sleep(RETRY_BACKOFF).await;
             }

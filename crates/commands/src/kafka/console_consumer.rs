@@ -11,6 +11,7 @@ use klamm_client::{Class, ConsumedRecord, Consumer, Error, Position, Properties,
 
 use super::connect::connect_with_retry;
 use super::exception::Exception;
+use super::offsets_formatter::OffsetsFormat;
 use super::options::{Options, Syntax};
 use super::print::{display_or, out};
 use super::{Tool, java};
@@ -45,7 +46,7 @@ const GRAMMAR: &str = "
     --command-property KEY=VALUE...: set a consumer property
     --formatter-property KEY=VALUE...: print.*, key.separator, line.separator, headers.separator, null.literal
     --formatter-config FILE: read formatter properties from a file
-    --formatter CLASS: only Kafka's DefaultMessageFormatter and NoOpMessageFormatter are supported
+    --formatter CLASS: Kafka's DefaultMessageFormatter, NoOpMessageFormatter or OffsetsMessageFormatter
     --key-deserializer CLASS: one of Kafka's deserializers for text and numbers, applied to keys
     --value-deserializer CLASS: one of Kafka's deserializers for text and numbers, applied to values
     --skip-message-on-error: skip records that cannot be deserialized
@@ -177,6 +178,8 @@ async fn read(
     outcome
 }
 
+const BYTE_ARRAY: &str = "org.apache.kafka.common.serialization.ByteArrayDeserializer";
+
 /// Converts bytes to text. Returns `None` if they have the wrong length for the type.
 type Deserializer = fn(&[u8]) -> Option<String>;
 
@@ -195,6 +198,7 @@ fn deserializer(class: &str) -> Option<Deserializer> {
 }
 
 struct Formatter {
+    offsets: Option<OffsetsFormat>,
     /// The fields to print, in order.
     fields: Vec<(&'static str, Option<Deserializer>)>,
     key_separator: String,
@@ -206,11 +210,13 @@ struct Formatter {
 impl Formatter {
     fn new(options: &Options) -> Result<Self> {
         let unsupported_class = |class| options.unsupported_error(class, "Java classes cannot be loaded");
+        let offsets = options.get("formatter").and_then(OffsetsFormat::of_class);
         let names: &[_] = match options.get("formatter") {
             None | Some("org.apache.kafka.tools.consumer.DefaultMessageFormatter") => {
                 &["timestamp", "partition", "offset", "delivery", "epoch", "headers", "key", "value"]
             }
             Some("org.apache.kafka.tools.consumer.NoOpMessageFormatter") => &[],
+            Some(_) if offsets.is_some() => &[],
             Some(class) => return Err(unsupported_class(class)),
         };
         let properties = options.with_overrides(
@@ -223,7 +229,9 @@ impl Formatter {
         let mut fields = Vec::new();
         for &name in names {
             if java::boolean(&properties, &format!("print.{name}")).unwrap_or(name == "value") {
-                let class = properties.get(&format!("{name}.deserializer"));
+                // Kafka prints the array's address for this class, which is never what the user wants.
+                let class =
+                    properties.get(&format!("{name}.deserializer")).filter(|class| *class != BYTE_ARRAY);
                 fields.push((
                     name,
                     class.map(|it| deserializer(it).ok_or_else(|| unsupported_class(it))).transpose()?,
@@ -231,6 +239,7 @@ impl Formatter {
             }
         }
         Ok(Self {
+            offsets,
             fields,
             key_separator: display_or(properties.get("key.separator"), "\t"),
             line_separator: display_or(properties.get("line.separator"), "\n"),
@@ -240,6 +249,9 @@ impl Formatter {
     }
 
     fn write(&self, record: &ConsumedRecord<'_>, text: &mut Vec<u8>) -> Result<()> {
+        if let Some(offsets) = self.offsets {
+            text.extend(offsets.format(record.key(), record.value())?.as_bytes());
+        }
         for (&(name, deserializer), number) in self.fields.iter().zip(1..) {
             match name {
                 "value" => self.write_bytes(record.value(), deserializer, text)?,

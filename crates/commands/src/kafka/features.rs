@@ -8,7 +8,7 @@ use klamm_protocol::ordered::CollectOrdered;
 
 use super::Tool;
 use super::exception::Exception;
-use super::options::{NO_CONTROLLERS, Options, Syntax, parse};
+use super::options::{Options, Syntax, parse};
 use super::print::{display_or, out};
 use crate::exit::usage_error;
 use crate::session::key_value;
@@ -17,8 +17,8 @@ pub(super) const TOOL: Tool = Tool {
     name: "kafka-features",
     syntax: Syntax {
         is_argparse: true,
+        reaches_controllers: true,
         unsupported: &[
-            NO_CONTROLLERS,
             ("--node-id", "the request goes to an arbitrary broker"),
             ("feature-dependencies", "the controller validates dependencies, including with --dry-run"),
         ],
@@ -120,6 +120,15 @@ fn metadata_level(name: &str) -> Result<i16> {
         (first..=last).rfind(|level| is_release || metadata_name(*level) == name)
     });
     level.with_context(|| format!("Unknown metadata.version {name}"))
+}
+
+/// Returns the feature levels of a release such as `4.0` or `4.0-IV1`, starting with `metadata.version`.
+///
+/// # Errors
+/// Fails if the release is unknown.
+pub fn release_levels(release: &str) -> Result<Vec<(String, i16)>> {
+    let level = metadata_level(release)?;
+    Ok([(METADATA.to_owned(), level)].into_iter().chain(levels_at(level)).collect())
 }
 
 fn levels_at(metadata_level: i16) -> [(String, i16); FEATURE_LEVELS_SINCE.len()] {

@@ -4,7 +4,7 @@ use anyhow::{Context, Result};
 use klamm_client::admin::{Quorum, QuorumReplica};
 
 use super::Tool;
-use super::options::{NO_CONTROLLERS, Options, Syntax};
+use super::options::{Options, Syntax};
 use super::print::{cells, display_or, joined, out, tabbed};
 use super::topics::ZERO_ID;
 use crate::spec::now_ms;
@@ -13,8 +13,8 @@ pub(super) const TOOL: Tool = Tool {
     name: "kafka-metadata-quorum",
     syntax: Syntax {
         is_argparse: true,
+        reaches_controllers: true,
         unsupported: &[
-            NO_CONTROLLERS,
             ("add-controller", "use `klamm cluster controller add`"),
             ("remove-controller", "use `klamm cluster controller remove`"),
         ],

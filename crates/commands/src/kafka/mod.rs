@@ -11,6 +11,9 @@ mod connect;
 mod exception;
 mod java;
 mod json;
+mod legacy;
+mod missing;
+mod offsets_formatter;
 mod options;
 mod print;
 
@@ -47,8 +50,10 @@ use self::options::{Options, Syntax};
 use self::print::out;
 use crate::exit::{self, Interrupted, UsageError, print_stderr, usage_error};
 
+pub use self::features::release_levels;
+
 /// The Kafka release whose tools are imitated.
-const KAFKA_VERSION: &str = "4.4.0";
+pub const KAFKA_VERSION: &str = "4.4.0";
 
 const TOOLS: &[Tool] = &[
     acls::TOOL,
@@ -73,30 +78,52 @@ const TOOLS: &[Tool] = &[
     transactions::TOOL,
 ];
 
-/// Runs the tool that the program name (the first argument) refers to, with or without `.sh`. Returns `None`
-/// if it is not the name of a Kafka tool.
+/// The scripts that work on a node's files and processes. The binary implements them, because this crate has no broker.
+const NODE_SCRIPTS: [&str; 3] = ["kafka-server-start", "kafka-server-stop", "kafka-storage"];
+
+/// Returns the address of a node on this machine that is configured with the given `zookeeper.connect`.
+pub type LocalBroker = fn(&str) -> Option<String>;
+
+/// Splits a process's arguments into the name of the tool that they ask for, without `.sh`, and that tool's arguments.
 #[must_use]
-pub fn run(arguments: Vec<OsString>) -> Option<ExitCode> {
-    let (program, arguments) = arguments.split_first()?;
+pub fn invoked_tool(arguments: &[OsString]) -> Option<(&str, &[OsString])> {
+    let (program, rest) = arguments.split_first()?;
     let name = Path::new(program).file_name()?.to_str()?;
-    let tool = TOOLS.iter().find(|tool| tool.name == name.strip_suffix(".sh").unwrap_or(name))?;
-    Some(tool.start(arguments).map_or_else(|error| tool.fail(error), |()| ExitCode::SUCCESS))
+    let name = name.strip_suffix(".sh").unwrap_or(name);
+
+    let class = rest.first().filter(|_| name == "kafka-run-class").and_then(|class| class.to_str());
+    Some(class.and_then(missing::tool_of_class).map_or((name, rest), |tool| (tool, &rest[1..])))
+}
+
+/// Runs the tool that a process's arguments ask for. Returns `None` if that is not one of Kafka's client tools.
+#[must_use]
+pub fn run(arguments: &[OsString], local_broker: LocalBroker) -> Option<ExitCode> {
+    let (name, tool_arguments) = invoked_tool(arguments)?;
+    let Some(tool) = TOOLS.iter().find(|tool| tool.name == name) else {
+        return missing::run(name, Path::new(&arguments[0]).file_name()?, &arguments[1..]);
+    };
+    Some(
+        tool.start(tool_arguments, local_broker)
+            .map_or_else(|error| tool.fail(error), |()| ExitCode::SUCCESS),
+    )
 }
 
 /// Creates a symlink to this executable in `directory` for each tool, with and without `.sh`. Existing links
 /// to this executable are kept.
 ///
 /// # Errors
-/// Fails without creating any link if another file already has one of the names. Also fails if the directory
-/// is not writable.
+/// Fails without creating any link if another file already has the name of a client tool that Klamm
+/// imitates. Also fails if the directory is not writable.
 pub fn create_links(directory: &Path) -> Result<()> {
     let executable = std::env::current_exe()
         .and_then(std::fs::canonicalize)
         .context("cannot find the path of this executable")?;
-    let paths =
-        TOOLS.iter().flat_map(|tool| ["", ".sh"].map(|end| directory.join(format!("{}{end}", tool.name))));
-    let missing: Vec<_> =
-        paths.filter(|path| !path.canonicalize().is_ok_and(|it| it == executable)).collect();
+    let unlinked = |name: &str| {
+        let paths = ["", ".sh"].map(|end| directory.join(format!("{name}{end}")));
+        paths.into_iter().filter(|path| !path.canonicalize().is_ok_and(|target| target == executable))
+    };
+
+    let mut missing: Vec<_> = TOOLS.iter().flat_map(|tool| unlinked(tool.name)).collect();
     for path in &missing {
         ensure!(
             path.symlink_metadata().is_err(),
@@ -105,6 +132,17 @@ pub fn create_links(directory: &Path) -> Result<()> {
             executable.display()
         );
     }
+
+    // A user may have replaced only the client tools of a Kafka installation.
+    for name in NODE_SCRIPTS.into_iter().chain(missing::ALTERNATIVES.map(|(name, _)| name)) {
+        match unlinked(name).find(|path| path.symlink_metadata().is_ok()) {
+            Some(path) => {
+                print_stderr(format_args!("keeping {}, which is not a link to Klamm", path.display()))
+            }
+            None => missing.extend(unlinked(name)),
+        }
+    }
+
     std::fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))?;
     missing.iter().try_for_each(|path| {
         std::os::unix::fs::symlink(&executable, path)
@@ -121,10 +159,15 @@ struct Tool {
 }
 
 impl Tool {
-    fn start(&'static self, arguments: &[OsString]) -> Result<()> {
+    fn start(&'static self, arguments: &[OsString], local_broker: LocalBroker) -> Result<()> {
         let utf8_arguments: Option<Vec<_>> = arguments.iter().map(|it| it.to_str()).collect();
-        let options =
-            self.syntax.parse(&utf8_arguments.ok_or_else(|| usage_error("an argument is not UTF-8"))?)?;
+        let words = utf8_arguments.ok_or_else(|| usage_error("an argument is not UTF-8"))?;
+        let translated = legacy::translate(self.name, &words, local_broker)?;
+        for warning in &translated.warnings {
+            print_stderr(format_args!("WARN {warning}"));
+        }
+        let options = self.syntax.parse(&Vec::from_iter(translated.words.iter().map(String::as_str)))?;
+
         if options.has("help") && self.syntax.is_argparse {
             out!("{}", self.syntax.help(self.name));
         } else if options.has("help") || arguments.is_empty() {
@@ -170,7 +213,7 @@ mod tests {
     #[test]
     fn other_program_names_do_not_run_a_tool() {
         for name in ["klamm", "/opt/kafka-topics/klamm", "kafka-topics.sh.sh", "kafka-storage.sh", ""] {
-            assert!(run(vec![name.into(), "--version".into()]).is_none());
+            assert!(run(&[name.into(), "--version".into()], |_| None).is_none());
         }
     }
 
@@ -180,7 +223,17 @@ mod tests {
         for _ in 0..2 {
             create_links(&directory).unwrap();
         }
-        assert_eq!(directory.read_dir().unwrap().count(), 2 * TOOLS.len());
+        assert_eq!(
+            directory.read_dir().unwrap().count(),
+            2 * (TOOLS.len() + NODE_SCRIPTS.len() + missing::ALTERNATIVES.len())
+        );
+
+        let kept = directory.join("kafka-server-start.sh");
+        std::fs::remove_file(&kept).unwrap();
+        std::fs::write(&kept, "Kafka's own").unwrap();
+        create_links(&directory).unwrap();
+        assert!(!kept.is_symlink());
+
         let script = directory.join("kafka-topics.sh");
         std::fs::remove_file(&script).unwrap();
         std::fs::write(&script, "Kafka's own").unwrap();

@@ -28,14 +28,14 @@ pub(super) struct Syntax {
     /// several words, and a stray word is an error.
     pub(super) is_argparse: bool,
     pub(super) takes_operands: bool,
+    /// Whether the tool has `--bootstrap-controller`.
+    pub(super) reaches_controllers: bool,
 }
-
-pub(super) const NO_CONTROLLERS: (&str, &str) =
-    ("--bootstrap-controller", "this tool connects only to brokers, so use --bootstrap-server");
 
 pub(super) const NO_METRICS: (&str, &str) =
     ("--print-metrics", "those metrics are specific to the Java client");
 
+const CONTROLLER_GRAMMAR: &str = "--bootstrap-controller HOST:PORT: the controllers to connect to instead";
 const COMMON_GRAMMAR: &str = "\
     --bootstrap-server HOST:PORT: the brokers to connect to
     --command-config FILE: a client.properties file
@@ -64,6 +64,7 @@ impl Syntax {
             short: &[],
             is_argparse: false,
             takes_operands: false,
+            reaches_controllers: false,
         }
     }
 
@@ -138,7 +139,12 @@ impl Syntax {
     }
 
     fn lines(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
-        COMMON_GRAMMAR.lines().chain(self.grammar.lines()).filter_map(|line| line.trim().split_once(": "))
+        let controllers = self.reaches_controllers.then_some(CONTROLLER_GRAMMAR);
+        COMMON_GRAMMAR
+            .lines()
+            .chain(controllers)
+            .chain(self.grammar.lines())
+            .filter_map(|line| line.trim().split_once(": "))
     }
 
     fn subcommands(&self) -> impl Iterator<Item = &'static str> {
@@ -282,7 +288,7 @@ mod tests {
     use super::*;
 
     const JOPT: Syntax = Syntax {
-        unsupported: &[NO_CONTROLLERS],
+        unsupported: &[NO_METRICS],
         deprecated: &[("old.config", "command-config")],
         deprecation: "OLD>NEW",
         ..Syntax::new("klamm x", "--topic T: .\n--topic-id I: .\n--list: .\n--state [S]: .\n--set K=V...: .")
@@ -320,7 +326,7 @@ mod tests {
             (&JOPT, "--topic a --topic b", "twice"),
             (&JOPT, "--list=false", "takes no value"),
             (&JOPT, "--old.config a --command-config b", "together"),
-            (&JOPT, "--bootstrap-c h", "see `klamm x`"),
+            (&JOPT, "--print-m", "see `klamm x`"),
             (&ARGPARSE, "drop", "see `klamm x`"),
             (&ARGPARSE, "list --id 1", "not a recognized"),
             (&ARGPARSE, "list show", "unrecognized"),

@@ -11,7 +11,7 @@ use klamm_protocol::ordered::{CollectOrdered, singleton};
 use serde_json::json;
 
 use super::exception::Exception;
-use super::options::{NO_CONTROLLERS, Options, Syntax};
+use super::options::{Options, Syntax};
 use super::print::{display_or, joined, out};
 use super::{Tool, java, json};
 use crate::moves::{self, Plan};
@@ -19,7 +19,7 @@ use crate::session::{Selection, partitions_of};
 
 pub(super) const TOOL: Tool = Tool {
     name: "kafka-reassign-partitions",
-    syntax: Syntax { unsupported: &[NO_CONTROLLERS], ..Syntax::new("klamm cluster reassign", GRAMMAR) },
+    syntax: Syntax { reaches_controllers: true, ..Syntax::new("klamm cluster reassign", GRAMMAR) },
     failure_text: Some(failure_text),
     run: |options| Box::pin(run(options)),
 };
@@ -72,6 +72,10 @@ fn failure_text(exception: &Exception) -> String {
 }
 
 async fn run_action(options: &Options, action: &str) -> Result<()> {
+    options.excludes("bootstrap-controller", &["generate", "execute", "verify"])?;
+    if action == "cancel" {
+        options.only_with("preserve-throttles", &["bootstrap-controller"])?;
+    }
     let admin = options.admin().await?;
     let (plan, dir_targets) = match action {
         "list" => return list(&admin).await,

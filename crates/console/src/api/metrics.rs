@@ -59,6 +59,9 @@ const FAMILIES: &[(&str, Scope)] = &[
     ("kafka_consumergroup_current_offset", Pairs(EXPORTER, |it| Some(it.last().offset))),
     ("kafka_consumergroup_current_offset_sum", TopicSums(EXPORTER, |it| it.last().offset)),
     ("kafka_consumergroup_lag", Pairs(EXPORTER, |it| Some(it.verdict.lag))),
+    // Grafana's fork of kafka_exporter has these two.
+    ("kafka_consumergroup_uncommitted_offsets", Pairs(EXPORTER, |pair| Some(pair.verdict.lag))),
+    ("kafka_consumer_lag_millis", Pairs(EXPORTER, |pair| pair.verdict.age_ms)),
     ("kafka_consumergroup_lag_sum", TopicSums(EXPORTER, |it| it.verdict.lag)),
     ("kafka_consumergroup_members", Groups(EXPORTER, |it| Some(it.member_count as i64))),
     ("kafka_brokers", Cluster(|lag, out| out.sample(&[], Some(lag.brokers.len() as i64)))),

@@ -421,6 +421,47 @@ def own_start_command():
     assert read("own:9092", None, "seven", 1) == [b"hello"]
 
 
+def single_broker_for_zookeeper():
+    environment = variables(
+        ZOOKEEPER_CONNECT="zookeeper:2181", CREATE_TOPICS="a:3:1,b:1:1:compact"
+    ) | {"HOSTNAME_COMMAND": "echo kafka"}
+    mounts = {"/kafka": new_folder()}
+    node = healthy(
+        Container(
+            DROP_IN, "kafka", environment, mounts=mounts, command=["start-kafka.sh"]
+        )
+    )
+    assert "replaces   wurstmeister/kafka" in node.stdout()
+    assert node.stderr().count("\n") == 1, node.stderr()
+    assert (mounts["/kafka"] / "kafka-logs/a-2").is_dir()
+
+    describe = ["kafka-topics.sh", "--describe", "--topic", "b", "--zookeeper"]
+    assert "cleanup.policy=compact" in node.exec(*describe, "zookeeper")
+    assert "--bootstrap-server" in node.try_exec(*describe, "zookeeper/other").stderr
+    node.exec("/docker-entrypoint.sh", "create-topic", "-p", "2", "c")
+    assert node.exec("list-topics").endswith("a\nb\nc\n")
+
+
+def edited_stock_files():
+    file = "/etc/kafka/kafka.properties"
+    steps = "/etc/confluent/docker"
+    registry = variables(KLAMM_REGISTRY_LISTENER="127.0.0.1:8081")
+    for script, environment in [
+        (f"sed -i s/localhost:9092/own:9092/ config/server.properties; {steps}/run", {}),
+        (
+            f"{steps}/configure; sed -i s/wrong/own/ {file}; {steps}/launch",
+            variables(ADVERTISED_LISTENERS="PLAINTEXT://wrong:9092"),
+        ),
+    ]:
+        command = ["sh", "-ec", script]
+        node = healthy(Container(DROP_IN, "own", environment | registry, command=command))
+        brokers = node.exec("kafka-broker-api-versions", "--bootstrap-server", ":9092")
+        assert brokers.startswith("own:9092"), brokers
+        node.exec("cub", "sr-ready", "127.0.0.1", "8081", "60")
+        assert node.try_exec("cub", "sr-ready", "127.0.0.1", "1", "0").returncode == 1
+        node.remove()
+
+
 enter(
     without_variables,
     usual_health_checks_and_a_second_broker,
@@ -432,4 +473,6 @@ enter(
     bitnami_users_and_key_stores,
     testcontainers,
     own_start_command,
+    single_broker_for_zookeeper,
+    edited_stock_files,
 )

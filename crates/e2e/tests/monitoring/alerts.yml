@@ -45,6 +45,20 @@ tests:
             exp_annotations:
               summary: "Broker 3 is fenced. Start it, or unregister it if it is gone for good."
 
+  - name: KlammUncleanElection fires once, although every node counts the election
+    interval: 1m
+    input_series:
+      - {series: 'klamm_unclean_elections_total{job="k",instance="a"}', values: 0x3 1x5}
+      - {series: 'klamm_unclean_elections_total{job="k",instance="b"}', values: 0x3 1x5}
+    alert_rule_test:
+      - {alertname: KlammUncleanElection, eval_time: 3m}
+      - alertname: KlammUncleanElection
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: k}
+            exp_annotations:
+              summary: "A replica that was out of sync has become a leader, so records may be lost. Each node's log names the partition."
+
   - name: KlammOfflinePartitions fires without adding up the nodes
     interval: 1m
     input_series:

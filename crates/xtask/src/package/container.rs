@@ -23,26 +23,51 @@ const USER: u64 = 1000;
 const ANY_USER: Owner = Owner { user: USER, group: 0 };
 const SECOND_NS: u64 = 1_000_000_000;
 
-/// The scripts in `packaging/container`, and their paths in the drop-in image.
-const SCRIPTS: [(&str, &[&str]); 11] = [
+/// The scripts and stock files in `packaging/container`, and their paths in the drop-in image.
+const SCRIPTS: [(&str, &[&str]); 16] = [
     ("bash-config", &["etc/confluent/docker/bash-config", "etc/kafka/docker/bash-config"]),
     ("configure", &["etc/confluent/docker/configure", "etc/kafka/docker/configure"]),
     ("ensure", &["etc/confluent/docker/ensure"]),
     ("launch", &["etc/confluent/docker/launch", "etc/kafka/docker/launch"]),
     (
         "run",
-        &["etc/confluent/docker/run", "etc/kafka/docker/run", "opt/bitnami/scripts/kafka/run.sh", "run.sh"],
+        &[
+            "etc/confluent/docker/run",
+            "etc/kafka/docker/run",
+            "opt/bitnami/scripts/kafka/run.sh",
+            "run.sh",
+            "usr/bin/start-kafka.sh",
+        ],
     ),
     ("setup", &["opt/bitnami/scripts/kafka/setup.sh"]),
-    ("entrypoint", &["opt/bitnami/scripts/kafka/entrypoint.sh", "entrypoint.sh", "__cacert_entrypoint.sh"]),
+    (
+        "entrypoint",
+        &[
+            "opt/bitnami/scripts/kafka/entrypoint.sh",
+            "entrypoint.sh",
+            "__cacert_entrypoint.sh",
+            "docker-entrypoint.sh",
+        ],
+    ),
     ("nc", &["usr/bin/nc"]),
     ("timeout", &["usr/bin/timeout"]),
-    ("kafka-ready", &["usr/bin/cub", "usr/bin/ub"]),
+    ("kafka-ready", &["usr/libexec/kafka-ready"]),
+    ("cub", &["usr/bin/cub", "usr/bin/ub", "usr/bin/dub"]),
+    ("debezium", &["usr/bin/start", "usr/bin/create-topic", "usr/bin/list-topics", "usr/bin/watch-topic"]),
+    ("zookeeper", &["usr/bin/zookeeper-server-start", "usr/bin/zookeeper-server-start.sh"]),
+    (
+        "kafka-4.properties",
+        &["opt/kafka/config/server.properties", "opt/kafka/config/.server.properties.original"],
+    ),
+    (
+        "kafka-3.properties",
+        &["opt/kafka/config/kraft/server.properties", "opt/kafka/config/kraft/.server.properties.original"],
+    ),
     ("kafka-server-start", &["usr/bin/kafka-server-start", "usr/bin/kafka-server-start.sh"]),
 ];
 
 /// The directories of the drop-in image to which a node, a start script or Testcontainers writes.
-const WRITABLE: [&str; 13] = [
+const WRITABLE: [&str; 16] = [
     "bitnami",
     "bitnami/kafka",
     "bitnami/kafka/data",
@@ -50,10 +75,13 @@ const WRITABLE: [&str; 13] = [
     "etc/kafka",
     "etc/kafka/docker",
     "etc/kafka/secrets",
+    "kafka",
+    "kafka/data",
     "mnt/shared/config",
     "opt/bitnami/kafka/config",
     "opt/kafka",
     "opt/kafka/config",
+    "opt/kafka/config/kraft",
     "var/lib/kafka",
     "var/lib/kafka/data",
 ];
@@ -62,7 +90,8 @@ const WRITABLE: [&str; 13] = [
 pub fn base_layer(release: &Release, tools: &[String]) -> Result<Layer> {
     let mut tree = Tree::default();
     release.add_binaries(&mut tree, "usr/bin/");
-    for tool in tools {
+    // The drop-in image has a script under this name.
+    for tool in tools.iter().filter(|tool| !tool.starts_with("kafka-server-start")) {
         tree.link(&format!("usr/bin/{tool}"), BINARY);
     }
     tree.file(CONFIGURATION, 0o644, release.read_text("packaging/container/server.properties")?);
@@ -96,7 +125,7 @@ pub fn drop_in(release: &Release, base: &Layer, tools: &[String], shell: &Shell)
     let settings = json!({
         "User": format!("{USER}:{USER}"),
         "ExposedPorts": { "9092/tcp": {} },
-        "Env": ["PATH=/usr/local/bin:/usr/sbin:/usr/bin", "KLAMM_IMAGE=klamm-kafka", format!("KAFKA_CONF_FILE=/{BITNAMI_CONFIGURATION}")],
+        "Env": ["PATH=/usr/local/bin:/usr/sbin:/usr/bin", "KLAMM_IMAGE=klamm-kafka", "KAFKA_HOME=/opt/kafka", format!("KAFKA_CONF_FILE=/{BITNAMI_CONFIGURATION}")],
         // There is no entry point, so that a command replaces the node, as it does in the other images.
         "Cmd": ["/etc/confluent/docker/run"],
         "Volumes": { "/var/lib/kafka/data": {} },
@@ -131,16 +160,11 @@ fn drop_in_layer(release: &Release, tools: &[String], shell: &Shell) -> Result<L
             tree.owned_file(path, 0o775, ANY_USER, script.clone().into_bytes());
         }
     }
-    // Start commands pass these files to Kafka's scripts, or append to them.
-    for path in [BITNAMI_CONFIGURATION, "opt/kafka/config/server.properties"] {
-        tree.owned_file(path, 0o664, ANY_USER, Vec::new());
-    }
-    for name in ["kafka-storage", "kafka-storage.sh"] {
-        tree.link(&format!("usr/bin/{name}"), BINARY);
-    }
-    let own_tools = ["kafka-storage.sh", "kafka-server-start.sh"];
+    // Start commands pass this file to Kafka's scripts, or append to it.
+    tree.owned_file(BITNAMI_CONFIGURATION, 0o664, ANY_USER, Vec::new());
+    let own_tools = ["zookeeper-server-start.sh"];
     for tool in tools.iter().map(String::as_str).filter(|tool| tool.ends_with(".sh")).chain(own_tools) {
-        for folder in ["opt/kafka/bin", "opt/bitnami/kafka/bin"] {
+        for folder in ["opt/kafka/bin", "opt/bitnami/kafka/bin", "kafka/bin"] {
             tree.link(&format!("{folder}/{tool}"), &format!("/usr/bin/{tool}"));
         }
     }

@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use klamm_cluster::config::split_list;
 use klamm_protocol::properties::decode_text;
 
-use crate::config::sources::{Image, Origin, RawSetting, Sources};
+use super::replaced::Vendor;
+use crate::config::sources::{Image, Origin, RawSetting, Sources, raw_text};
 
 /// The name of a variable, and the problem with it.
 pub(super) type VariableProblem = (String, String);
@@ -17,6 +18,8 @@ const BITNAMI_CONFIG_DIRS: [&str; 2] = ["/opt/bitnami/kafka/config", "/bitnami/k
 
 pub(super) struct Context<'a> {
     pub(super) image: Image,
+    /// The maker of the image that the drop-in image replaces.
+    pub(super) vendor: Option<Vendor>,
     /// Whether the environment was written for Bitnami's image, whose defaults then apply. As in that image, they do not apply
     /// to a mounted configuration file.
     pub(super) has_bitnami_defaults: bool,
@@ -48,14 +51,15 @@ impl NamedListener {
 
 impl<'a> Context<'a> {
     pub(super) fn new(
-        image: Image,
+        vendor: Option<Vendor>,
         sources: &'a Sources,
         settings: &'a mut BTreeMap<String, RawSetting>,
         warnings: &'a mut Vec<String>,
     ) -> Self {
         let has_file = settings.values().any(|setting| matches!(setting.origin, Origin::File { .. }));
-        let has_bitnami_defaults = image == Image::DropIn && is_for_bitnami(sources) && !has_file;
-        Self { image, has_bitnami_defaults, sources, settings, warnings }
+        let has_bitnami_defaults = vendor == Some(Vendor::Bitnami) && !has_file;
+        let image = if vendor.is_some() { Image::DropIn } else { Image::Slim };
+        Self { image, vendor, has_bitnami_defaults, sources, settings, warnings }
     }
 
     /// Returns the contents of the file that `NAME_FILE` names, or else the variable itself. An empty value counts as unset.
@@ -102,7 +106,11 @@ impl<'a> Context<'a> {
 
     /// Returns the value of a setting, unless it is unset or blank.
     pub(super) fn text(&self, key: &str) -> Option<&str> {
-        self.settings.get(key).map(|setting| setting.value.trim()).filter(|value| !value.is_empty())
+        raw_text(self.settings, key)
+    }
+
+    pub(super) fn node_id(&self) -> &str {
+        self.text("node.id").or(self.text("broker.id")).unwrap_or("1")
     }
 
     pub(super) fn list(&self, key: &str) -> Vec<String> {
@@ -140,20 +148,12 @@ impl<'a> Context<'a> {
     pub(super) fn set_default(&mut self, key: &str, value: impl Into<String>) {
         self.settings
             .entry(key.to_owned())
-            .or_insert(RawSetting { value: value.into(), origin: Origin::Image });
+            .or_insert(RawSetting { value: value.into(), origin: Origin::Default });
     }
 
     pub(super) fn warn(&mut self, subject: &str, warning: &str) {
         self.warnings.push(format!("{subject} {warning}"));
     }
-}
-
-/// Returns whether the environment was written for Bitnami's image. That image reads the controller listener's name only from
-/// its own variable, so with the plain one, any `KAFKA_CFG_` variables are leftovers.
-pub(super) fn is_for_bitnami(sources: &Sources) -> bool {
-    let is_set = |name: &str| sources.variable(name).is_some();
-    is_set("KAFKA_CFG_CONTROLLER_LISTENER_NAMES")
-        || sources.has_bitnami_variables() && !is_set("KAFKA_CONTROLLER_LISTENER_NAMES")
 }
 
 pub(super) fn unreadable(variable: &str, path: &Path, error: &std::io::Error) -> VariableProblem {

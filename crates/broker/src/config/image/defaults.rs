@@ -1,16 +1,22 @@
-//! The defaults for the listeners, the quorum, the data directory and the cluster id.
+//! The defaults for the listeners, the quorum and the cluster id.
 
-use std::net::IpAddr;
-use std::path::{Path, PathBuf};
-
-use super::context::{Context, VariableProblem, is_for_bitnami};
+use super::context::{Context, VariableProblem};
+use super::data_directory::{is_formatted, log_dirs};
+use super::replaced::Vendor;
 use super::variables::{ALIASES, CLUSTER_IDS, INITIAL_CONTROLLERS, SETTINGS_IN_FILES};
 use crate::config::listeners::HostPort;
+use crate::config::quorum::{INTERNAL_REPLICATION_KEYS, listed_controllers};
 use crate::config::sources::{Image, Origin};
+use crate::config::{kafka_script, legacy};
 
 const LISTENERS: &str = "listeners";
 const ADVERTISED: &str = "advertised.listeners";
 const ROLES: &str = "process.roles";
+const CONTROLLER_NAMES: &str = "controller.listener.names";
+const CONTROLLER: &str = "CONTROLLER";
+const CONTROLLER_PORT_DEFAULT: u16 = 9093;
+/// The listener that `confluentinc/confluent-local` has for clients outside the container.
+const HOST_LISTENER: &str = "PLAINTEXT_HOST";
 const VOTERS: &str = "controller.quorum.voters";
 const SERVERS: &str = "controller.quorum.bootstrap.servers";
 const LISTENERS_DEFAULT: &str = "PLAINTEXT://:9092";
@@ -34,10 +40,12 @@ pub(super) fn apply(context: &mut Context<'_>) -> Result<(), VariableProblem> {
         }
     }
     use_initial_controllers(context)?;
+
+    let has_own_listeners = context.text(LISTENERS).is_some();
+    translate_old_addresses(context);
     complete_listeners(context);
     if context.image == Image::DropIn {
-        refuse_zookeeper(context)?;
-        add_drop_in_defaults(context);
+        add_drop_in_defaults(context, has_own_listeners);
     }
     Ok(())
 }
@@ -56,16 +64,28 @@ fn refuse_commands(context: &Context<'_>) -> Result<(), VariableProblem> {
     }
 }
 
-/// Without this check, each broker of a ZooKeeper cluster would start as a cluster of its own.
-fn refuse_zookeeper(context: &Context<'_>) -> Result<(), VariableProblem> {
-    match context.text("zookeeper.connect").is_some() && context.text(ROLES).is_none() {
-        true => Err((
-            "zookeeper.connect".to_owned(),
-            "Klamm does not use ZooKeeper; remove this setting to run a single node, or configure KRaft with \
-             process.roles (in Testcontainers, select the KRaft mode)"
-                .to_owned(),
-        )),
-        false => Ok(()),
+/// Applies the address settings of Kafka 2, and the default listener of the images of that time.
+fn translate_old_addresses(context: &mut Context<'_>) {
+    let is_shipped =
+        |key| context.settings.get(key).is_some_and(|setting| matches!(setting.origin, Origin::File { .. }));
+    if has_slim_default_file(context)
+        && is_shipped(ADVERTISED)
+        && legacy::has_advertised_host(context.settings)
+    {
+        context.settings.remove(ADVERTISED);
+    }
+    // Debezium's image builds the listeners from these settings in KRaft mode too.
+    if context.text(ROLES).is_none() || context.vendor == Some(Vendor::Debezium) {
+        legacy::translate_addresses(context.settings, "");
+    }
+
+    // Unlike the other images, these two do not open the advertised port.
+    let opens_default_port = context.text("zookeeper.connect").is_some()
+        && context.text(ROLES).is_none()
+        && (context.vendor == Some(Vendor::Debezium)
+            || context.has_bitnami_defaults && context.sources.has_bitnami_variables());
+    if opens_default_port && context.listener_names(ADVERTISED) == ["PLAINTEXT"] {
+        context.set_default(LISTENERS, LISTENERS_DEFAULT);
     }
 }
 
@@ -143,65 +163,73 @@ fn on_all_interfaces(entry: &str) -> String {
     parsed.map_or_else(|| entry.to_owned(), |(name, address)| format!("{name}://:{}", address.port))
 }
 
-fn add_drop_in_defaults(context: &mut Context<'_>) {
-    if [LISTENERS, ADVERTISED, ROLES].iter().all(|key| context.text(key).is_none()) {
+fn add_drop_in_defaults(context: &mut Context<'_>, has_own_listeners: bool) {
+    // The other images advertise the container's name.
+    let advertises_localhost =
+        context.vendor == Some(Vendor::Apache) && context.text("zookeeper.connect").is_none();
+    if advertises_localhost && [LISTENERS, ADVERTISED, ROLES].iter().all(|key| context.text(key).is_none()) {
         context.set_default(ADVERTISED, ADVERTISED_DEFAULT);
     }
-    context.set_default(LISTENERS, LISTENERS_DEFAULT);
-    // The images that this one replaces open no other ports, and a neighbour in the same network namespace may need them.
-    context.set_default("klamm.http.listener", "");
-    context.set_default("klamm.registry.listener", "");
-    // Brokers in other containers may join a controller that is listed under a name which they can reach.
-    if controllers(context).iter().any(|address| !is_local(address)) {
-        context.set_default("klamm.standalone", "false");
+    kafka_script::add_port_defaults(context.settings);
+
+    // Only an image that ships the settings of a single node starts without the controller listener's name.
+    let relies_on_stock_settings = context.text(CONTROLLER_NAMES).is_none()
+        && controllers(context).len() == 1
+        && context.list(ROLES).len() != 1;
+    add_controller_listener(context, has_own_listeners);
+    add_host_listener_defaults(context);
+
+    if context.has_bitnami_defaults || relies_on_stock_settings {
+        INTERNAL_REPLICATION_KEYS.iter().for_each(|key| context.set_default(key, "1"));
     }
-    if log_dirs(context).is_empty() {
-        let dir = default_log_dir(context);
-        context.settings.remove("log.dirs");
-        context.set_default("log.dirs", dir);
+    if context.vendor == Some(Vendor::Wurstmeister) {
+        context.set_default("group.initial.rebalance.delay.ms", "0");
     }
-    if context.has_bitnami_defaults {
-        for key in [
-            "offsets.topic.replication.factor",
-            "share.coordinator.state.topic.min.isr",
-            "share.coordinator.state.topic.replication.factor",
-            "transaction.state.log.min.isr",
-            "transaction.state.log.replication.factor",
-        ] {
-            context.set_default(key, "1");
-        }
+}
+
+/// Supplies the controller listener, as Debezium's image, `confluentinc/confluent-local` and Kafka's stock file do.
+fn add_controller_listener(context: &mut Context<'_>, has_own_listeners: bool) {
+    let is_in =
+        |context: &Context<'_>, key| context.listener_names(key).iter().any(|name| name == CONTROLLER);
+    let is_wanted = is_in(context, ADVERTISED)
+        || is_in(context, CONTROLLER_NAMES)
+        || context.text(CONTROLLER_NAMES).is_none() && context.text("klamm.standalone") == Some("false");
+    let is_controller = context.list(ROLES) != ["broker"];
+
+    if is_controller && is_wanted && !has_own_listeners && !is_in(context, LISTENERS) {
+        let prefix = format!("{}@", context.node_id());
+        let own_entry =
+            context.list(VOTERS).iter().find_map(|voter| HostPort::parse(voter.strip_prefix(&prefix)?));
+        let port =
+            own_entry.or(controllers(context).pop()).map_or(CONTROLLER_PORT_DEFAULT, |address| address.port);
+
+        let mut listeners =
+            if context.list(ROLES) == ["controller"] { Vec::new() } else { context.list(LISTENERS) };
+        listeners.push(format!("{CONTROLLER}://:{port}"));
+        context.settings.remove(LISTENERS);
+        context.set_default(LISTENERS, listeners.join(","));
+    }
+    if is_in(context, LISTENERS) {
+        context.set_default(CONTROLLER_NAMES, CONTROLLER);
+    }
+}
+
+fn add_host_listener_defaults(context: &mut Context<'_>) {
+    if !context.listener_names(LISTENERS).iter().any(|name| name == HOST_LISTENER) {
+        return;
+    }
+    let protocols = format!("PLAINTEXT:PLAINTEXT,{HOST_LISTENER}:PLAINTEXT,{CONTROLLER}:PLAINTEXT");
+    context.set_default("listener.security.protocol.map", protocols);
+
+    let mut listeners = context.list(LISTENERS);
+    listeners.retain(|entry| entry.starts_with("PLAINTEXT"));
+    if listeners.iter().any(|entry| entry.contains("//0.0.0.0:")) && controllers(context).len() <= 1 {
+        context.set_default(ADVERTISED, listeners.join(",").replace("//0.0.0.0:", "//localhost:"));
     }
 }
 
 fn controllers(context: &Context<'_>) -> Vec<HostPort> {
-    let entries = context.list(if context.text(VOTERS).is_some() { VOTERS } else { SERVERS });
-    entries.iter().filter_map(|entry| HostPort::parse(entry.rsplit('@').next()?.trim())).collect()
-}
-
-fn is_local(address: &HostPort) -> bool {
-    address.is_wildcard()
-        || address.host.eq_ignore_ascii_case("localhost")
-        || address.host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
-}
-
-fn log_dirs(context: &Context<'_>) -> Vec<PathBuf> {
-    ["log.dirs", "log.dir"].iter().flat_map(|key| context.list(key)).map(PathBuf::from).collect()
-}
-
-/// Each of the other images has a different default, and the user's volume is mounted for one of them.
-fn default_log_dir(context: &Context<'_>) -> &'static str {
-    const BITNAMI: &str = "/bitnami/kafka/data";
-    const CONFLUENT: &str = "/var/lib/kafka/data";
-    // The image does not contain these directories, so they only exist if they are mounted.
-    const APACHE: [&str; 2] = ["/tmp/kraft-combined-logs", "/tmp/kafka-logs"];
-    let default = if is_for_bitnami(context.sources) { BITNAMI } else { CONFLUENT };
-    let candidates = [default, CONFLUENT, APACHE[0], APACHE[1], BITNAMI];
-    let with_data = candidates.into_iter().find(|dir| is_formatted(context, Path::new(dir)));
-    with_data.or_else(|| APACHE.into_iter().find(|dir| context.exists(Path::new(dir)))).unwrap_or(default)
-}
-
-fn is_formatted(context: &Context<'_>, dir: &Path) -> bool {
-    context.exists(&dir.join("meta.properties"))
+    listed_controllers(context.settings)
 }
 
 /// Returns the id from Bitnami's variables. Without one, the controllers of a new cluster agree on Apache's default id.
@@ -216,8 +244,7 @@ pub(super) fn cluster_id(context: &Context<'_>) -> Result<Option<String>, Variab
             return Err((variable.to_owned(), problem.to_owned()));
         }
     }
-    let is_one_of_several =
-        context.list(ROLES).iter().any(|role| role == "controller") && controllers(context).len() > 1;
+    let is_one_of_several = context.list(ROLES) != ["broker"] && controllers(context).len() > 1;
     let is_new = !log_dirs(context).iter().any(|dir| is_formatted(context, dir));
     Ok((context.image == Image::DropIn && is_one_of_several && is_new).then(|| CLUSTER_ID_DEFAULT.to_owned()))
 }

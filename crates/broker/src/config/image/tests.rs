@@ -21,6 +21,7 @@ const BITNAMI_SASL: &str = "KAFKA_CFG_LISTENERS=CLIENT://:1,INTERNAL://:2,CONTRO
     KAFKA_INTER_BROKER_USER=broker
     KAFKA_INTER_BROKER_PASSWORD_FILE=/etc/kafka/secrets/password
     KAFKA_CONTROLLER_PASSWORD=c";
+const PLAIN_QUORUM: &str = "KAFKA_LISTENERS=PLAINTEXT://:1,C://:2\nKAFKA_CONTROLLER_LISTENER_NAMES=C";
 const ODD_PASSWORD: &str = r#"p"w\ ${x:y}"#;
 
 thread_local!(static MOUNTED: std::cell::Cell<&'static [&'static str]> = const { std::cell::Cell::new(&[]) });
@@ -29,9 +30,30 @@ fn read_file(path: &Path) -> std::io::Result<Vec<u8>> {
     match path.to_str().unwrap() {
         "/etc/kafka/secrets/password" => Ok(format!("\u{feff}{ODD_PASSWORD}\r\n").into_bytes()),
         "/etc/kafka/secrets/store.jks" => Ok(Vec::new()),
+        "/proc/self/mountinfo" => Ok(mount_table().into_bytes()),
+        "/opt/kafka/config/.server.properties.original" => Ok(stock_file().into_bytes()),
+        path if MOUNTED.get().contains(&path) && path.ends_with("meta.properties") => {
+            Ok(b"node.id=1".to_vec())
+        }
         path if MOUNTED.get().contains(&path) => Ok(path.as_bytes().to_vec()),
         _ => Err(ErrorKind::NotFound.into()),
     }
+}
+
+/// Has the image's anonymous volume, and a named volume at each mounted path.
+fn mount_table() -> String {
+    let line = |name: &str, point: &str| {
+        format!("2 1 8:1 /docker/volumes/{name}/_data {point} rw - ext4 /dev/sda1 rw\n")
+    };
+    line(&"0f".repeat(32), "/var/lib/kafka/data")
+        + &String::from_iter(MOUNTED.get().iter().map(|point| line("named", point)))
+}
+
+fn stock_file() -> String {
+    format!(
+        "# /opt/kafka/config/server.properties\n{}",
+        include_str!("../../../../../packaging/container/kafka-4.properties")
+    )
 }
 
 /// Loads the configuration from `variables`, which has one variable on each line. A later line replaces an earlier one, and `|` stands for a line break within a value. A
@@ -47,6 +69,7 @@ fn load_in(image: &str, file: &str, variables: &str) -> Result<LoadedConfig, Str
         environment: environment.into_iter().collect(),
         set: Vec::new(),
         read_file: Some(read_file),
+        is_kafka_script: false,
     };
     load(&sources, Some("container")).map_err(|error| error.to_string())
 }
@@ -181,6 +204,19 @@ fn the_data_directory_is_where_the_volume_is() {
         ),
         (&[], "KAFKA_CFG_NODE_ID=0\nKAFKA_LOGS_DIRS=/data", "/data"),
         (&["/tmp/kafka-logs"], "KAFKA_LOG_DIR=/data", "/data"),
+        (&["/bitnami"], "", "/bitnami/kafka/data"),
+        (&["/bitnami/kafka"], PLAIN_QUORUM, "/bitnami/kafka/data"),
+        (&["/var/lib/kafka/data"], "KAFKA_CFG_NODE_ID=0", "/var/lib/kafka/data"),
+        (&["/var/lib/kafka"], "", "/var/lib/kafka/klamm-data"),
+        (&["/var/lib/kafka", "/var/lib/kafka/data", "/kafka"], "", "/var/lib/kafka/data"),
+        (&["/kafka"], "HOSTNAME=f00d", "/kafka/kafka-logs"),
+        (&["/kafka/data"], "NODE_ID=3", "/kafka/data/3"),
+        (&["/tmp"], "", "/tmp/kafka-logs"),
+        (
+            &["/kafka/data", "/kafka/data/1/meta.properties", "/var/lib/kafka/data/meta.properties"],
+            "",
+            "/var/lib/kafka/data",
+        ),
     ] {
         MOUNTED.set(mounted);
         assert_eq!(drop_in(variables).log_dirs, [Path::new(expected)], "{mounted:?} {variables}");
@@ -201,7 +237,8 @@ fn initial_controllers_become_the_list_of_controllers() {
 
 #[test]
 fn setups_that_would_split_a_cluster_are_refused() {
-    assert!(error("KAFKA_ZOOKEEPER_CONNECT=zookeeper:2181").contains("configure KRaft"));
+    assert!(error("KAFKA_CFG_ZOOKEEPER_CONNECT=zk\nKAFKA_BROKER_ID=2").contains("KAFKA_CFG_PROCESS_ROLES="));
+    assert!(error("ZOOKEEPER_CONNECT=zk\nBROKER_ID=2").contains("KAFKA_PROCESS_ROLES="));
     assert!(error("KAFKA_RACK_COMMAND=hostname").starts_with("KAFKA_RACK_COMMAND: is a shell command"));
     assert!(error("KAFKA_INITIAL_CONTROLLERS=a:1").contains("ID@HOST:PORT:DIRECTORY_ID"));
     assert!(error("KAFKA_KRAFT_CLUSTER_ID=my cluster").contains("letters, digits and hyphens"));
@@ -339,4 +376,86 @@ fn an_unknown_variable_is_reported_with_the_nearest_known_one() {
             "{warnings:?}"
         );
     }
+}
+
+#[test]
+fn the_replaced_image_follows_from_the_variables_that_it_needs() {
+    for (variables, expected) in [
+        ("", "Apache's or Confluent's image, because nothing"),
+        ("ALLOW_PLAINTEXT_LISTENER=yes", "Bitnami's"),
+        (&format!("ALLOW_PLAINTEXT_LISTENER=yes\n{PLAIN_QUORUM}"), "Apache's"),
+        ("ALLOW_PLAINTEXT_LISTENER=yes\nKAFKA_SSL_KEYSTORE_LOCATION=a", "Apache's"),
+        ("KAFKA_ZOOKEEPER_CONNECT=zk\nKAFKA_CFG_NUM_PARTITIONS=2", "Apache's"),
+        ("KAFKA_ZOOKEEPER_CONNECT=zk\nKAFKA_ADVERTISED_HOST_NAME=a", "wurstmeister"),
+        ("ZOOKEEPER_CONNECT=zk", "Debezium's image, because ZOOKEEPER_CONNECT is set"),
+        (&format!("KLAMM_REPLACES=Bitnami\n{PLAIN_QUORUM}"), "Bitnami's"),
+    ] {
+        let decision = drop_in(variables).replaced_image.unwrap();
+        assert!(decision.starts_with(expected), "{variables}: {decision}");
+    }
+    assert!(error("KLAMM_REPLACES=other").contains("allowed: apache"));
+}
+
+#[test]
+fn existing_data_stays_where_it_is_with_a_warning() {
+    MOUNTED.set(&["/kafka/data", "/var/lib/kafka/data/meta.properties"]);
+    let variables = "ZOOKEEPER_CONNECT=zk\nBROKER_ID=2";
+    assert_eq!(drop_in(variables).node_id.0, 1);
+    assert!(
+        warnings(variables)[0].starts_with("the data directory /var/lib/kafka/data is not on the volume")
+    );
+}
+
+#[test]
+fn leftovers_from_bitnami_apply_only_where_ignoring_them_could_do_harm() {
+    MOUNTED.set(&["/used/meta.properties"]);
+    for (leftovers, key, expected) in [
+        ("KAFKA_CFG_LOG_RETENTION_MS=1\nKAFKA_LOG_RETENTION_MS=9", "log.retention.ms", Some("9")),
+        ("KAFKA_CFG_LOG_RETENTION_HOURS=1", "log.retention.hours", None),
+        ("KAFKA_CFG_LOG_RETENTION_HOURS=-1", "log.retention.hours", Some("-1")),
+        ("KAFKA_CFG_NODE_ID=0\nKAFKA_BROKER_ID=5", "node.id", Some("5")),
+        ("KAFKA_CFG_LOG_DIRS=/unused", "log.dirs", Some("/var/lib/kafka/data")),
+        ("KAFKA_CFG_LOG_DIRS=/used", "log.dirs", Some("/used")),
+        ("KAFKA_CFG_SSL_CLIENT_AUTH=required", "ssl.client.auth", Some("required")),
+    ] {
+        let variables = format!("{PLAIN_QUORUM}\n{leftovers}");
+        assert_eq!(setting(&drop_in(&variables), key), expected, "{leftovers}");
+        assert!(warnings(&variables)[0].contains(leftovers.split('=').next().unwrap()));
+    }
+}
+
+#[test]
+fn the_controller_listener_of_a_single_node_needs_no_settings() {
+    for listeners in [
+        "NODE_ROLE=combined\nKAFKA_LISTENERS=PLAINTEXT://kafka:9092,CONTROLLER://kafka:29093",
+        "KAFKA_LISTENERS=PLAINTEXT://kafka:29092,CONTROLLER://kafka:29093,PLAINTEXT_HOST://0.0.0.0:9092",
+        "KAFKA_ADVERTISED_LISTENERS=PLAINTEXT://kafka:29092,PLAINTEXT_HOST://localhost:9092",
+    ] {
+        let variables = format!("KAFKA_CONTROLLER_QUORUM_VOTERS=1@kafka:29093\n{listeners}");
+        assert_eq!(drop_in(&variables).controller_listeners[0].bind.port, 29093);
+        assert_eq!(drop_in(&variables).offsets_topic.replication_factor, 1);
+        assert_eq!(warnings(&variables), [""; 0]);
+    }
+}
+
+#[test]
+fn the_stock_file_applies_once_it_is_edited() {
+    let appended = stock_file() + "num.partitions=3";
+    let config =
+        load_in("klamm-kafka", &appended, "KAFKA_BROKER_ID=2\nKAFKA_LISTENERS=SSL://a:1").unwrap().config;
+    assert_eq!(config.num_partitions, 3);
+
+    let edited = load_in("klamm-kafka", &stock_file().replace("localhost:9092", "kafka:9092"), "").unwrap();
+    assert_eq!(listeners(&edited.config), ["PLAINTEXT://:9092 as kafka:9092"]);
+    assert_eq!(edited.config.log_dirs, [Path::new("/var/lib/kafka/data")]);
+    assert_eq!(edited.warnings, [""; 0]);
+}
+
+#[test]
+fn listed_topics_have_their_partitions_and_policy() {
+    let variables = "KAFKA_CREATE_TOPICS=\"a:3:1, b:1:1:compact,|c\"";
+    let topics = drop_in(variables).initial_topics;
+    let summary = topics.iter().map(|topic| (&*topic.name, topic.partition_count, topic.configs.len()));
+    assert_eq!(Vec::from_iter(summary), [("a", 3, 0), ("b", 1, 1)]);
+    assert!(warnings(variables)[0].contains("\"c\", which creates no topic"));
 }

@@ -26,6 +26,9 @@ pub(super) const INTER_BROKER_PASSWORD: &str = "KAFKA_INTER_BROKER_PASSWORD";
 pub(super) const CONTROLLER_USER: &str = "KAFKA_CONTROLLER_USER";
 pub(super) const CONTROLLER_PASSWORD: &str = "KAFKA_CONTROLLER_PASSWORD";
 
+pub(super) const CREATE_TOPICS: &str = "KAFKA_CREATE_TOPICS";
+pub(super) const CREATE_TOPICS_SEPARATOR: &str = "KAFKA_CREATE_TOPICS_SEPARATOR";
+
 pub(super) const INITIAL_CONTROLLERS: &str = "KAFKA_INITIAL_CONTROLLERS";
 pub(super) const CLUSTER_IDS: [&str; 2] = ["KAFKA_CLUSTER_ID", "KAFKA_KRAFT_CLUSTER_ID"];
 /// Bitnami's other names for settings, and the keys that they stand for.
@@ -42,7 +45,7 @@ pub(super) const SETTINGS_IN_FILES: [(&str, &str); 2] = [
 ];
 
 /// All variables with a fixed name. `NAME_FILE` can give the value of each as a file.
-pub(in crate::config) const NAMES: [&str; 26] = [
+pub(in crate::config) const NAMES: [&str; 28] = [
     KEYSTORE_FILENAME,
     KEYSTORE_CREDENTIALS,
     KEY_CREDENTIALS,
@@ -60,6 +63,8 @@ pub(in crate::config) const NAMES: [&str; 26] = [
     INTER_BROKER_PASSWORD,
     CONTROLLER_USER,
     CONTROLLER_PASSWORD,
+    CREATE_TOPICS,
+    CREATE_TOPICS_SEPARATOR,
     INITIAL_CONTROLLERS,
     CLUSTER_IDS[0],
     CLUSTER_IDS[1],

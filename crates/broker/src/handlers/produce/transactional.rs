@@ -71,6 +71,7 @@ impl UnverifiedProduce {
         }
         let batches = to_append.iter().map(|entry| &entry.batch);
         broker.metrics.record_batches(batches);
+        to_append.iter().for_each(|entry| entry.partition.counters.record_produces(1));
         let positions: Vec<_> = to_append.iter().map(|entry| entry.ticket.response_index).collect();
         let broker_ref = &broker;
         let appends =
@@ -81,6 +82,9 @@ impl UnverifiedProduce {
         for (position, result) in positions.into_iter().zip(in_chunks(appends).await) {
             has_failed |= result.is_err();
             write_result(self.partition_response(position), result);
+        }
+        if has_failed {
+            super::count_failures(&broker, &self.response);
         }
         match self.expects_response {
             true => self.meta.reply(&self.response),

@@ -30,7 +30,7 @@ fn host(host: &SimHost, log: &MetadataLog) -> ControllerHost<SimHost> {
     };
     let mut controller = Controller::new(settings, Replay::default());
     controller.advance_to(START_OFFSET);
-    ControllerHost::new(host.clone(), log.clone(), controller)
+    ControllerHost::new(host.clone(), log.clone(), controller, Default::default())
 }
 
 fn decide(controller: &mut ControllerHost<SimHost>, command: ControllerCommand) -> ReplyReceiver {

@@ -8,6 +8,7 @@ use klamm_protocol::api_key::ApiKey;
 use klamm_quorum::member::{Request, RequestFailure, Response};
 use klamm_quorum::observer::{Address, FollowerRequest, FollowerResponse};
 
+use crate::observability::quorum::QuorumMetrics;
 use crate::peers::connection::{IdlePeers, Peer, PeerError, with_timeout};
 use crate::security::OutboundIdentity;
 use klamm_host::Host;
@@ -27,6 +28,7 @@ pub(super) struct QuorumClient<H: Host> {
     pub(super) peers: Arc<IdlePeers<H::Transport>>,
     pub(super) identity: OutboundIdentity,
     pub(super) cluster_id: Arc<str>,
+    pub(super) metrics: Arc<QuorumMetrics>,
 }
 
 impl<H: Host> QuorumClient<H> {
@@ -55,7 +57,8 @@ impl<H: Host> QuorumClient<H> {
             None => Peer::connect(&self.host, &to.host, to.port, &self.identity).await?,
         };
         let cluster_id = &*self.cluster_id;
-        let (peer, response) = match request {
+        self.metrics.requests.inc();
+        let (mut peer, response) = match request {
             Request::Vote(vote) => {
                 let version_min = if vote.is_pre_vote { PRE_VOTE_VERSION_MIN } else { 0 };
                 let (peer, response) = peer.send(&vote.to_request(cluster_id), version_min).await?;
@@ -78,6 +81,10 @@ impl<H: Host> QuorumClient<H> {
                 (peer, Response::Follow(FollowerResponse::FetchSnapshot(response)))
             }
         };
+
+        self.metrics.responses.inc();
+        self.metrics.sent_bytes.inc_by(std::mem::take(&mut peer.sent_bytes));
+        self.metrics.received_bytes.inc_by(std::mem::take(&mut peer.received_bytes));
         self.peers.put(endpoint, peer);
         Ok(response)
     }

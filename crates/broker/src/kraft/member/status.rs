@@ -1,10 +1,11 @@
-//! The replication progress of the metadata log, as the leader reports it in DescribeQuorum.
+//! The replication progress of the metadata log, as the leader reports it in DescribeQuorum and each node in its metrics.
 
 use klamm_protocol::ids::{LeaderEpoch, NodeId, Offset};
 use klamm_protocol::time::{MonoMs, WallMs};
 use klamm_quorum::member::ReplicaKey;
 
 use super::MemberTask;
+use crate::observability::quorum::MemberState;
 use klamm_host::Host;
 
 /// The leader's view of the quorum.
@@ -25,6 +26,23 @@ pub(crate) struct QuorumReplicaStatus {
 }
 
 impl<H: Host> MemberTask<H> {
+    pub(super) fn update_metrics(&self) {
+        let summary = self.replica.summary();
+        let (epoch, leader) = self.member.leader();
+        let state = MemberState {
+            role: self.member.role_name(&summary),
+            epoch,
+            leader: leader.filter(|_| self.published.borrow().leader.is_some()),
+            vote: self.member.vote().map(|key| key.node),
+            voter_count: summary.voters.all.len(),
+            committed: self.member.committed(),
+            end: summary.end,
+            written_at: self.last_written_at,
+            is_active_controller: self.active.borrow().is_some(),
+        };
+        self.metrics.update(state, self.host.mono_us());
+    }
+
     /// Returns the quorum's status, or `None` if this node is not the leader.
     pub(super) fn describe(&self) -> Option<QuorumStatus> {
         let epoch = self.member.leading_epoch()?;

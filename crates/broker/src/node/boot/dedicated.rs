@@ -16,6 +16,7 @@ use crate::config::BrokerConfig;
 use crate::kraft::member::MemberHandle;
 use crate::kraft::observed::ObservedCluster;
 use crate::node::directories::stalls;
+use crate::observability::quorum::QuorumMetrics;
 use crate::security::NodeSecurity;
 use klamm_host::{Host, Pool};
 use klamm_storage::log_dirs::LogDirs;
@@ -99,6 +100,10 @@ impl<H: Host> RunningController<H> {
     #[must_use]
     pub fn observed(&self) -> watch::Receiver<ObservedCluster> {
         self.observed.clone()
+    }
+
+    pub(crate) fn metrics(&self) -> Arc<QuorumMetrics> {
+        self.member.metrics()
     }
 
     /// Waits until the controller cannot continue, and returns the reason.

@@ -1,6 +1,6 @@
 //! Formats a node's directories before its first start, as `kafka-storage.sh format` does.
 //!
-//! A node formats new directories by itself. This exists for the start scripts of containers, which pass the cluster id and
+//! A node formats new directories by itself. This exists for start scripts, which pass the cluster id, the feature levels and
 //! the first SCRAM users to that tool.
 
 use std::path::{Path, PathBuf};
@@ -11,6 +11,7 @@ use klamm_cluster::metadata_log::checkpoint::{BOOTSTRAP_CHECKPOINT, Checkpoint};
 use klamm_host::Host;
 use klamm_log::directory::meta_properties;
 use klamm_protocol::ids::LeaderEpoch;
+use klamm_protocol::messages::metadata_records::FeatureLevelRecord;
 use klamm_storage::log_dirs::LogDirs;
 
 use super::error::StartError;
@@ -31,6 +32,7 @@ pub(crate) fn format<H: Host>(
     host: &H,
     config: &BrokerConfig,
     cluster_id: &str,
+    features: &[(String, i16)],
 ) -> Result<Formatting, StartError> {
     let disk = host.disk();
     let metadata_dir = &config.metadata_log_dir;
@@ -44,7 +46,7 @@ pub(crate) fn format<H: Host>(
         random_uuid(host)
     })?;
     // The users are written first, so that an interrupted attempt can be repeated.
-    write_bootstrap_records(host, config, &metadata_dir.join(BOOTSTRAP_CHECKPOINT))?;
+    write_bootstrap_records(host, config, features, &metadata_dir.join(BOOTSTRAP_CHECKPOINT))?;
     dirs.write_properties()?;
     Ok(Formatting::Done)
 }
@@ -52,9 +54,14 @@ pub(crate) fn format<H: Host>(
 fn write_bootstrap_records<H: Host>(
     host: &H,
     config: &BrokerConfig,
+    features: &[(String, i16)],
     path: &Path,
 ) -> Result<(), MetadataError> {
-    let records = bootstrap_records_with_users(None, &config.bootstrap_users.for_new_cluster);
+    let enabled = features.iter().filter(|(_, level)| *level > 0);
+    let levels = enabled
+        .map(|(name, level)| FeatureLevelRecord { name: name.clone().into(), feature_level: *level }.into());
+    let records =
+        bootstrap_records_with_users(Some(levels.collect()), &config.bootstrap_users.for_new_cluster);
     let checkpoint = Checkpoint { records, ..Checkpoint::default() };
     let bytes = checkpoint.encode(LeaderEpoch(0), host.wall(), MetadataVersion::BOOTSTRAP)?.concat();
     Ok(host.disk().write_file_atomically(path, &bytes).map_err(|source| io_error("write", path, source))?)

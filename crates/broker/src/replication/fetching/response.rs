@@ -215,6 +215,8 @@ async fn apply_response<H: Host>(
 
     if let Ok(Step::Append(batches) | Step::ResetAndAppend(_, batches)) = &step {
         count_bytes(batches.len() as u64);
+        broker.metrics.replication_bytes_in.inc_by(batches.len() as u64);
+        partition.counters.set_leader_watermark(response.high_watermark);
     }
     let result = match step {
         Ok(Step::Append(batches)) => copy(broker, partition, leader_data(local_log.end, batches)).await,
