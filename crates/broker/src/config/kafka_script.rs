@@ -15,6 +15,10 @@ pub(super) fn remove_variables(sources: &mut Sources) {
 
 pub(super) fn add_defaults(settings: &mut RawSettings) {
     add_port_defaults(settings);
+    // On a host, other nodes and tools can also reach a controller on loopback.
+    if !listed_controllers(settings).is_empty() && raw_text(settings, "controller.listener.names").is_some() {
+        set_default(settings, "klamm.standalone", "false");
+    }
     if raw_text(settings, "log.dirs").is_none() {
         set_default(settings, "log.dir", "/tmp/kafka-logs");
     }

@@ -115,6 +115,8 @@ pub(super) fn translate_addresses(settings: &mut RawSettings, default_host: &str
 fn address(settings: &RawSettings, [host_key, port_key]: [&str; 2], default: HostPort) -> HostPort {
     let host =
         raw_text(settings, host_key).map_or(default.host, |host| host.trim_matches(['[', ']']).to_owned());
+    // Only an empty host is advertised under the name of the machine.
+    let host = if host == "0.0.0.0" { String::new() } else { host };
     HostPort { host, port: port(settings, port_key).unwrap_or(default.port) }
 }
 

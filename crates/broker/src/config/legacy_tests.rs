@@ -100,7 +100,7 @@ fn the_exporters_agent_becomes_settings_and_other_agents_share_a_warning() {
     ] {
         let loaded = load_as(true, "", &[("EXTRA_ARGS", &format!("-Da=b -javaagent:{agent}"))]).unwrap();
         let values = ["listener", "rules", "version"]
-            .map(|key| loaded.config.layers.text(&format!("klamm.jmx.exporter.{key}")).unwrap());
+            .map(|key| loaded.config.layers.text(&format!("klamm.jmx.exporter.{key}")).unwrap_or("1"));
         assert_eq!(values.join(" "), expected);
         assert_eq!(loaded.warnings, [""; 0]);
     }
@@ -111,4 +111,12 @@ fn the_exporters_agent_becomes_settings_and_other_agents_share_a_warning() {
         matches!(&warnings[..], [line] if line.contains("JMX_PORT and the agent jolokia.jar in")),
         "{warnings:?}"
     );
+}
+
+#[test]
+fn kafkas_stock_file_opens_the_controller_port_under_its_script() {
+    let loaded =
+        load_as(true, include_str!("../../../../packaging/container/kafka-4.properties"), &[]).unwrap();
+    assert!(loaded.config.controller_quorum.is_some());
+    assert_eq!(loaded.warnings, [""; 0]);
 }

@@ -5,27 +5,14 @@
 //! Kafka key that has no effect in Klamm also causes a warning, unless ignoring it would weaken safety. In
 //! that case startup fails.
 
-use std::{collections::BTreeMap, fmt};
+use std::fmt;
 
-use klamm_cluster::config::{
-    ConfigError, Definition, Support, broker_definition, broker_definitions, is_listener_security_override,
-    nearest_key, parse_value, topic_definitions, without_listener_prefix,
-};
-
-use super::image::ReplacedImage;
-use super::sources::{Image, RawSettings, raw_text};
-use super::{
-    broker::BrokerConfig,
-    image, java_agents, kafka_script, legacy,
-    listeners::SecurityProtocol,
-    providers,
-    remote::PLUGIN_PREFIXES,
-    secrets::{is_stray_continuation, redact_embedded},
-    sources::{Origin, RawSetting, SourceError, Sources, env_var_to_key, key_to_env_var},
-    zookeeper,
-};
-
-const UNKNOWN_KEY_WARNING: &str = "is not a known key and has no effect";
+use super::broker::BrokerConfig;
+use super::image::{self, ReplacedImage};
+use super::secrets::redact_embedded;
+use super::sources::{Image, RawSettings, SourceError, Sources, raw_text};
+use super::validation::{check_security_settings, validate_keys};
+use super::{java_agents, kafka_script, legacy, providers, zookeeper};
 
 /// A valid configuration, with which the broker can start.
 #[derive(Clone, Debug)]
@@ -111,11 +98,12 @@ fn build(
     let extras = match sources.image() {
         Some(_) => image::adapt(replaced, sources, settings, warnings).map_err(|problem| vec![problem])?,
         None => {
-            adapt_to_host(sources, settings);
+            adapt_to_host(sources, settings, warnings);
             image::Extras::default()
         }
     };
-    let zookeeper = zookeeper::admit(sources, settings, warnings).map_err(|problem| vec![problem])?;
+    let zookeeper =
+        zookeeper::admit(sources, &extras.topics, settings, warnings).map_err(|problem| vec![problem])?;
     legacy::translate_names(settings, warnings);
     java_agents::apply(sources, settings, warnings);
 
@@ -138,13 +126,19 @@ fn build(
     Ok(config)
 }
 
-fn adapt_to_host(sources: &Sources, settings: &mut RawSettings) {
+fn adapt_to_host(sources: &Sources, settings: &mut RawSettings, warnings: &mut Vec<String>) {
+    let host_name = settings.get("host.name").cloned();
     if raw_text(settings, "process.roles").is_none() {
         // Only Kafka's script has Kafka's default of listening on every interface.
         legacy::translate_addresses(settings, if sources.is_kafka_script { "" } else { "127.0.0.1" });
     }
     if sources.is_kafka_script {
         kafka_script::add_defaults(settings);
+    } else if let Some(host) = host_name.filter(|_| !settings.contains_key("host.name")) {
+        warnings.push(format!(
+            "{}: host.name replaces the default listener on loopback; set listeners instead",
+            host.origin
+        ));
     }
 }
 
@@ -161,261 +155,17 @@ fn with_origins(settings: &RawSettings, problems: Problems) -> ConfigProblems {
     ConfigProblems::Values(problems.into_iter().map(to_problem).collect())
 }
 
-/// Validates each key individually. Returns (key, problem) pairs.
-fn validate_keys(
-    settings: &BTreeMap<String, RawSetting>,
-    is_in_image: bool,
-    warnings: &mut Vec<String>,
-) -> Vec<(String, String)> {
-    let mut problems = Vec::new();
-    let mut harmless = Vec::new();
-    let plugin_prefixes =
-        PLUGIN_PREFIXES.map(|(key, default)| settings.get(key).map_or(default, |it| it.value.trim()));
-    for (key, setting) in settings {
-        let origin = &setting.origin;
-        // The settings of remote storage report these keys themselves.
-        if broker_definition(key).is_none() && plugin_prefixes.iter().any(|prefix| key.starts_with(prefix)) {
-            continue;
-        }
-        if let Origin::Environment(variable) = origin
-            && is_in_image
-            && broker_definition(key).is_none()
-            && let Some(nearest) = nearest_image_variable(variable, key)
-        {
-            warnings.push(format!(
-                "{variable} is not a known variable and has no effect; did you mean {nearest}?"
-            ));
-            continue;
-        }
-        match validate_key(key, setting) {
-            Ok(None) => {}
-            Ok(Some(_)) if is_harmless_to_ignore(key) => harmless.push(key.as_str()),
-            Ok(Some(warning))
-                if warning == UNKNOWN_KEY_WARNING
-                    && matches!(origin, Origin::File { .. })
-                    && is_stray_continuation(key, &setting.value) =>
-            {
-                warnings.push(format!(
-                    "{origin}: this line has no known key and has no effect; does it belong to the \
-                     previous line?"
-                ));
-            }
-            Ok(Some(warning)) => warnings.push(format!("{origin}: {key} {warning}")),
-            Err(problem) => problems.push((key.clone(), problem)),
-        }
-    }
-
-    // These share a line, so that they do not hide a warning that matters.
-    if !harmless.is_empty() {
-        warnings.push(format!("these settings have no effect in Klamm: {}", harmless.join(", ")));
-    }
-    problems
-}
-
-/// Returns whether `key` only tunes Kafka, or belongs to a part of Kafka or Confluent Server that Klamm does not have.
-fn is_harmless_to_ignore(key: &str) -> bool {
-    let concerns_security =
-        ["ssl.", "sasl.", "security.", "principal.", "auth"].iter().any(|part| key.contains(part));
-    match broker_definition(key) {
-        _ if legacy::is_removed(key) => true,
-        _ if concerns_security => false,
-        Some(definition) => matches!(definition.support, Support::NotImplemented | Support::NotApplicable),
-        None => key.starts_with("confluent."),
-    }
-}
-
-/// Finds security settings that have no effect. Returns (key, problem) pairs.
-fn check_security_settings(
-    config: &BrokerConfig,
-    settings: &BTreeMap<String, RawSetting>,
-    warnings: &mut Vec<String>,
-) -> Vec<(String, String)> {
-    let mut problems = Vec::new();
-    for (key, setting) in settings {
-        if let Some(problem) = misspelled_security_key(config, key, &setting.value) {
-            problems.push((key.clone(), problem));
-        } else if let Some(prerequisite) = missing_prerequisite(config, key, setting) {
-            warnings.push(format!("{}: {key} has no effect without {prerequisite}", setting.origin));
-        } else if key.ends_with("sasl.jaas.config") && setting.value.contains("\"${") {
-            warnings.push(format!(
-                "{}: {key} contains a value that starts with ${{, which is taken literally, as in \
-                 Kafka; to substitute a variable, see config.providers",
-                setting.origin
-            ));
-        }
-    }
-    problems
-}
-
-/// Returns the missing prerequisite of a security setting, if it has no effect without one.
-fn missing_prerequisite(config: &BrokerConfig, key: &str, setting: &RawSetting) -> Option<&'static str> {
-    let definition = broker_definition(key).filter(|definition| {
-        definition.support == Support::Honoured && !is_empty_or_default(definition, &setting.value)
-    })?;
-    let listener_name = key.strip_prefix("listener.name.").and_then(|rest| rest.split('.').next());
-    let mut protocols = config.protocols.iter().filter_map(|(name, protocol)| {
-        listener_name.is_none_or(|listener_name| listener_name.eq_ignore_ascii_case(name)).then_some(protocol)
-    });
-    match definition.name {
-        "super.users" | "allow.everyone.if.no.acl.found" if !config.has_authorizer => {
-            Some("authorizer.class.name")
-        }
-        java_agents::EXPORTER_RULES if config.exporter_listener.is_none() => {
-            Some(java_agents::EXPORTER_LISTENER)
-        }
-        "sasl.jaas.config" if listener_name.is_none() => Some("the prefix listener.name.NAME.MECHANISM."),
-        name if name.starts_with("ssl.") && !protocols.any(|it| it.has_tls()) => {
-            Some("an SSL or SASL_SSL listener")
-        }
-        name if name.starts_with("sasl.") && !protocols.any(|it| it.has_sasl()) => Some("a SASL listener"),
-        _ => None,
-    }
-}
-
-/// Detects a key that is meant to enable an authorizer or require client certificates, but has no effect
-/// because it is misspelled.
-fn misspelled_security_key(config: &BrokerConfig, key: &str, value: &str) -> Option<String> {
-    const AUTHORIZER: &str = "authorizer.class.name";
-    const CLIENT_AUTH: &str = "ssl.client.auth";
-    let is_disabled = ["", "none", "false"].iter().any(|it| value.trim().eq_ignore_ascii_case(it));
-    let is_for_other_component =
-        ["klamm.cluster.", "confluent.", "log4j.", "rlmm.config.", "rest.", "kafka.rest."]
-            .iter()
-            .any(|prefix| key.starts_with(prefix));
-    let listener = key.strip_prefix("listener.name.").and_then(|rest| rest.split_once('.'));
-    let is_effective = match listener {
-        Some((name, CLIENT_AUTH)) => config.protocols.contains_key(&name.to_uppercase()),
-        Some(_) => false,
-        None => broker_definition(key).is_some(),
-    };
-    if is_disabled || is_for_other_component || is_effective {
-        return None;
-    }
-    let letters: String = key.to_lowercase().chars().filter(char::is_ascii_alphabetic).collect();
-    let is_near = |security_key: &str| {
-        nearest_key(listener.map_or(key, |(_, base)| base), [security_key].into_iter()).is_some()
-    };
-    // The value must look like a class name, because Kubernetes sets `KAFKA_AUTHORIZER_*` variables for a
-    // service named `kafka-authorizer`.
-    let means_authorizer =
-        is_near(AUTHORIZER) || letters.contains("authorizer") && value.contains("Authorizer");
-    let means_client_auth = is_near(CLIENT_AUTH) || letters.contains("clientauth");
-    let is_required =
-        |key: &str| config.layers.text(key).map(|it| it.trim().eq_ignore_ascii_case("required"));
-    // A SASL_SSL listener ignores ssl.client.auth unless it has the listener's prefix.
-    let requires_certificates = |name: &str, protocol: &SecurityProtocol| {
-        let unprefixed = if protocol.has_sasl() { None } else { is_required(CLIENT_AUTH) };
-        is_required(&format!("listener.name.{name}.{CLIENT_AUTH}")).or(unprefixed) == Some(true)
-    };
-    let with_tls = config
-        .protocols
-        .iter()
-        .filter(|(_, protocol)| protocol.has_tls())
-        .map(|(name, protocol)| (name.to_lowercase(), protocol));
-    let unprotected = Vec::from_iter(
-        with_tls.filter(|(name, protocol)| !requires_certificates(name, protocol)).map(|(name, _)| name),
-    );
-    let advice = if means_authorizer && !config.has_authorizer {
-        format!("did you mean {AUTHORIZER}?")
-    } else if means_client_auth && !unprotected.is_empty() {
-        format!(
-            "use {CLIENT_AUTH}, or listener.name.NAME.{CLIENT_AUTH} where NAME is one of: {}. In an \
-             environment variable, write each _ in a listener name as __",
-            unprotected.join(", ")
-        )
-    } else {
-        return None;
-    };
-    Some(format!("has no effect, and starting without it would leave the broker unprotected; {advice}"))
-}
-
-fn origin_label(settings: &BTreeMap<String, RawSetting>, key: &str) -> String {
+fn origin_label(settings: &RawSettings, key: &str) -> String {
     settings.get(key).map(|setting| setting.origin.to_string()).unwrap_or_default()
-}
-
-/// Validates one key. Returns `Ok(Some(_))` for a warning and `Err(_)` for an error.
-fn validate_key(key: &str, setting: &RawSetting) -> Result<Option<String>, String> {
-    let Some(definition) = broker_definition(key) else {
-        // Keys with this prefix are client properties for other clusters. The console validates them.
-        return Ok((!key.starts_with("klamm.cluster.")).then(|| unknown_key_warning(key, &setting.origin)));
-    };
-    parse_value(definition, &setting.value)
-        .map_err(|error| invalid_value_message(definition, &setting.value, &error))?;
-    Ok(match definition.support {
-        Support::Honoured
-            if without_listener_prefix(key).is_some_and(|key| {
-                !["max.connections", "max.connection.creation.rate", "connections.max.reauth.ms"]
-                    .contains(&key)
-            }) && !is_listener_security_override(key) =>
-        {
-            Some("cannot be set per listener yet and has no effect".to_owned())
-        }
-        Support::Honoured => None,
-        Support::NotImplemented => Some("is not supported yet and has no effect".to_owned()),
-        Support::NotApplicable => Some("does not apply to Klamm and has no effect".to_owned()),
-        Support::DefaultOnly if is_empty_or_default(definition, &setting.value) => None,
-        Support::DefaultOnly => {
-            return Err(format!(
-                "is not supported yet, and starting without it would weaken the protection that it \
-                 provides; remove it only if that is acceptable{}",
-                definition
-                    .default
-                    .filter(|text| !text.is_empty())
-                    .map_or(String::new(), |text| format!(" (the default is {text})"))
-            ));
-        }
-    })
-}
-
-fn is_empty_or_default(definition: &Definition, text: &str) -> bool {
-    let text = text.trim();
-    text.is_empty() || definition.default.is_some_and(|default| default.eq_ignore_ascii_case(text))
-}
-
-/// Returns the variable of a container image that `variable` resembles, unless a setting is more similar.
-fn nearest_image_variable(variable: &str, key: &str) -> Option<&'static str> {
-    let keys: Vec<String> = image::VARIABLE_NAMES.iter().filter_map(|name| env_var_to_key(name)).collect();
-    let known =
-        broker_definitions().iter().map(|definition| definition.name).chain(keys.iter().map(String::as_str));
-    let nearest = key_to_env_var(nearest_key(key, known)?, "KAFKA_");
-    image::VARIABLE_NAMES.into_iter().find(|name| *name == nearest && *name != variable)
-}
-
-fn unknown_key_warning(key: &str, origin: &Origin) -> String {
-    if let Some(topic) = topic_definitions().get(key) {
-        return match topic.synonyms.first() {
-            Some(broker) => {
-                format!(
-                    "is a topic setting and has no effect here; to change the default for all topics, set \
-                     {}",
-                    broker.name
-                )
-            }
-            None => "is a topic setting and has no effect here".to_owned(),
-        };
-    }
-    let known = broker_definitions().iter().map(|definition| definition.name);
-    let Some(nearest) = nearest_key(key, known) else { return UNKNOWN_KEY_WARNING.to_owned() };
-    let nearest = match origin {
-        Origin::Environment(variable) => key_to_env_var(nearest, variable),
-        _ => nearest.to_owned(),
-    };
-    format!("{UNKNOWN_KEY_WARNING}; did you mean {nearest}?")
-}
-
-fn invalid_value_message(definition: &Definition, text: &str, error: &ConfigError) -> String {
-    if definition.is_sensitive() {
-        return "has an invalid value, which is not shown because it is sensitive".to_owned();
-    }
-    match definition.allowed() {
-        Some(allowed) => format!("{:?} is not allowed; allowed: {allowed}", text.trim()),
-        None => error.to_string(),
-    }
 }
 
 #[cfg(test)]
 mod tests {
+    use klamm_cluster::config::{Support, broker_definitions};
+
     use super::*;
+    use crate::config::validation::validate_key;
+    use crate::config::{Origin, RawSetting};
 
     fn sources(file: &str) -> Sources {
         let file = Some(("server.properties".to_owned(), file.to_owned()));

@@ -26,6 +26,7 @@ pub(crate) mod remote;
 pub(crate) mod secrets;
 mod sources;
 mod users;
+mod validation;
 mod zookeeper;
 
 #[cfg(test)]

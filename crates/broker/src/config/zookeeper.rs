@@ -6,20 +6,23 @@
 use std::path::Path;
 
 use klamm_cluster::config::{broker_definition, split_list};
+use klamm_cluster::controller::NewTopic;
 
 use super::quorum::listed_controllers;
 use super::sources::{Origin, RawSettings, Sources, key_to_env_var, raw_text};
 
 const CONNECT: &str = "zookeeper.connect";
 /// A single broker has at most 1 in each of these settings.
-const COUNTING_KEYS: [&str; 5] = [
+const COUNTING_KEYS: [&str; 6] = [
     "broker.id",
     "node.id",
     "default.replication.factor",
     "offsets.topic.replication.factor",
+    "transaction.state.log.replication.factor",
     "min.insync.replicas",
 ];
-const KRAFT_SETTINGS: [(&str, &str); 3] = [
+const KRAFT_SETTINGS: [(&str, &str); 4] = [
+    ("node.id", "ID"),
     ("process.roles", "broker,controller"),
     ("controller.quorum.voters", "ID@HOST:19193,… (one entry for each broker)"),
     ("controller.listener.names", "CONTROLLER"),
@@ -28,6 +31,7 @@ const KRAFT_SETTINGS: [(&str, &str); 3] = [
 /// Returns ZooKeeper's address if the node starts as a single broker in spite of it. An error consists of a key and its problem.
 pub(super) fn admit(
     sources: &Sources,
+    initial_topics: &[NewTopic],
     settings: &mut RawSettings,
     warnings: &mut Vec<String>,
 ) -> Result<Option<String>, (String, String)> {
@@ -39,7 +43,7 @@ pub(super) fn admit(
     let origin = settings[CONNECT].origin.clone();
 
     // A node that has been running on its own keeps starting, or its records would be out of reach.
-    if let Some(evidence) = sign_of_other_brokers(settings)
+    if let Some(evidence) = sign_of_other_brokers(settings, initial_topics)
         && !has_kraft_data(sources, settings)
     {
         let problem = format!(
@@ -59,7 +63,10 @@ pub(super) fn admit(
     Ok(Some(address))
 }
 
-fn sign_of_other_brokers(settings: &RawSettings) -> Option<String> {
+fn sign_of_other_brokers(settings: &RawSettings, initial_topics: &[NewTopic]) -> Option<String> {
+    if let Some(topic) = initial_topics.iter().find(|topic| topic.replication_factor > 1) {
+        return Some(format!("the replication factor of topic {}", topic.name));
+    }
     COUNTING_KEYS.into_iter().find_map(|key| {
         let number: i64 = raw_text(settings, key)?.parse().ok()?;
         (number > 1).then(|| format!("{key}={number}"))
@@ -80,10 +87,12 @@ fn kraft_advice(origin: &Origin) -> String {
         _ => key.to_owned(),
     };
     format!(
-        "replace it on every broker with {}; add CONTROLLER://:19193 to {} and CONTROLLER:PLAINTEXT to {} where \
-         those are set; and start all brokers with empty directories and the same cluster id",
+        "replace it on every broker with {}; set {} to the clients' listeners and CONTROLLER://:19193, and {} to the \
+         broker's address; add CONTROLLER:PLAINTEXT to any {}; and start all brokers with empty directories and the \
+         same cluster id",
         KRAFT_SETTINGS.map(|(key, value)| format!("{}={value}", name(key))).join(" and "),
         name("listeners"),
+        name("advertised.listeners"),
         name("listener.security.protocol.map"),
     )
 }

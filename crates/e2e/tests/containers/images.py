@@ -433,7 +433,7 @@ def single_broker_for_zookeeper():
     )
     assert "replaces   wurstmeister/kafka" in node.stdout()
     assert node.stderr().count("\n") == 1, node.stderr()
-    assert (mounts["/kafka"] / "kafka-logs/a-2").is_dir()
+    assert (mounts["/kafka"] / "kafka-logs-1/a-2").is_dir()
 
     describe = ["kafka-topics.sh", "--describe", "--topic", "b", "--zookeeper"]
     assert "cleanup.policy=compact" in node.exec(*describe, "zookeeper")

@@ -8,9 +8,11 @@ use std::path::{Path, PathBuf};
 use super::context::Context;
 use super::mounts::{IMAGE_VOLUME, Mounts};
 use super::replaced::Vendor;
+use crate::config::sources::Origin;
 
 const BITNAMI: &str = "/bitnami/kafka/data";
 const APACHE: [&str; 2] = ["/tmp/kraft-combined-logs", "/tmp/kafka-logs"];
+const IN_TMP_VOLUME: &str = "/tmp/kafka-logs-{id}";
 
 /// Mount points in order of preference, each with the data directory for a volume there. `{id}` is the node's id.
 const VOLUMES: [(&str, &str); 12] = [
@@ -26,17 +28,19 @@ const VOLUMES: [(&str, &str); 12] = [
     // The image's anonymous volume hides the directory `data` of this one.
     ("/var/lib/kafka", "/var/lib/kafka/klamm-data"),
     ("/kafka/kafka-logs", "/kafka/kafka-logs"),
-    ("/kafka", "/kafka/kafka-logs"),
+    // Several nodes may share this volume.
+    ("/kafka", "/kafka/kafka-logs-{id}"),
 ];
 
 pub(super) fn apply(context: &mut Context<'_>, mounts: &Mounts) {
     let volume = VOLUMES.into_iter().find(|(point, _)| mounts.has_volume_at(&with_id(context, point)));
     let volume_dir = volume.map(|(_, dir)| with_id(context, dir));
 
+    keep_data_despite_file(context);
     if log_dirs(context).is_empty() {
         let dir = dir_with_data(context)
             .or(volume_dir.clone())
-            .unwrap_or_else(|| fallback(context, mounts).to_owned());
+            .unwrap_or_else(|| with_id(context, fallback(context, mounts)));
         context.settings.remove("log.dirs");
         context.set_default("log.dirs", dir);
     }
@@ -63,8 +67,38 @@ pub(super) fn is_formatted(context: &Context<'_>, dir: &Path) -> bool {
     context.exists(&dir.join("meta.properties"))
 }
 
+/// Ignores an empty directory in the file if this node's data is in a default one. The stock files were empty in earlier releases,
+/// so a start command that copies or edits one has not always had that effect.
+fn keep_data_despite_file(context: &mut Context<'_>) {
+    let Some(origin @ Origin::File { .. }) =
+        context.settings.get("log.dirs").map(|setting| setting.origin.clone())
+    else {
+        return;
+    };
+    if context.text("metadata.log.dir").is_some()
+        || log_dirs(context).iter().any(|dir| is_formatted(context, dir))
+    {
+        return;
+    }
+
+    let is_own = |dir: &&str| {
+        context.sources.stored_node_id(Path::new(dir)).is_some_and(|id| id.to_string() == context.node_id())
+    };
+    if let Some(dir) = [IMAGE_VOLUME, BITNAMI].into_iter().find(is_own) {
+        context.settings.remove("log.dirs");
+        context.set_default("log.dirs", dir);
+        let warning = format!(
+            "has no effect, because this node's data is in {dir}; move the data, or set KAFKA_LOG_DIRS"
+        );
+        context.warn(&format!("{origin}: log.dirs"), &warning);
+    }
+}
+
 fn dir_with_data(context: &Context<'_>) -> Option<String> {
-    let known = [own_default(context), IMAGE_VOLUME].into_iter().chain(VOLUMES.map(|(_, dir)| dir));
+    let known = [own_default(context), IMAGE_VOLUME]
+        .into_iter()
+        .chain(VOLUMES.map(|(_, dir)| dir))
+        .chain([IN_TMP_VOLUME]);
     let by_host_name = context.sources.variable("HOSTNAME").map(|host| format!("/kafka/kafka-logs-{host}"));
     known
         .map(|dir| with_id(context, dir))
@@ -76,7 +110,7 @@ fn fallback(context: &Context<'_>, mounts: &Mounts) -> &'static str {
     // The image does not contain Apache's directories, so they only exist if the user has provided them.
     let provided = APACHE.into_iter().find(|dir| context.exists(Path::new(dir)));
     let in_tmp = mounts.has_volume_at("/tmp") && context.vendor == Some(Vendor::Apache);
-    provided.or(in_tmp.then_some(APACHE[1])).unwrap_or(own_default(context))
+    provided.or(in_tmp.then_some(IN_TMP_VOLUME)).unwrap_or(own_default(context))
 }
 
 fn own_default(context: &Context<'_>) -> &'static str {

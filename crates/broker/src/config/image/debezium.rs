@@ -2,6 +2,7 @@
 
 use super::context::{Context, VariableProblem};
 use super::data_directory::log_dirs;
+use crate::config::quorum::listed_controllers;
 use crate::config::sources::Origin;
 
 const ROLE: &str = "NODE_ROLE";
@@ -18,13 +19,17 @@ pub(super) fn apply(context: &mut Context<'_>) -> Result<(), VariableProblem> {
     let ids = IDS.map(|variable| (variable, "node.id"));
     let ids = if context.text("broker.id").is_some() { &[][..] } else { &ids };
     for (variable, key) in SETTINGS.iter().chain(ids) {
-        if let Some(value) = context.variable(variable)? {
+        // Other software uses the same names.
+        let is_valid = |value: &String| *key != "node.id" || value.trim().parse::<u32>().is_ok();
+        if let Some(value) = context.variable(variable)?.filter(is_valid) {
             context.derive(variable, key, value);
         }
     }
 
     // Any other value means both roles, which is also Klamm's default.
-    if let Some(role @ ("broker" | "controller")) = context.variable(ROLE)?.as_deref() {
+    if let Some(role @ ("broker" | "controller")) = context.variable(ROLE)?.as_deref()
+        && !listed_controllers(context.settings).is_empty()
+    {
         context.derive(ROLE, "process.roles", role);
     }
     Ok(())
@@ -37,7 +42,7 @@ pub(super) fn keep_stored_id(context: &mut Context<'_>) {
     else {
         return;
     };
-    let is_single = !context.settings.keys().any(|key| key.starts_with("controller.quorum."));
+    let is_single = listed_controllers(context.settings).is_empty();
     let stored = log_dirs(context).iter().find_map(|dir| context.sources.stored_node_id(dir));
 
     if IDS.contains(&variable.as_str()) && is_single && stored == Some(1) && context.node_id() != "1" {

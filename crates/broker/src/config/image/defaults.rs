@@ -24,7 +24,7 @@ const ADVERTISED_DEFAULT: &str = "PLAINTEXT://localhost:9092";
 /// The id with which Apache's image formats its directories if `CLUSTER_ID` is not set.
 const CLUSTER_ID_DEFAULT: &str = "5L6g3nShT-eMCtK--X86sw";
 
-pub(super) fn apply(context: &mut Context<'_>) -> Result<(), VariableProblem> {
+pub(super) fn apply(context: &mut Context<'_>, advertises_host_name: bool) -> Result<(), VariableProblem> {
     refuse_commands(context)?;
     for (variable, key) in ALIASES {
         if let Some(value) = context.variable(variable)? {
@@ -45,6 +45,11 @@ pub(super) fn apply(context: &mut Context<'_>) -> Result<(), VariableProblem> {
     translate_old_addresses(context);
     complete_listeners(context);
     if context.image == Image::DropIn {
+        let is_unconfigured =
+            [LISTENERS, ADVERTISED, ROLES, "zookeeper.connect"].iter().all(|key| context.text(key).is_none());
+        if is_unconfigured && !advertises_host_name && controllers(context).len() <= 1 {
+            context.set_default(ADVERTISED, ADVERTISED_DEFAULT);
+        }
         add_drop_in_defaults(context, has_own_listeners);
     }
     Ok(())
@@ -164,12 +169,6 @@ fn on_all_interfaces(entry: &str) -> String {
 }
 
 fn add_drop_in_defaults(context: &mut Context<'_>, has_own_listeners: bool) {
-    // The other images advertise the container's name.
-    let advertises_localhost =
-        context.vendor == Some(Vendor::Apache) && context.text("zookeeper.connect").is_none();
-    if advertises_localhost && [LISTENERS, ADVERTISED, ROLES].iter().all(|key| context.text(key).is_none()) {
-        context.set_default(ADVERTISED, ADVERTISED_DEFAULT);
-    }
     kafka_script::add_port_defaults(context.settings);
 
     // Only an image that ships the settings of a single node starts without the controller listener's name.

@@ -1,29 +1,42 @@
 //! Removes Bitnami's variables from an environment that was written for another image, which ignores them.
 //!
-//! **Invariant:** ignoring a variable never moves the data, shortens the default retention or removes a protection. A node of an
+//! **Invariant:** ignoring a variable never moves the data, shortens the retention or removes a protection. A node of an
 //! earlier release may have run with it.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 
 use klamm_cluster::config::split_list;
-use klamm_protocol::ordered::CollectOrdered;
 
 use super::replaced::{CHOICE, ReplacedImage, Vendor};
-use crate::config::sources::{BITNAMI_PREFIX, Sources, env_var_to_key, synonyms};
+use crate::config::quorum::{INTERNAL_REPLICATION_KEYS, listed_controllers};
+use crate::config::sources::{BITNAMI_PREFIX, RawSettings, Sources, env_var_to_key, raw_text, synonyms};
 
-/// The default of `log.retention.hours`.
+/// The default of `log.retention.hours` and of `offsets.retention.minutes`.
 const RETENTION_DEFAULT_MS: i64 = 168 * 3_600_000;
-/// The beginnings of the keys that define the node's place in its cluster and its protection, and of Klamm's own keys.
-const ESSENTIAL_PREFIXES: [&str; 11] = [
+/// The keys for the retention time in order of precedence, with their units in milliseconds.
+const RETENTION_UNITS: [(&str, i64); 3] =
+    [("log.retention.ms", 1), ("log.retention.minutes", 60_000), ("log.retention.hours", 3_600_000)];
+/// These apply even if the key has another value elsewhere.
+const STRICT_VALUES: [(&str, &str); 3] = [
+    ("allow.everyone.if.no.acl.found", "false"),
+    ("delete.topic.enable", "false"),
+    ("ssl.client.auth", "required"),
+];
+/// The beginnings of the keys that define the node's place in its cluster, its storage and its protection, and of Klamm's own keys.
+const ESSENTIAL_PREFIXES: [&str; 16] = [
     "advertised.listeners",
     "allow.everyone.",
     "authorizer.",
+    "controller.listener.",
     "controller.quorum.",
-    "inter.broker.listener.",
+    "delegation.token.",
     "klamm.",
     "listener",
+    "log.cleanup.policy",
+    "log.flush.",
     "process.roles",
+    "remote.log.",
+    "rsm.config.",
     "sasl.",
     "ssl.",
     "super.users",
@@ -35,7 +48,7 @@ pub(in crate::config) fn remove(replaced: &ReplacedImage, sources: &mut Sources,
     }
     let leftovers: Vec<_> =
         sources.environment.extract_if(.., |(name, _)| name.starts_with(BITNAMI_PREFIX)).collect();
-    let set_elsewhere: BTreeSet<String> = sources.merge().unwrap_or_default().0.into_keys().collect_ordered();
+    let (set_elsewhere, _) = sources.merge().unwrap_or_default();
     let (kept, ignored): (Vec<_>, Vec<_>) = leftovers.into_iter().partition(|(name, value)| {
         env_var_to_key(name).is_some_and(|key| is_needed(sources, &set_elsewhere, &key, value))
     });
@@ -62,28 +75,40 @@ pub(in crate::config) fn remove(replaced: &ReplacedImage, sources: &mut Sources,
     sources.environment.extend(kept);
 }
 
-fn is_needed(sources: &Sources, set_elsewhere: &BTreeSet<String>, key: &str, value: &str) -> bool {
-    let is_any_set = |keys: &[&str]| keys.iter().any(|key| set_elsewhere.contains(*key));
-    let keeps_longer = |unit_ms: i64| {
-        value
-            .trim()
-            .parse()
-            .is_ok_and(|count: i64| count < 0 || count.saturating_mul(unit_ms) > RETENTION_DEFAULT_MS)
-    };
+fn is_needed(sources: &Sources, set_elsewhere: &RawSettings, key: &str, value: &str) -> bool {
+    let is_any_set = |keys: &[&str]| keys.iter().any(|key| set_elsewhere.contains_key(*key));
 
     match key {
         "log.dirs" if sources.variable("KAFKA_LOG_DIRS").is_some() => false,
         "log.dirs" | "log.dir" | "metadata.log.dir" => {
             split_list(value).iter().any(|dir| sources.stored_node_id(Path::new(dir)).is_some())
         }
+        _ if STRICT_VALUES.contains(&(key, value.trim())) => true,
+        _ if let Some((_, unit_ms)) = RETENTION_UNITS.iter().find(|(name, _)| *name == key) => {
+            let mut others = RETENTION_UNITS
+                .iter()
+                .filter_map(|(key, unit_ms)| retention_ms(raw_text(set_elsewhere, key)?, *unit_ms));
+            retention_ms(value, *unit_ms) > Some(others.next().unwrap_or(RETENTION_DEFAULT_MS))
+        }
         _ if is_any_set(&[key]) || is_any_set(&synonyms(key)) => false,
         "node.id" | "broker.id" => !is_any_set(&["node.id", "broker.id"]),
         "controller.quorum.voters" | "controller.quorum.bootstrap.servers" => {
             !is_any_set(&["controller.quorum.voters", "controller.quorum.bootstrap.servers"])
         }
-        "log.retention.ms" => keeps_longer(1),
-        "log.retention.minutes" => keeps_longer(60_000),
-        "log.retention.hours" => keeps_longer(3_600_000),
+        "default.replication.factor" | "min.insync.replicas" => listed_controllers(set_elsewhere).len() > 1,
+        "inter.broker.listener.name" | "security.inter.broker.protocol" => {
+            !is_any_set(&["inter.broker.listener.name", "security.inter.broker.protocol"])
+        }
+        "offsets.retention.minutes" => retention_ms(value, 60_000) > Some(RETENTION_DEFAULT_MS),
+        // Without these, a single broker would have no groups and no transactions.
+        _ if INTERNAL_REPLICATION_KEYS.contains(&key) => {
+            value.trim() == "1" && listed_controllers(set_elsewhere).len() <= 1
+        }
         _ => ESSENTIAL_PREFIXES.iter().any(|prefix| key.starts_with(prefix)),
     }
+}
+
+fn retention_ms(text: &str, unit_ms: i64) -> Option<i64> {
+    let count: i64 = text.trim().parse().ok()?;
+    Some(if count < 0 { i64::MAX } else { count.saturating_mul(unit_ms) })
 }

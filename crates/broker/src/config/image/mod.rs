@@ -60,7 +60,7 @@ pub(super) fn adapt(
     if context.vendor == Some(Vendor::Debezium) {
         debezium::apply(&mut context)?;
     }
-    defaults::apply(&mut context)?;
+    defaults::apply(&mut context, replaced.is_some_and(ReplacedImage::advertises_host_name))?;
     if let Some(replaced) = replaced {
         data_directory::apply(&mut context, &replaced.mounts);
         debezium::keep_stored_id(&mut context);

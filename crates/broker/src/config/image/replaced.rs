@@ -38,6 +38,17 @@ impl ReplacedImage {
         };
         Ok(Self { vendor, mounts, reason })
     }
+
+    /// Returns whether the container's name is the default address, as in Bitnami's and Debezium's images. A variable alone is too
+    /// weak a sign of those to cut off the clients of a published port.
+    pub(super) fn advertises_host_name(&self) -> bool {
+        let data = match self.vendor {
+            Vendor::Bitnami => "/bitnami/kafka/data",
+            Vendor::Debezium => "/kafka/data",
+            Vendor::Apache | Vendor::Wurstmeister => return false,
+        };
+        self.mounts.volume_of(Path::new(data)).is_some()
+    }
 }
 
 impl fmt::Display for ReplacedImage {

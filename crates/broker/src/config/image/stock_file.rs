@@ -1,14 +1,18 @@
 //! Separates a user's changes from the text that the drop-in image has put into a configuration file.
 //!
 //! Start commands edit `server.properties` or the generated `kafka.properties`, so those files must have the usual lines. The
-//! image keeps a copy of each beside it, as `.NAME.original`. If none of the original lines has been edited, they are ignored,
-//! because they could contradict the variables.
+//! image keeps a copy of each beside it, as `.NAME.original`. The original lines describe a single node. They apply only if the
+//! user has edited one of them, and if no other source says what the node is.
 
 use std::path::Path;
 
 use klamm_protocol::properties::{Property, parse_properties};
 
 use crate::config::sources::{Sources, env_var_to_key};
+
+/// The beginnings of the keys that would contradict the original lines.
+const IDENTITY_PREFIXES: [&str; 7] =
+    ["advertised.", "broker.id", "controller.", "listeners", "node.id", "process.roles", "zookeeper.connect"];
 
 pub(in crate::config) fn remove_original_lines(sources: &mut Sources) {
     let Some(original) = original_text(sources) else { return };
@@ -31,8 +35,14 @@ pub(in crate::config) fn remove_original_lines(sources: &mut Sources) {
         env_var_to_key(name)
             .is_none_or(|key| !contains(&before, &key, value) || contains(&after, &key, value))
     });
+
+    let variables = sources.environment.iter().filter_map(|(name, _)| env_var_to_key(name));
+    let is_defined_elsewhere = after.iter().any(|property| property.key == "zookeeper.connect")
+        || variables
+            .chain(sources.set.iter().cloned())
+            .any(|key| IDENTITY_PREFIXES.iter().any(|prefix| key.starts_with(prefix)));
     // The mounts decide where the data goes, unless the user has chosen a directory.
-    if let Some(line) = original.lines().find(|line| line.starts_with("log.dirs=")) {
+    for line in original.lines().filter(|line| is_defined_elsewhere || line.starts_with("log.dirs=")) {
         *text = text.replacen(&format!("\n{line}\n"), "\n\n", 1);
     }
 }

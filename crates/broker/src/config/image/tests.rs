@@ -209,9 +209,9 @@ fn the_data_directory_is_where_the_volume_is() {
         (&["/var/lib/kafka/data"], "KAFKA_CFG_NODE_ID=0", "/var/lib/kafka/data"),
         (&["/var/lib/kafka"], "", "/var/lib/kafka/klamm-data"),
         (&["/var/lib/kafka", "/var/lib/kafka/data", "/kafka"], "", "/var/lib/kafka/data"),
-        (&["/kafka"], "HOSTNAME=f00d", "/kafka/kafka-logs"),
+        (&["/kafka"], "HOSTNAME=f00d", "/kafka/kafka-logs-1"),
         (&["/kafka/data"], "NODE_ID=3", "/kafka/data/3"),
-        (&["/tmp"], "", "/tmp/kafka-logs"),
+        (&["/tmp"], "", "/tmp/kafka-logs-1"),
         (
             &["/kafka/data", "/kafka/data/1/meta.properties", "/var/lib/kafka/data/meta.properties"],
             "",
@@ -239,6 +239,7 @@ fn initial_controllers_become_the_list_of_controllers() {
 fn setups_that_would_split_a_cluster_are_refused() {
     assert!(error("KAFKA_CFG_ZOOKEEPER_CONNECT=zk\nKAFKA_BROKER_ID=2").contains("KAFKA_CFG_PROCESS_ROLES="));
     assert!(error("ZOOKEEPER_CONNECT=zk\nBROKER_ID=2").contains("KAFKA_PROCESS_ROLES="));
+    assert!(error("KAFKA_ZOOKEEPER_CONNECT=zk\nKAFKA_CREATE_TOPICS=t:1:3").contains("of topic t suggests"));
     assert!(error("KAFKA_RACK_COMMAND=hostname").starts_with("KAFKA_RACK_COMMAND: is a shell command"));
     assert!(error("KAFKA_INITIAL_CONTROLLERS=a:1").contains("ID@HOST:PORT:DIRECTORY_ID"));
     assert!(error("KAFKA_KRAFT_CLUSTER_ID=my cluster").contains("letters, digits and hyphens"));
@@ -414,8 +415,11 @@ fn leftovers_from_bitnami_apply_only_where_ignoring_them_could_do_harm() {
         ("KAFKA_CFG_LOG_RETENTION_HOURS=1", "log.retention.hours", None),
         ("KAFKA_CFG_LOG_RETENTION_HOURS=-1", "log.retention.hours", Some("-1")),
         ("KAFKA_CFG_NODE_ID=0\nKAFKA_BROKER_ID=5", "node.id", Some("5")),
+        ("KAFKA_CFG_LOG_RETENTION_MS=-1\nKAFKA_LOG_RETENTION_HOURS=1", "log.retention.ms", Some("-1")),
         ("KAFKA_CFG_LOG_DIRS=/unused", "log.dirs", Some("/var/lib/kafka/data")),
         ("KAFKA_CFG_LOG_DIRS=/used", "log.dirs", Some("/used")),
+        ("KAFKA_CFG_LOG_CLEANUP_POLICY=compact", "log.cleanup.policy", Some("compact")),
+        ("KAFKA_CFG_MIN_INSYNC_REPLICAS=2", "min.insync.replicas", None),
         ("KAFKA_CFG_SSL_CLIENT_AUTH=required", "ssl.client.auth", Some("required")),
     ] {
         let variables = format!("{PLAIN_QUORUM}\n{leftovers}");
@@ -458,4 +462,26 @@ fn listed_topics_have_their_partitions_and_policy() {
     let summary = topics.iter().map(|topic| (&*topic.name, topic.partition_count, topic.configs.len()));
     assert_eq!(Vec::from_iter(summary), [("a", 3, 0), ("b", 1, 1)]);
     assert!(warnings(variables)[0].contains("\"c\", which creates no topic"));
+}
+
+#[test]
+fn stock_lines_yield_to_variables_and_to_existing_data() {
+    let edited = stock_file().replace("num.partitions=1", "num.partitions=3");
+    let config =
+        load_in("klamm-kafka", &edited, "KAFKA_BROKER_ID=0\nKAFKA_ZOOKEEPER_CONNECT=zk").unwrap().config;
+    assert!(config.zookeeper.is_some() && config.num_partitions == 3);
+
+    MOUNTED.set(&["/var/lib/kafka/data/meta.properties"]);
+    let copy = load_in("klamm-kafka", &format!("# /tmp/copy\n{edited}"), "").unwrap();
+    assert_eq!(copy.config.log_dirs, [Path::new("/var/lib/kafka/data")]);
+    assert!(copy.warnings[0].contains("log.dirs has no effect"));
+}
+
+#[test]
+fn only_a_volume_makes_a_hint_change_the_advertised_address() {
+    for variables in ["ALLOW_PLAINTEXT_LISTENER=yes", "NODE_ID=worker\nNODE_ROLE=broker"] {
+        assert_eq!(listeners(&drop_in(variables)), ["PLAINTEXT://:9092 as localhost:9092"]);
+    }
+    MOUNTED.set(&["/bitnami"]);
+    assert_eq!(listeners(&drop_in("")), ["PLAINTEXT://:9092 as container:9092"]);
 }
