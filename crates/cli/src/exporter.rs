@@ -57,7 +57,10 @@ impl PreparedExporter {
         match port.serve(router).await {
             Ok(_) => format!("  exporter   {}/metrics\n", port.port().url()),
             Err(error) => {
-                tracing::error!("{}", closed(&error.source.into()));
+                tracing::error!(
+                    "{}",
+                    closed(&anyhow!("cannot listen on {}: {}", port.port().address, error.source))
+                );
                 String::new()
             }
         }
@@ -114,6 +117,7 @@ impl Setup {
                 protection,
                 exporter: Exporter::new(file, generation),
                 loaded_at: SystemTime::now(),
+                needs_restart: false,
                 reload_count: 0,
                 failed_reload_count: 0,
             },
@@ -173,6 +177,8 @@ struct Rules {
     generation: Generation,
     /// What the port has been opened with.
     protection: Protection,
+    /// Whether the file now asks for another protection.
+    needs_restart: bool,
     exporter: Exporter,
     /// When the file was first read, which is at the start of the process.
     loaded_at: SystemTime,
@@ -188,9 +194,10 @@ impl Rules {
         match read_file(path) {
             Ok((file, warnings)) => {
                 warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
-                if file.protection != self.protection {
+                self.needs_restart = file.protection != self.protection;
+                if self.needs_restart {
                     tracing::error!(
-                        "{}: the change to httpServer takes effect only after a restart",
+                        "{}: httpServer has changed, so no metrics are served until the node is restarted",
                         path.display()
                     );
                 }
@@ -248,10 +255,13 @@ struct Scraper {
 }
 
 impl Scraper {
-    fn scrape(&mut self, is_wanted: &dyn Fn(&str) -> bool) -> String {
+    fn scrape(&mut self, is_wanted: &dyn Fn(&str) -> bool) -> Result<String, StatusCode> {
         let started = Instant::now();
         let rules = &mut self.rules;
         rules.reload_if_changed();
+        if rules.needs_restart {
+            return Err(StatusCode::SERVICE_UNAVAILABLE);
+        }
 
         self.metrics.collect(&mut |MBean { domain, properties }, name, value| {
             let value = match value {
@@ -283,6 +293,6 @@ impl Scraper {
             let metric_type = if name.ends_with("_total") { "counter" } else { "gauge" };
             text += &format!("# TYPE {name} {metric_type}\n{name} {value:?}\n");
         }
-        text
+        Ok(text)
     }
 }

@@ -75,6 +75,7 @@ fn suffixes_and_duplicates_depend_on_the_exporters_version() {
 fn lists_of_mbeans_select_what_is_exported() {
     for (file, count) in [
         ("whitelistObjectNames: ['kafka.*:name=Si?e,*']", 1),
+        ("whitelistObjectNames: [\n'kafka.log:*',\n'other:*'\n]\nssl: false", 1),
         ("includeObjectNames: ['kafka.log:name=Size,type=Log']", 0),
         ("includeObjectNames: ['*:*']\nblacklistObjectNames: ['kafka.log:*']", 2),
         ("excludeObjectNameAttributes: {'kafka.server:name=BytesInPerSec,type=Topics': [Count]}", 2),

@@ -9,6 +9,8 @@ use saphyr_parser::{Event, Parser, ScalarStyle};
 const DEPTH_MAX: usize = 16;
 /// The limit of the exporter's own YAML reader is 50. An alias can multiply the work of reading a file.
 const ALIASES_MAX: usize = 200;
+/// Each line that has to be indented costs one more pass over the file.
+const REPAIRS_MAX: usize = 200;
 
 /// The reason why a file cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -38,6 +40,23 @@ enum Content {
 impl Node {
     /// Returns `None` if the text has no document.
     pub(crate) fn parse(text: &str) -> Result<Option<Self>, ConfigError> {
+        // Unlike the standard, the exporter's reader does not require the lines between brackets to be indented.
+        let mut lines = Vec::from_iter(text.split('\n').map(str::to_owned));
+        let mut repair_count = 0;
+        loop {
+            let result = Self::parse_strictly(&lines.join("\n"));
+            let unindented = result.as_ref().err().filter(|error| {
+                error.problem.trim_end_matches(" in flow construct") == "invalid indentation"
+            });
+            match unindented.and_then(|error| lines.get_mut(error.line.checked_sub(1)?)) {
+                Some(line) if repair_count < REPAIRS_MAX => line.insert_str(0, "        "),
+                _ => return result,
+            }
+            repair_count += 1;
+        }
+    }
+
+    fn parse_strictly(text: &str) -> Result<Option<Self>, ConfigError> {
         let mut events = Parser::new_from_str(text).map(|event| match event {
             Ok((event, span)) => Ok((event, span.start.line())),
             Err(error) => Err(ConfigError { line: error.marker().line(), problem: error.info().to_owned() }),

@@ -49,7 +49,7 @@ const LOGGERS: &[Logger] = loggers![
     "klamm_broker": ["klamm_broker", "klamm_storage", "klamm_host"],
     "klamm_broker::broker": [
         "klamm_broker::broker", "klamm_broker::config", "klamm_broker::node::running", "klamm_broker::node::boot",
-        "klamm_broker::node::warnings"
+        "klamm_broker::node::warnings", "klamm_broker::node::initial_topics", "klamm_broker::observability::quorum"
     ],
     "klamm_broker::cleaner": ["klamm_storage::cleaner"],
     "klamm_broker::controller": ["klamm_broker::controller_listener"],

@@ -40,6 +40,7 @@ pub(crate) struct MemberState {
     /// When the last committed record was written.
     pub(crate) written_at: WallMs,
     pub(crate) is_active_controller: bool,
+    pub(crate) is_caught_up: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -136,9 +137,9 @@ impl QuorumMetrics {
         let fenced_count = image.brokers().values().filter(|broker| broker.is_fenced).count();
         let imbalance_count =
             partitions().filter(|partition| partition.replicas.first() != Some(&partition.leader)).count();
-        // A single node writes nothing while it is idle, so the age of its last record is no delay.
-        let is_current = state.is_active_controller && state.committed == state.end;
-        let lag_ms = if is_current { 0 } else { usize::try_from(now.0 - state.written_at.0).unwrap_or(0) };
+        // An idle quorum writes nothing, so the age of its last record is no delay.
+        let lag_ms =
+            if state.is_caught_up { 0 } else { usize::try_from(now.0 - state.written_at.0).unwrap_or(0) };
 
         for (name, value) in [
             ("ActiveControllerCount", usize::from(state.is_active_controller && !has_failed)),

@@ -138,6 +138,8 @@ def exporter_files_and_old_tools():
     for rules in ["rules: [{pattern: BrokerState, name: state}]", "rules: ["]:
         pathlib.Path(f"{node.id}.yml").write_text(protection + rules)
         assert "\nstate 3.0" in scrape(b"ann:a")
+    pathlib.Path(f"{node.id}.yml").write_text(protection.replace("ann", "bob"))
+    assert scrape(b"ann:a") == 503
 
 
 def unsigned_and_delegation_tokens():
@@ -149,7 +151,7 @@ def unsigned_and_delegation_tokens():
     node.configure(settings | {"klamm.sasl.oauthbearer.allow.unsigned": "true"}).start()
     assert "can claim to be any user" in node.log()
     metadata = klamm("debug", "dump", "--metadata", f"data-{node.id}/bootstrap.checkpoint").stdout
-    assert 'stored_key: b"[hidden]"' in metadata, metadata
+    assert 'name: "ann"' in metadata and "stored_key" not in metadata, metadata
 
     client = {"bootstrap.servers": node.address, "security.protocol": "SASL_PLAINTEXT"}
     unsigned = {"enable.sasl.oauthbearer.unsecure.jwt": True, "sasl.oauthbearer.config": "principal=bob"}

@@ -89,6 +89,7 @@ expect("kafka_controller_kafkacontroller_globalpartitioncount_value", [5, 5, 5])
 expect("sum(kafka_controller_kafkacontroller_activecontrollercount_value)", [1])
 expect('sum(kafka_state{state="follower"})', [2])
 expect("sum(kafka_server_group_coordinator_metrics_group_count)", [1])
+expect('kafka_controller_kafkacontroller_lastappliedrecordlagms_value{job!="1"}', [0, 0])
 # An idle follower's fetch waits for half a second.
 for phase, expected in [("remote", 1), ("local", 0)]:
     times = f'kafka_network_requestmetrics_{phase}timems_75thpercentile{{request="FetchFollower",job!="3"}}'

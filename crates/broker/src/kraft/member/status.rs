@@ -39,6 +39,7 @@ impl<H: Host> MemberTask<H> {
             end: summary.end,
             written_at: self.last_written_at,
             is_active_controller: self.active.borrow().is_some(),
+            is_caught_up: self.published.borrow().not_synced_reason(None).is_none(),
         };
         self.metrics.update(state, self.host.mono_us());
     }
