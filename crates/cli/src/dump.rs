@@ -10,9 +10,7 @@ use std::process::ExitCode;
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use clap::Args;
-use klamm_broker::config::is_secret;
 use klamm_cluster::metadata_log::batches::{BatchContent, decode_batches};
-use klamm_cluster::record::MetadataRecord;
 use klamm_protocol::records::{BATCH_HEADER_BYTES, BatchHeader, BatchRewriter, Record, check_crc};
 
 const DECOMPRESSED_BYTES_MAX: usize = 1 << 30;
@@ -145,6 +143,7 @@ fn quoted(bytes: Option<&[u8]>) -> String {
     str::from_utf8(bytes).map_or_else(|_| format!("\"{}\"", bytes.escape_ascii()), |text| format!("{text:?}"))
 }
 
+/// A record's `Debug` output leaves out its secrets.
 fn print_metadata(batch: &Bytes, out: &mut dyn Write) -> Result<()> {
     for decoded in decode_batches(batch) {
         match decoded.context("--metadata")?.content {
@@ -155,30 +154,12 @@ fn print_metadata(batch: &Bytes, out: &mut dyn Write) -> Result<()> {
             }
             BatchContent::Records(records) => {
                 for (offset, record) in records {
-                    writeln!(out, "  offset={offset} {:?}", without_secrets(record))?;
+                    writeln!(out, "  offset={offset} {record:?}")?;
                 }
             }
         }
     }
     Ok(())
-}
-
-fn without_secrets(mut record: MetadataRecord) -> MetadataRecord {
-    const HIDDEN: &str = "[hidden]";
-    match &mut record {
-        MetadataRecord::Config(config)
-            if config.value.as_ref().is_some_and(|value| is_secret(&config.name, value)) =>
-        {
-            config.value = Some(HIDDEN.into());
-        }
-        MetadataRecord::UserScramCredential(user) => {
-            for secret in [&mut user.salt, &mut user.stored_key, &mut user.server_key] {
-                *secret = HIDDEN.into();
-            }
-        }
-        _ => {}
-    }
-    record
 }
 
 #[cfg(test)]

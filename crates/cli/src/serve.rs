@@ -109,7 +109,20 @@ pub fn run(args: ServeArgs) -> anyhow::Result<ExitCode> {
 
     // A thread that waits for a hanging disk must not keep a failed node from exiting.
     runtime.shutdown_timeout(Duration::from_secs(5));
-    outcome
+    outcome.map_err(|error| if image.is_some() { with_owner_advice(error) } else { error })
+}
+
+/// The other images run as other users, some as root, so their volumes often have another owner.
+fn with_owner_advice(error: anyhow::Error) -> anyhow::Error {
+    let text = klamm_commands::format_error(&error);
+    if !text.contains("Permission denied") || text.contains("cannot listen") {
+        return error;
+    }
+    let user = rustix::process::getuid().as_raw();
+    anyhow::anyhow!(
+        "{text}; give the volume to user {user} with chown, run the container as its owner, or set KAFKA_LOG_DIRS \
+         if the volume is not meant for the data"
+    )
 }
 
 async fn serve(
@@ -162,7 +175,11 @@ async fn serve(
     let start = BrokerServer::start(RealHost::new(), config, &progress);
     let server = tokio::select! { biased;
         server = probes.respond_during(start, || probe::starting(&progress.text())) => {
-            server.map_err(|error| suggest_free_port(error, &listeners))?
+            match surroundings.expect_kafka {
+                // The user has not typed this command line, so another one is no help.
+                true => server?,
+                false => server.map_err(|error| suggest_free_port(error, &listeners))?,
+            }
         }
         // Abandoning startup here is safe: it leaves the same state as a killed process.
         () = shutdown_signal(&mut terminate, &mut interrupt), if may_wait_at_startup => {

@@ -55,7 +55,12 @@ pub fn start(arguments: &[OsString]) -> Result<ExitCode> {
     let is_daemon = arguments.first().is_some_and(|first| first == "-daemon");
     let start: Start = parse(&arguments[usize::from(is_daemon)..]);
 
-    let mut node = Command::new(std::env::current_exe()?.canonicalize()?);
+    let executable = std::env::current_exe()?.canonicalize()?;
+    let mut node = Command::new(&executable);
+    // A copy of the binary under the script's name would run the script again.
+    if executable.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"kafka-")) {
+        node.arg0("klamm");
+    }
     node.args(["serve", MARKER, "--config"]).arg(std::path::absolute(&start.file)?);
     node.args(start.overrides.iter().flat_map(|pair| ["--set", pair]));
     node.args(start.serve_options.iter().map(|option| match option.strip_prefix("--override") {

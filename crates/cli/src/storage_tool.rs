@@ -53,7 +53,7 @@ pub struct FormatArgs {
     /// Succeed without changing anything if a directory is formatted already.
     #[arg(long, short = 'g')]
     ignore_formatted: bool,
-    /// Check that this node will create the quorum. In Klamm, the first listed controller always does.
+    /// Check that this node is a controller. In Klamm, the first listed controller creates the quorum.
     #[arg(long, short)]
     standalone: bool,
     /// Check that the listed controllers will create the quorum, as they always do in Klamm.
@@ -103,6 +103,11 @@ fn format(args: &FormatArgs) -> Result<()> {
         "with --no-initial-controllers this node would join a quorum, but it lists no other controller; list all \
          controllers in controller.quorum.bootstrap.servers"
     );
+    if args.standalone && quorum.is_some_and(|quorum| quorum.servers.len() > 1) {
+        eprintln!(
+            "warning: in spite of --standalone, a new cluster serves only once all listed controllers run"
+        );
+    }
     if let Some(list) = &args.initial_controllers {
         check_initial_controllers(list, &config)?;
     }

@@ -10,8 +10,7 @@ use klamm_protocol::topics::METADATA_TOPIC;
 
 use super::scatter::{Route, item, metadata_request};
 use super::{Admin, AdminResults, Call, DryRun, non_negative};
-use crate::core::api::api_versions_request;
-use crate::core::metadata::{controllers_as_metadata, controllers_request};
+use crate::core::api::{api_versions_request, controllers_as_metadata, controllers_request};
 use crate::error::Error;
 
 /// A cluster's ID and brokers, as returned by [`Admin::describe_cluster`].

@@ -46,7 +46,7 @@ pub(crate) trait ClientRequest: Request<Response: Send> + Send + 'static {
 
 const ANY: RangeInclusive<i16> = 0..=i16::MAX;
 /// The endpoint type with which `DescribeCluster` lists the controllers.
-pub(crate) const ENDPOINT_CONTROLLER: i8 = 2;
+const ENDPOINT_CONTROLLER: i8 = 2;
 
 macro_rules! client_requests {
     ($($request:ty, $since:literal $(, |$response:ident| $code:expr)? $(=> { $($more:item)* })?;)*) => {$(
@@ -304,6 +304,29 @@ pub(crate) fn api_versions_request() -> api_versions::ApiVersionsRequest {
         client_software_version: env!("CARGO_PKG_VERSION").into(),
         ..Default::default()
     }
+}
+
+/// Returns the request that takes the place of Metadata on a controller.
+pub(crate) fn controllers_request() -> describe_cluster::DescribeClusterRequest {
+    describe_cluster::DescribeClusterRequest { endpoint_type: ENDPOINT_CONTROLLER, ..Default::default() }
+}
+
+pub(crate) fn controllers_as_metadata(
+    response: describe_cluster::DescribeClusterResponse,
+) -> Result<metadata::MetadataResponse, Error> {
+    Error::check(response.error_code, "bootstrap.controllers", response.error_message.as_deref())?;
+    let controllers = response.brokers.into_iter().map(|node| metadata::MetadataResponseBroker {
+        node_id: node.broker_id,
+        host: node.host,
+        port: node.port,
+        rack: node.rack,
+    });
+    Ok(metadata::MetadataResponse {
+        brokers: controllers.collect(),
+        cluster_id: Some(response.cluster_id),
+        controller_id: response.controller_id,
+        ..Default::default()
+    })
 }
 
 /// The API versions that one broker supports.

@@ -9,14 +9,12 @@ use std::sync::Arc;
 
 use klamm_protocol::error_code::ErrorCode as Code;
 use klamm_protocol::ids::Uuid;
-use klamm_protocol::messages::describe_cluster::{DescribeClusterRequest, DescribeClusterResponse};
 use klamm_protocol::messages::metadata::{
-    MetadataRequest, MetadataRequestTopic, MetadataResponse, MetadataResponseBroker, MetadataResponseTopic,
+    MetadataRequest, MetadataRequestTopic, MetadataResponse, MetadataResponseTopic,
 };
 use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::time::MonoMs;
 
-use super::api::ENDPOINT_CONTROLLER;
 use super::timing::{Backoff, Timer};
 use crate::config::ConfigValues;
 use crate::error::Error;
@@ -432,30 +430,9 @@ impl Metadata {
     }
 }
 
-/// Returns the request that takes the place of Metadata on a controller.
-pub(crate) fn controllers_request() -> DescribeClusterRequest {
-    DescribeClusterRequest { endpoint_type: ENDPOINT_CONTROLLER, ..Default::default() }
-}
-
-pub(crate) fn controllers_as_metadata(response: DescribeClusterResponse) -> Result<MetadataResponse, Error> {
-    Error::check(response.error_code, "bootstrap.controllers", response.error_message.as_deref())?;
-    let controllers = response.brokers.into_iter().map(|node| MetadataResponseBroker {
-        node_id: node.broker_id,
-        host: node.host,
-        port: node.port,
-        rack: node.rack,
-    });
-    Ok(MetadataResponse {
-        brokers: controllers.collect(),
-        cluster_id: Some(response.cluster_id),
-        controller_id: response.controller_id,
-        ..Default::default()
-    })
-}
-
 #[cfg(test)]
 mod tests {
-    use klamm_protocol::messages::metadata::MetadataResponsePartition;
+    use klamm_protocol::messages::metadata::{MetadataResponseBroker, MetadataResponsePartition};
 
     use super::*;
     use crate::config::Role;

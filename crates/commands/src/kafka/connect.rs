@@ -93,7 +93,7 @@ pub(super) async fn connect_with_retry<T, F: Future<Output = Result<T, Error>>>(
                     print_stderr(format_args!("WARN {error}; retrying for up to {after_ms} ms ({property})"));
                     if properties.get("bootstrap.controllers").is_some() {
                         print_stderr(
-                            "WARN a single Klamm node opens no controller port; for one, use --bootstrap-server",
+                            "WARN a single Klamm node may have no controller port; for one, use --bootstrap-server",
                         );
                     }
                 }

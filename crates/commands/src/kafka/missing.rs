@@ -13,10 +13,10 @@ pub(super) const ALTERNATIVES: [(&str, &str); 23] = [
     ("connect-distributed", "use `klamm connect FILE`, or run Kafka's own worker against this cluster"),
     ("connect-mirror-maker", "use `klamm mirror`"),
     ("connect-standalone", "use `klamm connect FILE...`, or run Kafka's own worker against this cluster"),
-    ("kafka-avro-console-consumer", "use `klamm consume`, which decodes records with a schema registry"),
-    ("kafka-avro-console-producer", "use `klamm produce`, which encodes records with a schema registry"),
+    ("kafka-avro-console-consumer", "use `klamm consume --value-format avro`"),
+    ("kafka-avro-console-producer", "use `klamm produce --value-format avro`"),
     ("kafka-client-metrics", "use `klamm config set client-metrics`, or kafka-configs with --client-metrics"),
-    ("kafka-console-share-consumer", "use `klamm consume --queue`"),
+    ("kafka-console-share-consumer", "use `klamm consume --share GROUP`"),
     ("kafka-delegation-tokens", "use `klamm token`"),
     ("kafka-dump-log", "use `klamm debug dump`"),
     ("kafka-jmx", "set klamm.jmx.exporter.listener and read the metrics over HTTP"),
@@ -37,7 +37,10 @@ pub(super) const ALTERNATIVES: [(&str, &str); 23] = [
     ("kafka-streams-groups", "use `klamm group`"),
     ("kafka-verifiable-consumer", "use `klamm consume`, or run it from a Kafka distribution"),
     ("kafka-verifiable-producer", "use `klamm produce`, or run it from a Kafka distribution"),
-    ("kafka-verifiable-share-consumer", "use `klamm consume --queue`, or run it from a Kafka distribution"),
+    (
+        "kafka-verifiable-share-consumer",
+        "use `klamm consume --share GROUP`, or run it from a Kafka distribution",
+    ),
     (
         "zookeeper-shell",
         "Klamm does not use ZooKeeper, so use `klamm cluster describe` or `klamm topic list`",
@@ -45,7 +48,7 @@ pub(super) const ALTERNATIVES: [(&str, &str); 23] = [
 ];
 
 /// The main classes that scripts pass to `kafka-run-class`, without their packages, which have changed between releases.
-const CLASSES: [(&str, &str); 24] = [
+const CLASSES: [(&str, &str); 26] = [
     ("AclCommand", "kafka-acls"),
     ("BrokerApiVersionsCommand", "kafka-broker-api-versions"),
     ("ClusterTool", "kafka-cluster"),
@@ -59,6 +62,7 @@ const CLASSES: [(&str, &str); 24] = [
     ("EndToEndLatency", "kafka-e2e-latency"),
     ("FeatureCommand", "kafka-features"),
     ("GetOffsetShell", "kafka-get-offsets"),
+    ("GroupsCommand", "kafka-groups"),
     ("JmxTool", "kafka-jmx"),
     ("Kafka", "kafka-server-start"),
     ("LeaderElectionCommand", "kafka-leader-election"),
@@ -70,6 +74,7 @@ const CLASSES: [(&str, &str); 24] = [
     ("StorageTool", "kafka-storage"),
     ("StreamsResetter", "kafka-streams-application-reset"),
     ("TopicCommand", "kafka-topics"),
+    ("TransactionsCommand", "kafka-transactions"),
 ];
 
 pub(super) fn tool_of_class(class: &str) -> Option<&'static str> {
