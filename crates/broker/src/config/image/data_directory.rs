@@ -8,11 +8,17 @@ use std::path::{Path, PathBuf};
 use super::context::Context;
 use super::mounts::{IMAGE_VOLUME, Mounts};
 use super::replaced::Vendor;
+use super::variables::DEBEZIUM_IDS;
+use crate::config::quorum::listed_controllers;
 use crate::config::sources::Origin;
 
 const BITNAMI: &str = "/bitnami/kafka/data";
 const APACHE: [&str; 2] = ["/tmp/kraft-combined-logs", "/tmp/kafka-logs"];
 const IN_TMP_VOLUME: &str = "/tmp/kafka-logs-{id}";
+const STOCK_FILE: &str = "/opt/kafka/config/server.properties";
+/// Where people keep the data within a volume of their own.
+const USUAL_SUBDIRECTORIES: [&str; 6] =
+    ["", "/data", "/kafka", "/kafka-logs", "/kraft-combined-logs", "/logs"];
 
 /// Mount points in order of preference, each with the data directory for a volume there. `{id}` is the node's id.
 const VOLUMES: [(&str, &str); 12] = [
@@ -39,11 +45,13 @@ pub(super) fn apply(context: &mut Context<'_>, mounts: &Mounts) {
     keep_data_despite_file(context);
     if log_dirs(context).is_empty() {
         let dir = dir_with_data(context)
+            .or_else(|| data_on_other_volume(context, mounts))
             .or(volume_dir.clone())
             .unwrap_or_else(|| with_id(context, fallback(context, mounts)));
         context.settings.remove("log.dirs");
         context.set_default("log.dirs", dir);
     }
+    keep_stored_id(context);
 
     let dirs = log_dirs(context);
     if let Some(volume_dir) = volume_dir
@@ -81,10 +89,7 @@ fn keep_data_despite_file(context: &mut Context<'_>) {
         return;
     }
 
-    let is_own = |dir: &&str| {
-        context.sources.stored_node_id(Path::new(dir)).is_some_and(|id| id.to_string() == context.node_id())
-    };
-    if let Some(dir) = [IMAGE_VOLUME, BITNAMI].into_iter().find(is_own) {
+    if let Some(dir) = [IMAGE_VOLUME, BITNAMI].into_iter().find(|dir| has_own_data(context, dir)) {
         context.settings.remove("log.dirs");
         context.set_default("log.dirs", dir);
         let warning = format!(
@@ -92,6 +97,45 @@ fn keep_data_despite_file(context: &mut Context<'_>) {
         );
         context.warn(&format!("{origin}: log.dirs"), &warning);
     }
+}
+
+/// Keeps the id of a single node that an earlier release has started with the default id, because it ignored this source.
+fn keep_stored_id(context: &mut Context<'_>) {
+    let Some(origin) = context.settings.get("node.id").map(|setting| setting.origin.clone()) else { return };
+    let was_ignored = match &origin {
+        Origin::Environment(variable) => DEBEZIUM_IDS.contains(&variable.as_str()),
+        Origin::File { name, .. } => name == STOCK_FILE,
+        Origin::CommandLine | Origin::Default => false,
+    };
+    let is_single =
+        listed_controllers(context.settings).len() <= 1 && context.list("process.roles").len() != 1;
+    let stored = log_dirs(context).iter().find_map(|dir| context.sources.stored_node_id(dir));
+
+    if was_ignored && is_single && stored == Some(1) && context.node_id() != "1" {
+        context.settings.remove("node.id");
+        context.warn(&format!("{origin}: the node id"), "has no effect, because the data belongs to node 1");
+    }
+}
+
+/// Finds the data of a node whose start command added `log.dirs` to the stock file only because that was empty. Without such a
+/// command, the data may be a backup, so it is only reported.
+fn data_on_other_volume(context: &mut Context<'_>, mounts: &Mounts) -> Option<String> {
+    let mut dirs = mounts
+        .volumes()
+        .flat_map(|point| USUAL_SUBDIRECTORIES.map(|dir| format!("{}{dir}", point.display())));
+    let dir = dirs.find(|dir| has_own_data(context, dir))?;
+
+    let is_used = context.sources.file.as_ref().is_some_and(|(name, _)| name == STOCK_FILE);
+    let outcome = if is_used { "so the node uses it" } else { "but the node starts without it" };
+    context.warn(
+        &dir,
+        &format!("has data with this node's id, {outcome}; choose the directory with KAFKA_LOG_DIRS"),
+    );
+    is_used.then_some(dir)
+}
+
+fn has_own_data(context: &Context<'_>, dir: &str) -> bool {
+    context.sources.stored_node_id(Path::new(dir)).is_some_and(|id| id.to_string() == context.node_id())
 }
 
 fn dir_with_data(context: &Context<'_>) -> Option<String> {

@@ -63,7 +63,6 @@ pub(super) fn adapt(
     defaults::apply(&mut context, replaced.is_some_and(ReplacedImage::advertises_host_name))?;
     if let Some(replaced) = replaced {
         data_directory::apply(&mut context, &replaced.mounts);
-        debezium::keep_stored_id(&mut context);
     }
 
     secrets_directory::apply(&mut context)?;

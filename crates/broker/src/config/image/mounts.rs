@@ -32,6 +32,10 @@ impl Mounts {
         innermost.is_volume.then_some(&innermost.point)
     }
 
+    pub(super) fn volumes(&self) -> impl Iterator<Item = &Path> {
+        self.0.iter().filter(|mount| mount.is_volume).map(|mount| &*mount.point)
+    }
+
     pub(super) fn has_volume_at(&self, point: &str) -> bool {
         self.volume_of(Path::new(point)) == Some(Path::new(point))
     }

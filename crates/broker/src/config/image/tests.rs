@@ -475,6 +475,12 @@ fn stock_lines_yield_to_variables_and_to_existing_data() {
     let copy = load_in("klamm-kafka", &format!("# /tmp/copy\n{edited}"), "").unwrap();
     assert_eq!(copy.config.log_dirs, [Path::new("/var/lib/kafka/data")]);
     assert!(copy.warnings[0].contains("log.dirs has no effect"));
+    let renumbered = stock_file().replace("node.id=1", "node.id=5");
+    assert_eq!(load_in("klamm-kafka", &renumbered, "").unwrap().config.node_id.0, 1);
+
+    MOUNTED.set(&["/own", "/own/logs/meta.properties"]);
+    assert_eq!(load_in("klamm-kafka", &stock_file(), "").unwrap().config.log_dirs, [Path::new("/own/logs")]);
+    assert!(warnings("")[0].contains("but the node starts without it"));
 }
 
 #[test]

@@ -31,6 +31,7 @@ pub(super) const CREATE_TOPICS_SEPARATOR: &str = "KAFKA_CREATE_TOPICS_SEPARATOR"
 
 pub(super) const INITIAL_CONTROLLERS: &str = "KAFKA_INITIAL_CONTROLLERS";
 pub(super) const CLUSTER_IDS: [&str; 2] = ["KAFKA_CLUSTER_ID", "KAFKA_KRAFT_CLUSTER_ID"];
+pub(super) const DEBEZIUM_IDS: [&str; 2] = ["NODE_ID", "BROKER_ID"];
 /// Bitnami's other names for settings, and the keys that they stand for.
 pub(super) const ALIASES: [(&str, &str); 3] = [
     ("KAFKA_LOGS_DIRS", "log.dirs"),
