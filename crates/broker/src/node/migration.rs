@@ -265,7 +265,10 @@ mod tests {
             "sasl.mechanism.inter.broker.protocol",
         ];
         assert_eq!(blocked_keys(extra), expected);
-        assert_eq!(check(extra).warnings[0], "metric.reporters does not apply to Klamm and has no effect");
+        assert_eq!(
+            check(extra).warnings.last().unwrap(),
+            "these settings have no effect in Klamm: metric.reporters"
+        );
     }
 
     #[test]

@@ -51,7 +51,6 @@ pub(super) fn apply(context: &mut Context<'_>, mounts: &Mounts) {
         context.settings.remove("log.dirs");
         context.set_default("log.dirs", dir);
     }
-    keep_stored_id(context);
 
     let dirs = log_dirs(context);
     if let Some(volume_dir) = volume_dir
@@ -65,6 +64,7 @@ pub(super) fn apply(context: &mut Context<'_>, mounts: &Mounts) {
             ),
         );
     }
+    keep_stored_id(context);
 }
 
 pub(super) fn log_dirs(context: &Context<'_>) -> Vec<PathBuf> {
