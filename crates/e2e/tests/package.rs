@@ -147,6 +147,7 @@ fn check_container_image(package: &Path, folder: &Path) {
     let files = new_folder(folder, "files");
     unpack(&folder.join(&layer_path), &files);
     check_worker(&files.join("usr/bin"));
+    assert!(files.join("etc/ssl/certs/ca-certificates.crt").is_file(), "the image should have a CA bundle");
     let config = &config["config"];
     for volume in config["Volumes"].as_object().expect("volumes").keys() {
         assert!(files.join(volume.trim_start_matches('/')).is_dir(), "{volume} is not in the layer");

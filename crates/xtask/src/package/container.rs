@@ -1,12 +1,13 @@
 //! The contents of the two container images.
 //!
-//! `klamm` contains only the binaries. Its defaults are in a file rather than in the image's environment, so that any `KAFKA_*`
-//! variable that a user sets overrides them.
+//! `klamm` contains only the binaries and a CA bundle. Its defaults are in a file rather than in the image's environment, so
+//! that any `KAFKA_*` variable that a user sets overrides them.
 //!
 //! `klamm-kafka` adds a layer with a shell, and with the paths at which the images of Apache Kafka, Confluent and Bitnami keep
 //! their tools and start scripts. The scripts mostly choose the configuration file. The binary interprets the variables.
 
 use super::Release;
+use super::certificates;
 use super::oci::{self, Layer};
 use super::shell::Shell;
 use super::tree::{Owner, Tree};
@@ -99,6 +100,7 @@ pub fn base_layer(release: &Release, tools: &[String]) -> Result<Layer> {
     tree.file("etc/group", 0o644, format!("root:x:0:\nklamm:x:{USER}:\n"));
     tree.file("usr/share/doc/klamm/LICENSE", 0o644, release.read_text("LICENSE")?);
     tree.file("usr/share/doc/klamm/THIRD-PARTY-LICENSES", 0o644, release.licences.clone());
+    certificates::add_to(&mut tree, &release.root)?;
     tree.folder("tmp", 0o1777, Owner::ROOT);
     // A new volume inherits its owner from this directory.
     tree.folder(DATA, 0o755, Owner { user: USER, group: USER });

@@ -54,6 +54,20 @@ pub fn notices_for_binary(root: &Path) -> Result<String> {
     Ok(PREAMBLE.to_owned() + &parts.collect::<String>())
 }
 
+/// Returns the name, the version and the licence texts of a package whose data is shipped outside the binaries.
+pub fn notice_for_package(root: &Path, name: &str) -> Result<String> {
+    let metadata = metadata(root)?;
+    let package = list(&metadata["packages"]).iter().find(|package| package["name"] == name);
+    let package = package.with_context(|| format!("cargo metadata does not list {name}"))?;
+    let text = |key: &str| package[key].as_str().unwrap_or_default();
+
+    let mut notices = Vec::new();
+    collect(Path::new(text("manifest_path")).parent().unwrap_or(Path::new("")), &mut notices)?;
+    ensure!(!notices.is_empty(), "{name} includes no licence text");
+    notices.sort();
+    Ok(format!("{name} {}\n\n{}\n", text("version"), notices.join("\n\n")))
+}
+
 fn metadata(root: &Path) -> Result<Value> {
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     let target = format!("{}-unknown-linux-gnu", std::env::consts::ARCH);

@@ -7,6 +7,7 @@
 //! Invariant: the same binary and commit give byte-identical packages, regardless of who builds them and
 //! when. The drop-in image also depends on the versions of the shell's Debian packages.
 
+mod certificates;
 mod container;
 mod date;
 mod deb;
