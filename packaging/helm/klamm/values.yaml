@@ -22,6 +22,21 @@ imagePullSecrets: []
 config: {}
 # Further environment variables, in the format of a pod's `env`.
 env: []
+# Secrets and ConfigMaps whose keys become environment variables, in the format of a container's `envFrom`.
+envFrom: []
+# Further volumes and their mounts, in the formats of a pod's `volumes` and a container's `volumeMounts`.
+extraVolumes: []
+extraVolumeMounts: []
+
+# The pods' service account, to which a cloud can grant access to a bucket.
+serviceAccount:
+  create: false
+  # By default, the name of the nodes' StatefulSet if `create` is true, and otherwise the namespace's default account.
+  name: ""
+  # For an account that the chart creates, such as `eks.amazonaws.com/role-arn`.
+  annotations: {}
+  # Mounts a token for the Kubernetes API. Neither Klamm nor the clouds' workload identities need it, but a sidecar may.
+  automountToken: false
 
 # The persistent volume of each pod. Kubernetes does not allow an upgrade to change these.
 storage:

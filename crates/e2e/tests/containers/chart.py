@@ -159,6 +159,16 @@ def bad_values_name_the_fix():
             {"config": {"log": {"retention": {"hours": 1}}}},
             "write each key in one piece",
         ),
+        ({"serviceAccount": {"annotations": {"a": "b"}}}, "serviceAccount.create=true"),
+        ({"extraVolumes": [{"name": "data"}]}, "choose another name"),
+        (
+            {"extraVolumeMounts": [{"name": "keys", "mountPath": "/keys"}]},
+            "add it to extraVolumes",
+        ),
+        (
+            {"extraVolumeMounts": [{"name": "data", "mountPath": "/etc/klamm/"}]},
+            "choose another mountPath",
+        ),
     ]:
         done = helm_template(values)
         assert done.returncode == 1 and advice in done.stderr, done.stderr
@@ -202,10 +212,52 @@ def values_reach_the_manifests():
     assert selector == objects["Service", "bus-klamm"]["metadata"]["labels"]
 
 
+def cloud_credentials_reach_nodes_and_brokers():
+    role = {"eks.amazonaws.com/role-arn": "arn:aws:iam::111122223333:role/klamm"}
+    values = {
+        "brokers": 1,
+        "serviceAccount": {"create": True, "annotations": role},
+        "podLabels": {"azure.workload.identity/use": True},
+        "env": [{"name": "HTTPS_PROXY", "value": "http://proxy.example.org:3128"}],
+        "envFrom": [{"secretRef": {"name": "variables"}}],
+        "extraVolumes": [{"name": "keys", "secret": {"secretName": "keys"}}],
+        "extraVolumeMounts": [{"name": "keys", "mountPath": "/etc/klamm-bucket"}],
+    }
+    objects = render(values)
+    assert objects["ServiceAccount", "bus-klamm"]["metadata"]["annotations"] == role
+    for name in ["bus-klamm", "bus-klamm-broker"]:
+        pod = objects["StatefulSet", name]["spec"]["template"]
+        assert pod["metadata"]["labels"]["azure.workload.identity/use"] == "true"
+        assert pod["spec"]["serviceAccountName"] == "bus-klamm"
+        assert pod["spec"]["automountServiceAccountToken"] is False
+        assert pod["spec"]["volumes"][1:] == values["extraVolumes"]
+        [container] = pod["spec"]["containers"]
+        assert container["volumeMounts"][2:] == values["extraVolumeMounts"]
+        assert container["env"][-1:] == values["env"]
+        assert container["envFrom"] == values["envFrom"]
+
+
+def service_account_is_created_only_on_request():
+    for account, created in [
+        ({}, []),
+        ({"name": "mine", "automountToken": True}, []),
+        ({"name": "mine", "create": True}, ["mine"]),
+    ]:
+        objects = render({"serviceAccount": account})
+        assert [name for kind, name in objects if kind == "ServiceAccount"] == created
+        pod = objects["StatefulSet", "bus-klamm"]["spec"]["template"]["spec"]
+        assert pod.get("serviceAccountName") == account.get("name")
+        assert pod["automountServiceAccountToken"] == ("automountToken" in account)
+
+
 def values_as_people_write_them():
     empty = {
         "config": None,
         "affinity": None,
+        "serviceAccount": None,
+        "envFrom": None,
+        "extraVolumes": None,
+        "extraVolumeMounts": None,
         "external": {"type": None},
         "monitoring": {"labels": None},
     }
@@ -274,6 +326,8 @@ enter(
     generated_files_are_current,
     bad_values_name_the_fix,
     values_reach_the_manifests,
+    cloud_credentials_reach_nodes_and_brokers,
+    service_account_is_created_only_on_request,
     values_as_people_write_them,
     one_node_grows_to_three,
     secured_cluster_restarts_without_a_failed_write,

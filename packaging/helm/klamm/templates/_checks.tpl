@@ -16,6 +16,27 @@
 {{- if and $values.tls.keyStoreKey (not $values.tls.secretName) -}}
 {{- fail "tls.keyStoreKey has no effect without tls.secretName; set that too" -}}
 {{- end -}}
+{{- if and ($values.serviceAccount).annotations (not ($values.serviceAccount).create) -}}
+{{- fail "serviceAccount.annotations has no effect on an existing account; set serviceAccount.create=true, or annotate the account yourself" -}}
+{{- end -}}
+
+{{/* Kubernetes can accept a StatefulSet with these mistakes, and then fail to replace the first pod that it has stopped. */}}
+{{- $volumes := concat (list "data" "config") (ternary list (list "tls") (empty $values.tls.secretName)) -}}
+{{- range $values.extraVolumes -}}
+{{- if has .name $volumes -}}
+{{- fail (printf "the pods already have a volume named %s; choose another name in extraVolumes" .name) -}}
+{{- end -}}
+{{- $volumes = append $volumes .name -}}
+{{- end -}}
+{{- $paths := concat (list "/var/lib/klamm" "/etc/klamm") (ternary list (list "/etc/klamm-tls") (empty $values.tls.secretName)) -}}
+{{- range $values.extraVolumeMounts -}}
+{{- if not (has .name $volumes) -}}
+{{- fail (printf "extraVolumeMounts names the unknown volume %s; add it to extraVolumes" .name) -}}
+{{- else if has (clean .mountPath) $paths -}}
+{{- fail (printf "the pods already have a volume at %s; choose another mountPath in extraVolumeMounts" .mountPath) -}}
+{{- end -}}
+{{- $paths = append $paths (clean .mountPath) -}}
+{{- end -}}
 
 {{- $managed := list "advertised.listeners" "broker.id" "controller.listener.names" "controller.quorum.bootstrap.servers" "controller.quorum.voters" "inter.broker.listener.name" "klamm.http.listener" "listener.security.protocol.map" "listeners" "log.dir" "log.dirs" "metadata.log.dir" "node.id" "process.roles" -}}
 {{- range $key, $value := $values.config -}}

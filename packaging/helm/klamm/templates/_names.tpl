@@ -7,6 +7,16 @@
 {{- $name | replace "." "-" | trunc 43 | trimSuffix "-" -}}
 {{- end -}}
 
+{{/*
+The pods' service account, or nothing for the namespace's default one. The value serviceAccount can be absent, because
+`helm upgrade --reuse-values` does not add a newer chart's defaults.
+*/}}
+{{- define "klamm.serviceAccountName" -}}
+{{- with .Values.serviceAccount -}}
+{{- if .name }}{{ .name }}{{ else if .create }}{{ include "klamm.name" $ }}{{ end -}}
+{{- end -}}
+{{- end -}}
+
 {{- define "klamm.selector" -}}
 app.kubernetes.io/name: klamm
 app.kubernetes.io/instance: {{ .Release.Name | quote }}

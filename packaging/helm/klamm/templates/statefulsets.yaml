@@ -73,7 +73,10 @@ spec:
         {{- include "klamm.strings" . | nindent 8 }}
         {{- end }}
     spec:
-      automountServiceAccountToken: false
+      {{- with include "klamm.serviceAccountName" $ }}
+      serviceAccountName: {{ quote . }}
+      {{- end }}
+      automountServiceAccountToken: {{ ($.Values.serviceAccount).automountToken | default false }}
       # A Service named kafka would add variables such as KAFKA_PORT, which look like settings.
       enableServiceLinks: false
       terminationGracePeriodSeconds: 120
@@ -132,6 +135,10 @@ spec:
             {{- with $.Values.env }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
+          {{- with $.Values.envFrom }}
+          envFrom:
+            {{- toYaml . | nindent 12 }}
+          {{- end }}
           ports:
             - {name: kafka, containerPort: 9092}
             {{- if $isController }}
@@ -167,6 +174,9 @@ spec:
             {{- if $.Values.tls.secretName }}
             - {name: tls, mountPath: /etc/klamm-tls, readOnly: true}
             {{- end }}
+            {{- with $.Values.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
       volumes:
         - name: config
           configMap:
@@ -179,6 +189,9 @@ spec:
               {{- range include "klamm.tlsKeys" $ | fromYamlArray }}
               - {key: {{ quote . }}, path: {{ quote . }}}
               {{- end }}
+        {{- end }}
+        {{- with $.Values.extraVolumes }}
+        {{- toYaml . | nindent 8 }}
         {{- end }}
   volumeClaimTemplates:
     - metadata:
