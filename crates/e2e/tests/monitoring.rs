@@ -36,7 +36,9 @@ fn exported_names(node: &Broker) -> BTreeSet<String> {
 #[test]
 fn a_broker_exports_every_metric_that_the_rules_and_the_dashboard_use() {
     let folder = broker::temp_dir();
-    let exported = exported_names(&Options::new(folder.path()).start());
+    let store = broker::temp_dir();
+    let url = format!("file://{}", store.path().display());
+    let exported = exported_names(&Options::new(folder.path()).set("klamm.remote.storage.url", url).start());
     for text in [RULES, DASHBOARD] {
         let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
         let used: BTreeSet<_> = words.filter(|word| word.starts_with("klamm_")).collect();

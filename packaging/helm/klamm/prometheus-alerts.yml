@@ -182,6 +182,40 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has repaired a damaged replica. Check its disk, and run `klamm cluster verify`."
 
+  - name: klamm-remote-storage
+    rules:
+      - alert: KlammRemoteStorageUnavailable
+        expr: klamm_remote_available == 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot use remote storage, so segments stay on its disks. The node's log says why."
+
+      - alert: KlammRemoteStorageNotOwned
+        # A broker that cannot reach the store may not know who owns it.
+        expr: count by (job) (klamm_remote_owned == 0 unless klamm_remote_available == 0)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} may only read its remote storage. If no other cluster should write there, run `klamm remote take-over`."
+
+      - alert: KlammRemoteCopyLagGrowing
+        # The lag rises with each closed segment, so the rule compares each hour's lowest value with that of the hour before.
+        # A topic can delay or disable its copies on purpose. The rule therefore also needs a sign that copies are attempted:
+        # a rise of the remote size (a change that is not a fall), or errors on a broker that has some of the lag.
+        expr: >-
+          min_over_time(sum by (job, topic) (klamm_remote_copy_lag_bytes)[1h:1m])
+          > min_over_time(sum by (job, topic) (klamm_remote_copy_lag_bytes)[1h:1m] offset 1h)
+          and on (job, topic) (
+          changes(klamm_remote_size_bytes[1h]) > resets(klamm_remote_size_bytes[1h])
+          or (klamm_remote_copy_lag_bytes > 0 and on (job, instance) increase(klamm_remote_errors_total[1h]) > 0)
+          )
+        # When a delay has filled up and copying begins, the expression is true for two hours.
+        for: 3h
+        labels: {severity: warning}
+        annotations:
+          summary: "Copying {{ $labels.topic }} to remote storage is falling behind. Check its leaders' logs and the limit on the copy rate."
+
   - name: klamm-process
     rules:
       - alert: KlammFileDescriptorsLow

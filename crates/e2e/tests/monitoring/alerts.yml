@@ -369,3 +369,63 @@ tests:
           - exp_labels: {severity: warning, job: k, instance: a}
             exp_annotations:
               summary: "a has repaired a damaged replica. Check its disk, and run `klamm cluster verify`."
+
+  - name: KlammRemoteStorageUnavailable ignores a short outage
+    interval: 1m
+    input_series:
+      - {series: 'klamm_remote_available{job="k",instance="a"}', values: 1 0 0 1 0x10}
+    alert_rule_test:
+      - {alertname: KlammRemoteStorageUnavailable, eval_time: 7m}
+      - alertname: KlammRemoteStorageUnavailable
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: k, instance: a}
+            exp_annotations:
+              summary: "a cannot use remote storage, so segments stay on its disks. The node's log says why."
+
+  - name: KlammRemoteStorageNotOwned fires once for a cluster, and not in an outage
+    interval: 1m
+    input_series:
+      - {series: 'klamm_remote_owned{job="k",instance="a"}', values: 1 0x10}
+      - {series: 'klamm_remote_available{job="k",instance="a"}', values: 1x11}
+      - {series: 'klamm_remote_owned{job="k",instance="b"}', values: 1 0x10}
+      - {series: 'klamm_remote_available{job="k",instance="b"}', values: 1x11}
+      - {series: 'klamm_remote_owned{job="down",instance="c"}', values: 0x11}
+      - {series: 'klamm_remote_available{job="down",instance="c"}', values: 0x11}
+    alert_rule_test:
+      - {alertname: KlammRemoteStorageNotOwned, eval_time: 4m}
+      - alertname: KlammRemoteStorageNotOwned
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: k}
+            exp_annotations:
+              summary: "k may only read its remote storage. If no other cluster should write there, run `klamm remote take-over`."
+
+  - name: KlammRemoteCopyLagGrowing fires for slow and failing copies, and not for an intended lag
+    interval: 1m
+    input_series:
+      - {series: 'klamm_remote_errors_total{job="k",instance="a"}', values: 0x300}
+      - {series: 'klamm_remote_errors_total{job="k",instance="b"}', values: 0+1x300}
+      - {series: 'klamm_remote_copy_lag_bytes{job="k",instance="a",topic="slow"}', values: 0+10x300}
+      - {series: 'klamm_remote_size_bytes{job="k",instance="a",topic="slow"}', values: 0+5x300}
+      - {series: 'klamm_remote_copy_lag_bytes{job="k",instance="b",topic="failing"}', values: 0+10x300}
+      - {series: 'klamm_remote_size_bytes{job="k",instance="b",topic="failing"}', values: 50x300}
+      - {series: 'klamm_remote_copy_lag_bytes{job="k",instance="a",topic="disabled"}', values: 0+10x300}
+      - {series: 'klamm_remote_size_bytes{job="k",instance="a",topic="disabled"}', values: 900-1x300}
+      - {series: 'klamm_remote_copy_lag_bytes{job="k",instance="a",topic="long-delay"}', values: 0+10x300}
+      - {series: 'klamm_remote_size_bytes{job="k",instance="a",topic="long-delay"}', values: 0x300}
+      - {series: 'klamm_remote_copy_lag_bytes{job="k",instance="a",topic="filled-delay"}', values: 0+10x140 1400x160}
+      - {series: 'klamm_remote_size_bytes{job="k",instance="a",topic="filled-delay"}', values: 0x140 0+10x160}
+      - {series: 'klamm_remote_copy_lag_bytes{job="k",instance="a",topic="catching-up"}', values: 3000-10x300}
+      - {series: 'klamm_remote_size_bytes{job="k",instance="a",topic="catching-up"}', values: 0+20x300}
+    alert_rule_test:
+      - {alertname: KlammRemoteCopyLagGrowing, eval_time: 230m}
+      - alertname: KlammRemoteCopyLagGrowing
+        eval_time: 250m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: k, topic: slow}
+            exp_annotations:
+              summary: "Copying slow to remote storage is falling behind. Check its leaders' logs and the limit on the copy rate."
+          - exp_labels: {severity: warning, job: k, topic: failing}
+            exp_annotations:
+              summary: "Copying failing to remote storage is falling behind. Check its leaders' logs and the limit on the copy rate."

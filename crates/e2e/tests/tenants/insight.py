@@ -17,6 +17,7 @@ node = Node("klamm", issuer.settings | {
     "ssl.keystore.key": inline("locked.key"), "ssl.keystore.certificate.chain": inline("server.crt"),
     "sasl.oauthbearer.jwks.endpoint.url": issuer.settings["sasl.oauthbearer.jwks.endpoint.url"].replace("//", "//a:url-SECRET@"),
     "klamm.lag.notify.url": issuer.url + "/hook-SECRET", "klamm.lag.notify.headers": "X-Key: header-SECRET", "plugin.credential": "unknown-SECRET",
+    "klamm.remote.storage.url": f"file://{os.getcwd()}/remote", "rlmm.config.remote.log.metadata.topic.num.partitions": "1",
 })
 sh(f"sed -i '/^listeners=/s|$|,TLS://127.0.0.1:0|' {node.file}")
 node.start()
@@ -26,6 +27,7 @@ spawn(f"prometheus --config.file=scrape.yml --storage.tsdb.path=tsdb --web.liste
 
 java = "sh run-class org.apache.kafka.tools"
 sh(f"""klamm topic create orders; echo record-SECRET | klamm produce orders; echo scram-SECRET | klamm user set carl
+    klamm topic create archive --config remote.storage.enable=true
     klamm acl add --allow ann --as producer --topic orders
     {java}.ClientMetricsCommand --bootstrap-server {node.open} --alter --name all --metrics org.apache.kafka.producer. --interval 1000
     klamm links ours; ours/kafka-configs.sh --bootstrap-server {node.open} --alter --broker 1 --add-config listener.name.tls.ssl.truststore.password=dynamic-SECRET""")
