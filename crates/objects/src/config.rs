@@ -40,6 +40,20 @@ pub struct StoreConfig {
     pub ca_file: Option<String>,
     /// Whether credentials may be requested from the machine's instance metadata service.
     pub uses_instance_credentials: bool,
+    /// A file with the credentials, which is reread when it changes.
+    pub credentials_file: Option<String>,
+    /// The profile in a credentials file for S3.
+    pub profile: Option<String>,
+    /// The URL of an HTTP proxy, or `none` to ignore the environment's.
+    pub proxy: Option<String>,
+    /// The storage class of the objects whose keys end in `.log`.
+    pub class: Option<String>,
+    /// The KMS key with which S3 encrypts new objects.
+    pub kms_key: Option<String>,
+    /// Whether an S3 bucket is named in the URL's path instead of its host.
+    pub is_path_style: Option<bool>,
+    /// The algorithm of the checksum that is sent with each write to S3, or `none`.
+    pub checksum: Option<String>,
 }
 
 impl Service {
@@ -86,6 +100,14 @@ impl StoreConfig {
         }
         let prefix = if path.is_empty() { String::new() } else { format!("{path}/") };
         Ok(Self { service, root: root.to_owned(), prefix, ..Self::default() })
+    }
+
+    /// Returns `endpoint` with the bucket's name before its host name, or `None` if it has no host name.
+    pub fn virtual_host(&self, endpoint: &str) -> Option<String> {
+        let (scheme, rest) = endpoint.trim_end_matches('/').split_once("://")?;
+        let host = rest.split([':', '/']).next()?;
+        let is_address = host.starts_with('[') || host.parse::<std::net::Ipv4Addr>().is_ok();
+        (!is_address).then(|| format!("{scheme}://{}.{rest}", self.root))
     }
 }
 

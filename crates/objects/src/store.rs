@@ -51,6 +51,15 @@ pub trait ObjectStore: Send + Sync {
     fn check_folder<'a>(&'a self, _key: &'a str) -> StoreFuture<'a, ()> {
         Box::pin(async { Ok(()) })
     }
+    /// Aborts every upload that was dropped unfinished, or whose abort has failed. It sends no request if there are none.
+    /// Those that it fails to abort remain for the next call, also if the future is dropped.
+    fn abort_dropped_uploads(&self) -> StoreFuture<'_, ()> {
+        Box::pin(async { Ok(()) })
+    }
+    /// Returns whether the response to a write has shown that the store is versioned, so that deletions free no space.
+    fn keeps_deleted_objects(&self) -> bool {
+        false
+    }
 }
 
 /// An object that is being written in parts.
