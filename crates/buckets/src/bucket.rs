@@ -1,105 +1,116 @@
-//! Adapts a client of `object_store` to Klamm's interface, and explains its errors.
+//! Adapts a client of `object_store` to Klamm's interface. Dropping an operation's future cancels its request.
 
 use std::ops::Range;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::TryStreamExt;
-use klamm_objects::{ObjectInfo, ObjectStore, StoreError, StoreFuture, Upload};
+use klamm_objects::{ObjectInfo, ObjectStore, Service, StoreError, StoreFuture, Upload};
 use klamm_protocol::time::WallMs;
+use object_store::multipart::MultipartStore;
 use object_store::path::Path;
-use object_store::{DynObjectStore, Error, MultipartUpload, ObjectStoreExt};
-use tokio::runtime::Runtime;
+use object_store::{Attribute, Attributes, Error, ObjectStoreExt};
+use tokio::runtime::Handle;
+use tokio::task::JoinSet;
 
-/// Hashing and encrypting a part takes milliseconds, so requests do not run on the threads that serve clients.
-static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
-    let mut builder = tokio::runtime::Builder::new_multi_thread();
-    builder
-        .worker_threads(2)
-        .thread_name("klamm-bucket")
-        .enable_all()
-        .build()
-        .expect("the process can start threads")
-});
+use crate::errors::{explain, is_missing};
+use crate::upload::{BucketUpload, DroppedUploads, UploadId};
 
-/// The length limit of an error message. A proxy may respond with a whole web page.
-const MESSAGE_CHARS_MAX: usize = 600;
-/// The services' error codes that have a known cause, each with advice.
-const ADVICE: [(&[&str], &str); 5] = [
-    (
-        &["NoSuchBucket", "ContainerNotFound"],
-        "the bucket does not exist; create it, or correct klamm.remote.storage.url",
-    ),
-    (
-        &["AuthorizationHeaderMalformed", "PermanentRedirect", "incorrectly configured region"],
-        "the bucket is in another region; correct klamm.remote.storage.region",
-    ),
-    (&["InvalidAccessKeyId"], "the access key is unknown; correct klamm.remote.storage.access.key"),
-    (
-        &["SignatureDoesNotMatch", "AuthenticationFailed"],
-        "the secret key is wrong; correct klamm.remote.storage.secret.key",
-    ),
-    (
-        &["AccessDenied", "AuthorizationFailure", "AuthorizationPermissionMismatch"],
-        "access is denied; check the bucket's name, and that the credentials may read, write, delete and list its objects",
-    ),
-];
+/// Only the objects with records get the storage class. Colder classes bill small objects at a minimum size.
+pub(crate) const RECORDS_SUFFIX: &str = ".log";
+/// An operation that transfers at most this much is small.
+const SMALL_BYTES_MAX: u64 = 64 << 10;
+/// The time limit of a small operation, including its retries and tokens. The broker's health check relies on it.
+const SMALL_TIME_MAX: Duration = Duration::from_secs(60);
 
-pub(crate) struct Bucket(pub(crate) Arc<DynObjectStore>);
+/// The client of any of the three services.
+pub(crate) trait Client: object_store::ObjectStore + MultipartStore {}
+impl<T: object_store::ObjectStore + MultipartStore> Client for T {}
 
-struct BucketUpload(Box<dyn MultipartUpload>);
+#[derive(Clone)]
+pub(crate) struct Bucket {
+    pub(crate) client: Arc<dyn Client>,
+    pub(crate) dropped: Arc<DroppedUploads>,
+    service: Service,
+    class: Option<String>,
+    runtime: Handle,
+    is_versioned: Arc<AtomicBool>,
+}
 
 impl Bucket {
-    fn run<T: Send + 'static, F: Future<Output = Result<T, Error>> + Send + 'static>(
+    pub(crate) fn new(
+        client: Arc<dyn Client>,
+        service: Service,
+        class: Option<String>,
+        runtime: Handle,
+    ) -> Self {
+        Self { client, service, class, runtime, dropped: Arc::default(), is_versioned: Arc::default() }
+    }
+
+    /// Starts an operation on the bucket's threads. It has a time limit if `size_bytes` is given and small.
+    pub(crate) fn run<T: Send + 'static, F: Future<Output = Result<T, Error>> + Send + 'static>(
         &self,
         key: &str,
-        operation: impl FnOnce(Arc<DynObjectStore>, Path) -> F,
+        size_bytes: Option<u64>,
+        operation: impl FnOnce(Self, Path) -> F,
     ) -> StoreFuture<'static, T> {
-        let operation = Path::parse(key).map(|path| operation(self.0.clone(), path));
-        spawn(async { operation?.await })
+        let is_small = size_bytes.is_some_and(|bytes| bytes <= SMALL_BYTES_MAX);
+        let operation = Path::parse(key).map(|path| operation(self.clone(), path));
+        let limited = async move {
+            tokio::select! {
+                result = async { operation?.await } => result.map_err(explain),
+                () = tokio::time::sleep(SMALL_TIME_MAX), if is_small => {
+                    Err(StoreError::Failed(format!("the store did not respond within {SMALL_TIME_MAX:?}")))
+                }
+            }
+        };
+
+        // Unlike a task's handle, a set aborts the task when it is dropped.
+        let mut task = JoinSet::new();
+        task.spawn_on(limited, &self.runtime);
+        Box::pin(async move {
+            task.join_next().await.expect("the set has a task").map_err(|error| explain(error.into()))?
+        })
     }
-}
 
-fn spawn<T: Send + 'static>(
-    operation: impl Future<Output = Result<T, Error>> + Send + 'static,
-) -> StoreFuture<'static, T> {
-    let task = RUNTIME.spawn(operation);
-    Box::pin(async { task.await.map_err(Error::from).flatten().map_err(explain) })
-}
-
-fn explain(error: Error) -> StoreError {
-    // The HTTP client's advice names the setting of a Kafka client.
-    let text = error.to_string().replace("ssl.truststore.location", "klamm.remote.storage.ca.file");
-    let advice = ADVICE.iter().find(|(codes, _)| codes.iter().any(|code| text.contains(code)));
-    // What follows the message can repeat the signed request, with its session token. A query can hold a signature.
-    let words = text.split("</Message>").next().unwrap_or_default().split_whitespace();
-    let words =
-        words.map(|word| word.split_once('?').filter(|_| word.contains("://")).map_or(word, |(url, _)| url));
-    let message: String = Vec::from_iter(words).join(" ").chars().take(MESSAGE_CHARS_MAX).collect();
-    match (advice, error) {
-        (Some((_, advice)), _) => StoreError::Failed(format!("{advice} ({message})")),
-        // A proxy in front of a store that is down may respond with 404 too, but without these codes.
-        (None, Error::NotFound { .. }) if text.contains("NoSuchKey") || text.contains("BlobNotFound") => {
-            StoreError::Missing
+    /// Google reports a generation in every bucket, and S3 reports `null` while versioning is suspended.
+    pub(crate) fn record_version(&self, version: Option<String>) {
+        if self.service != Service::Gcs && !matches!(version.as_deref(), None | Some("" | "null")) {
+            self.is_versioned.store(true, Ordering::Relaxed);
         }
-        (None, _) => StoreError::Failed(message),
+    }
+
+    fn attributes(&self, key: &str) -> Attributes {
+        let class = self.class.clone().filter(|_| key.ends_with(RECORDS_SUFFIX));
+        Attributes::from_iter(class.map(|class| (Attribute::StorageClass, class)))
     }
 }
 
 impl ObjectStore for Bucket {
     fn put<'a>(&'a self, key: &'a str, bytes: Bytes) -> StoreFuture<'a, ()> {
-        self.run(key, |store, path| async move { store.put(&path, bytes.into()).await.map(drop) })
+        let attributes = self.attributes(key);
+        self.run(key, Some(bytes.len() as u64), |bucket, path| async move {
+            let written = bucket.client.put_opts(&path, bytes.into(), attributes.into()).await?;
+            bucket.record_version(written.version);
+            Ok(())
+        })
     }
 
     fn begin_upload<'a>(&'a self, key: &'a str) -> StoreFuture<'a, Box<dyn Upload>> {
-        self.run(key, |store, path| async move {
-            Ok(Box::new(BucketUpload(store.put_multipart(&path).await?)) as Box<dyn Upload>)
+        // Azure takes the class at the end of an upload.
+        let attributes =
+            if self.service == Service::Azure { Attributes::new() } else { self.attributes(key) };
+        self.run(key, Some(0), |bucket, path| async move {
+            let id = bucket.client.create_multipart_opts(&path, attributes.into()).await?;
+            Ok(Box::new(BucketUpload::new(bucket, UploadId { path, id })) as Box<dyn Upload>)
         })
     }
 
     fn get<'a>(&'a self, key: &'a str, range: Range<u64>) -> StoreFuture<'a, Bytes> {
-        self.run(key, |store, path| async move {
-            match store.get_range(&path, range).await {
+        self.run(key, Some(range.end.saturating_sub(range.start)), |bucket, path| async move {
+            match bucket.client.get_range(&path, range).await {
                 Err(error) if error.to_string().contains("416 Range Not Satisfiable") => Ok(Bytes::new()),
                 read => read,
             }
@@ -107,9 +118,14 @@ impl ObjectStore for Bucket {
     }
 
     fn delete<'a>(&'a self, key: &'a str) -> StoreFuture<'a, ()> {
-        self.run(key, |store, path| async move {
-            match store.delete(&path).await {
-                Err(Error::NotFound { source, .. }) if !source.to_string().contains("NoSuchBucket") => Ok(()),
+        self.run(key, Some(0), |bucket, path| async move {
+            match bucket.client.delete(&path).await {
+                Err(error) if is_missing(&error) => Ok(()),
+                // This may be a proxy's 404. Azure's batch deletions lack the code too, but its reads have it.
+                Err(error @ Error::NotFound { .. }) => match bucket.client.get_range(&path, 0..1).await {
+                    Err(read_error) if is_missing(&read_error) => Ok(()),
+                    _ => Err(error),
+                },
                 deleted => deleted,
             }
         })
@@ -118,8 +134,8 @@ impl ObjectStore for Bucket {
     fn list<'a>(&'a self, prefix: &'a str) -> StoreFuture<'a, Vec<ObjectInfo>> {
         let folder = prefix.rsplit_once('/').map_or("", |(folder, _)| folder);
         let prefix = prefix.to_owned();
-        self.run(folder, |store, folder| async move {
-            let objects = store.list(Some(&folder)).map_ok(|object| ObjectInfo {
+        self.run(folder, None, |bucket, folder| async move {
+            let objects = bucket.client.list(Some(&folder)).map_ok(|object| ObjectInfo {
                 key: object.location.into(),
                 size_bytes: object.size,
                 modified_at: WallMs(object.last_modified.timestamp_millis()),
@@ -129,34 +145,12 @@ impl ObjectStore for Bucket {
             Ok(objects)
         })
     }
-}
 
-impl Upload for BucketUpload {
-    fn put_part(&mut self, bytes: Bytes) -> StoreFuture<'static, ()> {
-        spawn(self.0.put_part(bytes.into()))
+    fn abort_dropped_uploads(&self) -> StoreFuture<'_, ()> {
+        Box::pin(self.dropped.abort_all(self))
     }
 
-    fn complete(&mut self) -> StoreFuture<'_, ()> {
-        Box::pin(async { self.0.complete().await.map(drop).map_err(explain) })
-    }
-
-    fn abort(&mut self) -> StoreFuture<'_, ()> {
-        Box::pin(async { self.0.abort().await.map_err(explain) })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn errors_give_advice_and_hide_secrets() {
-        let not_found = |text: &str| explain(Error::NotFound { path: "k".to_owned(), source: text.into() });
-        assert_eq!(not_found("<Code>NoSuchKey</Code>"), StoreError::Missing);
-        assert_ne!(not_found("404 page not found"), StoreError::Missing);
-        let message =
-            not_found("GET http://h/k?sig=SECRET NoSuchBucket <Message>a\nb</Message> SECRET").to_string();
-        assert!(message.starts_with("the bucket does not exist"), "{message}");
-        assert!(!message.contains("SECRET") && !message.contains('\n'), "{message}");
+    fn keeps_deleted_objects(&self) -> bool {
+        self.is_versioned.load(Ordering::Relaxed)
     }
 }

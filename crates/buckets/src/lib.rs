@@ -3,7 +3,25 @@
 //! The `object_store` crate implements the services' protocols and signatures, over Klamm's own HTTP client.
 
 mod bucket;
+mod connection;
+mod credentials;
+mod errors;
 mod open;
+mod proxy;
+#[cfg(test)]
+mod tests;
 mod transport;
+mod upload;
 
+pub use credentials::CredentialsError;
 pub use open::{OpenError, open};
+
+fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().expect("the lock is not poisoned")
+}
+
+/// Returns the value of an environment variable, unless it is blank.
+fn variable<'a>(environment: &'a [(String, String)], wanted: &str) -> Option<&'a str> {
+    let (_, value) = environment.iter().find(|(name, _)| name == wanted)?;
+    Some(value.trim()).filter(|value| !value.is_empty())
+}

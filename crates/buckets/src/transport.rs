@@ -1,47 +1,173 @@
-//! Sends the requests of `object_store` with Klamm's HTTP client, and gives each of them a deadline.
+//! Sends the requests of `object_store` with Klamm's HTTP client, and ends those whose connection falls silent.
+//!
+//! Each request has a client to itself while it runs, so the traffic of that client is the request's own.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use http_body_util::BodyExt;
+use hyper::{Method, Uri};
 use klamm_client::Properties;
-use klamm_client::runtime::TokioRuntime;
+use klamm_client::runtime::{Runtime, SocketBuffers, TokioRuntime};
 use klamm_client::wire::HttpClient;
 use object_store::ClientOptions;
 use object_store::client::{
     self, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
 };
 
-/// The time that a request may take in addition to the transfer of its data.
-const LATENCY_MAX: Duration = Duration::from_secs(15);
-/// A transfer that is slower than this many bytes per second is considered stuck.
-const RATE_MIN: u64 = 128 << 10;
+use crate::connection::Monitor;
+use crate::lock;
+use crate::proxy::{Proxies, Proxy};
+
+/// How long a connection may be silent.
+const SILENCE_MAX: Duration = Duration::from_secs(15);
+/// Joining the parts of an upload can take minutes, and not every store sends blanks meanwhile.
+const COMPLETION_SILENCE_MAX: Duration = Duration::from_mins(10);
+/// This ends a response that trickles without end.
+const REQUEST_TIME_MAX: Duration = Duration::from_hours(1);
 /// The size limit of a response that is not a part of an object, such as a page of a listing.
 const DOCUMENT_BYTES_MAX: u64 = 16 << 20;
+/// How many unused clients are kept for each server. A new one has to read the certificate authorities.
+const IDLE_CLIENTS_MAX: usize = 64;
 
 /// Connects to a store's endpoint, and to the services that issue its tokens.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(crate) struct Transport {
     ssl: Properties,
-    clients: Arc<Mutex<BTreeMap<String, Arc<HttpClient>>>>,
+    network: Arc<dyn Runtime>,
+    proxies: Arc<Proxies>,
+    idle: Arc<Mutex<BTreeMap<String, Vec<Arc<MonitoredClient>>>>>,
+}
+
+struct MonitoredClient {
+    http: HttpClient,
+    monitor: Monitor,
+}
+
+/// A client in use. Dropping it cancels an unfinished request.
+struct Lease<'a> {
+    transport: &'a Transport,
+    origin: String,
+    client: Arc<MonitoredClient>,
+    is_finished: bool,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum RequestError {
+    #[error("the server was silent for {0:?}")]
+    Silent(Duration),
+    #[error("the request did not finish within {REQUEST_TIME_MAX:?}")]
+    Endless,
+    #[error("{0}, through the proxy {1}")]
+    Proxied(#[source] HttpError, Uri),
 }
 
 impl Transport {
-    pub(crate) fn new(ca_file: Option<&str>) -> Self {
+    pub(crate) fn new(ca_file: Option<&str>, proxies: Proxies, network: Arc<dyn Runtime>) -> Self {
         let trusting = |file: &str| {
             Properties::new().set("ssl.truststore.type", "PEM").set("ssl.truststore.location", file)
         };
-        Self { ssl: ca_file.map_or_else(Properties::new, trusting), clients: Arc::default() }
+        Self {
+            ssl: ca_file.map_or_else(Properties::new, trusting),
+            network,
+            proxies: Arc::new(proxies),
+            idle: Arc::default(),
+        }
     }
 
-    pub(crate) fn client(&self, origin: &str) -> Result<Arc<HttpClient>, klamm_client::Error> {
-        let mut clients = self.clients.lock().expect("the lock is not poisoned");
-        if !clients.contains_key(origin) {
-            clients.insert(origin.to_owned(), Arc::new(HttpClient::new(origin, &self.ssl)?));
+    /// Validates a URL and the certificate authorities for it, without connecting.
+    pub(crate) fn validate(&self, url: &str) -> Result<(), klamm_client::Error> {
+        self.lease(url.to_owned()).map(drop)
+    }
+
+    fn lease(&self, origin: String) -> Result<Lease<'_>, klamm_client::Error> {
+        let idle = lock(&self.idle).get_mut(&origin).and_then(Vec::pop);
+        let client = match idle {
+            Some(client) => client,
+            None => Arc::new(MonitoredClient {
+                http: HttpClient::new(&origin, &self.ssl)?,
+                monitor: Monitor::new(),
+            }),
+        };
+
+        client.monitor.reset();
+        Ok(Lease { transport: self, origin, client, is_finished: false })
+    }
+
+    /// Returns a runtime whose connections lead to the server of `url`, and report to `monitor`.
+    fn connector(&self, url: Uri, proxy: Option<Proxy>, monitor: Monitor) -> TokioRuntime {
+        let route = Arc::new((self.network.clone(), url, proxy, monitor));
+        TokioRuntime::current().with_connector(move |host, port| {
+            let route = route.clone();
+            let host = host.to_owned();
+            async move {
+                let (network, url, proxy, monitor) = &*route;
+                let connecting = match proxy {
+                    Some(proxy) => Box::pin(proxy.connect(&**network, url)),
+                    None => network.connect(&host, port, SocketBuffers::default()),
+                };
+                Ok(monitor.attach(tokio::time::timeout(SILENCE_MAX, connecting).await??))
+            }
+        })
+    }
+
+    async fn exchange(
+        &self,
+        client: &MonitoredClient,
+        proxy: Option<&Proxy>,
+        request: HttpRequest,
+    ) -> Result<HttpResponse, HttpError> {
+        let response_bytes_max = range_bytes(&request).unwrap_or(0).max(DOCUMENT_BYTES_MAX) as usize;
+        let (head, body) = request.into_parts();
+        let body = body.collect().await?.to_bytes();
+
+        let mut target = head.uri.path_and_query().map_or("/", |target| target.as_str()).to_owned();
+        let headers =
+            head.headers.iter().filter_map(|(name, value)| Some((name.as_str(), value.to_str().ok()?)));
+        let mut headers = Vec::from_iter(headers);
+        // Proxies usually allow tunnels only for HTTPS.
+        if let Some(proxy) = proxy.filter(|_| head.uri.scheme_str() == Some("http")) {
+            target = head.uri.to_string();
+            headers.extend(proxy.authorization().map(|value| ("proxy-authorization", value)));
         }
-        Ok(clients[origin].clone())
+
+        let failed = |error| HttpError::new(HttpErrorKind::Request, error);
+        let runtime = self.connector(head.uri.clone(), proxy.cloned(), client.monitor.clone());
+        let received = client
+            .http
+            .request(&runtime, (head.method.as_str(), &target), &headers, body)
+            .await
+            .map_err(failed)?;
+        client.monitor.reset();
+
+        let response = hyper::Response::builder().status(received.status());
+        let response =
+            received.headers().fold(response, |response, (name, value)| response.header(name, value));
+        let body = client.http.read_body(&runtime, received, response_bytes_max).await.map_err(failed)?;
+        response.body(body.into()).map_err(|error| HttpError::new(HttpErrorKind::Decode, error))
+    }
+}
+
+impl fmt::Debug for Transport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Transport")
+    }
+}
+
+impl Drop for Lease<'_> {
+    fn drop(&mut self) {
+        if !self.is_finished {
+            self.client.monitor.close();
+        }
+
+        let mut idle = lock(&self.transport.idle);
+        let clients = idle.entry(std::mem::take(&mut self.origin)).or_default();
+        if clients.len() < IDLE_CLIENTS_MAX {
+            clients.push(self.client.clone());
+        }
     }
 }
 
@@ -54,33 +180,38 @@ impl HttpConnector for Transport {
 #[async_trait]
 impl HttpService for Transport {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        let range_bytes = range_bytes(&request).unwrap_or(0);
-        let (head, body) = request.into_parts();
-        let body = body.collect().await?.to_bytes();
-        let timeout = LATENCY_MAX + Duration::from_secs((range_bytes + body.len() as u64) / RATE_MIN);
-        let authority = head.uri.authority().map_or("", |it| it.as_str());
-        let client = self.client(&format!("{}://{authority}", head.uri.scheme_str().unwrap_or_default()));
-        let client = client.map_err(|error| HttpError::new(HttpErrorKind::InvalidRequest, error))?;
-        let target = head.uri.path_and_query().map_or("/", |it| it.as_str());
-        let headers =
-            head.headers.iter().filter_map(|(name, value)| Some((name.as_str(), value.to_str().ok()?)));
-        let headers = Vec::from_iter(headers);
-        let exchange = async {
-            let runtime = TokioRuntime::current();
-            let received = client.request(&runtime, (head.method.as_str(), target), &headers, body).await?;
-            let response = hyper::Response::builder().status(received.status());
-            let response =
-                received.headers().fold(response, |response, (name, value)| response.header(name, value));
-            let body =
-                client.read_body(&runtime, received, range_bytes.max(DOCUMENT_BYTES_MAX) as usize).await?;
-            Ok::<_, klamm_client::Error>(response.body(body.into()))
+        let url = request.uri();
+        let authority = url.authority().map_or("", |authority| authority.as_str());
+        let lease = self.lease(format!("{}://{authority}", url.scheme_str().unwrap_or_default()));
+        let mut lease = lease.map_err(|error| HttpError::new(HttpErrorKind::InvalidRequest, error))?;
+        let proxy = self.proxies.select(url);
+        let silence_max = if is_completion(&request) { COMPLETION_SILENCE_MAX } else { SILENCE_MAX };
+        let has_body = request.body().content_length() > 0;
+
+        let timed_out = |error| Err(HttpError::new(HttpErrorKind::Timeout, error));
+        let result = tokio::select! {
+            biased;
+            result = self.exchange(&lease.client, proxy.as_ref(), request) => result,
+            silence = lease.client.monitor.silence(silence_max) => timed_out(RequestError::Silent(silence)),
+            () = tokio::time::sleep(REQUEST_TIME_MAX) => timed_out(RequestError::Endless),
         };
-        tokio::time::timeout(timeout, exchange)
-            .await
-            .map_err(|error| HttpError::new(HttpErrorKind::Timeout, error))?
-            .map_err(|error| HttpError::new(HttpErrorKind::Request, error))?
-            .map_err(|error| HttpError::new(HttpErrorKind::Decode, error))
+
+        // A server can reject a request without reading its body, which then blocks the connection.
+        lease.is_finished = result.as_ref().is_ok_and(|response| response.status().is_success() || !has_body);
+        result.map_err(|error| match proxy {
+            Some(proxy) => HttpError::new(error.kind(), RequestError::Proxied(error, proxy.url().clone())),
+            None => error,
+        })
     }
+}
+
+/// Returns whether the request joins the parts of an upload.
+pub(crate) fn is_completion(request: &HttpRequest) -> bool {
+    let mut parameters = request.uri().query().unwrap_or_default().split('&');
+    parameters.any(|parameter| {
+        parameter == "comp=blocklist"
+            || (request.method() == Method::POST && parameter.starts_with("uploadId="))
+    })
 }
 
 fn range_bytes(request: &HttpRequest) -> Option<u64> {
