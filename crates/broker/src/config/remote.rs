@@ -95,6 +95,14 @@ impl RemoteConfig {
             let unused = keys.filter(|key| key.starts_with("klamm.remote.storage.") && *key != URL);
             warnings.extend(unused.map(|key| format!("{key} has no effect unless {URL} names a bucket")));
         }
+        let unused: &[&str] = match config.as_ref().map(|config| config.store.service) {
+            Some(Service::Gcs) => &["klamm.remote.storage.region", "klamm.remote.storage.access.key"],
+            Some(Service::Azure) => &["klamm.remote.storage.region"],
+            _ => &[],
+        };
+        for key in unused.iter().filter(|key| reader.is_set(key)) {
+            warnings.push(format!("{key} has no effect with this kind of store"));
+        }
         for PluginSettings { prefix, unread } in [storage, metadata] {
             warnings.extend(unread.keys().map(|key| format!("{prefix}{key} has no effect in Klamm")));
         }
@@ -121,17 +129,9 @@ impl RemoteConfig {
                 ));
             }
         }
-        let own = |name: &str| non_empty(reader.layers.text(&format!("klamm.remote.storage.{name}"))?);
-        store.endpoint = own("endpoint").or(store.endpoint).map(|url| url.trim_end_matches('/').to_owned());
-        if store.endpoint.as_ref().is_some_and(|url| url.contains(['@', '?', '#'])) {
-            return Err("the endpoint contains @, ? or #; credentials have their own settings".to_owned());
-        }
-        store.region = own("region").or(store.region);
-        store.access_key = own("access.key").or(store.access_key);
-        store.session_token.take_if(|_| own("secret.key").is_some());
-        store.secret_key = own("secret.key").or(store.secret_key);
-        store.ca_file = own("ca.file");
-        store.uses_instance_credentials = own("credentials").is_some_and(|source| source == "instance");
+
+        apply_own_settings(&mut store, reader)?;
+
         let default_replicas = reader.int("offsets.topic.replication.factor");
         let replicas =
             metadata.take_count("remote.log.metadata.topic.replication.factor", default_replicas)?;
@@ -166,6 +166,42 @@ pub(crate) fn kafka_problem(layers: &ConfigLayers, config: &RemoteConfig) -> Opt
     }
 }
 
+/// Applies `klamm.remote.storage.*`, which take precedence over the plugin's settings.
+fn apply_own_settings(store: &mut StoreConfig, reader: &ConfigReader<'_>) -> Result<(), String> {
+    let own = |name: &str| non_empty(reader.layers.text(&format!("klamm.remote.storage.{name}"))?);
+    store.endpoint =
+        own("endpoint").or(store.endpoint.take()).map(|url| url.trim_end_matches('/').to_owned());
+    if store.endpoint.as_ref().is_some_and(|url| url.contains(['@', '?', '#'])) {
+        return Err("the endpoint contains @, ? or #; credentials have their own settings".to_owned());
+    }
+    store.region = own("region").or(store.region.take());
+    store.ca_file = own("ca.file");
+    store.proxy = own("proxy");
+
+    // Credentials of one kind also replace the plugin's credentials of another kind.
+    store.profile = own("profile");
+    if own("credentials.file").is_some() || store.profile.is_some() || own("secret.key").is_some() {
+        store.credentials_file = own("credentials.file");
+        store.secret_key = own("secret.key");
+        store.session_token = None;
+        if store.service == Service::S3 && store.secret_key.is_none() {
+            store.access_key = None;
+        }
+    }
+    store.access_key = own("access.key").or(store.access_key.take());
+    store.uses_instance_credentials = own("credentials").is_some_and(|source| source == "instance");
+
+    // The plugin falls back to paths for an IP address, and for a bucket name that no certificate would cover.
+    let is_address = store.endpoint.as_ref().is_some_and(|url| store.virtual_host(url).is_none());
+    let plugin_style = store.is_path_style.map(|is_path| is_path || is_address || store.root.contains('.'));
+    store.is_path_style = own("path.style").map(|flag| flag.eq_ignore_ascii_case("true")).or(plugin_style);
+
+    store.class = own("class").or(store.class.take());
+    store.kms_key = own("kms.key");
+    store.checksum = own("checksum").or(store.checksum.take());
+    Ok(())
+}
+
 fn check_plugin_class(reader: &ConfigReader<'_>) -> Result<(), String> {
     match reader.text(PLUGIN_CLASS).filter(|class| class != AIVEN_PLUGIN) {
         Some(class) => Err(format!("Klamm does not know the object layout of the plugin {class}")),
@@ -195,6 +231,14 @@ fn plugin_store(reader: &ConfigReader<'_>, settings: &mut PluginSettings) -> Res
             store.region = settings.take("storage.s3.region");
             store.access_key = settings.take("storage.aws.access.key.id");
             store.secret_key = settings.take("storage.aws.secret.access.key");
+            if store.secret_key.is_none() {
+                store.credentials_file = settings.take("storage.aws.credentials.file");
+            }
+            store.class = settings.take("storage.s3.storage.class");
+            store.is_path_style = settings.take_flag("storage.s3.path.style.access.enabled");
+            if settings.take_flag("storage.aws.checksum.check.enabled") == Some(true) {
+                store.checksum = Some("sha256".to_owned());
+            }
         }
         Some("GcsStorage") => {
             store.service = Service::Gcs;
@@ -242,6 +286,13 @@ impl PluginSettings {
         non_empty(&self.unread.remove(key)?)
     }
 
+    /// A value that is not a boolean stays unread, so that a warning names it.
+    fn take_flag(&mut self, key: &str) -> Option<bool> {
+        let flag = self.unread.get(key)?.trim().to_ascii_lowercase().parse().ok()?;
+        self.unread.remove(key);
+        Some(flag)
+    }
+
     fn require(&mut self, key: &str) -> Result<String, String> {
         self.take(key).ok_or_else(|| format!("{}{key} is not set", self.prefix))
     }
@@ -280,6 +331,21 @@ mod tests {
             |loaded: &LoadedConfig| super::kafka_problem(&loaded.config.layers, &remote(loaded)).unwrap();
         assert!(problem(&own).contains("configure the plugin") && problem(&plugin).contains("listener.name"));
         assert_eq!(plugin.warnings, ["rsm.config.compression.enabled has no effect in Klamm"]);
+    }
+
+    #[test]
+    fn own_settings_replace_the_plugins() {
+        let settings = format!(
+            "{AIVEN} rsm.config.storage.aws.access.key.id=a rsm.config.storage.s3.storage.class=STANDARD_IA
+            rsm.config.storage.s3.path.style.access.enabled=true klamm.remote.storage.path.style=false
+            klamm.remote.storage.credentials.file=/keys"
+        );
+        let store = loaded(&settings).unwrap().config.remote.clone().unwrap().store;
+
+        assert!(store.access_key.is_none() && store.secret_key.is_none() && store.checksum.is_none());
+        assert_eq!(store.credentials_file.as_deref(), Some("/keys"));
+        assert_eq!(store.class.as_deref(), Some("STANDARD_IA"));
+        assert_eq!(store.is_path_style, Some(false));
     }
 
     #[test]
