@@ -3,6 +3,7 @@
 use klamm_log::tiered::{RemoteState, StoredBatch, decode_aborted, offset_before_timestamp, position_before};
 use klamm_protocol::ids::{LeaderEpoch, NodeId, Offset, PartitionIndex, TopicId, Uuid};
 use klamm_protocol::time::WallMs;
+use klamm_tiering::documents::{self, Marker, PartitionNote, TopicNote};
 use klamm_tiering::{
     CHUNK_BYTES_MAX, Catalog, Change, EpochEntry, Event, Lineage, Manifest, ObjectKeys, PartitionId,
     RemoteSegment, Retention, SegmentState, parse_key,
@@ -24,6 +25,14 @@ pub fn run(data: &[u8]) {
             assert!((1..=CHUNK_BYTES_MAX.into()).contains(&(block.stored.end - block.stored.start)));
         }
     }
+    if let Ok((_, segment)) = Manifest::parse_alone(data) {
+        apply(Event { partition: partition(), change: Change::Add(segment) });
+    }
+    if let Ok(note) = documents::decode::<PartitionNote>(data) {
+        assert_eq!(documents::decode(&documents::encode(&note)).ok(), Some(note));
+    }
+    let _ = documents::decode::<Marker>(data);
+    let _ = documents::decode::<TopicNote>(data);
     if let Ok(event) = Event::decode(data) {
         assert_eq!(Event::decode(&event.encode(NodeId(1), NOW)).ok().as_ref(), Some(&event));
         apply(event);
@@ -62,6 +71,10 @@ fn apply(event: Event) {
     );
 }
 
+fn partition() -> PartitionId {
+    PartitionId { topic: "t".into(), topic_id: TopicId(Uuid(500)), index: PartitionIndex(0) }
+}
+
 fn finish(segment: &RemoteSegment) -> Change {
     Change::Update {
         id: segment.id,
@@ -70,10 +83,10 @@ fn finish(segment: &RemoteSegment) -> Change {
     }
 }
 
-/// Returns both kinds of record, both kinds of manifest, a key and an epoch file.
+/// Returns both kinds of record, both kinds of manifest, a key, an epoch file and two documents.
 #[must_use]
 pub fn seeds() -> Vec<Vec<u8>> {
-    let partition = PartitionId { topic: "t".into(), topic_id: TopicId(Uuid(500)), index: PartitionIndex(0) };
+    let partition = partition();
     let segment = RemoteSegment {
         id: Uuid(600),
         offsets: Offset(0)..Offset(100),
@@ -91,6 +104,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
         .replace(r#""fixed""#, r#""variable","transformedChunks":"KLUv/SAPeQAAAAAAAwACSDMBCQAAAKeD""#);
     let key = ObjectKeys::new("", &partition, &segment).log;
     let mut seeds = vec![manifest.into(), compressed.into(), key.into(), b"0\n2\n0 0\n2 50\n".into()];
+    let note = PartitionNote { inherited: [partition.folder()].into(), ..PartitionNote::default() };
+    seeds.extend([documents::encode(&note).into(), documents::encode(&Marker::default()).into()]);
     for change in [finish(&segment), Change::Add(segment)] {
         seeds.push(Event { partition: partition.clone(), change }.encode(NodeId(1), NOW));
     }

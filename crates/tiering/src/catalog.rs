@@ -3,12 +3,13 @@
 //! Brokers write that topic as ordinary producers, so events can be repeated, and a former leader's event can arrive
 //! late. An event that is impossible in the segment's current state is ignored.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use klamm_protocol::ids::{Offset, PartitionIndex, TopicId, Uuid};
 
 use crate::event::{Change, Event};
+use crate::keys::Folder;
 use crate::segment::{PartitionId, RemoteSegment, SegmentState};
 
 /// The remote segments of many partitions.
@@ -78,7 +79,27 @@ impl PartitionCatalog {
         self.deleted_end
     }
 
-    fn empty(id: PartitionId) -> Arc<Self> {
+    /// Returns the other topics' folders that hold some of the segments.
+    #[must_use]
+    pub fn inherited(&self) -> BTreeSet<Folder> {
+        self.segments().filter_map(|segment| segment.inherited_from(&self.id)).collect()
+    }
+
+    /// Returns a catalog in which these copies have finished too, unless their deletion has started.
+    #[must_use]
+    pub fn with_finished(&self, segments: Vec<RemoteSegment>) -> Arc<Self> {
+        let mut catalog = self.clone();
+        for segment in segments {
+            let id = segment.id;
+            catalog.add(segment);
+            catalog.update(id, SegmentState::CopyFinished, Box::default());
+        }
+        Arc::new(catalog)
+    }
+
+    /// Returns the catalog of a partition without segments.
+    #[must_use]
+    pub fn empty(id: PartitionId) -> Arc<Self> {
         Arc::new(Self { id, segments: VecDeque::new(), end_offsets: BTreeMap::new(), deleted_end: Offset(0) })
     }
 

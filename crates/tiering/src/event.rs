@@ -2,7 +2,7 @@
 //! type and the record's version), followed by the record.
 
 use bytes::Bytes;
-use klamm_protocol::ids::{LeaderEpoch, NodeId, Offset, PartitionIndex, TopicId, Uuid};
+use klamm_protocol::ids::{NodeId, PartitionIndex, TopicId, Uuid};
 use klamm_protocol::messages::remote_log_records::{
     RemoteLogSegmentMetadataRecord as AddRecord,
     RemoteLogSegmentMetadataRecordSegmentLeaderEpochEntry as WireEpoch,
@@ -11,14 +11,10 @@ use klamm_protocol::messages::remote_log_records::{
 use klamm_protocol::time::WallMs;
 use klamm_protocol::wire::{DecodeError, decode_data, encode_data};
 
-use crate::segment::{EpochEntry, PartitionId, RemoteSegment, SegmentState};
+use crate::segment::{PartitionId, RemoteSegment, SegmentState, TOPIC_BYTES_MAX, checked_offsets};
 
 const ADD_HEADER: [u8; 3] = [1, 0, 0];
 const UPDATE_HEADER: [u8; 3] = [1, 1, 0];
-/// The largest offset that a log accepts.
-const OFFSET_MAX: i64 = 1 << 62;
-/// Kafka's limit for the length of a topic name.
-const TOPIC_BYTES_MAX: usize = 249;
 
 /// One record of the metadata topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,6 +53,15 @@ pub enum EventError {
     /// A field has an impossible value.
     #[error("the record has an invalid {0}")]
     Invalid(&'static str),
+}
+
+impl Change {
+    /// Returns the change that puts `segment` into `state`.
+    #[must_use]
+    pub fn update(segment: &RemoteSegment, state: SegmentState) -> Self {
+        // Kafka replaces the custom metadata with that of each update.
+        Self::Update { id: segment.id, state, custom_metadata: segment.custom_metadata.clone() }
+    }
 }
 
 impl Event {
@@ -152,20 +157,12 @@ fn state(code: i8) -> Result<SegmentState, EventError> {
 }
 
 fn segment(record: &AddRecord) -> Result<RemoteSegment, EventError> {
-    if record.start_offset < 0 || !(record.start_offset..OFFSET_MAX).contains(&record.end_offset) {
-        return Err(EventError::Invalid("offset range"));
-    }
-    let used_epochs = record.segment_leader_epochs.iter().filter(|it| it.offset <= record.end_offset);
-    let mut epochs: Box<[EpochEntry]> = used_epochs
-        .map(|it| EpochEntry { epoch: LeaderEpoch(it.leader_epoch), start: Offset(it.offset) })
-        .collect();
-    epochs.sort_unstable();
-    if epochs.is_empty() || !epochs.is_sorted_by_key(|entry| entry.start) {
-        return Err(EventError::Invalid("list of leader epochs"));
-    }
+    let epochs = record.segment_leader_epochs.iter().map(|entry| (entry.leader_epoch, entry.offset));
+    let (offsets, epochs) =
+        checked_offsets(record.start_offset, record.end_offset, epochs).map_err(EventError::Invalid)?;
     Ok(RemoteSegment {
         id: record.remote_log_segment_id.id,
-        offsets: Offset(record.start_offset)..Offset(record.end_offset + 1),
+        offsets,
         max_timestamp_ms: record.max_timestamp_ms,
         started_at: WallMs(record.event_timestamp_ms),
         epochs,

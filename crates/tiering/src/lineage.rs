@@ -76,6 +76,25 @@ impl Lineage {
         })
     }
 
+    /// Returns the parts of `offsets` that no remote segment holds.
+    #[must_use]
+    pub fn holes(&self, offsets: Range<Offset>) -> Vec<Range<Offset>> {
+        let mut holes = Vec::new();
+        let mut next = offsets.start;
+        for extent in self.extents(offsets.clone()) {
+            holes.extend((next < extent.offsets.start).then_some(next..extent.offsets.start));
+            next = extent.offsets.end;
+        }
+        holes.extend((next < offsets.end).then_some(next..offsets.end));
+        holes
+    }
+
+    /// Returns the leader epoch of the record at `offset`.
+    #[must_use]
+    pub fn epoch_at(&self, offset: Offset) -> Option<LeaderEpoch> {
+        epoch_at(&self.epochs, offset).map(|(epoch, _)| epoch)
+    }
+
     /// Returns the trusted extents from `from` on, up to the first hole. The last one's segment agrees with the log up to
     /// its end, so a new replica can start after it.
     pub fn copies_from(&self, from: Offset) -> impl Iterator<Item = Extent> {

@@ -7,11 +7,12 @@ use std::ops::Range;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::{Buf, Bytes};
-use klamm_protocol::ids::NodeId;
+use klamm_protocol::ids::{NodeId, Uuid};
 use klamm_protocol::records::{Codec, Scratch, decompress};
+use klamm_protocol::time::WallMs;
 use serde_json::{Map, Value, json};
 
-use crate::segment::{PartitionId, RemoteSegment};
+use crate::segment::{PartitionId, RemoteSegment, SegmentState, checked_offsets};
 
 /// The size limit of a manifest. That of a compressed segment with 100,000 chunks fits.
 pub const MANIFEST_BYTES_MAX: u64 = 1 << 20;
@@ -125,7 +126,17 @@ impl Manifest {
 
     /// Parses the manifest of a segment whose size is `segment_bytes` according to the metadata topic.
     pub fn parse(bytes: &[u8], segment_bytes: u32) -> Result<Self, ManifestError> {
-        let manifest: Value = serde_json::from_slice(bytes)?;
+        Self::from_json(&serde_json::from_slice(bytes)?, segment_bytes)
+    }
+
+    /// Parses a manifest without the metadata topic, and also returns the segment that it describes.
+    pub fn parse_alone(bytes: &[u8]) -> Result<(Self, RemoteSegment), ManifestError> {
+        let json = serde_json::from_slice(bytes)?;
+        let segment = described_segment(&json).ok_or(ManifestError::Field("remoteLogSegmentMetadata"))?;
+        Ok((Self::from_json(&json, segment.size_bytes)?, segment))
+    }
+
+    fn from_json(manifest: &Value, segment_bytes: u32) -> Result<Self, ManifestError> {
         let chunks = &manifest["chunkIndex"];
         if manifest["version"] != "1" {
             return Err(ManifestError::Field("version"));
@@ -190,6 +201,30 @@ impl Block {
         let original = decompress(Codec::Zstd, stored, self.original.len(), &mut Scratch::new()).ok()?;
         (original.len() == self.original.len()).then_some(original)
     }
+}
+
+fn described_segment(manifest: &Value) -> Option<RemoteSegment> {
+    let metadata = &manifest["remoteLogSegmentMetadata"];
+    let epochs = metadata["segmentLeaderEpochs"].as_object()?.iter();
+    let epochs: Option<Vec<_>> =
+        epochs.map(|(epoch, start)| epoch.parse().ok().zip(start.as_i64())).collect();
+    let (offsets, epochs) = checked_offsets(
+        metadata["startOffset"].as_i64()?,
+        metadata["endOffset"].as_i64()?,
+        epochs?.into_iter(),
+    )
+    .ok()?;
+    Some(RemoteSegment {
+        id: Uuid::parse(metadata["remoteLogSegmentId"]["id"].as_str()?).ok()?,
+        offsets,
+        max_timestamp_ms: metadata["maxTimestampMs"].as_i64()?,
+        started_at: WallMs(metadata["eventTimestampMs"].as_i64()?),
+        epochs,
+        size_bytes: i32::try_from(manifest["chunkIndex"]["originalFileSize"].as_u64()?).ok()?.unsigned_abs(),
+        may_have_aborts: !manifest["segmentIndexes"]["transaction"].is_null(),
+        state: SegmentState::CopyStarted,
+        custom_metadata: Box::default(),
+    })
 }
 
 fn size(value: &Value) -> Option<u32> {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use klamm_protocol::ids::{LeaderEpoch, Offset};
 use klamm_protocol::time::WallMs;
 
+use crate::documents::PartitionNote;
 use crate::lineage::{Extent, Lineage};
 use crate::segment::{RemoteSegment, SegmentState};
 
@@ -70,6 +71,24 @@ impl Lineage {
             start = extent.offsets.end;
         }
         start
+    }
+
+    /// Returns the start offset that an earlier leader's note proves. It never passes a local record: a backup may have been
+    /// restored in order to get that record back.
+    #[must_use]
+    pub fn noted_start(&self, note: &PartitionNote) -> Offset {
+        let first_later = self.epochs.iter().find(|entry| entry.epoch.0 > note.leader_epoch);
+        let limit = first_later.map_or(self.local_start, |entry| entry.start.min(self.local_start));
+        Offset(note.start).min(limit).max(self.log_start)
+    }
+
+    /// Returns whether `segment` was written after the log's last record.
+    #[must_use]
+    pub fn is_behind(&self, segment: &RemoteSegment) -> bool {
+        match self.epoch_at(self.log_end.plus(-1)) {
+            Some(epoch) => (segment.last_epoch(), segment.offsets.end) > (epoch, self.log_end),
+            None => segment.offsets.end > self.log_end,
+        }
     }
 
     /// Returns whether the log should have `offset` in remote storage, but the metadata has no segment for it.

@@ -10,6 +10,10 @@ use klamm_protocol::time::WallMs;
 /// A copy that has not finished after this long is considered abandoned. Until then, its broker may still be writing
 /// objects, which an earlier deletion would miss.
 const ABANDONED_AFTER_MS: i64 = 3_600_000;
+/// The largest offset that a log accepts.
+const OFFSET_MAX: i64 = 1 << 62;
+/// Kafka's limit for the length of a topic name.
+pub(crate) const TOPIC_BYTES_MAX: usize = 249;
 
 /// A partition of a tiered topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -104,4 +108,24 @@ impl RemoteSegment {
         self.state == SegmentState::CopyStarted
             && now.0.saturating_sub(self.started_at.0) < ABANDONED_AFTER_MS
     }
+}
+
+/// Validates a segment's first and last offset, and the start of each of its epochs. The error names what is invalid.
+pub(crate) fn checked_offsets(
+    first: i64,
+    last: i64,
+    epochs: impl Iterator<Item = (i32, i64)>,
+) -> Result<(Range<Offset>, Box<[EpochEntry]>), &'static str> {
+    if first < 0 || !(first..OFFSET_MAX).contains(&last) {
+        return Err("offset range");
+    }
+
+    let used = epochs.filter(|(_, start)| *start <= last);
+    let mut epochs: Box<[EpochEntry]> =
+        used.map(|(epoch, start)| EpochEntry { epoch: LeaderEpoch(epoch), start: Offset(start) }).collect();
+    epochs.sort_unstable();
+    if epochs.is_empty() || !epochs.is_sorted_by_key(|entry| entry.start) {
+        return Err("list of leader epochs");
+    }
+    Ok((Offset(first)..Offset(last + 1), epochs))
 }

@@ -207,6 +207,36 @@ fn a_manifest_locates_indexes_and_compressed_chunks() {
     assert!(matches!(Manifest::parse(json.to_string().as_bytes(), 600_000), Err(ManifestError::Encrypted)));
 }
 
+#[test]
+fn a_segment_is_rebuilt_from_its_manifest_and_keeps_its_keys_in_another_topic() {
+    let original = segment(7, &[2, 2, 10, 10], 1..4);
+    let bytes = Manifest::encode(&partition(), &original, NodeId(1), 99, [8, 12, 10, 8, 0]);
+    let (_, mut rebuilt) = Manifest::parse_alone(&bytes).unwrap();
+    assert_eq!(rebuilt, original);
+    assert!(!rebuilt.is_foreign());
+
+    for name_bytes in 1..=249 {
+        let origin =
+            PartitionId { topic: "x".repeat(name_bytes).into(), topic_id: TopicId(Uuid(9)), ..partition() };
+        rebuilt.mark_foreign(&origin);
+        assert_eq!(ObjectKeys::new("p/", &partition(), &rebuilt), ObjectKeys::new("p/", &origin, &original));
+        assert_eq!(
+            [&partition(), &origin].map(|id| rebuilt.inherited_from(id)),
+            [Some(origin.folder()), None]
+        );
+        assert!(rebuilt.is_foreign());
+    }
+}
+
+#[test]
+fn a_noted_start_passes_neither_later_epochs_nor_local_records() {
+    let lineage = lineage(&Catalog::default(), &[0, 0, 0, 5, 5, 5], 1, 5);
+    let start = |(start, leader_epoch)| {
+        lineage.noted_start(&documents::PartitionNote { start, leader_epoch, ..Default::default() }).0
+    };
+    assert_eq!([(0, 5), (2, 0), (9, 4), (9, 5)].map(start), [1, 2, 3, 5]);
+}
+
 proptest! {
     /// Each leader continues a prefix of an earlier leader's history, and copies some of its records.
     #[test]

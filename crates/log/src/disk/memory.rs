@@ -467,10 +467,13 @@ impl Disk for MemoryDisk {
         let state = self.state();
         state.check_power()?;
         match state.names.find(path) {
-            Some(Node::File(file)) => {
-                Ok(Metadata { len_bytes: names::file_len(&file), is_dir: false, modified_ms: 0 })
-            }
-            Some(Node::Dir(_)) => Ok(Metadata { len_bytes: 0, is_dir: true, modified_ms: 0 }),
+            Some(Node::File(file)) => Ok(Metadata {
+                len_bytes: names::file_len(&file),
+                is_dir: false,
+                modified_ms: 0,
+                created_ms: 0,
+            }),
+            Some(Node::Dir(_)) => Ok(Metadata { len_bytes: 0, is_dir: true, modified_ms: 0, created_ms: 0 }),
             None => Err(io::ErrorKind::NotFound.into()),
         }
     }

@@ -88,6 +88,8 @@ pub struct Metadata {
     pub is_dir: bool,
     /// The modification time in milliseconds since the Unix epoch, or 0 if it is unknown.
     pub modified_ms: i64,
+    /// The creation time in the same form. A copy of a file does not usually keep it.
+    pub created_ms: i64,
 }
 
 /// A lock on a lock file. Dropping it releases the lock.

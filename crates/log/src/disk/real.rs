@@ -106,13 +106,16 @@ impl Disk for RealDisk {
 
     fn metadata(&self, path: &Path) -> io::Result<Metadata> {
         let metadata = fs::metadata(path)?;
-        let modified_ms = metadata
-            .modified()
-            .ok()
-            .and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok())
-            .and_then(|since| i64::try_from(since.as_millis()).ok())
-            .unwrap_or(0);
-        Ok(Metadata { len_bytes: metadata.len(), is_dir: metadata.is_dir(), modified_ms })
+        let to_ms = |time: io::Result<std::time::SystemTime>| {
+            let since = time.ok().and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok());
+            since.and_then(|since| i64::try_from(since.as_millis()).ok()).unwrap_or(0)
+        };
+        Ok(Metadata {
+            len_bytes: metadata.len(),
+            is_dir: metadata.is_dir(),
+            modified_ms: to_ms(metadata.modified()),
+            created_ms: to_ms(metadata.created()),
+        })
     }
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {

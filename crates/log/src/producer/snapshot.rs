@@ -72,6 +72,26 @@ pub(crate) fn is_intact_snapshot(bytes: &[u8]) -> bool {
     decode(bytes).is_some()
 }
 
+/// Returns a snapshot with only the open transactions of an intact one, without their producers' epochs and sequence numbers.
+pub(crate) fn only_open_transactions(bytes: &[u8]) -> Vec<u8> {
+    let mut state = ProducerState::default();
+    for (id, old) in
+        decode(bytes).into_iter().flatten().filter(|(_, old)| old.current_txn_first_offset.is_some())
+    {
+        let mut entry = ProducerEntry::default();
+        entry.producer_epoch = ProducerEpoch(0);
+        entry.coordinator_epoch = -1;
+        entry.last_append = old.last_append;
+        entry.current_txn_first_offset = old.current_txn_first_offset;
+        state.restore(id, entry, None);
+    }
+    encode(&state)
+}
+
+pub(crate) fn open_transaction_count(bytes: &[u8]) -> usize {
+    decode(bytes).iter().flatten().filter(|(_, entry)| entry.current_txn_first_offset.is_some()).count()
+}
+
 pub(crate) fn encode(state: &ProducerState) -> Vec<u8> {
     let count = state.iter().count();
     let mut bytes = Vec::with_capacity(HEADER_BYTES + count * ENTRY_BYTES);

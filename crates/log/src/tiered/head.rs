@@ -10,8 +10,9 @@ use crate::disk::BlockingMode;
 use crate::error::LogError;
 use crate::files::remove_segment;
 use crate::leader_epochs::LeaderEpochs;
+use crate::limits::LogLimits;
 use crate::log::Log;
-use crate::producer::{is_intact_snapshot, snapshot_path};
+use crate::producer::{is_intact_snapshot, only_open_transactions, open_transaction_count, snapshot_path};
 use crate::read::PartitionView;
 use crate::segment::scan_buffer;
 
@@ -37,6 +38,19 @@ impl RemoteState {
     #[must_use]
     pub fn epochs(&self) -> &LeaderEpochs {
         &self.epochs
+    }
+
+    /// Returns the number of transactions whose markers come after the segment.
+    #[must_use]
+    pub fn open_transaction_count(&self) -> usize {
+        open_transaction_count(&self.producers)
+    }
+
+    /// Forgets the producers, because this cluster may give their ids to others. Open transactions stay, so that they can be
+    /// aborted.
+    #[must_use]
+    pub fn without_producers(self) -> Self {
+        Self { producers: only_open_transactions(&self.producers).into(), ..self }
     }
 }
 
@@ -73,6 +87,24 @@ impl Log {
         self.start_empty(log_start, state.end, now)?;
         self.disk.sync_dir(&self.dir).map_err(LogError::io("sync", &self.dir))?;
         self.rebuild_producers(&self.open_options(now))
+    }
+
+    /// Makes the removal of the segments below the log start offset durable. Call this before lowering that offset's checkpoint,
+    /// because a crash could otherwise bring back only some of them.
+    pub fn finish_removals(&mut self) -> Result<(), LogError> {
+        self.pending_removals.rename_all()?;
+        self.disk.sync_dir(&self.dir).map_err(LogError::io("sync", &self.dir))
+    }
+
+    /// Lowers the start offset of a tiered log. The records before its first segment then count as remote.
+    pub fn lower_log_start(&mut self, log_start: Offset) {
+        if self.config.is_tiered && log_start < self.view.limits().log_start {
+            self.version += 1;
+            self.view.publish_copied_end(Offset(0));
+            self.view.advance(|current| {
+                Some(LogLimits { log_start, generation: current.generation + 1, ..*current })
+            });
+        }
     }
 
     /// Adds the epochs from `from` up to the first one that the log has, unless the log has been truncated since it had

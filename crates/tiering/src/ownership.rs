@@ -1,0 +1,136 @@
+//! Decides whether a broker belongs to the copy of its cluster that owns the store.
+//!
+//! A restored backup has the same cluster id, node ids and metadata as its original. Only the random ids of their processes differ.
+//! The [`Marker`] therefore lists the owner's processes, and they add every broker that joins their cluster. After all of them have
+//! stopped, a broker whose disk has the marker's current token starts the next generation. The token changes regularly, so a backup
+//! has an old one.
+//!
+//! A copy can still have the current token if it starts seconds after a snapshot. The original then finds that its generation was
+//! succeeded by a stranger, and takes the store back. The copy deletes nothing in the meantime.
+
+use serde::{Deserialize, Serialize};
+
+use crate::documents::{Marker, Member, Succession};
+
+/// A delayed write can bring back an earlier token, so a few are kept.
+const TOKENS_MAX: usize = 4;
+
+/// What a node's disk knows about the marker.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Proof {
+    /// The latest tokens that the node has read as an owner, or was about to write.
+    pub tokens: Vec<String>,
+    /// Whether the marker is known to have existed. A store without it is then the wrong one.
+    pub has_seen_marker: bool,
+    /// The last take-over that the node has seen as an owner.
+    pub taken_over_ms: i64,
+    /// When the file was created, or 0 if the file system cannot tell. This reveals a copy of the file.
+    pub created_ms: i64,
+}
+
+/// One broker process.
+#[derive(Clone, Debug)]
+pub struct Claimant {
+    /// Its incarnation id.
+    pub incarnation: String,
+    /// The generation in which it was last an owner.
+    pub generation: Option<String>,
+    /// What its disk knows.
+    pub proof: Proof,
+}
+
+impl Proof {
+    /// Adds a token, and returns whether it is new.
+    pub fn remember(&mut self, token: &str) -> bool {
+        let is_new = !self.tokens.iter().any(|known| known == token);
+        if is_new {
+            self.tokens.insert(0, token.to_owned());
+            self.tokens.truncate(TOKENS_MAX);
+        }
+        is_new
+    }
+}
+
+impl Claimant {
+    /// Returns the marker as it should be, apart from its token, or `None` if this broker is no owner. `brokers` are the unfenced
+    /// brokers of its cluster.
+    #[must_use]
+    pub fn review(&self, found: &Marker, brokers: &[Member]) -> Option<Marker> {
+        let lists = |members: &[Member], incarnation: &str| {
+            members.iter().any(|member| member.incarnation == incarnation)
+        };
+        let is_own = |generation: &String| self.generation.as_ref() == Some(generation);
+        let with_generation = |generation: &String, previous: Option<Succession>| Marker {
+            generation: generation.clone(),
+            previous,
+            brokers: brokers.to_vec(),
+            ..found.clone()
+        };
+
+        if let Some(previous) = &found.previous
+            && is_own(&previous.generation)
+            && !lists(brokers, &previous.by)
+        {
+            return Some(with_generation(&previous.generation, None));
+        }
+
+        if is_own(&found.generation) || lists(&found.brokers, &self.incarnation) {
+            // This broker's view of the cluster may be older than the last writer's.
+            let mut marker = found.clone();
+            marker.brokers.extend_from_slice(brokers);
+            marker.brokers.sort_by_key(|member| (member.node, std::cmp::Reverse(member.epoch)));
+            marker.brokers.dedup_by_key(|member| member.node);
+            return Some(marker);
+        }
+
+        let previous = Succession { generation: found.generation.clone(), by: self.incarnation.clone() };
+        self.proof.tokens.contains(&found.token).then(|| with_generation(&self.incarnation, Some(previous)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn member(node: i32, epoch: i64, incarnation: &str) -> Member {
+        Member { node, epoch, incarnation: incarnation.to_owned() }
+    }
+
+    fn claimant(incarnation: &str, generation: Option<&str>, token: &str) -> Claimant {
+        let proof = Proof { tokens: vec![token.to_owned()], ..Proof::default() };
+        Claimant { incarnation: incarnation.to_owned(), generation: generation.map(str::to_owned), proof }
+    }
+
+    fn marker() -> Marker {
+        Marker {
+            generation: "g".to_owned(),
+            token: "new".to_owned(),
+            brokers: vec![member(1, 1, "a"), member(2, 2, "b")],
+            ..Marker::default()
+        }
+    }
+
+    #[test]
+    fn a_broker_with_an_old_token_is_an_owner_only_once_an_owner_lists_it() {
+        let brokers = [member(1, 1, "a"), member(2, 9, "restarted")];
+        let restarted = claimant("restarted", None, "old");
+        assert_eq!(restarted.review(&marker(), &brokers), None);
+
+        let owner = claimant("a", Some("g"), "new");
+        let listed = owner.review(&marker(), &brokers).unwrap();
+        assert_eq!(restarted.review(&listed, &brokers), Some(listed.clone()));
+        assert_eq!(owner.review(&listed, &marker().brokers), Some(listed));
+    }
+
+    #[test]
+    fn an_owner_yields_to_its_own_cluster_and_to_an_operator_but_not_to_a_snapshot() {
+        let owner = claimant("a", Some("g"), "new");
+        let brokers = [member(1, 1, "a"), member(2, 9, "next")];
+        let succeeded = claimant("next", None, "new").review(&marker(), &brokers).unwrap();
+        assert_eq!(owner.review(&succeeded, &brokers).unwrap().generation, "next");
+        assert_eq!(owner.review(&succeeded, &marker().brokers), Some(marker()));
+
+        let taken_over = Marker { generation: "other".to_owned(), ..Marker::default() };
+        assert_eq!(owner.review(&taken_over, &marker().brokers), None);
+    }
+}
