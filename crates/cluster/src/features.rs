@@ -27,6 +27,8 @@ pub const KLAMM_BROKER: &str = "klamm.broker";
 pub const KLAMM_FLUSHED: &str = "klamm.flushed";
 /// A marker that is never finalized. A broker that advertises it has a log directory that ignores the case of names.
 pub const KLAMM_IGNORES_CASE: &str = "klamm.ignores.case";
+/// A marker that is never finalized. A broker that advertises it has a remote store, and checks who owns it.
+pub const KLAMM_STORE_OWNERSHIP: &str = "klamm.store.ownership";
 
 /// The finalized level of [`METADATA_VERSION`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -33,6 +33,7 @@ fn cluster() -> (World, IsrRequest) {
         partition_epoch: partition.partition_epoch,
         isr: partition.isr.iter().map(|node| (*node, None)).collect(),
         recovery_state: RecoveryState::Recovered,
+        next_leader_epoch: None,
     };
     (world, request)
 }
@@ -145,4 +146,28 @@ fn a_former_leader_is_not_elected_in_place_of_the_last_in_sync_replica() {
     assert_eq!(partition_after(None), (LEADER, vec![LEADER], vec![]));
     let alone = partition_after(Some(ControllerCommand::FenceBroker(first)));
     assert_eq!(alone, (no_leader, vec![], vec![LEADER]));
+}
+
+#[test]
+fn a_leader_that_restarts_its_log_gets_a_later_epoch_and_is_the_only_candidate() {
+    for (recovery_state, isr) in
+        [(RecoveryState::Recovered, vec![LEADER, FOLLOWER]), (RecoveryState::Recovering, vec![LEADER])]
+    {
+        let (mut world, request) = cluster();
+        let leader = world.identity(LEADER);
+        let skip = |epoch| IsrRequest {
+            isr: Vec::new(),
+            recovery_state,
+            next_leader_epoch: Some(LeaderEpoch(epoch)),
+            ..request.clone()
+        };
+        for invalid in [request.leader_epoch.0, i32::MAX] {
+            assert_eq!(alter(&mut world, leader, &skip(invalid)), Err(ErrorCode::InvalidRequest));
+        }
+
+        alter(&mut world, leader, &skip(500)).unwrap();
+        let partition = world.image().partition(request.topic, request.partition).unwrap();
+        assert_eq!((partition.leader_epoch.0, &partition.isr, partition.elr.len()), (500, &isr, 0));
+        assert_eq!(alter(&mut world, leader, &skip(600)), Err(ErrorCode::FencedLeaderEpoch));
+    }
 }

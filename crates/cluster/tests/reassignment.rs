@@ -55,6 +55,7 @@ pub fn alter_isr(world: &mut World, isr: &[i32]) -> Result<IsrState, ErrorCode> 
         partition_epoch: current.partition_epoch,
         isr: isr.iter().map(|node| (NodeId(*node), None)).collect(),
         recovery_state: RecoveryState::Recovered,
+        next_leader_epoch: None,
     };
     let broker = world.identity(current.leader);
     let reply = world

@@ -62,7 +62,7 @@ impl<H: Host> Directory<H> {
             let disk = host.disk();
             let blocking = move || {
                 let _permit = permit;
-                job(&*disk, &path).map_err(|error| store_error(&*disk, &root, &path, &error))
+                job(&*disk, &path).map_err(|error| store_error(&path, &error))
             };
             // The pool for cold reads is small, and local reads must not wait for this store.
             host.offload(Pool::Flush, blocking).await
@@ -70,17 +70,11 @@ impl<H: Host> Directory<H> {
     }
 }
 
-/// An object counts as missing only if the store has a folder. A bare mount point may hold a marker file or a probe.
-fn store_error(disk: &dyn Disk, root: &Path, path: &Path, error: &io::Error) -> StoreError {
-    if error.kind() != io::ErrorKind::NotFound {
-        StoreError::Failed(format!("{}: {error}", path.display()))
-    } else if disk.list_dir(root).is_ok_and(|entries| entries.iter().any(|entry| entry.is_dir)) {
+fn store_error(path: &Path, error: &io::Error) -> StoreError {
+    if error.kind() == io::ErrorKind::NotFound {
         StoreError::Missing
     } else {
-        StoreError::Failed(format!(
-            "{} is missing or has no topic folders; check that it is mounted and shared",
-            root.display()
-        ))
+        StoreError::Failed(format!("{}: {error}", path.display()))
     }
 }
 
@@ -117,9 +111,20 @@ fn parent(path: &Path) -> &Path {
 
 impl<H: Host> ObjectStore for Directory<H> {
     fn put<'a>(&'a self, key: &'a str, bytes: Bytes) -> StoreFuture<'a, ()> {
+        // Several brokers can write the same document at once, and must not share a temporary file.
+        let is_shared = key.ends_with(".json");
+        let unique = self.host.random() as u64;
         self.run(key, move |disk, path| {
             create_dir(disk, parent(path))?;
-            disk.write_file_atomically(path, &bytes)
+            let name =
+                if is_shared { path.with_added_extension(format!("{unique:x}")) } else { path.to_owned() };
+            disk.write_file_atomically(&name, &bytes)
+                .inspect_err(|_| drop(disk.remove_file(&temporary(&name))))?;
+            if is_shared {
+                disk.rename(&name, path).and_then(|()| disk.sync_dir(parent(path)))
+            } else {
+                Ok(())
+            }
         })
     }
 
@@ -159,28 +164,24 @@ impl<H: Host> ObjectStore for Directory<H> {
         })
     }
 
-    fn check_folder<'a>(&'a self, key: &'a str) -> StoreFuture<'a, ()> {
-        self.run(key, |disk, path| {
-            if disk.exists(parent(path))? {
-                return Ok(());
-            }
-            Err(io::Error::other(
-                "its folder is missing; mount the store, or create the folder if its objects are lost",
-            ))
-        })
-    }
-
     fn list<'a>(&'a self, prefix: &'a str) -> StoreFuture<'a, Vec<ObjectInfo>> {
         let prefix = prefix.to_owned();
         self.run("", move |disk, root| {
             let mut objects = Vec::new();
             let mut folders = vec![String::new()];
             while let Some(folder) = folders.pop() {
-                for entry in disk.list_dir(&root.join(&folder))? {
+                let entries = match disk.list_dir(&root.join(&folder)) {
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+                    entries => entries?,
+                };
+                for entry in entries {
                     let key = format!("{folder}{}", entry.name);
                     if entry.is_dir {
                         // Only root can read this folder, which exists if the store is a whole file system.
-                        folders.extend((key != "lost+found").then(|| key + "/"));
+                        let child = (key != "lost+found").then(|| key + "/");
+                        folders.extend(
+                            child.filter(|child| child.starts_with(&prefix) || prefix.starts_with(child)),
+                        );
                     } else if key.starts_with(&prefix) {
                         match disk.metadata(&root.join(&key)) {
                             Ok(file) => objects.push(ObjectInfo {

@@ -46,11 +46,6 @@ pub trait ObjectStore: Send + Sync {
     fn delete<'a>(&'a self, key: &'a str) -> StoreFuture<'a, ()>;
     /// Lists the objects whose keys start with `prefix`.
     fn list<'a>(&'a self, prefix: &'a str) -> StoreFuture<'a, Vec<ObjectInfo>>;
-    /// Fails if the store has lost the folder in which it once stored `key`, as a directory does when it is unmounted.
-    /// Buckets have no folders.
-    fn check_folder<'a>(&'a self, _key: &'a str) -> StoreFuture<'a, ()> {
-        Box::pin(async { Ok(()) })
-    }
     /// Aborts every upload that was dropped unfinished, or whose abort has failed. It sends no request if there are none.
     /// Those that it fails to abort remain for the next call, also if the future is dropped.
     fn abort_dropped_uploads(&self) -> StoreFuture<'_, ()> {

@@ -443,6 +443,7 @@ impl Simulation {
             partition_epoch: change.partition_epoch,
             isr: change.isr.iter().map(epoch_of).collect(),
             recovery_state: RecoveryState::Recovered,
+            next_leader_epoch: None,
         };
         let command = AlterPartitions { broker: self.identity(index), partitions: vec![request] };
         let reply = self.decide(ControllerCommand::AlterPartitions(command));

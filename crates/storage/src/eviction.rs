@@ -1,6 +1,7 @@
 //! Decides which segments to delete when a log directory exceeds its cap (docs/adr/0033-disk-cap.md).
 //!
-//! Segments that have a copy in remote storage go first, however new they are, because evicting them loses nothing.
+//! The segments of tiered logs go first, however new they are, because evicting them loses nothing: those that have a copy in remote
+//! storage, and then those that can get one. No other topic pays for them in the meantime.
 //!
 //! Then the oldest segment of the largest topic is chosen, repeatedly, so a runaway producer loses its own records
 //! first. If the largest topic has only segments that must stay for now, they are counted as if they had been
@@ -24,10 +25,31 @@ pub struct LogSummary {
     pub topic: TopicId,
     /// The last stable offset, which is never above the high watermark.
     pub last_stable: Offset,
-    /// Whether the log is tiered. `last_stable` must then not be above the end of its remote copies.
-    pub is_tiered: bool,
+    /// The state of the log's copies, or `None` if it is not tiered.
+    pub copies: Option<Copies>,
     /// The segments, oldest first.
     pub segments: Vec<SegmentSummary>,
+}
+
+/// The copies of a tiered log in remote storage.
+#[derive(Clone, Copy, Debug)]
+pub struct Copies {
+    /// The first local offset without a confirmed copy.
+    pub confirmed_end: Offset,
+    /// Whether more will follow.
+    pub copier: Copier,
+}
+
+/// How the broker responds to requests to evict a tiered log's segments.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Copier {
+    /// It copies and evicts them.
+    #[default]
+    Working,
+    /// It evicts those below this offset, but the topic has `remote.log.copy.disable`.
+    Disabled(Offset),
+    /// It has been unable to evict for some time. The segments below this offset have a copy.
+    Stuck(Offset),
 }
 
 /// One segment of a [`LogSummary`].
@@ -48,6 +70,10 @@ pub enum Hold {
     Recent,
     /// It has records that are not committed yet, or that belong to an open transaction.
     Unstable,
+    /// Its tiered topic has `remote.log.copy.disable`.
+    CopyDisabled,
+    /// It cannot be copied, or its copy cannot be confirmed.
+    CopyStuck,
 }
 
 /// The segments to evict.
@@ -55,8 +81,10 @@ pub enum Hold {
 pub struct EvictionPlan {
     /// For each log, the number of segments to delete from its head.
     pub segment_counts: Vec<usize>,
-    /// The total size of those segments.
+    /// The total size of those segments in untiered logs.
     pub freed_bytes: u64,
+    /// The size of the tiered segments that can go soon, whether or not they were chosen.
+    pub movable_bytes: u64,
     /// The first topic that should have lost more, and the reason why it did not.
     pub held: Option<(TopicId, Hold)>,
 }
@@ -72,24 +100,66 @@ struct TopicQueue {
     hold: Option<Hold>,
 }
 
-/// Chooses segments that hold at least `excess_bytes`, as far as that is allowed.
-pub fn choose(logs: &[LogSummary], excess_bytes: u64, min_retention_ms: u64, now: WallMs) -> EvictionPlan {
-    let (copies, others): (Vec<_>, Vec<_>) = logs.iter().map(split_off_copies).unzip();
-    let first = choose_by_size(&copies, excess_bytes, 0, now);
+/// The space that an eviction should free.
+#[derive(Clone, Copy, Debug)]
+pub struct Excess {
+    /// Its size.
+    pub bytes: u64,
+    /// No record is deleted if the tiered logs can free all but this much.
+    pub tolerance_bytes: u64,
+}
+
+/// Chooses segments that hold at least the excess, as far as that is allowed.
+pub fn choose(logs: &[LogSummary], excess: Excess, min_retention_ms: u64, now: WallMs) -> EvictionPlan {
+    let parts = Vec::from_iter(logs.iter().map(split));
+    let [copied, uncopied, stuck, others] =
+        [0, 1, 2, 3].map(|kind| Vec::from_iter(parts.iter().map(|parts| parts[kind].clone())));
+    let size_bytes = |logs: &[LogSummary]| {
+        logs.iter().flat_map(|log| &log.segments).map(|segment| segment.size_bytes).sum::<u64>()
+    };
+    let movable_bytes = size_bytes(&copied) + size_bytes(&uncopied);
+
+    let rest_bytes = excess.bytes.saturating_sub(movable_bytes + size_bytes(&stuck));
+    let lost_bytes = if rest_bytes > excess.tolerance_bytes { rest_bytes } else { 0 };
     let mut plan =
-        choose_by_size(&others, excess_bytes.saturating_sub(first.freed_bytes), min_retention_ms, now);
-    plan.freed_bytes += first.freed_bytes;
-    for (count, copy_count) in plan.segment_counts.iter_mut().zip(first.segment_counts) {
-        *count += copy_count;
+        EvictionPlan { movable_bytes, ..choose_by_size(&others, lost_bytes, min_retention_ms, now) };
+    plan.held = plan
+        .held
+        .or(stuck.iter().find(|log| !log.segments.is_empty()).map(|log| (log.topic, Hold::CopyStuck)));
+
+    let mut missing_bytes = excess.bytes;
+    for movable in [copied, uncopied] {
+        let moved = choose_by_size(&movable, missing_bytes, 0, now);
+        missing_bytes = missing_bytes.saturating_sub(moved.freed_bytes);
+        plan.segment_counts.iter_mut().zip(moved.segment_counts).for_each(|(count, more)| *count += more);
     }
     plan
 }
 
-/// Splits a log into the segments that have a remote copy, and the rest.
-fn split_off_copies(log: &LogSummary) -> (LogSummary, LogSummary) {
-    let count = log.segments.partition_point(|segment| log.is_tiered && segment.end <= log.last_stable);
-    let part = |segments: &[SegmentSummary]| LogSummary { segments: segments.to_vec(), ..*log };
-    (part(&log.segments[..count]), part(&log.segments[count..]))
+/// Splits a log into its copied segments, those that will be copied, copied ones that cannot be evicted now, and the rest.
+fn split(log: &LogSummary) -> [LogSummary; 4] {
+    let count_below = |end: Offset| log.segments.partition_point(|segment| segment.end <= end);
+    let all = log.segments.len();
+    let [copied, uncopied, stuck] = match log.copies {
+        None => [0; 3],
+        Some(Copies { copier: Copier::Working, confirmed_end }) => [count_below(confirmed_end), all, all],
+        Some(Copies { copier: Copier::Disabled(end), .. }) => [count_below(end); 3],
+        Some(Copies { copier: Copier::Stuck(end), .. }) => [0, 0, count_below(end)],
+    };
+
+    // The broker waits until the segments that it is to copy are stable.
+    let requestable = |segments: &[SegmentSummary]| LogSummary {
+        segments: segments.to_vec(),
+        last_stable: Offset(i64::MAX),
+        copies: None,
+        ..*log
+    };
+    [
+        requestable(&log.segments[..copied]),
+        requestable(&log.segments[copied..uncopied]),
+        requestable(&log.segments[uncopied..stuck]),
+        LogSummary { segments: log.segments[stuck..].to_vec(), ..*log },
+    ]
 }
 
 fn choose_by_size(
@@ -101,7 +171,7 @@ fn choose_by_size(
     let mut topics: BTreeMap<TopicId, TopicQueue> = BTreeMap::new();
     let mut evictable_counts = Vec::with_capacity(logs.len());
     for (index, log) in logs.iter().enumerate() {
-        let hold = |segment: &SegmentSummary| hold(segment, log.last_stable, min_retention_ms, now);
+        let hold = |segment: &SegmentSummary| hold(segment, log, min_retention_ms, now);
         let evictable_count = log.segments.iter().take_while(|segment| hold(segment).is_none()).count();
         let (evictable, held) = log.segments.split_at(evictable_count);
         let topic = topics.entry(log.topic).or_default();
@@ -112,7 +182,8 @@ fn choose_by_size(
         evictable_counts.push(evictable_count);
     }
 
-    let mut plan = EvictionPlan { segment_counts: vec![0; logs.len()], freed_bytes: 0, held: None };
+    let mut plan =
+        EvictionPlan { segment_counts: vec![0; logs.len()], freed_bytes: 0, movable_bytes: 0, held: None };
     let mut by_size: BinaryHeap<(u64, TopicId)> = BinaryHeap::new();
     by_size.extend(topics.iter().map(|(id, topic)| (topic.size_bytes, *id)));
     let mut missing_bytes = excess_bytes;
@@ -136,13 +207,14 @@ fn choose_by_size(
     plan
 }
 
-fn hold(segment: &SegmentSummary, last_stable: Offset, min_retention_ms: u64, now: WallMs) -> Option<Hold> {
+fn hold(segment: &SegmentSummary, log: &LogSummary, min_retention_ms: u64, now: WallMs) -> Option<Hold> {
     // A write time in the future, after the clock was set back, counts as the present.
     let age_ms = u64::try_from(now.0.saturating_sub(segment.written_at.0)).unwrap_or(0);
-    if segment.end > last_stable {
-        Some(Hold::Unstable)
-    } else {
-        (age_ms < min_retention_ms).then_some(Hold::Recent)
+    match log.copies.map(|copies| copies.copier) {
+        Some(Copier::Disabled(_)) => Some(Hold::CopyDisabled),
+        _ if segment.end > log.last_stable => Some(Hold::Unstable),
+        Some(_) => Some(Hold::CopyStuck),
+        None => (age_ms < min_retention_ms).then_some(Hold::Recent),
     }
 }
 
@@ -167,7 +239,7 @@ mod tests {
         LogSummary {
             topic: TopicId(Uuid(topic)),
             last_stable: Offset(last_stable),
-            is_tiered: false,
+            copies: None,
             segments: segments.collect(),
         }
     }
@@ -196,12 +268,33 @@ mod tests {
         logs.iter().map(|log| LogSummary { last_stable: Offset(i64::MAX), ..log.clone() }).collect()
     }
 
+    fn choose(logs: &[LogSummary], bytes: u64, min_retention_ms: u64, now: WallMs) -> EvictionPlan {
+        super::choose(logs, Excess { bytes, tolerance_bytes: 0 }, min_retention_ms, now)
+    }
+
     #[test]
-    fn copied_segments_go_before_those_of_a_larger_topic() {
-        let logs = [log(1, 9, &[(10, 0); 9]), LogSummary { is_tiered: true, ..log(2, 2, &[(10, 999); 3]) }];
-        for (excess, counts) in [(10, [0, 1]), (20, [0, 2]), (30, [1, 2]), (999, [9, 2])] {
-            assert_eq!(choose(&logs, excess, 500, NOW).segment_counts, counts);
+    fn a_larger_topic_pays_only_for_tiered_segments_that_cannot_be_copied() {
+        let logs = |copier| {
+            let copies = Some(Copies { confirmed_end: Offset(1), copier });
+            [log(1, 9, &[(10, 0); 9]), LogSummary { copies, ..log(2, 9, &[(10, 999); 3]) }]
+        };
+        for (copier, counts) in [
+            (Copier::Working, [[0, 2], [0, 3], [1, 3]]),
+            (Copier::Disabled(Offset(2)), [[0, 2], [1, 2], [2, 2]]),
+            (Copier::Stuck(Offset(2)), [[0, 0], [1, 0], [2, 0]]),
+        ] {
+            assert_eq!(
+                [20, 30, 40].map(|excess| choose(&logs(copier), excess, 500, NOW).segment_counts),
+                counts
+            );
         }
+
+        let tolerant = Excess { bytes: 40, tolerance_bytes: 10 };
+        assert_eq!(super::choose(&logs(Copier::Working), tolerant, 500, NOW).segment_counts, [0, 3]);
+        assert_eq!(
+            choose(&logs(Copier::Disabled(Offset(2))), 999, 500, NOW).held.unwrap().1,
+            Hold::CopyDisabled
+        );
     }
 
     proptest! {

@@ -27,10 +27,11 @@ pub(crate) enum ConditionKind {
     WrongClock,
     CompactionHeldBack,
     Misconfigured,
+    RemoteStorage,
 }
 
 impl ConditionKind {
-    pub(crate) const ALL: [Self; 8] = [
+    pub(crate) const ALL: [Self; 9] = [
         Self::StalledDisk,
         Self::UnopenedReplica,
         Self::CorruptReplica,
@@ -39,6 +40,7 @@ impl ConditionKind {
         Self::WrongClock,
         Self::CompactionHeldBack,
         Self::Misconfigured,
+        Self::RemoteStorage,
     ];
 
     pub(crate) fn name(self) -> &'static str {
@@ -51,12 +53,20 @@ impl ConditionKind {
             Self::WrongClock => "wrong_clock",
             Self::CompactionHeldBack => "compaction_held_back",
             Self::Misconfigured => "misconfigured",
+            Self::RemoteStorage => "remote_storage",
         }
     }
 
     /// Returns whether the cluster is unhealthy, and not only in need of attention.
     pub(crate) fn is_problem(self) -> bool {
-        matches!(self, Self::StalledDisk | Self::UnopenedReplica | Self::CorruptReplica | Self::LimitReached)
+        matches!(
+            self,
+            Self::StalledDisk
+                | Self::UnopenedReplica
+                | Self::CorruptReplica
+                | Self::LimitReached
+                | Self::RemoteStorage
+        )
     }
 
     fn with(self, message: String) -> Condition {
@@ -86,6 +96,13 @@ impl<H: Host> Broker<H> {
         conditions.extend(disk_conditions(&self.dirs));
         conditions.extend(self.limit_conditions());
         conditions.extend(self.clock_condition());
+        if let Some(storage) =
+            self.remote_storage.as_ref().filter(|_| self.image.load().first_tiered_topic().is_some())
+        {
+            conditions.extend(
+                storage.problems().into_iter().map(|message| ConditionKind::RemoteStorage.with(message)),
+            );
+        }
 
         let settings = overridden_settings(&self.config_layers.load(), self.config.node_id)
             .into_iter()

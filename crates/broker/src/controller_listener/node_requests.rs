@@ -259,6 +259,8 @@ pub(super) async fn alter_partition<H: Host>(
             partition_epoch: partition.partition_epoch,
             isr: without_epochs.chain(with_epochs).collect(),
             recovery_state: RecoveryState::from_code(partition.leader_recovery_state),
+            next_leader_epoch: (partition.next_leader_epoch >= 0)
+                .then_some(LeaderEpoch(partition.next_leader_epoch)),
         }
     };
     let partitions = request

@@ -5,7 +5,7 @@
 //! | Error | Cause |
 //! |---|---|
 //! | `OFFSET_OUT_OF_RANGE` | The offset is above the high watermark, or is negative and not -1 (which means the high watermark). |
-//! | `POLICY_VIOLATION` | The topic's cleanup policy is only `compact`. Records can still be deleted from a topic that keeps everything. |
+//! | `POLICY_VIOLATION` | The topic's cleanup policy is only `compact`, or a remote segment needs these records of `__remote_log_metadata`. Records can still be deleted from a topic that keeps everything. |
 //! | `INVALID_TOPIC_EXCEPTION` | The topic is internal. |
 
 use std::sync::Arc;
@@ -17,10 +17,12 @@ use klamm_protocol::messages::delete_records::{
     DeleteRecordsPartitionResult, DeleteRecordsRequest, DeleteRecordsResponse, DeleteRecordsTopicResult,
 };
 use klamm_protocol::time::MonoMs;
+use klamm_protocol::topics::REMOTE_LOG_METADATA_TOPIC;
 use klamm_storage::partition::waiters::FetchWait;
 
 use super::context::RequestContext;
 use crate::broker::Broker;
+use crate::remote::Remote;
 use klamm_host::{Host, Pool};
 use klamm_storage::partition::Partition;
 use klamm_storage::partition::registry::PartitionUnavailable;
@@ -86,6 +88,13 @@ async fn delete<H: Host>(
     if new_start.0 < 0 || new_start > limits.high_watermark.offset {
         return Err(ErrorCode::OffsetOutOfRange);
     }
+    if *topic.name == *REMOTE_LOG_METADATA_TOPIC
+        && let Some(remote) = Remote::of(broker)
+        && Box::pin(remote.first_needed_record(&partition, new_start)).await? < new_start
+    {
+        return Err(ErrorCode::PolicyViolation);
+    }
+
     let log_partition = partition.clone();
     let removals = broker.removals.clone();
     let now = broker.host.wall();

@@ -6,7 +6,7 @@
 //! - A partition that is moving to another directory is listed in both. The copy has `is_future_key` set, and
 //!   its lag is the number of offsets left to copy, estimated from the bytes.
 //! - A tiered partition has two tagged fields of Klamm's own: its size in remote storage, and its copy lag.
-//! - Another such field requests the broker's [conditions](crate::broker::conditions).
+//! - Another such field requests the broker's [conditions](crate::broker::conditions), and what `klamm remote take-over` needs.
 //! - As in Kafka, the metadata log is not listed.
 
 use std::collections::BTreeMap;
@@ -49,8 +49,18 @@ pub(super) async fn handle<H: Host>(
             }
         }
     }
-    let conditions = if request.include_conditions { summarize(&cx.broker.conditions()) } else { Vec::new() };
-    DescribeLogDirsResponse { results, conditions, ..Default::default() }
+
+    let mut response = DescribeLogDirsResponse { results, ..Default::default() };
+    if request.include_conditions {
+        response.conditions = summarize(&cx.broker.conditions());
+        if let Some(storage) = &cx.broker.remote_storage
+            && let Some(registration) = cx.broker.image.load().broker(cx.broker.config.node_id)
+        {
+            response.store_incarnation = registration.incarnation_id;
+            response.owns_store = storage.status.is_owner();
+        }
+    }
+    response
 }
 
 /// Lists the first conditions of each kind, and counts the rest.

@@ -111,8 +111,8 @@ pub(crate) struct ProduceGroup {
     growth_bytes: usize,
     /// Whether part of an acks=0 request was rejected. The connection closes once the rest is in the log.
     has_unacknowledged_failure: bool,
-    /// A log directory whose eviction the connection must wait for before it handles more requests.
-    pub(crate) dir_awaiting_eviction: Option<Arc<DirState>>,
+    /// A partition whose directory's eviction the connection must wait for before it handles more requests.
+    pub(crate) awaiting_eviction: Option<Arc<Partition>>,
 }
 
 struct PendingBatch {
@@ -536,8 +536,8 @@ pub(crate) fn append<H: Host>(
                 }
             }
         }
-        if let Some(dir) = partition.dir_awaiting_eviction() {
-            group.dir_awaiting_eviction = Some(dir);
+        if partition.is_eviction_behind() {
+            group.awaiting_eviction = Some(partition.clone());
         }
     }
     drop(remaining);

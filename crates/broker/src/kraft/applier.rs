@@ -15,13 +15,14 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use arc_swap::ArcSwap;
 use klamm_cluster::config::{ConfigLayers, Durability, TopicConfig};
 use klamm_cluster::image::{ConfigResource, ConfigResourceType, MetadataDelta, MetadataImage, TopicImage};
 use klamm_log::LogConfig;
 use klamm_protocol::ids::{NodeId, PartitionIndex, TopicId};
-use klamm_protocol::topics::REMOTE_LOG_METADATA_TOPIC;
+use klamm_protocol::topics::{REMOTE_LOG_METADATA_RETENTION, REMOTE_LOG_METADATA_TOPIC};
 use klamm_storage::log_dir::ChangeFlag;
 
 use super::deletions::DeletionQueue;
@@ -52,7 +53,7 @@ pub(crate) struct Applier<H: Host> {
     published: PublishedMetadata,
     coordinators: Arc<BrokerCoordinators<H>>,
     deletions: DeletionQueue,
-    /// Set if a replica that is about to be published is damaged or did not open.
+    /// Set if a replica that is about to be published is damaged, incomplete or did not open.
     has_opened_faulty: ChangeFlag,
 }
 
@@ -192,6 +193,10 @@ impl<H: Host> Applier<H> {
             }
             for partition in topic.partitions.load().iter().flatten() {
                 let log_config = self.log_config(&config);
+                if partition.view.is_tiered() && !log_config.is_tiered {
+                    partition.tiered.may_lack_head.store(true, Ordering::Release);
+                    self.has_opened_faulty.set();
+                }
                 partition.with_log(&self.host, move |log| log.set_config(log_config)).await;
                 partition.set_flush_policy(&self.host, FlushPolicy::from(&config));
             }
@@ -203,12 +208,9 @@ impl<H: Host> Applier<H> {
         let layers = self.published.layers.load();
         let mut settings = dynamic_configs(image, &ConfigResource::topic(topic));
         if topic == REMOTE_LOG_METADATA_TOPIC {
-            // If a client has created this topic, the brokers' default retention would delete the list of remote segments.
-            for (key, value) in
-                [("retention.ms", "-1"), ("retention.bytes", "-1"), ("cleanup.policy", "delete")]
-            {
-                settings.entry(key.to_owned()).or_insert_with(|| value.to_owned());
-            }
+            // Kafka and earlier releases have accepted values that would delete the list of remote segments.
+            settings
+                .extend(REMOTE_LOG_METADATA_RETENTION.map(|(key, value)| (key.to_owned(), value.to_owned())));
         }
         let mut config = TopicConfig::effective(&settings, &layers);
         // Kafka's controller accepts the setting for internal topics, and its brokers ignore it there.

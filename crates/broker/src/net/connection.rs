@@ -331,8 +331,8 @@ impl<H: Host> Connection<H> {
             while let Some(dir) = self.uncommitted.pop() {
                 dir.commit(&self.broker.host).await;
             }
-            if let Some(dir) = self.group.dir_awaiting_eviction.take() {
-                Box::pin(dir.cap.wait_for_eviction(&self.broker.host, self.broker.host.mono())).await;
+            if let Some(partition) = self.group.awaiting_eviction.take() {
+                Box::pin(partition.wait_for_eviction(&self.broker.host, self.broker.host.mono())).await;
             }
             let has_ready_request = self.has_ready_request();
             if self.is_drained()

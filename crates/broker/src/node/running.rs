@@ -155,6 +155,7 @@ impl<H: Host> Broker<H> {
             config,
             host,
         });
+        remote::tasks::hold_opened_logs(&broker);
         let (stop, stopped) = watch::channel(false);
         let (fatal_error_sender, fatal_error) = watch::channel(None);
         let weak = Arc::downgrade(&broker);
@@ -231,7 +232,7 @@ impl<H: Host> Broker<H> {
                 reason = membership.wait_for_fatal_error() => return Err(StartError::Fatal(reason)),
             }
         }
-        remote::tasks::start(&broker, &stopping);
+        remote::tasks::start(&broker, &stopping).await;
         initial_topics::create(&broker, stopping.clone()).await;
         if let Some(user) = broker.config.bootstrap_users.first_missing(&broker.image.load()) {
             tracing::warn!(
@@ -328,6 +329,7 @@ impl<H: Host> RunningBroker<H> {
                 }
             }
         }
+        remote::tasks::abort_uploads(&broker).await;
         // The flushers stop only now, because producers were waiting for them.
         for dir in broker.dirs.states() {
             dir.stop_flusher();

@@ -1,17 +1,26 @@
 //! The handle through which a broker uses its remote storage. The other modules add the operations.
 
+use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use bytes::Bytes;
+use klamm_cluster::features::KLAMM_STORE_OWNERSHIP;
 use klamm_host::Host;
+use klamm_objects::StoreError;
 use klamm_protocol::ids::Uuid;
 use klamm_protocol::time::MonoMs;
 use klamm_storage::partition::Partition;
 use klamm_storage::throttle::Throttle;
+use klamm_tiering::documents::Marker;
 use klamm_tiering::{ObjectKeys, PartitionId, RemoteSegment};
 
 use super::error::RemoteError;
 use crate::broker::Broker;
 use crate::broker::remote_storage::RemoteStorage;
+use crate::broker::remote_storage::status::Access;
+
+/// How old a check of the marker may be when a change to the store or the disk begins.
+const CHECK_AGE_MS_MAX: u64 = 1_000;
 
 /// A broker that has remote storage.
 #[derive(Clone)]
@@ -37,6 +46,13 @@ impl<H: Host> Remote<H> {
     /// Returns the segments that this broker currently does not rely on.
     pub(crate) fn distrusted(&self) -> Vec<Uuid> {
         self.storage.distrusted(self.now())
+    }
+
+    /// Returns this broker's open replicas of tiered topics.
+    pub(super) fn tiered_replicas(&self) -> Vec<Arc<Partition>> {
+        let index = self.broker.topics.load();
+        let topics = index.topics().filter(|topic| topic.config.load().remote_storage_enable);
+        topics.flat_map(|topic| topic.partitions.load().to_vec()).flatten().collect()
     }
 
     pub(super) fn now(&self) -> MonoMs {
@@ -72,6 +88,63 @@ impl<H: Host> Remote<H> {
         }
     }
 
+    /// Fails unless a recent check has shown this broker to be an owner of the store. Returns since when it has been one.
+    pub(super) async fn check_ownership(&self) -> Result<MonoMs, RemoteError> {
+        let check = self.storage.status.latest.borrow().clone();
+        match check.access {
+            Access::Owner(since) if self.now().since_ms(check.started_at) <= CHECK_AGE_MS_MAX => Ok(since),
+            Access::Owner(_) => self.recheck_ownership().await,
+            _ => Err(RemoteError::NoAccess),
+        }
+    }
+
+    /// Checks the marker now. After a change, this shows that it has not gone to a bare mount point.
+    pub(super) async fn recheck_ownership(&self) -> Result<MonoMs, RemoteError> {
+        match self.storage.status.check_now().await {
+            Access::Owner(since) => Ok(since),
+            _ => Err(RemoteError::NoAccess),
+        }
+    }
+
+    /// Reads a segment's object. It counts as missing only if the store is the cluster's.
+    pub(super) async fn get(&self, key: &str, range: Range<u64>) -> Result<Bytes, StoreError> {
+        let loaded = self.storage.store.get(key, range).await;
+        if loaded == Err(StoreError::Missing)
+            && !self.storage.is_read_only
+            && self.read_marker().await?.is_none()
+        {
+            return Err(self.missing_marker());
+        }
+        loaded
+    }
+
+    pub(super) async fn read_marker(&self) -> Result<Option<Marker>, StoreError> {
+        self.storage.archive.read(&Marker::key(&self.broker.cluster_id)).await
+    }
+
+    pub(super) fn missing_marker(&self) -> StoreError {
+        StoreError::Failed(format!(
+            "the store lacks this cluster's marker {}; check klamm.remote.storage.url, and that a directory is mounted and \
+             shared. If it is the right store, run `klamm remote take-over`",
+            Marker::key(&self.broker.cluster_id)
+        ))
+    }
+
+    /// Returns whether this broker does the work that only one broker of the cluster should do.
+    pub(super) fn is_first_broker(&self) -> bool {
+        let image = self.broker.image.load();
+        let mut able = image
+            .brokers()
+            .values()
+            .filter(|broker| !broker.is_fenced && broker.features.contains_key(KLAMM_STORE_OWNERSHIP));
+        able.next().is_some_and(|first| first.id == self.broker.config.node_id)
+    }
+
+    /// Returns how long the objects of a deleted topic stay.
+    pub(super) fn deletion_delay_ms(&self) -> u64 {
+        self.setting("log.segment.delete.delay.ms")
+    }
+
     pub(super) fn keys(&self, partition: &PartitionId, segment: &RemoteSegment) -> ObjectKeys {
         ObjectKeys::new(&self.storage.config.store.prefix, partition, segment)
     }
@@ -81,7 +154,7 @@ impl<H: Host> Remote<H> {
     pub(super) fn report(&self, partition: &PartitionId, action: &str, error: &RemoteError) {
         let PartitionId { topic, index, .. } = partition;
         let (subject, is_outage) = match error {
-            RemoteError::Changed => return,
+            RemoteError::Changed | RemoteError::NoAccess => return,
             RemoteError::Store(_) => (action.to_owned(), true),
             RemoteError::Metadata(code) => (code.to_string(), true),
             RemoteError::Corrupt { key, .. } => (key.clone(), false),

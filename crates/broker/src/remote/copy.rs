@@ -12,7 +12,7 @@ use klamm_host::{Host, Pool};
 use klamm_log::Segment;
 use klamm_log::tiered::{ExportedIndexes, SegmentExport};
 use klamm_objects::{PART_BYTES, Upload};
-use klamm_protocol::ids::{LeaderEpoch, Offset, Uuid};
+use klamm_protocol::ids::{LeaderEpoch, Uuid};
 use klamm_storage::partition::Partition;
 use klamm_tiering::{Change, Manifest, PartitionId, RemoteSegment, SegmentState};
 use tokio::sync::OwnedSemaphorePermit;
@@ -29,16 +29,19 @@ pub(super) struct SegmentCopy<H: Host> {
     partition: Arc<Partition>,
     id: PartitionId,
     leader_epoch: LeaderEpoch,
+    generation: u64,
     local: Arc<Segment>,
     segment: RemoteSegment,
     progress: Progress,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(PartialEq, Eq)]
 enum Progress {
     New,
     /// `CopyStarted` is committed.
     Announced,
+    /// Only this manifest is left. It may exist already, so a leader that recovers its log from the store may rely on the objects.
+    Describing(Bytes),
     /// The objects are complete. `CopyFinished` may be committed, so replicas may rely on them.
     Uploaded,
 }
@@ -50,7 +53,7 @@ struct Part {
 }
 
 impl<H: Host> SegmentCopy<H> {
-    /// Prepares to copy `local` as `segment`, for as long as this broker has led the partition since `leader_epoch`.
+    /// Prepares to copy `local` as `segment`, for as long as the leader of `leader_epoch` stays.
     pub(super) fn new(
         remote: Remote<H>,
         partition: Arc<Partition>,
@@ -61,6 +64,7 @@ impl<H: Host> SegmentCopy<H> {
         Self {
             remote,
             id: partition_id(&partition),
+            generation: partition.view.generation(),
             partition,
             leader_epoch,
             local,
@@ -85,19 +89,33 @@ impl<H: Host> SegmentCopy<H> {
             .is_some_and(|it| !it.config.load().remote_log_copy_disable);
         is_enabled
             && !partition.is_closed()
-            && partition.is_leader_since(self.leader_epoch)
+            && (partition.is_leader_since(self.leader_epoch) || partition.leader_epoch() == self.leader_epoch)
+            && partition.view.generation() == self.generation
             && partition.view.is_tiered()
             && partition.view.local_start() < self.segment.offsets.end
     }
 
     /// Runs the remaining steps.
     pub(super) async fn resume(&mut self) -> Result<(), RemoteError> {
-        if self.progress != Progress::Uploaded {
-            self.upload().await?;
+        if let Progress::New | Progress::Announced = self.progress {
+            let manifest = self.upload().await?;
+            // A follower may have truncated the segment while it was being read.
+            if !self.is_wanted() {
+                return Err(RemoteError::Changed);
+            }
+            self.progress = Progress::Describing(manifest);
+        }
+
+        if let Progress::Describing(manifest) = &self.progress {
+            // The store may have been unmounted or taken over during the upload.
+            self.remote.check_ownership().await?;
+            let key = self.remote.keys(&self.id, &self.segment).manifest;
+            self.remote.storage.store.put(&key, manifest.clone()).await?;
             self.progress = Progress::Uploaded;
         }
+
         let Self { remote, id, segment, .. } = &*self;
-        remote.publish_state(id, segment, SegmentState::CopyFinished).await?;
+        remote.publish(id, &[Change::update(segment, SegmentState::CopyFinished)]).await?;
         if remote.recent_catalog(id, 0).await?.state(segment.id).is_none() {
             // This broker was paused for so long that another one has deleted the segment, and may have missed objects.
             // They are orphans, but missing metadata alone is never a reason to delete anything.
@@ -111,19 +129,17 @@ impl<H: Host> SegmentCopy<H> {
     /// Deletes what has been written, if that is safe. Otherwise a later leader does so.
     pub(super) async fn abandon(self) {
         if self.progress == Progress::Announced
-            && let Err(error) = self.remote.delete_segment(&self.id, &self.segment).await
+            && let Err(error) = self.remote.delete_unfinished(&self.id, &self.segment).await
         {
             self.remote.report(&self.id, "delete an incomplete remote segment", &error);
         }
     }
 
-    async fn upload(&mut self) -> Result<(), RemoteError> {
+    /// Writes the batches and the indexes, and returns the manifest.
+    async fn upload(&mut self) -> Result<Bytes, RemoteError> {
         let Remote { broker, storage } = self.remote.clone();
         let _permit = storage.copies.acquire().await;
-        // A copy below an empty mount point would be confirmed, and would disappear when the store is mounted again.
-        if let Some(previous) = self.remote.catalog(&self.id)?.finished_from(Offset(0)).next_back() {
-            storage.store.check_folder(&self.remote.keys(&self.id, previous).log).await?;
-        }
+        self.remote.check_ownership().await?;
         let view = self.partition.view.clone();
         let local = self.local.clone();
         let now = broker.host.wall();
@@ -133,7 +149,7 @@ impl<H: Host> SegmentCopy<H> {
         if self.progress == Progress::New {
             self.segment.may_have_aborts = export.has_aborts();
             self.segment.started_at = now;
-            self.remote.publish(&self.id, Change::Add(self.segment.clone())).await?;
+            self.remote.publish(&self.id, &[Change::Add(self.segment.clone())]).await?;
             self.progress = Progress::Announced;
         }
         let keys = self.remote.keys(&self.id, &self.segment);
@@ -142,6 +158,7 @@ impl<H: Host> SegmentCopy<H> {
         let indexes = [offsets, timestamps, producers, epochs, transactions];
         storage.store.put(&keys.indexes, indexes.concat().into()).await?;
         let sizes = indexes.map(|index| index.len());
+        storage.copied_bytes.fetch_add(self.segment.size_bytes.into(), Ordering::Relaxed);
         let manifest = Manifest::encode(
             &self.id,
             &self.segment,
@@ -149,10 +166,7 @@ impl<H: Host> SegmentCopy<H> {
             storage.config.chunk_bytes,
             sizes,
         );
-        storage.store.put(&keys.manifest, manifest).await?;
-        storage.copied_bytes.fetch_add(self.segment.size_bytes.into(), Ordering::Relaxed);
-        // A follower may have truncated the segment while it was being read.
-        if self.is_wanted() { Ok(()) } else { Err(RemoteError::Changed) }
+        Ok(manifest)
     }
 
     async fn upload_batches(&self, key: &str, export: SegmentExport) -> Result<ExportedIndexes, RemoteError> {
@@ -164,7 +178,7 @@ impl<H: Host> SegmentCopy<H> {
         } else {
             let mut upload = store.begin_upload(key).await?;
             if let Err(error) = self.upload_parts(&mut *upload, &mut export).await {
-                // If this fails too, the bucket's lifecycle rule removes the parts.
+                // If this fails too, it is repeated later.
                 let _ = upload.abort().await;
                 return Err(error);
             }

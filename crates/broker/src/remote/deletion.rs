@@ -1,19 +1,23 @@
-//! Deletes a remote segment. The metadata records the start and the end of a deletion, so another broker can finish it.
+//! Deletes remote segments. The metadata records the start and the end of a deletion, so another broker can finish it.
+//!
+//! A segment whose objects belong to another topic, because one was restored from the other, only leaves the metadata.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use futures_util::future::join_all;
 use klamm_host::Host;
-use klamm_tiering::{PartitionId, RemoteSegment, SegmentState};
+use klamm_objects::StoreError;
+use klamm_tiering::{Change, PartitionId, RemoteSegment, SegmentState};
 
 use super::context::Remote;
 use super::error::RemoteError;
 
-/// After this many failures in a row, the store is taken to be down. A single object that cannot be deleted must not
-/// hold up the others.
-const FAILURES_MAX: usize = 3;
+/// How many segments are deleted after one check of their owner.
+const BATCH_SEGMENTS_MAX: usize = 32;
 
 impl<H: Host> Remote<H> {
-    /// Deletes `segments` for as long as `may_continue` holds. Returns the last error.
+    /// Deletes `segments` for as long as `may_continue` holds. An object that cannot be deleted does not hold up the others.
     pub(super) async fn delete_segments(
         &self,
         partition: &PartitionId,
@@ -21,35 +25,69 @@ impl<H: Host> Remote<H> {
         may_continue: &(dyn Fn() -> bool + Sync),
     ) -> Result<(), RemoteError> {
         let mut result = Ok(());
-        let mut failure_count = 0;
-        // A retry starts anywhere, so that the same few segments cannot end every attempt.
-        let is_retry = segments.first().is_some_and(|it| it.state == SegmentState::DeleteStarted);
-        let first = if is_retry { self.broker.host.random() as usize % segments.len() } else { 0 };
-        for segment in segments[first..].iter().chain(&segments[..first]) {
-            if failure_count == FAILURES_MAX || !may_continue() {
+        for batch in segments.chunks(BATCH_SEGMENTS_MAX) {
+            // If this cluster runs on a fresh snapshot, its original takes the store back within an interval.
+            let owner_since = self.check_ownership().await?;
+            if self.now().since_ms(owner_since) < 2 * self.interval_ms() {
+                return Err(RemoteError::Changed);
+            }
+
+            let folder_of = |segment: &Arc<RemoteSegment>| {
+                segment.inherited_from(partition).map_or(partition.topic_id, |folder| folder.topic_id)
+            };
+            let mut own_folders = BTreeSet::new();
+            for folder in BTreeSet::from_iter(batch.iter().map(folder_of)) {
+                if self.storage.archive.holder_of(folder).await? == Some(partition.topic_id) {
+                    own_folders.insert(folder);
+                }
+            }
+            if !may_continue() {
                 break;
             }
-            let deleted = self.delete_segment(partition, segment).await;
-            failure_count = if deleted.is_ok() { 0 } else { failure_count + 1 };
-            result = deleted.and(result);
+
+            let unstarted = batch.iter().filter(|segment| segment.state != SegmentState::DeleteStarted);
+            let started =
+                Vec::from_iter(unstarted.map(|segment| Change::update(segment, SegmentState::DeleteStarted)));
+            self.publish(partition, &started).await?;
+            let deletions = Vec::from_iter(batch.iter().map(|segment| {
+                self.delete_objects(partition, segment, own_folders.contains(&folder_of(segment)))
+            }));
+            let mut finished = Vec::new();
+            for deleted in join_all(deletions).await {
+                result = deleted.map(|change| finished.push(change)).and(result);
+            }
+
+            self.recheck_ownership().await?;
+            self.publish(partition, &finished).await?;
         }
-        result
+        Ok(result?)
     }
 
-    pub(super) async fn delete_segment(
+    /// Deletes the remains of this broker's own copy, which nobody else can rely on.
+    pub(super) async fn delete_unfinished(
         &self,
         partition: &PartitionId,
         segment: &RemoteSegment,
     ) -> Result<(), RemoteError> {
-        if segment.state != SegmentState::DeleteStarted {
-            self.publish_state(partition, segment, SegmentState::DeleteStarted).await?;
+        self.check_ownership().await?;
+        self.publish(partition, &[Change::update(segment, SegmentState::DeleteStarted)]).await?;
+        self.publish(partition, &[self.delete_objects(partition, segment, true).await?]).await
+    }
+
+    /// Returns the event that finishes the deletion.
+    async fn delete_objects(
+        &self,
+        partition: &PartitionId,
+        segment: &RemoteSegment,
+        is_own: bool,
+    ) -> Result<Change, StoreError> {
+        if is_own {
+            let _permit = self.storage.deletions.acquire().await;
+            for key in self.keys(partition, segment).all() {
+                self.storage.store.delete(key).await?;
+            }
+            tracing::debug!(topic = %partition.topic, partition = %partition.index, offsets = ?segment.offsets, "deleted a remote segment");
         }
-        for key in self.keys(partition, segment).all() {
-            let _permit = self.storage.maintenance.acquire().await;
-            self.storage.store.delete(key).await?;
-        }
-        self.publish_state(partition, segment, SegmentState::DeleteFinished).await?;
-        tracing::debug!(topic = %partition.topic, partition = %partition.index, offsets = ?segment.offsets, "deleted a remote segment");
-        Ok(())
+        Ok(Change::update(segment, SegmentState::DeleteFinished))
     }
 }

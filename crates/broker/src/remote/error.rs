@@ -16,7 +16,7 @@ pub(crate) enum RemoteError {
     )]
     Corrupt { segment: Uuid, key: String, reason: String, end: Offset },
     #[error(
-        "the topic __remote_log_metadata has no segment with offset {0}; run `klamm remote check`, and check that topic's retention"
+        "no remote segment has offset {0}; run `klamm remote check`, and restore the objects or delete the records up to the next segment"
     )]
     Hole(Offset),
     #[error("cannot use the topic __remote_log_metadata: {0}")]
@@ -26,9 +26,20 @@ pub(crate) enum RemoteError {
     )]
     NoEpoch(Offset),
     #[error(
-        "the log has no leader epochs below offset {0}, so its earlier remote records cannot be read; restore the files leader-epoch-checkpoint and log-start-offset-checkpoint, or delete the records below that offset"
+        "the log has no leader epochs below offset {0}, so its earlier remote records cannot be read; make another replica the leader, restore the files leader-epoch-checkpoint and log-start-offset-checkpoint, or delete the records below that offset"
     )]
     LostEpochs(Offset),
+    #[error("the controller has not given the partition a higher leader epoch: {0}")]
+    Controller(ErrorCode),
+    #[error("klamm.remote.restore.from names no folder; delete the topic, and use `klamm remote restore`")]
+    InvalidSource,
+    #[error(
+        "copying pauses for ten minutes, because a segment or its new copy was damaged; the broker's log names it"
+    )]
+    CopyPaused,
+    /// The task that checks the marker reports the cause.
+    #[error("the store is unavailable, or this cluster may only read it")]
+    NoAccess,
     #[error(transparent)]
     Log(#[from] LogError),
     #[error(transparent)]

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use klamm_archive::epoch_entries;
 use klamm_cluster::controller::NewTopic;
 use klamm_host::{Host, Pool};
 use klamm_protocol::error_code::ErrorCode;
@@ -19,7 +20,8 @@ use klamm_protocol::topics::REMOTE_LOG_METADATA_TOPIC;
 use klamm_storage::partition::Partition;
 use klamm_storage::partition::registry::PartitionUnavailable;
 use klamm_tiering::{
-    Catalog, Change, EpochEntry, Event, Lineage, PartitionCatalog, PartitionId, RemoteSegment, SegmentState,
+    Catalog, Change, Event, EventError, Extent, Lineage, PartitionCatalog, PartitionId, RemoteSegment,
+    SegmentState,
 };
 
 use super::context::{Remote, lock};
@@ -31,6 +33,8 @@ use crate::broker::remote_storage::{MetadataPartition, MetadataState};
 const READ_BYTES: u32 = 256 << 10;
 /// The size limit of a decompressed batch. Brokers do not compress these records.
 const DECOMPRESSED_BYTES_MAX: usize = 16 << 20;
+/// An event has at most about 1 KiB, so these fit into the default `max.message.bytes`.
+const EVENTS_PER_BATCH_MAX: usize = 128;
 /// The special timestamps of ListOffsets.
 const LATEST: i64 = -1;
 const EARLIEST: i64 = -2;
@@ -54,15 +58,11 @@ impl<H: Host> Remote<H> {
             let local_start = view.local_start();
             let after = view.limits();
             if (before.generation, before.log_start) == (after.generation, after.log_start) {
-                let epochs = epochs
-                    .entries()
-                    .iter()
-                    .map(|it| EpochEntry { epoch: it.leader_epoch, start: it.start_offset });
                 let log_end = before.end.offset.max(local_start);
                 return Lineage {
                     distrusted: self.distrusted(),
                     catalog,
-                    epochs: epochs.collect(),
+                    epochs: epoch_entries(&epochs),
                     log_start: after.log_start,
                     local_start,
                     log_end,
@@ -127,32 +127,75 @@ impl<H: Host> Remote<H> {
         Ok(lock(&self.view(source).state).catalog.clone())
     }
 
-    /// Commits an event. After an error, it may still be committed.
-    pub(super) async fn publish(&self, partition: &PartitionId, change: Change) -> Result<(), RemoteError> {
-        let source = self.source(partition)?;
-        let topic = self.broker.topics.load().by_id(source.topic).cloned().ok_or(RemoteError::Changed)?;
-        let now = self.broker.host.wall();
-        let value = Event { partition: partition.clone(), change }.encode(self.broker.config.node_id, now);
-        let mut batch = BatchBuilder::new();
-        batch.push(now.0, None, Some(&value), &[]);
-        let _permit = self.storage.metadata_writes.acquire().await;
-        Box::pin(self.broker.write_batch(source.leader, &topic, source.index, batch.build()))
-            .await
-            .map_err(RemoteError::Metadata)
+    /// Returns the first offset of a partition of the metadata topic whose record must stay, or `limit` if that is lower.
+    pub(crate) async fn first_needed_record(
+        &self,
+        partition: &Partition,
+        limit: Offset,
+    ) -> Result<Offset, ErrorCode> {
+        let source = self
+            .sources()
+            .into_iter()
+            .find(|source| source.index == partition.index)
+            .ok_or(ErrorCode::UnknownTopicId)?;
+        let catalog = self.whole_catalog(source).await?;
+        let is_needed = |Event { partition, change }: &Event| matches!(change, Change::Add(segment) if catalog.partition(partition).state(segment.id).is_some());
+
+        let mut next = partition.view.limits().log_start;
+        while next < limit {
+            let DecodedBatches { events, next_offset } =
+                decode(&self.read_batches(source, next).await?, next)?;
+            if let Some((offset, _)) = events.iter().find(|(_, event)| event.as_ref().is_ok_and(is_needed)) {
+                return Ok(limit.min(*offset));
+            }
+            next = next_offset;
+        }
+        Ok(limit)
     }
 
-    pub(super) async fn publish_state(
+    /// Commits events in their order. After an error, they may still be committed.
+    pub(super) async fn publish(
         &self,
         partition: &PartitionId,
-        segment: &RemoteSegment,
-        state: SegmentState,
+        changes: &[Change],
     ) -> Result<(), RemoteError> {
-        // Kafka replaces the custom metadata with that of each update.
-        self.publish(
-            partition,
-            Change::Update { id: segment.id, state, custom_metadata: segment.custom_metadata.clone() },
-        )
-        .await
+        for changes in changes.chunks(EVENTS_PER_BATCH_MAX) {
+            let source = self.source(partition)?;
+            let topic = self.broker.topics.load().by_id(source.topic).cloned().ok_or(RemoteError::Changed)?;
+            let now = self.broker.host.wall();
+            let mut batch = BatchBuilder::new();
+            for change in changes {
+                let event = Event { partition: partition.clone(), change: change.clone() };
+                batch.push(now.0, None, Some(&event.encode(self.broker.config.node_id, now)), &[]);
+            }
+
+            let _permit = self.storage.metadata_writes.acquire().await;
+            Box::pin(self.broker.write_batch(source.leader, &topic, source.index, batch.build()))
+                .await
+                .map_err(RemoteError::Metadata)?;
+        }
+        Ok(())
+    }
+
+    /// Adds the segments of `extents` that were found in the store, and that `known` lacks. Returns their number.
+    pub(super) async fn publish_found(
+        &self,
+        known: &PartitionCatalog,
+        extents: Vec<Extent>,
+    ) -> Result<usize, RemoteError> {
+        let mut changes = Vec::new();
+        for Extent { segment, .. } in extents {
+            if known.state(segment.id) != Some(SegmentState::CopyFinished) {
+                changes.push(Change::Add(RemoteSegment {
+                    state: SegmentState::CopyStarted,
+                    ..(*segment).clone()
+                }));
+                changes.push(Change::update(&segment, SegmentState::CopyFinished));
+            }
+        }
+        self.publish(known.id(), &changes).await?;
+        self.recent_catalog(known.id(), 0).await?;
+        Ok(changes.len() / 2)
     }
 
     fn source(&self, partition: &PartitionId) -> Result<Source, RemoteError> {
@@ -185,8 +228,13 @@ impl<H: Host> Remote<H> {
         }
         while next < end {
             let advanced = match Box::pin(self.read_batches(source, next)).await {
-                Err(ErrorCode::OffsetOutOfRange) => Box::pin(self.list_offset(source, EARLIEST)).await?,
-                batches => self.apply(&mut lock(&view.state), &batches?)?,
+                Err(ErrorCode::OffsetOutOfRange) => {
+                    // The missed records may have deleted segments. All others are described by later records.
+                    let next_offset = Box::pin(self.list_offset(source, EARLIEST)).await?;
+                    *lock(&view.state) = MetadataState { next_offset, ..MetadataState::default() };
+                    next_offset
+                }
+                batches => self.apply(decode(&batches?, next)?, &mut lock(&view.state)),
             };
             if advanced <= next {
                 return Err(ErrorCode::OffsetNotAvailable);
@@ -197,32 +245,27 @@ impl<H: Host> Remote<H> {
         Ok(())
     }
 
-    /// Applies the complete batches in `batches`, and returns the next offset to read.
-    fn apply(&self, state: &mut MetadataState, batches: &[u8]) -> Result<Offset, ErrorCode> {
-        let mut decoder = BatchRewriter::new();
-        for entry in scan_batches(batches) {
-            let Ok(ScannedEntry::Batch(batch)) = entry else { break };
-            if !check_crc(batch.bytes) {
-                return Err(ErrorCode::CorruptMessage);
-            }
-            let records = decoder.records(&batch.header, batch.bytes, DECOMPRESSED_BYTES_MAX);
-            for record in records.map_err(|_| ErrorCode::CorruptMessage)? {
-                let record = record.map_err(|_| ErrorCode::CorruptMessage)?;
-                match Event::decode(record.value.unwrap_or_default()) {
-                    Ok(event) => state.catalog.apply(event),
-                    Err(error) if self.storage.record_error(REMOTE_LOG_METADATA_TOPIC, self.now()) => {
-                        tracing::warn!(offset = %record.offset, %error, "ignoring a record in {REMOTE_LOG_METADATA_TOPIC}");
-                    }
-                    Err(_) => {}
+    /// Returns the next offset to read.
+    fn apply(
+        &self,
+        DecodedBatches { events, next_offset }: DecodedBatches,
+        state: &mut MetadataState,
+    ) -> Offset {
+        for (offset, event) in events {
+            match event {
+                Ok(event) => state.catalog.apply(event),
+                Err(error) if self.storage.record_error(REMOTE_LOG_METADATA_TOPIC, self.now()) => {
+                    tracing::warn!(%offset, %error, "ignoring a record in {REMOTE_LOG_METADATA_TOPIC}");
                 }
+                Err(_) => {}
             }
-            state.next_offset = batch.header.next_offset();
         }
-        Ok(state.next_offset)
+        state.next_offset = next_offset;
+        next_offset
     }
 
     /// Returns the partition if this broker leads it.
-    fn local(&self, source: Source) -> Result<Option<Arc<Partition>>, ErrorCode> {
+    pub(super) fn local(&self, source: Source) -> Result<Option<Arc<Partition>>, ErrorCode> {
         if source.leader != self.broker.config.node_id {
             return Ok(None);
         }
@@ -293,4 +336,29 @@ impl<H: Host> Remote<H> {
         ErrorCode::check(result.error_code)?;
         Ok(result.records.as_ref().and_then(|records| records.as_inline().cloned()).unwrap_or_default())
     }
+}
+
+struct DecodedBatches {
+    events: Vec<(Offset, Result<Event, EventError>)>,
+    next_offset: Offset,
+}
+
+/// Decodes the complete batches of a read at `from`. Fails if there is none.
+fn decode(batches: &[u8], from: Offset) -> Result<DecodedBatches, ErrorCode> {
+    let mut decoded = DecodedBatches { events: Vec::new(), next_offset: from };
+    let mut decoder = BatchRewriter::new();
+    for entry in scan_batches(batches) {
+        let Ok(ScannedEntry::Batch(batch)) = entry else { break };
+        if !check_crc(batch.bytes) {
+            return Err(ErrorCode::CorruptMessage);
+        }
+
+        let records = decoder.records(&batch.header, batch.bytes, DECOMPRESSED_BYTES_MAX);
+        for record in records.map_err(|_| ErrorCode::CorruptMessage)? {
+            let record = record.map_err(|_| ErrorCode::CorruptMessage)?;
+            decoded.events.push((record.offset, Event::decode(record.value.unwrap_or_default())));
+        }
+        decoded.next_offset = batch.header.next_offset();
+    }
+    if decoded.next_offset > from { Ok(decoded) } else { Err(ErrorCode::OffsetNotAvailable) }
 }

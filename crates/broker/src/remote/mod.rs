@@ -1,19 +1,22 @@
 //! The I/O of tiered storage (KIP-405). `klamm_tiering` makes the decisions, and ADR 0039 explains the design.
 //!
 //! ```text
-//! tasks ──> replica (one for each tiered log) ──> copy, deletion ──> metadata topic, store
+//! tasks ──> ownership (the marker), notes (topics' settings) ───────> store
+//!       ├─> replica (one for each tiered log) ──> copy, deletion ──> metadata topic, store
 //!       └─> sweeper (deleted topics) ───────────> deletion
 //! Fetch, ShareFetch, ListOffsets ──> read ──> batches ──> objects ──> cache ──> store
 //! ```
 //!
 //! **Invariants** (checked by `crate::simulation::cluster::tiered`):
-//! - No object is written before the metadata topic has committed a record that names its segment.
-//! - Local retention deletes a segment only after the metadata lists a finished copy, and this broker has found that
+//! - Segments are copied, evicted and deleted only just after the store's marker has shown this broker to be an owner.
+//! - No segment is written before the metadata topic has committed a record that names it.
+//! - Local retention and the disk cap delete a segment only after the metadata lists a finished copy, and this broker has found that
 //!   copy in its own store.
 //! - A finished copy of a tiered log's records is deleted only after the log start offset has durably passed it.
 //! - A reader gets verified batches without a hole, or an error. It never gets `OFFSET_OUT_OF_RANGE` for an offset at or
 //!   above the log start offset, because it would then skip records.
 
+mod adoption;
 mod batches;
 mod context;
 mod copy;
@@ -21,7 +24,9 @@ mod deletion;
 mod error;
 pub(crate) mod fetch;
 mod metadata;
+mod notes;
 mod objects;
+mod ownership;
 mod read;
 mod replica;
 mod sweeper;
@@ -30,3 +35,4 @@ pub(crate) mod timestamps;
 
 pub(crate) use context::{Remote, partition_id};
 pub(crate) use objects::SegmentObjects;
+pub(crate) use read::ReadOptions;

@@ -41,6 +41,7 @@ impl<'a, H: Host> SegmentObjects<'a, H> {
             state.epochs().latest().is_some_and(|it| it.leader_epoch == self.segment.last_epoch())
         };
         let state = RemoteState::parse(self.segment.offsets.end, &epochs, producers).filter(has_last_epoch);
+        let state = if self.segment.is_foreign() { state.map(RemoteState::without_producers) } else { state };
         state.ok_or_else(|| {
             self.corrupt(&self.keys.indexes, "its leader epochs or its producer snapshot are corrupt")
         })
@@ -51,12 +52,12 @@ impl<'a, H: Host> SegmentObjects<'a, H> {
         let storage = &self.remote.storage;
         let _permit = storage.maintenance.acquire().await;
         let manifest =
-            self.parse_manifest(storage.store.get(&self.keys.manifest, 0..MANIFEST_BYTES_MAX).await)?;
+            self.parse_manifest(self.remote.get(&self.keys.manifest, 0..MANIFEST_BYTES_MAX).await)?;
         for (key, size_bytes) in
             [(&self.keys.log, manifest.log_bytes()), (&self.keys.indexes, manifest.indexes_bytes())]
         {
             if size_bytes > 0 {
-                self.check_size(key, storage.store.get(key, size_bytes - 1..size_bytes).await, 1)?;
+                self.check_size(key, self.remote.get(key, size_bytes - 1..size_bytes).await, 1)?;
             }
         }
         Ok(())
@@ -168,7 +169,7 @@ impl<'a, H: Host> SegmentObjects<'a, H> {
                     .await;
             }
             let _permit = storage.reads.acquire().await;
-            let mut loaded = storage.store.get(&key, range).await;
+            let mut loaded = remote.get(&key, range).await;
             if let Ok(bytes) = &mut loaded {
                 storage.read_bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
                 if let Some(block) = compressed {

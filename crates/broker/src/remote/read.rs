@@ -20,22 +20,29 @@ use super::context::{Remote, partition_id};
 use super::error::RemoteError;
 use super::objects::SegmentObjects;
 
+#[derive(Clone, Copy)]
+pub(crate) struct ReadOptions {
+    /// The first batch may exceed this size.
+    pub(crate) bytes_max: u64,
+    pub(crate) isolation: Isolation,
+    /// Whether the following blocks are loaded too.
+    pub(crate) reads_ahead: bool,
+}
+
 impl<H: Host> Remote<H> {
-    /// Reads the batches that overlap `offsets`, as far as one segment has them. The first batch may exceed `bytes_max`.
-    /// The caller must apply its own timeout.
+    /// Reads the batches that overlap `offsets`, as far as one segment has them. The caller must apply its own timeout.
     pub(crate) fn read<'a>(
         &'a self,
         partition: &'a Arc<Partition>,
         offsets: Range<Offset>,
-        bytes_max: u64,
-        isolation: Isolation,
+        options: ReadOptions,
     ) -> BoxFuture<'a, Result<RemoteRecords, ErrorCode>> {
         Box::pin(async move {
             let from = offsets.start;
-            let end = offsets.end.min(isolation.limit(&partition.view.limits()).offset);
+            let end = offsets.end.min(options.isolation.limit(&partition.view.limits()).offset);
             let mut damaged = BTreeSet::new();
             loop {
-                match self.read_records(partition, from..end, bytes_max, isolation).await {
+                match self.read_records(partition, from..end, options).await {
                     Ok(records) => return Ok(records),
                     // The segment is now distrusted, so the next attempt reads another copy if there is one.
                     Err(RemoteError::Corrupt { segment, .. }) if damaged.insert(segment) => {}
@@ -87,8 +94,7 @@ impl<H: Host> Remote<H> {
         &self,
         partition: &Arc<Partition>,
         mut offsets: Range<Offset>,
-        bytes_max: u64,
-        isolation: Isolation,
+        ReadOptions { bytes_max, isolation, reads_ahead }: ReadOptions,
     ) -> Result<RemoteRecords, RemoteError> {
         let id = partition_id(partition);
         let lineage = self.lineage(partition, self.catalog(&id)?);
@@ -108,7 +114,9 @@ impl<H: Host> Remote<H> {
             let end = extent.offsets.end.min(offsets.end);
             let objects = SegmentObjects::new(self, &id, extent.segment);
             let mut batches = Batches::seek(&objects, offsets.start).await?;
-            batches.read_ahead();
+            if reads_ahead {
+                batches.read_ahead();
+            }
             offsets.start = end;
             while let Some(batch) = batches.peek().filter(|it| it.offsets().start < end || pieces.is_empty())
             {

@@ -1,44 +1,107 @@
-//! Deletes the remote segments of topics that were deleted or are no longer tiered.
+//! Deletes the remote segments of topics that were deleted or are no longer tiered, and the metadata that no segment needs.
 //!
 //! The leader of each metadata partition does this. Unlike the deleted topic's leader, it still exists after a crash.
 //!
 //! **Invariant:** a topic counts as deleted only according to cluster metadata that is newer than the records about its
 //! segments. Otherwise a broker that lags would take a new topic for a deleted one.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use klamm_host::Host;
+use klamm_host::{Host, Pool};
+use klamm_log::{Log, LogLimits, RetentionLimits};
 use klamm_protocol::error_code::ErrorCode;
-use klamm_protocol::ids::Offset;
+use klamm_protocol::ids::{Offset, TopicId};
 use klamm_protocol::messages::describe_quorum::{
     DescribeQuorumRequest, RequestPartitionData, RequestTopicData,
 };
+use klamm_protocol::time::MonoMs;
 use klamm_protocol::topics::METADATA_TOPIC;
+use klamm_storage::partition::Partition;
+use klamm_tiering::documents::TopicNote;
 use klamm_tiering::{PartitionCatalog, PartitionId};
 
 use super::context::Remote;
+use super::error::RemoteError;
 
 /// A controller that has been replaced notices that within seconds. Until then, it reports an old committed offset.
 const CONTROLLER_CHANGE_MS: u64 = 10_000;
 
+/// How long the records about deleted segments stay in the metadata topic. Kafka's brokers must not miss any of them.
+const METADATA_RETENTION_MS: i64 = 7 * 24 * 3_600_000;
+
 /// Runs until the future is dropped.
 pub(super) async fn run<H: Host>(remote: Remote<H>) {
+    let mut deleted_since: BTreeMap<TopicId, MonoMs> = BTreeMap::new();
     loop {
         remote.sleep(remote.interval_ms()).await;
-        let partitions = candidates(&remote).await;
+        for source in remote.sources() {
+            if let Ok(Some(partition)) = remote.local(source) {
+                Box::pin(trim_metadata(&remote, partition)).await;
+            }
+        }
+
+        // A topic that was deleted by mistake can be restored for a while.
+        let mut partitions = candidates(&remote).await;
+        let now = remote.now();
+        let topics = partitions.iter().map(|catalog| catalog.id().topic_id);
+        let deleted = topics.filter(|id| remote.broker.topics.load().by_id(*id).is_none());
+        deleted_since = deleted.map(|id| (id, deleted_since.get(&id).copied().unwrap_or(now))).collect();
+        partitions.retain(|catalog| {
+            deleted_since
+                .get(&catalog.id().topic_id)
+                .is_none_or(|since| now.since_ms(*since) >= remote.deletion_delay_ms())
+        });
         if partitions.is_empty() || !await_current_metadata(&remote).await {
             continue;
         }
-        for catalog in partitions {
-            let now = remote.broker.host.wall();
-            let segments = Vec::from_iter(catalog.segments().filter(|it| !it.may_be_copying(now)).cloned());
-            if let Err(error) =
-                remote.delete_segments(catalog.id(), &segments, &|| is_unwanted(&remote, catalog.id())).await
-            {
+
+        for catalog in partitions.iter().filter(|catalog| is_unwanted(&remote, catalog.id())) {
+            if let Err(error) = Box::pin(sweep(&remote, catalog)).await {
                 remote.report(catalog.id(), "delete a remote segment", &error);
             }
         }
     }
+}
+
+async fn sweep<H: Host>(remote: &Remote<H>, catalog: &PartitionCatalog) -> Result<(), RemoteError> {
+    let now = remote.broker.host.wall();
+    let segments = Vec::from_iter(catalog.segments().filter(|segment| !segment.may_be_copying(now)).cloned());
+    remote.delete_segments(catalog.id(), &segments, &|| is_unwanted(remote, catalog.id())).await?;
+
+    // The broker that keeps the notes may have been down when the topic was deleted.
+    let key = TopicNote::key(catalog.id().topic_id);
+    remote.check_ownership().await?;
+    if let Some(note @ TopicNote { is_deleted: false, .. }) = remote.storage.archive.read(&key).await?
+        && is_unwanted(remote, catalog.id())
+    {
+        remote.storage.archive.write(&key, &TopicNote { is_deleted: true, ..note }).await?;
+    }
+    Ok(())
+}
+
+/// Deletes the old records before the first one that a segment needs. A failure leaves them to the next round.
+async fn trim_metadata<H: Host>(remote: &Remote<H>, partition: Arc<Partition>) -> Option<()> {
+    let host = &remote.broker.host;
+    let view = partition.view.clone();
+    let LogLimits { log_start, generation, .. } = view.limits();
+    let now = host.clocks().earlier();
+    let limits = RetentionLimits { bytes_max: None, age_ms_max: Some(METADATA_RETENTION_MS) };
+    let expired = host.offload(Pool::ColdRead, move || view.decide_retention(&limits, now)).await.ok()?;
+    let limit = Some(expired.log_start).filter(|limit| *limit > log_start)?;
+    let start = remote.first_needed_record(&partition, limit).await.ok()?;
+
+    let removals = remote.broker.removals.clone();
+    let delay_ms = remote.deletion_delay_ms();
+    let trimmed = partition.clone();
+    let trim = move |log: &mut Log| {
+        if log.view().generation() == generation
+            && let Ok(removal) = log.advance_log_start(start)
+        {
+            removals.push(trimmed, removal, delay_ms);
+        }
+    };
+    partition.with_log_offloaded(host, trim).await
 }
 
 async fn candidates<H: Host>(remote: &Remote<H>) -> Vec<Arc<PartitionCatalog>> {

@@ -11,6 +11,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use klamm_cluster::controller::{BrokerIdentity, WithdrawalCause, requests};
 use klamm_cluster::image::PartitionImage;
@@ -34,6 +35,8 @@ const REPLACEMENT_PAUSE_MS_MAX: u64 = 600_000;
 /// A new leader may not know of its election yet, so a read is repeated this often.
 const READ_ATTEMPTS_MAX: u32 = 20;
 const POLL_MS: u64 = 250;
+/// The time between two followers' checks after the end of tiering.
+const TURN_MS: u64 = 1_000;
 /// No further batches are fetched for one patch once they have this size.
 const PATCH_BYTES_MAX: usize = 16 << 20;
 
@@ -94,7 +97,10 @@ impl<H: Host> Repair<H> {
         loop {
             let open = self.open();
             let Some(damage) = self.examine(open.as_ref()).await else {
-                open.inspect(|partition| partition.end_repair(false));
+                if let Some(partition) = open {
+                    self.copy_missing_head(&partition).await;
+                    partition.end_repair(false);
+                }
                 return;
             };
 
@@ -128,6 +134,41 @@ impl<H: Host> Repair<H> {
                 }
                 _ => {}
             }
+            self.sleep(RETRY_MS).await;
+        }
+    }
+
+    /// When tiering ends, each replica's log starts at its own first segment. A follower that has fewer records than its leader
+    /// would delete the others once it became the leader.
+    async fn copy_missing_head(&self, partition: &Arc<Partition>) {
+        let may_lack_head = &partition.tiered.may_lack_head;
+        let topic = self.broker.topics.load().by_id(self.key.0).cloned();
+        let was_tiered = topic.is_some_and(|topic| topic.config.load().remote_log_delete_on_disable)
+            && !partition.view.is_tiered();
+        if !may_lack_head.swap(false, Ordering::AcqRel) || !was_tiered {
+            return;
+        }
+
+        // The followers take turns, so that they do not all leave the ISR at once.
+        let rank =
+            self.state().and_then(|state| state.replicas.iter().position(|node| *node == self.identity.node));
+        self.sleep(TURN_MS * rank.unwrap_or(0) as u64).await;
+        let Some(state) = self.state().filter(|_| !partition.is_leader()) else { return };
+        let leader_start = replica_reads::local_start(&self.broker, state.leader, self.key).await;
+        if leader_start.is_ok_and(|start| start >= partition.view.limits().log_start) {
+            return;
+        }
+
+        let min_isr = self.broker.image.load().min_insync_replicas(&partition.topic);
+        let may_leave =
+            leader_start.is_ok() && self.in_sync_peers().len() >= min_isr.min(state.replicas.len() - 1);
+        let cause = format!(
+            "{}-{} has fewer records than its leader since the end of tiering",
+            partition.topic, partition.index
+        );
+        if !may_leave || self.replace(Some(partition), &cause).await.is_err() {
+            partition.end_repair(false);
+            may_lack_head.store(true, Ordering::Release);
             self.sleep(RETRY_MS).await;
         }
     }

@@ -8,10 +8,12 @@
 //! | Its disk is full. | This task | There is space again. |
 //! | Its log is not open. | This task | The log opens, or has been replaced. |
 //! | Its log is corrupt and cannot be patched. | [`repair`] | The log has been replaced. |
+//! | The end of tiering has left it with fewer records than its leader. | [`repair`] | The log has been replaced. |
 //! | A disk hangs. | The heartbeat | The disk has recovered. |
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -133,7 +135,8 @@ impl Faults {
                 if !partition.can_replicate() && (!partition.is_leader() || partition.is_committed()) {
                     self.full.extend(may_leave);
                 }
-                if partition.may_be_damaged() && !partition.is_closed() {
+                let may_lack_head = partition.tiered.may_lack_head.load(Ordering::Acquire);
+                if (partition.may_be_damaged() || may_lack_head) && !partition.is_closed() {
                     self.has_any = true;
                     self.damaged.push(key);
                 }

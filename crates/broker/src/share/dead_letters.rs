@@ -28,7 +28,7 @@ use crate::broker::Broker;
 use crate::broker::own_writes::new_topic;
 use crate::broker::share_partitions::partition::LiveSharePartition;
 use crate::kraft::topic_names;
-use crate::remote::Remote;
+use crate::remote::{ReadOptions, Remote};
 
 /// The delays between attempts. The last one repeats.
 const BACKOFF_MS: [u64; 4] = [1_000, 2_000, 4_000, 8_000];
@@ -208,7 +208,8 @@ async fn remote_batch<H: Host>(
     let view = &partition.log.view;
     let is_remote = (view.limits().log_start..view.local_start()).contains(&letters.offsets.start);
     let Some(remote) = Remote::of(broker).filter(|_| is_remote) else { return Ok(None) };
-    match remote.read(&partition.log, letters.offsets.clone(), 0, Isolation::ReadUncommitted).await {
+    let options = ReadOptions { bytes_max: 0, isolation: Isolation::ReadUncommitted, reads_ahead: false };
+    match remote.read(&partition.log, letters.offsets.clone(), options).await {
         Err(ErrorCode::CorruptMessage | ErrorCode::OffsetOutOfRange) => Ok(Some(Bytes::new())),
         read => Ok(Some(read?.bytes)),
     }

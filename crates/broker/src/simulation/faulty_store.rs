@@ -6,6 +6,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use klamm_objects::{Directory, ObjectInfo, ObjectStore, StoreError, StoreFuture, Upload};
 
 use super::*;
+use klamm_tiering::documents::{self, Marker, Member};
+
+use crate::broker::Broker;
 
 pub(super) const URL: &str = "klamm.remote.storage.url=file:///remote";
 
@@ -33,6 +36,22 @@ impl FaultyStore {
             Vec::from_iter(self.directory.list("t-").await.unwrap().into_iter().map(|object| object.key));
         keys.sort();
         keys
+    }
+
+    /// Does what `klamm remote take-over` does.
+    pub(super) async fn hand_over_to(&self, broker: &Broker<SimHost>) {
+        let incarnation =
+            broker.image.load().broker(broker.config.node_id).unwrap().incarnation_id.to_string();
+        let brokers =
+            vec![Member { node: broker.config.node_id.0, epoch: -1, incarnation: incarnation.clone() }];
+        let marker = Marker {
+            generation: incarnation.clone(),
+            token: incarnation,
+            taken_over_ms: self.host.wall().0,
+            brokers,
+            ..Marker::default()
+        };
+        self.directory.put(&Marker::key(&broker.cluster_id), documents::encode(&marker)).await.unwrap();
     }
 
     fn disturb<'a, T: Send + 'a>(&'a self, operation: StoreFuture<'a, T>) -> StoreFuture<'a, T> {
@@ -66,10 +85,6 @@ impl ObjectStore for FaultyStore {
 
     fn delete<'a>(&'a self, key: &'a str) -> StoreFuture<'a, ()> {
         self.disturb(self.directory.delete(key))
-    }
-
-    fn check_folder<'a>(&'a self, key: &'a str) -> StoreFuture<'a, ()> {
-        self.directory.check_folder(key)
     }
 
     fn list<'a>(&'a self, prefix: &'a str) -> StoreFuture<'a, Vec<ObjectInfo>> {

@@ -1,6 +1,8 @@
 //! Tests of tiered storage on a single node. The store is a directory on the node's own disk, so power cuts reach it.
 
+mod cap;
 mod failures;
+mod mistakes;
 
 use super::faulty_store::{FaultyStore, URL};
 use super::share::{TOPIC_RESOURCE, contents, message, set_config_request};
@@ -29,21 +31,38 @@ struct Node {
 }
 
 fn run<T>(disk: &MemoryDisk, scenario: impl AsyncFnOnce(&mut Node) -> T) -> T {
+    run_with(disk, &[], scenario)
+}
+
+fn run_with<T>(disk: &MemoryDisk, settings: &[&str], scenario: impl AsyncFnOnce(&mut Node) -> T) -> T {
+    thread_local! {
+        /// Each process of a test needs its own random ids.
+        static SEED: std::cell::Cell<u64> = const { std::cell::Cell::new(1) };
+    }
+
     let simulation = async |host: SimHost| {
         let mut set = small_internal_topics();
-        set.extend(BROKER_SETTINGS.into_iter().chain(["log.dirs=/data"]).map(str::to_owned));
+        set.extend(
+            BROKER_SETTINGS
+                .into_iter()
+                .chain(["log.dirs=/data"])
+                .chain(settings.iter().copied())
+                .map(str::to_owned),
+        );
         let mut config = config::load(&Sources { set, ..Default::default() }, None).unwrap().config;
         let store = FaultyStore::new(&host);
         config.remote.as_mut().unwrap().client = Some(StoreClient(store.clone()));
         let running = Box::pin(Broker::start(host.clone(), config)).await.unwrap();
         let mut node = Node { client: Client::connect(&host, &running), host, store, running };
         node.client.create_topic_if_missing("t", 2).await;
-        for (key, value) in TOPIC_SETTINGS {
-            node.configure(key, value).await;
+        if node.running.broker().image.load().first_tiered_topic().is_none() {
+            for (key, value) in TOPIC_SETTINGS {
+                node.configure(key, value).await;
+            }
         }
         Box::pin(scenario(&mut node)).await
     };
-    sim::run_on(1, Arc::new(disk.clone()), simulation).0
+    sim::run_on(SEED.replace(SEED.get() + 1), Arc::new(disk.clone()), simulation).0
 }
 
 impl Node {
@@ -98,6 +117,22 @@ impl Node {
                 offset += 1;
             }
         }
+    }
+
+    /// Returns what the health check reports.
+    fn problems(&self) -> String {
+        self.running
+            .broker()
+            .conditions()
+            .into_iter()
+            .filter(|condition| condition.kind.is_problem())
+            .map(|condition| condition.message)
+            .collect()
+    }
+
+    async fn delete_topic(&mut self) {
+        let request = message!(delete_topics::DeleteTopicsRequest { timeout_ms = 4_000, topics [name = Some("t".into())] });
+        assert_eq!(self.client.call(&request, 6).await.responses[0].error_code, 0);
     }
 
     fn metric(&self, name: &str) -> u64 {
@@ -292,5 +327,39 @@ fn a_client_cannot_create_the_metadata_topic_with_the_default_retention() {
         assert!(running.broker().topics.load().by_name(name).is_none());
         client.create_topic(name, 1).await;
         assert_eq!(running.broker().topics.load().by_name(name).unwrap().config.load().retention_ms, -1);
+    });
+}
+
+#[test]
+fn a_longest_delay_overrides_the_segment_size_and_the_copy_lag() {
+    run(&MemoryDisk::default(), async |node| {
+        for (key, value) in [
+            ("local.retention.bytes", "-2"),
+            ("remote.copy.lag.ms", "3600000"),
+            ("klamm.remote.copy.max.delay.ms", "5000"),
+        ] {
+            node.configure(key, value).await;
+        }
+        node.produce(0..2).await;
+        for last_copied in [-1, 1] {
+            node.sleep(3_500).await;
+            assert_eq!(node.offset(-5).await, last_copied);
+        }
+    });
+}
+
+#[test]
+fn a_remote_partition_advances_beside_a_local_one_although_the_cache_turns_over() {
+    run(&tiered_disk(), async |node| {
+        node.store.set_faults(0, 700);
+        node.client.call(&produce_request("t", 1, batch(&["local"])), 9).await;
+        let mut both = fetch_request("t", 0, 1, 500);
+        both.topics.extend(fetch_request("t", 1, 0, 500).topics);
+        for expected in [&[][..], &["1", "2", "3"]] {
+            assert_eq!(values(&node.client.call(&both, 11).await), expected);
+            node.sleep(60_000).await;
+            *node.running.broker().remote_storage.as_ref().unwrap().cache.lock().unwrap() =
+                crate::broker::remote_storage::cache::Cache::new(1 << 20);
+        }
     });
 }

@@ -23,6 +23,18 @@ impl Admin {
         self.broker_conditions_boxed().await
     }
 
+    /// Returns each live broker's response with what it knows about its remote store. This is not covered by semver.
+    #[cfg(feature = "wire")]
+    pub fn store_states(
+        &self,
+    ) -> Call<'_, AdminResults<i32, klamm_protocol::messages::describe_log_dirs::DescribeLogDirsResponse>>
+    {
+        let request = DescribeLogDirsRequest { topics: Some(Vec::new()), include_conditions: true };
+        Box::pin(self.call_all_brokers(request, |id, response| {
+            Error::check(response.error_code, format_args!("broker {id}"), None).map(|()| response)
+        }))
+    }
+
     fn broker_conditions_boxed(&self) -> Call<'_, AdminResults<i32, Vec<BrokerCondition>>> {
         let request = DescribeLogDirsRequest { topics: Some(Vec::new()), include_conditions: true };
         Box::pin(self.call_all_brokers(request, |id, response| {

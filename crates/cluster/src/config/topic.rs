@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use klamm_protocol::ids::{NodeId, PartitionIndex};
+use klamm_protocol::topics::RESTORE_FROM_SETTING;
 
 use super::{
     definition::topic_definitions,
@@ -164,6 +165,10 @@ pub struct TopicConfig {
     pub remote_log_copy_disable: bool,
     /// `remote.log.delete.on.disable`.
     pub remote_log_delete_on_disable: bool,
+    /// `klamm.remote.copy.max.delay.ms`, or `None` for no limit.
+    pub remote_copy_delay_ms_max: Option<u64>,
+    /// `klamm.remote.restore.from`.
+    pub remote_restore_from: Option<String>,
 }
 
 impl TopicConfig {
@@ -241,6 +246,8 @@ impl TopicConfig {
             remote_copy_lag_bytes: long_or("remote.copy.lag.bytes", -1, local_retention_bytes),
             remote_log_copy_disable: lookup.flag("remote.log.copy.disable"),
             remote_log_delete_on_disable: lookup.flag("remote.log.delete.on.disable"),
+            remote_copy_delay_ms_max: lookup.long("klamm.remote.copy.max.delay.ms").try_into().ok(),
+            remote_restore_from: overrides.get(RESTORE_FROM_SETTING).cloned(),
         }
     }
 }
@@ -291,6 +298,11 @@ pub fn validate_topic_configs_with_layers(
             max_ms: config.max_compaction_lag_ms,
         });
     }
+    if config.remote_restore_from.is_some() && !config.remote_storage_enable {
+        return Err(ConfigError::Tiering(format!(
+            "{RESTORE_FROM_SETTING} needs remote.storage.enable=true."
+        )));
+    }
     if config.remote_storage_enable { validate_tiering(&config, layers) } else { Ok(()) }
 }
 
@@ -334,6 +346,13 @@ pub fn validate_tiering_change(before: &Values, after: &Values) -> Result<(), Co
     let is_set = |values: &Values, name: &str| {
         values.get(name).is_some_and(|it| it.trim().eq_ignore_ascii_case("true"))
     };
+    if after.get(RESTORE_FROM_SETTING).is_some_and(|folder| before.get(RESTORE_FROM_SETTING) != Some(folder))
+    {
+        return Err(ConfigError::Tiering(
+            "Only a new topic can be restored. Use `klamm remote restore`.".to_owned(),
+        ));
+    }
+
     let is_disabled = is_set(before, "remote.storage.enable") && !is_set(after, "remote.storage.enable");
     if is_disabled && !is_set(after, "remote.log.delete.on.disable") {
         let message = "Disabling remote storage deletes the remote records. To confirm that, also set \

@@ -265,6 +265,9 @@ pub struct IsrRequest {
     pub isr: Vec<(NodeId, Option<BrokerEpoch>)>,
     /// Whether the leader has recovered from an unclean election.
     pub recovery_state: RecoveryState,
+    /// Requests this higher leader epoch instead of `isr`. With [`RecoveryState::Recovering`], the leader also becomes the
+    /// only replica that can be elected.
+    pub next_leader_epoch: Option<LeaderEpoch>,
 }
 
 /// The state of a partition after an ISR change.

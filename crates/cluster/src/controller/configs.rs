@@ -10,7 +10,7 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::NodeId;
 use klamm_protocol::messages::metadata_records::{ClearElrRecord, ConfigRecord};
 use klamm_protocol::ordered::CollectOrdered;
-use klamm_protocol::topics::REMOTE_LOG_METADATA_TOPIC;
+use klamm_protocol::topics::{REMOTE_LOG_METADATA_RETENTION, REMOTE_LOG_METADATA_TOPIC};
 
 use super::decision::Decision;
 use super::{AlterConfigs, ApiError, Controller, ControllerReply, check_topic_name};
@@ -83,6 +83,7 @@ impl Controller {
         let written = apply_changes(scope, &values, changes).map_err(|error| to_api_error(scope, &error))?;
         self.check_min_insync_replicas(resource, changes)?;
         check_lengths(&written)?;
+        check_remote_metadata(resource, &values, &written)?;
         for (name, value) in &written {
             match value {
                 Some(value) => values.insert(name.clone(), value.clone()),
@@ -275,6 +276,31 @@ pub(super) fn config_record(resource: &ConfigResource, name: &str, value: Option
         name: name.to_owned().into(),
         value: value.map(|value| value.to_owned().into()),
     })
+}
+
+/// Rejects a change that would delete the list of remote segments.
+fn check_remote_metadata(
+    resource: &ConfigResource,
+    stored: &Values,
+    written: &BTreeMap<String, Option<String>>,
+) -> Result<(), ApiError> {
+    if resource.resource_type != ConfigResourceType::Topic || &*resource.name != REMOTE_LOG_METADATA_TOPIC {
+        return Ok(());
+    }
+
+    for (name, required) in REMOTE_LOG_METADATA_RETENTION {
+        if let Some(Some(value)) = written.get(name)
+            && value.trim() != required
+            && stored.get(name) != Some(value)
+        {
+            let message = format!(
+                "{REMOTE_LOG_METADATA_TOPIC} needs {name}={required}, because tiered topics cannot be read without its \
+                 records. The brokers delete the records that are no longer needed."
+            );
+            return Err(ApiError::new(ErrorCode::InvalidConfig, message));
+        }
+    }
+    Ok(())
 }
 
 /// Checks that each value fits in a record. Repeated appends can build a value that is too long even though

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use klamm_protocol::error_code::ErrorCode;
-use klamm_protocol::ids::{BrokerEpoch, NodeId, PartitionIndex, TopicId};
+use klamm_protocol::ids::{BrokerEpoch, LeaderEpoch, NodeId, PartitionIndex, TopicId};
 
 use super::command::{AlterPartitions, IsrRequest, IsrState, WithdrawalCause};
 use super::decision::Decision;
@@ -14,6 +14,10 @@ use super::election::{isr_change, withdrawal};
 use super::{ApiError, BrokerIdentity, Controller, ControllerReply};
 use crate::image::{NO_LEADER_CHANGE, PartitionImage, RecoveryState, TopicImage};
 use crate::record::MetadataRecord;
+use crate::snapshot::partition_record;
+
+/// The highest leader epoch that a leader may request. It leaves room for a billion elections.
+const REQUESTED_EPOCH_MAX: LeaderEpoch = LeaderEpoch(1 << 30);
 
 impl Controller {
     pub(super) fn alter_partitions(&self, command: AlterPartitions) -> Decision {
@@ -77,6 +81,10 @@ impl Controller {
     ) -> Result<IsrState, ErrorCode> {
         let (topic, partition) = self.find_partition(request.topic, request.partition)?;
         self.validate_isr_request(broker, request, partition)?;
+        if let Some(leader_epoch) = request.next_leader_epoch {
+            return Ok(skip_to_epoch(request, partition, leader_epoch, records));
+        }
+
         let isr: Vec<NodeId> = request.isr.iter().map(|(node, _)| *node).collect();
         let record = isr_change(self, topic, request.partition, partition, &isr, request.recovery_state);
         let mut state = IsrState {
@@ -135,6 +143,11 @@ impl Controller {
         if request.partition_epoch < partition.partition_epoch {
             return Err(ErrorCode::InvalidUpdateVersion);
         }
+        if let Some(next) = request.next_leader_epoch {
+            let is_valid = next > partition.leader_epoch && next <= REQUESTED_EPOCH_MAX;
+            return if is_valid { Ok(()) } else { Err(ErrorCode::InvalidRequest) };
+        }
+
         let members: Vec<NodeId> = request.isr.iter().map(|(node, _)| *node).collect();
         let is_repeated = |(index, node): (usize, &NodeId)| members[..index].contains(node);
         let has_non_replicas = members.iter().any(|node| !partition.replicas.contains(node));
@@ -151,5 +164,32 @@ impl Controller {
             self.image().is_isr_eligible(*node, Some(epoch.unwrap_or(BrokerEpoch(-1))))
         };
         if request.isr.iter().all(is_eligible) { Ok(()) } else { Err(ErrorCode::IneligibleReplica) }
+    }
+}
+
+/// Lets a leader continue after the epochs of its records in remote storage. A change record can only add one to the epoch, so
+/// the partition is recorded again.
+fn skip_to_epoch(
+    request: &IsrRequest,
+    partition: &PartitionImage,
+    leader_epoch: LeaderEpoch,
+    records: &mut Vec<MetadataRecord>,
+) -> IsrState {
+    let partition_epoch = partition.partition_epoch.saturating_add(1);
+    let mut next = PartitionImage { leader_epoch, partition_epoch, ..partition.clone() };
+    if request.recovery_state == RecoveryState::Recovering {
+        next.recovery_state = RecoveryState::Recovering;
+        next.isr = vec![next.leader];
+        next.elr.clear();
+        next.last_known_elr.clear();
+    }
+
+    records.push(partition_record(request.topic.0, request.partition.0, &next).into());
+    IsrState {
+        leader: next.leader,
+        leader_epoch,
+        partition_epoch,
+        recovery_state: next.recovery_state,
+        isr: next.isr,
     }
 }

@@ -76,7 +76,7 @@ impl Structure for BrokerState {
 }
 
 /// Part of [`AlterPartitionRequest`].
-#[derive(Clone, Debug, PartialEq, Default)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct RequestPartitionData {
     /// Every version.
     pub partition_index: i32,
@@ -90,21 +90,44 @@ pub struct RequestPartitionData {
     pub leader_recovery_state: i8,
     /// Every version.
     pub partition_epoch: i32,
+    /// Every version, tag 10000, default -1.
+    pub next_leader_epoch: i32,
+}
+
+impl Default for RequestPartitionData {
+    fn default() -> Self {
+        Self {
+            partition_index: 0,
+            leader_epoch: 0,
+            new_isr: Vec::new(),
+            new_isr_with_epochs: Vec::new(),
+            leader_recovery_state: 0,
+            partition_epoch: 0,
+            next_leader_epoch: -1,
+        }
+    }
 }
 
 impl Structure for RequestPartitionData {
     const SIZE_MIN: usize = 15;
 
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
-        let this = Self {
+        let mut this = Self {
             partition_index: d.i32()?,
             leader_epoch: d.i32()?,
             new_isr: if version <= 2 { d.array(true, version)? } else { Vec::new() },
             new_isr_with_epochs: if version >= 3 { d.array(true, version)? } else { Vec::new() },
             leader_recovery_state: d.i8()?,
             partition_epoch: d.i32()?,
+            next_leader_epoch: -1,
         };
-        d.no_tagged_fields()?;
+        d.tagged_fields(|d, tag| {
+            match tag {
+                10000 => this.next_leader_epoch = d.i32()?,
+                _ => return Ok(false),
+            }
+            Ok(true)
+        })?;
         Ok(this)
     }
 
@@ -123,7 +146,11 @@ impl Structure for RequestPartitionData {
         }
         s.i8(self.leader_recovery_state);
         s.i32(self.partition_epoch);
-        s.tag_count([]);
+        let present = [self.next_leader_epoch != -1];
+        s.tag_count(present);
+        if present[0] {
+            s.tagged(10000, &self.next_leader_epoch, version)?;
+        }
         Ok(())
     }
 }

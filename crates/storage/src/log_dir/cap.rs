@@ -7,8 +7,9 @@
 //! |---|---|
 //! | Above 90 | Replicas that are being added and moves from other directories get no space. |
 //! | Above 95 | The files of deleted topics are removed without delay. |
-//! | Above 100 | The retention task wakes and evicts down to 95. If it cannot get below 100, producers are rejected. |
+//! | Above 100 | The retention task wakes and evicts down to 95. If it cannot get below 100, producers are rejected. Those of tiered topics wait for the copies after each append. |
 //! | Above 102 | Writers wait for the eviction after each append, which slows producers down without failing them. |
+//! | Above 103 | The producers of tiered topics are rejected, so that a slow store leaves space for the others. |
 //! | Above 104 | Producers are rejected. Only many concurrent writers, or a lowered cap, lead here. |
 //!
 //! **Invariant:** without a cap, an append only reads shared state, and is never delayed or rejected.
@@ -23,7 +24,11 @@ use tokio::sync::Notify;
 
 const SPARE_PERCENT: u64 = 90;
 const TARGET_PERCENT: u64 = 95;
+/// No record is deleted if moving the tiered ones to remote storage brings the use down to this.
+const TOLERATED_PERCENT: u64 = 99;
+const TIERED_WAIT_PERCENT: u64 = 100;
 const WAIT_PERCENT: u64 = 102;
+const TIERED_REJECT_PERCENT: u64 = 103;
 const REJECT_PERCENT: u64 = 104;
 /// Segments roll at a hundredth of the cap, but not below this size, which is Kafka's minimum.
 const SEGMENT_BYTES_MIN: u64 = 1 << 20;
@@ -47,6 +52,13 @@ pub struct CapState {
     measured: Notify,
 }
 
+/// The kinds of writer that have their own thresholds.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Writer {
+    TieredProducer,
+    Other,
+}
+
 /// A cap and its use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CapUsage {
@@ -60,6 +72,11 @@ impl CapUsage {
     /// Returns the size down to which an eviction deletes.
     pub(crate) fn target_bytes(self) -> u64 {
         self.cap_bytes / 100 * TARGET_PERCENT
+    }
+
+    /// Returns by how much an eviction may miss its target before it deletes records.
+    pub(crate) fn tolerance_bytes(self) -> u64 {
+        self.cap_bytes / 100 * (TOLERATED_PERCENT - TARGET_PERCENT)
     }
 
     pub(crate) fn is_above_percent(self, percent: u64) -> bool {
@@ -96,18 +113,16 @@ impl CapState {
 
     /// Returns true if appends are outrunning the eviction. The writer should then call
     /// [`CapState::wait_for_eviction`].
-    pub fn is_eviction_behind(&self) -> bool {
-        self.is_above_percent(WAIT_PERCENT) && !self.is_exhausted.load(Relaxed)
+    pub(crate) fn is_eviction_behind(&self, writer: Writer) -> bool {
+        let percent = if writer == Writer::TieredProducer { TIERED_WAIT_PERCENT } else { WAIT_PERCENT };
+        self.is_above_percent(percent) && !self.is_exhausted.load(Relaxed)
     }
 
-    /// Waits while appends are outrunning the eviction. The caller must not hold a log.
-    ///
-    /// The longest wait is counted from `since`, so that several appends can share it.
-    pub async fn wait_for_eviction<H: Host>(&self, host: &H, since: MonoMs) {
+    pub(crate) async fn wait_for_eviction<H: Host>(&self, host: &H, writer: Writer, since: MonoMs) {
         let deadline = since.plus_ms(WAIT_MS_MAX);
         loop {
             let measured = self.measured.notified();
-            if !self.is_eviction_behind() {
+            if !self.is_eviction_behind(writer) {
                 return;
             }
             tokio::select! { biased;
@@ -134,8 +149,9 @@ impl CapState {
     }
 
     /// Returns whether a producer's batches may be appended, and counts them if not.
-    pub(crate) fn admit(&self, batch_count: usize) -> bool {
-        let is_rejected = self.is_exhausted.load(Relaxed) || self.is_above_percent(REJECT_PERCENT);
+    pub(crate) fn admit(&self, writer: Writer, batch_count: usize) -> bool {
+        let percent = if writer == Writer::TieredProducer { TIERED_REJECT_PERCENT } else { REJECT_PERCENT };
+        let is_rejected = self.is_exhausted.load(Relaxed) || self.is_above_percent(percent);
         if is_rejected {
             self.rejected_batches.fetch_add(batch_count as u64, Relaxed);
         }
@@ -176,7 +192,7 @@ impl CapState {
         self.set_exhausted(false);
     }
 
-    fn is_above_percent(&self, percent: u64) -> bool {
+    pub(crate) fn is_above_percent(&self, percent: u64) -> bool {
         self.usage().is_some_and(|usage| usage.is_above_percent(percent))
     }
 }
@@ -194,7 +210,7 @@ mod tests {
             cap.publish(CapUsage { cap_bytes: 100, used_bytes: 103 }, 0);
             let since = host.mono();
             for _ in 0..3 {
-                cap.wait_for_eviction(&host, since).await;
+                cap.wait_for_eviction(&host, Writer::Other, since).await;
             }
             assert_eq!(host.mono().since_ms(since), WAIT_MS_MAX);
         });

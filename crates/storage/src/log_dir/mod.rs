@@ -23,6 +23,7 @@ use klamm_log::{LogError, Reserve};
 use klamm_protocol::ids::DirectoryId;
 use tokio::sync::Notify;
 
+pub(crate) use cap::Writer;
 pub use cap::{CapState, CapUsage};
 pub use flag::ChangeFlag;
 use flusher::DirFlusher;

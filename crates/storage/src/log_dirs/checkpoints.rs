@@ -261,6 +261,21 @@ impl LogDirs {
         truncate(log)
     }
 
+    /// Durably lowers the start offset of a tiered log.
+    pub(super) fn lower_log_start(
+        &self,
+        partition: &Partition,
+        log: &mut Log,
+        start: Offset,
+    ) -> Result<(), LogError> {
+        let Some((dir, mut checkpoints)) = self.lock_partition_checkpoints(partition) else { return Ok(()) };
+        partition.checkpointed_start.fetch_min(start.0, Ordering::AcqRel);
+        checkpoints.log_starts.lower(&checkpoint_key(partition), start);
+        dir.state.reserve.with_space(LogError::is_full, || checkpoints.write(&dir.directory))?;
+        log.lower_log_start(start);
+        Ok(())
+    }
+
     /// Returns the offset up to which a partition's log has been cleaned.
     pub(crate) fn cleaned_up_to(&self, partition: &Partition) -> Option<Offset> {
         self.lock_partition_checkpoints(partition)?.1.cleaned.get(&checkpoint_key(partition))

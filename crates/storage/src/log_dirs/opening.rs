@@ -10,6 +10,7 @@ use klamm_protocol::ids::{DirectoryId, Offset, PartitionIndex, TopicId};
 use klamm_protocol::time::WallMs;
 
 use super::{Dir, LogDirs, io_error};
+use crate::partition::tiered::Doubt;
 use crate::partition::{FlushPolicy, Partition, Role};
 
 /// The number of partitions that are opened in parallel. Recovery after a crash is I/O-bound.
@@ -31,6 +32,8 @@ pub struct PartitionSpec {
     pub directory: DirectoryId,
     /// True if nothing can have been written to the partition yet.
     pub is_new: bool,
+    /// True while the topic is being restored from remote storage.
+    pub is_restoring: bool,
     /// The log settings from the topic's configuration.
     pub config: LogConfig,
     /// When the partition's records are flushed and may be acknowledged.
@@ -113,6 +116,17 @@ impl LogDirs {
                 if spec.config.is_compacted {
                     partition
                         .load_first_copy(&*self.disk, &dir.directory.partition_path(&spec.topic, spec.index));
+                }
+                let limits = partition.view.limits();
+                if !spec.config.is_tiered {
+                    // Tiering may have ended while the node was down.
+                    let (_, checkpointed_start) = dir.checkpointed_offsets(&spec.topic, spec.index);
+                    partition
+                        .tiered
+                        .may_lack_head
+                        .store(limits.log_start > checkpointed_start, Ordering::Release);
+                } else if limits.log_start == limits.end.offset && (spec.is_restoring || !spec.is_new) {
+                    partition.tiered.raise_doubt(Doubt::Opened);
                 }
                 report.corruptions.iter().for_each(|corruption| partition.suspect(&corruption.path));
                 Some(partition)

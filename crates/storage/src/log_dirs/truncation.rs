@@ -1,4 +1,4 @@
-//! Truncates a follower's log and lowers its checkpoint entries to match.
+//! Truncates a log and lowers its checkpoint entries to match.
 //!
 //! **Invariant:** the checkpoints are lowered durably before the log is truncated, so that after a crash no
 //! checkpoint describes records that are gone.
@@ -14,13 +14,15 @@ use klamm_protocol::time::WallMs;
 use super::LogDirs;
 use crate::partition::Partition;
 
-/// What a follower removes from its log.
+/// What a replica removes from its log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Truncation {
     /// The batch that contains this offset, and everything after it.
     To(Offset),
     /// Everything. The empty log starts at this offset.
     Reset(Offset),
+    /// Nothing. The tiered log starts at this lower offset.
+    LowerStart(Offset),
     /// Everything local. The log continues after a segment in remote storage.
     RestartAfter {
         /// The leader's log start offset.
@@ -53,6 +55,29 @@ impl LogDirs {
         result.inspect_err(|error| partition.report_error(error))
     }
 
+    /// Changes the log of a leader that is [held](Partition::is_held) in `leader_epoch`. Returns false if it no longer is.
+    pub async fn truncate_held<H: Host>(
+        self: &Arc<Self>,
+        host: &H,
+        partition: &Arc<Partition>,
+        leader_epoch: LeaderEpoch,
+        truncation: Truncation,
+    ) -> Result<bool, LogError> {
+        let dirs = self.clone();
+        let leader = partition.clone();
+        let job_host = host.clone();
+        let truncate = move |log: &mut Log| {
+            if !leader.is_held() || leader.leader_epoch() != leader_epoch {
+                return Ok(false);
+            }
+            let truncated = dirs.truncate_now(&leader, log, truncation, job_host.wall());
+            truncated.and(leader.restart_leadership(log, job_host.mono()))?;
+            Ok(dirs.checkpoint_log_starts(&[leader]) == [true])
+        };
+        let result = partition.with_log_blocking(host, truncate).await.unwrap_or(Ok(false));
+        result.inspect_err(|error| partition.report_error(error))
+    }
+
     fn truncate_now(
         &self,
         partition: &Partition,
@@ -69,6 +94,16 @@ impl LogDirs {
                 self.truncate_with_checkpoints(partition, log, log_start, |log| {
                     log.restart_after(log_start, state, now)
                 })
+            }
+            // The leader may have deleted records since the decision.
+            Truncation::LowerStart(start)
+                if !partition.is_leader() && partition.lower_leader_start() != Some(start) =>
+            {
+                Ok(())
+            }
+            Truncation::LowerStart(start) => {
+                log.finish_removals()?;
+                self.lower_log_start(partition, log, start)
             }
             Truncation::Reset(offset) => {
                 let reset = |log: &mut Log| log.truncate_fully_and_start_at(offset, now);

@@ -163,7 +163,7 @@ impl Partition {
         let dir = self.dir.load();
         if matches!(origin, AppendOrigin::Client | AppendOrigin::Mirror { .. })
             && !self.is_needed_to_free_space()
-            && !dir.cap.admit(batch_count)
+            && !dir.cap.admit(self.writer(), batch_count)
         {
             return Err(Arc::new(dir.cap_error("append to")));
         }
@@ -187,7 +187,8 @@ impl Partition {
         batches: &[ValidatedBatch],
         origin: AppendOrigin,
     ) -> Vec<AppendResult> {
-        if !self.is_leader() && origin != AppendOrigin::Replication {
+        let is_held = self.is_held() && !matches!(origin, AppendOrigin::Marker { .. });
+        if is_held || !self.is_leader() && origin != AppendOrigin::Replication {
             return batches.iter().map(|_| Err(AppendFailure::Closed)).collect();
         }
         if let Err(error) = self.prepare_write(host, log, batches.len(), origin) {

@@ -116,7 +116,7 @@ impl Partition {
     }
 
     /// Has the directory's flusher commit the appended records, for a caller that cannot flush them itself.
-    pub(crate) fn commit_soon<H: Host>(self: &Arc<Self>, host: &H) {
+    pub fn commit_soon<H: Host>(self: &Arc<Self>, host: &H) {
         self.request_commit(host).request_round();
     }
 

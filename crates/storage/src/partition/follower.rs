@@ -11,6 +11,7 @@ use klamm_protocol::time::{MonoMs, WallMs};
 use klamm_replication::follower::CatchUp;
 
 use super::role::ReplicationState;
+use super::tiered::Doubt;
 use super::{AppendFailure, Partition};
 use klamm_host::Host;
 
@@ -55,8 +56,8 @@ impl Partition {
         host: &H,
         fetched: LeaderData,
     ) -> Result<Option<Removal>, AppendFailure> {
-        if let Some(dir) = self.dir_awaiting_eviction() {
-            dir.cap.wait_for_eviction(host, fetched.received_at).await;
+        if self.is_eviction_behind() {
+            self.wait_for_eviction(host, fetched.received_at).await;
         }
         let partition = self.clone();
         let job_host = host.clone();
@@ -116,6 +117,10 @@ impl Partition {
         let limits = self.view.limits();
         if !self.is_in_isr() {
             self.catch_up().record(limits.end.offset, fetched.high_watermark);
+        }
+        self.tiered.record_leader_start(fetched.leader_epoch, fetched.log_start);
+        if self.tiered.doubt().is_some() && self.is_in_isr() {
+            self.tiered.resolve(Doubt::StoreTakenOver);
         }
         let log_start = fetched.log_start.min(limits.high_watermark.offset);
         if log_start <= limits.log_start {

@@ -30,6 +30,7 @@ pub mod resting;
 mod role;
 #[cfg(test)]
 mod stress;
+pub mod tiered;
 pub mod waiters;
 pub mod waker;
 mod watermark;
@@ -45,8 +46,8 @@ use klamm_protocol::records::ValidatedBatch;
 use klamm_protocol::time::MonoMs;
 use klamm_replication::follower::CatchUp;
 
-use crate::log_dir::DirState;
 use crate::log_dir::flusher::DirtyFlags;
+use crate::log_dir::{DirState, Writer};
 use crate::producer_budget::ProducerShare;
 use crate::turn::{CombiningLock, TakeResult};
 use acks::AppendOwner;
@@ -189,6 +190,8 @@ pub struct Partition {
     pub counters: Arc<TrafficCounters>,
     /// The size of the records in remote storage, when it was last computed.
     pub remote_bytes: AtomicU64,
+    /// The requests to the tasks for remote storage.
+    pub tiered: tiered::TieredState,
     pub(crate) dirty_flags: DirtyFlags,
     flush_policy: AtomicFlushPolicy,
     /// The bytes appended since the last flush began.
@@ -246,6 +249,7 @@ impl Partition {
             waiters: Waiters::default(),
             counters: Arc::default(),
             remote_bytes: AtomicU64::new(0),
+            tiered: Default::default(),
             dirty_flags: DirtyFlags::default(),
             flush_policy: AtomicFlushPolicy::new(flush_policy),
             unflushed_bytes: AtomicU64::new(0),
@@ -300,11 +304,20 @@ impl Partition {
         self.dir.load().cap.has_spare_space(0)
     }
 
-    /// Returns the log directory if its writers should [wait](crate::log_dir::CapState::wait_for_eviction) for
-    /// an eviction.
-    pub fn dir_awaiting_eviction(&self) -> Option<Arc<DirState>> {
-        let dir = self.dir.load();
-        dir.cap.is_eviction_behind().then(|| Arc::clone(&dir))
+    /// Returns whether this replica's writers should [wait](Self::wait_for_eviction).
+    pub fn is_eviction_behind(&self) -> bool {
+        self.dir.load().cap.is_eviction_behind(self.writer()) && !self.is_needed_to_free_space()
+    }
+
+    /// Waits while appends are outrunning the eviction. The caller must not hold a log.
+    ///
+    /// The longest wait is counted from `since`, so that several appends can share it.
+    pub async fn wait_for_eviction<H: Host>(&self, host: &H, since: MonoMs) {
+        self.dir().cap.wait_for_eviction(host, self.writer(), since).await;
+    }
+
+    fn writer(&self) -> Writer {
+        if self.view.is_tiered() && self.is_leader() { Writer::TieredProducer } else { Writer::Other }
     }
 
     /// Appends `group` on this thread if the log is free, and otherwise queues it for the thread that holds

@@ -102,9 +102,12 @@ impl Topic {
         if partition.is_leader() { Ok(partition) } else { Err(PartitionUnavailable::NotLeader) }
     }
 
-    /// Like [`Topic::replica`], but a replica that has stepped down counts as offline.
+    /// Like [`Topic::replica`], but a replica that has stepped down counts as offline, and a held one as no leader.
     pub fn serving_replica(&self, index: PartitionIndex) -> Result<Arc<Partition>, PartitionUnavailable> {
         let partition = self.replica(index)?;
+        if partition.is_held() {
+            return Err(PartitionUnavailable::NotLeader);
+        }
         if partition.has_stepped_down() { Err(PartitionUnavailable::Offline) } else { Ok(partition) }
     }
 

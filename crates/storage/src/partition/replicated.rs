@@ -8,6 +8,7 @@
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard};
 
+use klamm_log::{Log, LogError};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{LeaderEpoch, NodeId, Offset};
 use klamm_protocol::time::MonoMs;
@@ -15,6 +16,7 @@ use klamm_replication::leader::{Assignment, IsrChange, Leader, ReplicaFetch};
 
 use super::append_ends::AppendEnds;
 use super::role::{LeaderState, ReplicationState, Role};
+use super::tiered::Doubt;
 use super::waiters::FetchWait;
 use super::{AppendFailure, Partition};
 use klamm_host::Host;
@@ -162,6 +164,7 @@ impl Partition {
         };
         if let ReplicationState::Leading(followers) = &mut *replication {
             followers.leader.set_unjoined(role.unjoined);
+            followers.role = role.clone();
         }
         if role.is_leader() {
             let is_consecutive = self.is_leader() && epoch.0 <= self.leader_epoch().0.saturating_add(1);
@@ -174,12 +177,31 @@ impl Partition {
             // The high watermark is not checkpointed while a partition has one replica.
             self.dir.load().has_watermark_moved.set();
         }
+        if role.is_leader() && role.is_recovering && is_new_epoch && self.view.is_tiered() {
+            self.tiered.raise_doubt(Doubt::UncleanElection);
+        } else if !role.is_leader() && !self.is_in_isr() && role.assignment.isr.contains(&role.node) {
+            self.tiered.resolve(Doubt::StoreTakenOver);
+        }
         self.leader_epoch.store(epoch.0, Ordering::Release);
         self.is_sole_replica.store(role.is_sole_replica(), Ordering::Release);
         if self.is_in_isr.swap(role.assignment.isr.contains(&role.node), Ordering::AcqRel) {
             *self.catch_up() = Default::default();
         }
         self.is_leader.store(role.is_leader(), Ordering::Release);
+        if self.is_held() {
+            self.tiered.doubted.notify_one();
+        }
+    }
+
+    /// Starts the current leadership again after the log has been replaced.
+    pub(crate) fn restart_leadership(&self, log: &mut Log, now: MonoMs) -> Result<(), LogError> {
+        log.assign_leader_epoch(self.leader_epoch())?;
+        if let ReplicationState::Leading(followers) = &mut *self.replication() {
+            let role = Role { since: now, ..followers.role.clone() };
+            **followers = self.new_leader_state(&role);
+            followers.leader.set_unjoined(role.unjoined);
+        }
+        Ok(())
     }
 
     fn new_leader_state(&self, role: &Role) -> LeaderState {
@@ -192,6 +214,7 @@ impl Partition {
         let mut ends = AppendEnds::default();
         ends.push(limits.end);
         LeaderState {
+            role: role.clone(),
             leader: Leader::new(role.node, role.assignment.clone(), epoch_start, watermark, role.since),
             ends,
             lag_ms_max: role.lag_ms_max,

@@ -22,6 +22,8 @@ pub struct Role {
     pub assignment: Assignment,
     /// The new replicas that do not count towards the minimum ISR yet.
     pub unjoined: Option<UnjoinedReplicas>,
+    /// Whether the leader was elected although it may lack records (KIP-704).
+    pub is_recovering: bool,
     /// `replica.lag.time.max.ms`.
     pub lag_ms_max: u64,
     /// When this node learned about the role.
@@ -45,7 +47,15 @@ impl Role {
         let node = NodeId(1);
         let assignment =
             Assignment { leader_epoch, partition_epoch: 0, replicas: vec![node], isr: vec![node] };
-        Self { node, leader: node, assignment, unjoined: None, lag_ms_max: 0, since: MonoMs(0) }
+        Self {
+            node,
+            leader: node,
+            assignment,
+            unjoined: None,
+            is_recovering: false,
+            lag_ms_max: 0,
+            since: MonoMs(0),
+        }
     }
 
     /// Returns true if this node is the leader.
@@ -83,6 +93,7 @@ pub(super) enum ReplicationState {
 
 /// The state that a leader keeps about its followers.
 pub(super) struct LeaderState {
+    pub(super) role: Role,
     pub(super) leader: Leader,
     pub(super) ends: AppendEnds,
     pub(super) lag_ms_max: u64,

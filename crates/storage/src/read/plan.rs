@@ -109,7 +109,7 @@ pub struct PartitionRead {
 }
 
 /// Complete and verified batches from remote storage.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct RemoteRecords {
     /// The batches.
     pub bytes: Bytes,

@@ -5,7 +5,7 @@
 //! `file.delete.delay.ms`. It evicts only if the directory is then still above the cap.
 //!
 //! This module deliberately does not choose the segments ([`crate::eviction`] does) or delete their files, which
-//! take the same steps as those of normal retention.
+//! take the same steps as those of normal retention. For a tiered log, it only [requests](crate::partition::tiered) the eviction.
 //!
 //! **Invariants:**
 //! - Nothing is evicted while a `klamm.disk.*` setting is invalid.
@@ -23,7 +23,7 @@ use tokio::sync::watch;
 
 use super::RetentionTask;
 use super::usage::{self, Scan};
-use crate::eviction::{self, EvictionPlan, Hold, LogSummary, SegmentSummary};
+use crate::eviction::{self, Copies, EvictionPlan, Excess, Hold, LogSummary, SegmentSummary};
 use crate::log_dir::{CapUsage, DirState};
 use crate::partition::registry::Topic;
 use crate::partition::{Partition, Readers};
@@ -78,6 +78,7 @@ struct Replica {
 /// The segments of one log that were chosen for eviction.
 struct Eviction {
     replica: Replica,
+    is_tiered: bool,
     /// The generation of the log when they were chosen.
     generation: u64,
     log_start: Offset,
@@ -164,18 +165,19 @@ impl<H: Host> RetentionTask<H> {
             return false;
         }
 
-        let excess_bytes = kept_bytes - usage.target_bytes();
+        let excess =
+            Excess { bytes: kept_bytes - usage.target_bytes(), tolerance_bytes: usage.tolerance_bytes() };
         let job_cap = cap.clone();
         let started_at = self.capping.started_at;
         let now = self.storage.host.wall();
-        let job = move || plan(replicas, &job_cap, excess_bytes, started_at, now);
+        let job = move || plan(replicas, &job_cap, excess, started_at, now);
         let (evictions, plan) = self.storage.host.offload(Pool::ColdRead, job).await;
         let has_evicted = self.evict(dir, cap, evictions).await;
         if has_evicted {
             self.unlink_now(dir).await;
             self.measure(dir, cap, SCAN_INTERVAL_MS).await;
         }
-        let is_exhausted = kept_bytes.saturating_sub(plan.freed_bytes) > usage.cap_bytes;
+        let is_exhausted = kept_bytes.saturating_sub(plan.freed_bytes + plan.movable_bytes) > usage.cap_bytes;
         dir.cap.set_exhausted(is_exhausted);
         if is_exhausted {
             self.log_exhaustion(dir, usage, plan.held);
@@ -240,7 +242,7 @@ impl<H: Host> RetentionTask<H> {
     /// Rolls the active segments that have reached the minimum retention time. A segment that keeps receiving
     /// records would otherwise never become old enough to be evicted.
     ///
-    /// Tiered logs also roll while this directory has space, because a follower can only evict what its leader has copied.
+    /// Tiered logs also roll while this directory has space, so that a fuller follower finds copies of its segments.
     async fn roll_old_segments(&self, mut replicas: Vec<Replica>, usage: CapUsage, cap: &DiskCap) {
         let is_nearly_full = usage.is_above_percent(ROLL_PERCENT);
         replicas.retain(|it| (is_nearly_full || it.partition.view.is_tiered()) && !it.is_protected(cap));
@@ -274,15 +276,17 @@ impl<H: Host> RetentionTask<H> {
 
     /// Removes the chosen segments from their logs. Returns true if any were removed.
     async fn evict(&mut self, dir: &DirState, cap: &Arc<DiskCap>, evictions: Vec<Eviction>) -> bool {
-        let mut has_evicted_copies = false;
         let mut newest_by_topic: BTreeMap<TopicId, (Arc<str>, i64)> = BTreeMap::new();
         for eviction in evictions {
             let partition = eviction.replica.partition.clone();
+            if eviction.is_tiered {
+                partition.tiered.request_eviction(eviction.log_start);
+                continue;
+            }
+
             let written_ms = eviction.written_at.0;
             match self.evict_from_log(cap, eviction).await {
                 Ok(0) => {}
-                // The records are still in remote storage.
-                Ok(_) if partition.view.is_tiered() => has_evicted_copies = true,
                 Ok(bytes) => {
                     partition.counters.record_evicted(bytes);
                     let entry = newest_by_topic.entry(partition.topic_id);
@@ -306,7 +310,7 @@ impl<H: Host> RetentionTask<H> {
                 );
             }
         }
-        has_evicted_copies || !newest_by_topic.is_empty()
+        !newest_by_topic.is_empty()
     }
 
     /// Returns the number of bytes that were removed from the log.
@@ -319,7 +323,7 @@ impl<H: Host> RetentionTask<H> {
             let Eviction { replica, generation, log_start, .. } = eviction;
             let is_current =
                 planned_layers.is_some_and(|layers| Arc::ptr_eq(&layers, &storage.layers.load()));
-            if !is_current || replica.is_protected(&cap) {
+            if !is_current || replica.is_protected(&cap) || log.config().is_tiered {
                 return Ok(0);
             }
             let now = storage.host.wall();
@@ -343,13 +347,13 @@ impl<H: Host> RetentionTask<H> {
                 "the records of {topic} are too recent to delete; slow its producers down, raise the cap or lower \
                  klamm.disk.min.retention.ms"
             ),
-            Some((topic, Hold::Unstable))
-                if topics.by_name(topic).is_some_and(|it| it.config.load().remote_storage_enable) =>
-            {
-                format!(
-                    "the records of {topic} are not in remote storage yet; check the store and the topic's copy lag"
-                )
-            }
+            Some((topic, Hold::CopyDisabled)) => format!(
+                "{topic} has remote.log.copy.disable=true, so its newer records must stay on the disk; remove that \
+                 setting, lower its retention or raise the cap"
+            ),
+            Some((topic, Hold::CopyStuck)) => format!(
+                "the records of {topic} cannot be moved to remote storage; `klamm cluster health` shows why"
+            ),
             Some((topic, Hold::Unstable)) => format!(
                 "the records of {topic} are not committed yet; check its in-sync replicas and open transactions"
             ),
@@ -367,19 +371,20 @@ impl<H: Host> RetentionTask<H> {
 fn plan(
     mut replicas: Vec<Replica>,
     cap: &DiskCap,
-    excess_bytes: u64,
+    excess: Excess,
     started_at: WallMs,
     now: WallMs,
 ) -> (Vec<Eviction>, EvictionPlan) {
     replicas.retain(|replica| !replica.is_protected(cap));
     let (logs, generations): (Vec<_>, Vec<_>) =
         replicas.iter().map(|replica| summarize(&replica.partition, started_at)).unzip();
-    let plan = eviction::choose(&logs, excess_bytes, cap.min_retention_ms, now);
+    let plan = eviction::choose(&logs, excess, cap.min_retention_ms, now);
     let evictions = replicas.into_iter().enumerate().filter_map(|(index, replica)| {
         let last = logs[index].segments[..plan.segment_counts[index]].last()?;
         Some(Eviction {
             replica,
             generation: generations[index],
+            is_tiered: logs[index].copies.is_some(),
             log_start: last.end,
             written_at: last.written_at,
         })
@@ -400,12 +405,11 @@ fn summarize(partition: &Partition, started_at: WallMs) -> (LogSummary, u64) {
             written_at: segments[index].file().written_at().unwrap_or(started_at),
         }
     });
-    let is_tiered = partition.view.is_tiered();
-    let evictable_end = if is_tiered { partition.view.copied_end() } else { limits.end.offset };
+    let copies = || Copies { confirmed_end: partition.view.copied_end(), copier: partition.tiered.copier() };
     let summary = LogSummary {
         topic: partition.topic_id,
-        last_stable: limits.last_stable.offset.min(evictable_end),
-        is_tiered,
+        last_stable: limits.last_stable.offset,
+        copies: partition.view.is_tiered().then(copies),
         segments: summaries.collect(),
     };
     (summary, limits.generation)

@@ -124,7 +124,12 @@ pub async fn run<H: Host>(
         tokio::select! { biased;
             _ = stop.wait_for(|stop| *stop) => return,
             () = exceeded => next_cap_check = task.storage.host.mono(),
-            () = removals.arrived() => {}
+            () = removals.arrived() => {
+                // Writers may be waiting for the eviction of tiered segments.
+                if task.storage.dirs.states().any(|dir| dir.cap.is_above_percent(100)) {
+                    next_cap_check = task.storage.host.mono();
+                }
+            }
             () = task.storage.host.sleep_until(due) => {}
         }
         task.mark_deleted().await;

@@ -1,31 +1,40 @@
 //! The state that the tasks and the readers of tiered storage share. They are in `crate::remote`.
 
 pub(crate) mod cache;
+pub(crate) mod kept_reads;
+pub(crate) mod status;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
+use klamm_archive::Archive;
+use klamm_cluster::config::ConfigValue;
 use klamm_host::Host;
 use klamm_objects::{Directory, ObjectStore, Service};
 use klamm_protocol::ids::{Offset, PartitionIndex, TopicId, Uuid};
 use klamm_protocol::time::MonoMs;
 use klamm_storage::partition::Partition;
 use klamm_storage::partition::registry::TopicIndex;
+use klamm_storage::shared::Key;
 use klamm_storage::throttle::Throttle;
 use klamm_tiering::Catalog;
 use tokio::sync::Semaphore;
 
 use self::cache::Cache;
+use self::kept_reads::KeptReads;
+use self::status::{Access, StoreStatus};
 use crate::config::{BrokerConfig, RemoteConfig};
 use crate::observability::exposition::Exposition;
 
 /// How many parts of segments are in memory for uploading. At 8 MiB each, they take 64 MiB.
-const UPLOAD_PARTS_MAX: usize = 8;
+pub(crate) const UPLOAD_PARTS_MAX: usize = 8;
 /// How many requests of readers the store gets at once.
 const READS_MAX: usize = 32;
 /// How many requests of background tasks the store gets at once, apart from uploads.
 const MAINTENANCE_REQUESTS_MAX: usize = 8;
+/// How many segments are deleted at once.
+const DELETIONS_MAX: usize = 16;
 /// How long a problem is not logged again.
 const LOG_INTERVAL_MS: u64 = 600_000;
 
@@ -37,6 +46,15 @@ pub(crate) struct RemoteStorage {
     pub(crate) config: RemoteConfig,
     pub(crate) store: Arc<dyn ObjectStore>,
     pub(crate) cache: Mutex<Cache>,
+    pub(crate) kept_reads: Mutex<KeptReads>,
+    pub(crate) archive: Archive,
+    pub(crate) status: StoreStatus,
+    /// `klamm.remote.read.only`.
+    pub(crate) is_read_only: bool,
+    /// The lasting failures of each replica's tasks, by the name of the task.
+    pub(crate) failures: Mutex<BTreeMap<(Key, &'static str), String>>,
+    pub(crate) deletions: Semaphore,
+    pub(crate) surveys: Semaphore,
     /// The partitions of the metadata topic that this broker has needed so far.
     pub(crate) metadata: Mutex<BTreeMap<(TopicId, PartitionIndex), Arc<MetadataPartition>>>,
     pub(crate) metadata_writes: Semaphore,
@@ -85,8 +103,16 @@ impl RemoteStorage {
         let cache_bytes =
             broker_config.layers.integer("klamm.remote.cache.bytes").map_or(0, i64::unsigned_abs);
         Ok(Some(Arc::new(Self {
+            archive: Archive { store: store.clone(), prefix: config.store.prefix.clone() },
             config,
             store,
+            status: StoreStatus::default(),
+            is_read_only: broker_config.layers.value("klamm.remote.read.only")
+                == Some(ConfigValue::Boolean(true)),
+            failures: Mutex::default(),
+            deletions: Semaphore::new(DELETIONS_MAX),
+            surveys: Semaphore::new(MAINTENANCE_REQUESTS_MAX),
+            kept_reads: Mutex::new(KeptReads::new(cache_bytes / 2)),
             cache: Mutex::new(Cache::new(cache_bytes)),
             metadata: Mutex::default(),
             metadata_writes: Semaphore::new(MAINTENANCE_REQUESTS_MAX),
@@ -123,8 +149,40 @@ impl RemoteStorage {
         !logged.contains_key(subject) && logged.insert(subject.to_owned(), now).is_none()
     }
 
+    /// Describes why segments are neither copied nor deleted, if the whole store is the cause.
+    pub(crate) fn store_problem(&self) -> Option<String> {
+        let store = &self.config.store;
+        let check = self.status.latest.borrow();
+        match (&check.access, &check.write_error) {
+            (Access::Unknown, _) => Some(format!("{store} has not responded yet")),
+            (Access::Unavailable(cause), _) | (Access::Owner(_), Some(cause)) => Some(format!(
+                "cannot use remote storage at {store}, so segments stay on the local disk: {cause}"
+            )),
+            (Access::ReadOnly, _) if !self.is_read_only => Some(format!(
+                "this cluster only reads {store}, because it was restored or copied, another copy has taken the store \
+                 over, or the broker that stopped last is still down; if this cluster is to replace all other copies, run \
+                 `klamm remote take-over`"
+            )),
+            _ => None,
+        }
+    }
+
+    /// Describes what keeps tiered partitions from working.
+    pub(crate) fn problems(&self) -> Vec<String> {
+        let failures = self.failures.lock().expect("the lock is not poisoned").clone();
+        self.store_problem().into_iter().chain(failures.into_values()).collect()
+    }
+
     /// Renders the metrics. Sizes cover the partitions that this broker leads, so that they add up across a cluster.
     pub(crate) fn render(&self, out: &mut Exposition, topics: &TopicIndex) {
+        let check = self.status.latest.borrow().clone();
+        let is_available =
+            !matches!(check.access, Access::Unknown | Access::Unavailable(_)) && check.write_error.is_none();
+        out.family("remote_available", "gauge", "Whether the remote store works and is the cluster's");
+        out.sample("", &[], u8::from(is_available));
+        out.family("remote_owned", "gauge", "Whether this broker may write to the remote store");
+        out.sample("", &[], u8::from(matches!(check.access, Access::Owner(_) | Access::Unused)));
+
         let counters = [
             ("remote_copied_bytes", "Bytes of segments written to remote storage", &self.copied_bytes),
             ("remote_read_bytes", "Bytes read from remote storage", &self.read_bytes),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use klamm_cluster::config::TopicConfig;
-use klamm_cluster::image::{MetadataImage, PartitionImage, TopicImage};
+use klamm_cluster::image::{MetadataImage, PartitionImage, RecoveryState, TopicImage};
 use klamm_protocol::ids::{LeaderEpoch, PartitionIndex, TopicId, Uuid};
 use klamm_replication::leader::{Assignment, UnjoinedReplicas};
 
@@ -161,6 +161,7 @@ impl<H: Host> Applier<H> {
         let unjoined = UnjoinedReplicas { partition_epoch, count: state.adding_replicas.len() };
         Role {
             unjoined: (!state.adding_replicas.iter().any(has_joined)).then_some(unjoined),
+            is_recovering: state.recovery_state == RecoveryState::Recovering,
             node: self.node,
             leader: state.leader,
             assignment: Assignment { leader_epoch, partition_epoch, replicas, isr },
@@ -183,6 +184,7 @@ impl<H: Host> Applier<H> {
             role: self.role(state),
             directory: state.directory_of(self.node),
             is_new: state.leader_epoch == LeaderEpoch(0) && state.partition_epoch == 0,
+            is_restoring: config.remote_restore_from.is_some(),
             config: self.log_config(config),
             flush_policy: FlushPolicy::from(config),
         }

@@ -11,6 +11,7 @@ use klamm_protocol::messages::{
     create_partitions, create_topics, delete_topics, describe_topic_partitions, metadata,
 };
 use klamm_protocol::ordered::CollectOrdered;
+use klamm_protocol::topics::RESTORE_FROM_SETTING;
 
 use super::{Guarded, Verdict, amend, message, take_denied};
 use crate::security::access::Access;
@@ -97,7 +98,13 @@ impl Guarded for create_topics::CreateTopicsRequest {
     fn guard(&mut self, access: Access) -> Verdict<Self> {
         let denied = take_denied(
             &mut self.topics,
-            |topic| access.cluster_or_topic(Create, &topic.name),
+            |topic| {
+                // A restored topic can read the archive of any other one.
+                if topic.configs.iter().any(|config| *config.name == *RESTORE_FROM_SETTING) {
+                    access.cluster(Alter)?;
+                }
+                access.cluster_or_topic(Create, &topic.name)
+            },
             |topic, error_code| create_topics::CreatableTopicResult {
                 name: topic.name,
                 error_code,

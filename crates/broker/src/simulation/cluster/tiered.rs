@@ -1,11 +1,15 @@
-//! Random runs of a tiered partition on three brokers, with crashes, lost disks, unclean elections, reassignments and a
-//! failing store.
+//! Random runs of a tiered partition on three brokers, with crashes, lost disks, unclean elections, reassignments, trims, a disk
+//! cap, restored backups and a failing store.
 //!
-//! Every replica must finally serve each offset from the log start offset once, as it was produced. The store must have
+//! Every replica must finally serve each offset from the log start offset once, as it was produced. Only
+//! DeleteRecords may move that offset, and a disaster may only lose records that were not archived. The store must have
 //! exactly the objects that the metadata lists, and none after the topic is deleted.
+
+mod starts;
 
 use std::collections::BTreeMap;
 
+use klamm_log::disk::{Disk, OpenMode};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{PartitionIndex, TopicId, Uuid};
 use klamm_storage::partition::Partition;
@@ -14,6 +18,7 @@ use klamm_tiering::{ObjectKeys, SegmentState};
 use super::client::{TOPIC, fetch_by_id_request, produce};
 use super::*;
 use crate::remote::{Remote, partition_id};
+use crate::simulation::disk_cap::{CAP, CAP_BYTES};
 use crate::simulation::faulty_store::FaultyStore;
 use crate::simulation::share::{TOPIC_RESOURCE, contents, message, set_config_request};
 use crate::simulation::tiered::{BROKER_SETTINGS, TOPIC_SETTINGS, TWO_HOURS_MS};
@@ -25,6 +30,8 @@ struct Run<'a> {
     acknowledged: BTreeMap<i64, String>,
     /// The highest offset in a DeleteRecords request.
     deleted_end: i64,
+    /// Whether the metadata topic may have forgotten segments that the log does not need.
+    may_have_orphans: bool,
 }
 
 impl Run<'_> {
@@ -67,6 +74,9 @@ impl Run<'_> {
     /// Waits until all three replicas of every partition are in sync, and have the leader's log.
     async fn recover(&mut self) {
         self.cluster.heal();
+        for node in NODES {
+            let _ = self.cluster.machine(node).disk.remove_file("/data/ballast".as_ref());
+        }
         self.store.set_faults(self.random(10), self.random(100));
         for _ in 0..2 {
             self.cluster.sleep(2_000).await;
@@ -83,7 +93,7 @@ impl Run<'_> {
         let leader = self.leader();
         let node = if self.random(2) == 0 { leader } else { 1 + self.random(3) as i32 };
         let others = Vec::from_iter(NODES.into_iter().filter(|other| *other != node));
-        let kind = self.random(9);
+        let kind = self.random(13);
         println!("{:?}: incident {kind} on node {node}, leader {leader}", self.cluster.client.mono());
         match kind {
             0 => self.cluster.kill(node),
@@ -102,8 +112,116 @@ impl Run<'_> {
                 self.cluster.send_request(leader, &request).await;
             }
             7 => NODES.into_iter().for_each(|node| self.cluster.cut_power(node)),
-            _ => self.elect_uncleanly(node, &others).await,
+            8 => self.elect_uncleanly(node, &others).await,
+            9 => self.fill_to_cap(node).await,
+            10 => self.drill().await,
+            11 => {
+                let backup = self.back_up().await;
+                self.replace_disks(backup).await;
+            }
+            _ => {
+                let controller = self.cluster.machine(CONTROLLER).disk.clone();
+                self.replace_disks([Arc::default(), Arc::default(), Arc::default(), controller]).await;
+            }
         }
+    }
+
+    async fn fill_to_cap(&mut self, node: i32) {
+        let ballast =
+            self.cluster.machine(node).disk.open("/data/ballast".as_ref(), OpenMode::Create).unwrap();
+        ballast.set_len(CAP_BYTES).unwrap();
+        self.cluster.sleep(10_000 + self.random(8_000)).await;
+    }
+
+    /// Returns the offset up to which some replica has confirmed the copies.
+    fn archived_end(&mut self) -> i64 {
+        let replicas = NODES.into_iter().filter_map(|node| self.replica(node));
+        let archived = replicas.filter(|replica| replica.view.copied_end() > replica.view.limits().log_start);
+        archived
+            .map(|replica| replica.view.copied_end().0)
+            .max()
+            .filter(|end| *end > self.deleted_end)
+            .unwrap_or(0)
+    }
+
+    /// Waits for a leader, and forgets the records that it lacks.
+    async fn accept_loss_above(&mut self, archived_end: i64) {
+        for _ in 0..1_000 {
+            let leader = self.leader();
+            if let Some(replica) =
+                self.replica(leader).filter(|replica| replica.is_leader() && !replica.is_held())
+            {
+                let end = replica.view.limits().end.offset.0;
+                assert!(end >= archived_end, "the log ends at {end}, but the archive at {archived_end}");
+                self.acknowledged.split_off(&end);
+                self.deleted_end = self.deleted_end.min(end);
+                return;
+            }
+            self.cluster.sleep(100).await;
+        }
+        let leader = self.leader();
+        panic!("no leader has recovered its log: {:?}", self.cluster.broker(leader).conditions());
+    }
+
+    /// Takes snapshots of the running nodes, which then go on.
+    async fn back_up(&mut self) -> [Arc<MemoryDisk>; 4] {
+        let seed = self.random(99);
+        let backup =
+            [1, 2, 3, CONTROLLER].map(|node| Arc::new(self.cluster.machine(node).disk.after_power_cut(seed)));
+        self.produce(self.random(20)).await;
+        self.store.set_faults(0, self.random(100));
+        self.cluster.sleep(5_000).await;
+        backup
+    }
+
+    /// Restarts all nodes on other disks, and returns the old ones.
+    async fn swap_disks(&mut self, mut disks: [Arc<MemoryDisk>; 4]) -> [Arc<MemoryDisk>; 4] {
+        for (node, disk) in (1..).zip(&mut disks) {
+            self.cluster.kill(node);
+            std::mem::swap(&mut self.cluster.machine(node).disk, disk);
+        }
+        let is_serving = async |cluster: &mut Cluster| {
+            cluster.start_all();
+            NODES.into_iter().all(|node| cluster.machine(node).status.is_serving())
+        };
+        self.cluster.wait_until("all brokers serve", is_serving).await;
+        disks
+    }
+
+    async fn drill(&mut self) {
+        let backup = self.back_up().await;
+        let original = self.swap_disks(backup).await;
+        let keys = self.store.keys().await;
+        self.configure("retention.bytes", "1").await;
+        self.cluster.sleep(12_000).await;
+        let leader = self.leader();
+        for _ in 0..10 {
+            self.cluster.produce(leader, self.topic, "drill").await;
+        }
+        self.cluster.sleep(2_000).await;
+        self.delete_topic().await;
+        self.cluster.sleep(15_000).await;
+        assert_eq!(self.store.keys().await, keys);
+        self.swap_disks(original).await;
+    }
+
+    async fn replace_disks(&mut self, disks: [Arc<MemoryDisk>; 4]) {
+        let archived_end = self.archived_end();
+        self.may_have_orphans = true;
+        self.store.set_faults(0, self.random(100));
+        self.swap_disks(disks).await;
+        self.cluster.sleep(self.random(10_000)).await;
+        self.store.hand_over_to(&self.cluster.broker(1)).await;
+        self.cluster.sleep(3_000).await;
+        let election =
+            message!(elect_leaders::ElectLeadersRequest { election_type = 1, topic_partitions = None });
+        self.cluster.send_request(1, &election).await;
+        self.accept_loss_above(archived_end).await;
+    }
+
+    async fn delete_topic(&mut self) {
+        let deletion = message!(delete_topics::DeleteTopicsRequest { timeout_ms = 4_000, topics [name = Some(TOPIC.into())] });
+        assert_eq!(self.cluster.send_request(1, &deletion).await.unwrap().responses[0].error_code, 0);
     }
 
     /// Makes `node` the leader after the others have written and copied more records.
@@ -112,15 +230,14 @@ impl Run<'_> {
         self.cluster.kill(node);
         self.cluster.sleep(4_000).await;
         self.produce(self.random(20)).await;
+        let archived_end = self.archived_end();
         others.iter().for_each(|other| self.cluster.kill(*other));
         self.cluster.start(node);
         let leads = async |cluster: &mut Cluster| {
             cluster.describe_partition(node).await.is_some_and(|(_, it)| it.leader_id == node)
         };
         self.cluster.wait_until("the stale replica leads", leads).await;
-        let end = self.replica(node).unwrap().view.limits().end.offset.0;
-        self.acknowledged.split_off(&end);
-        self.deleted_end = self.deleted_end.min(end);
+        self.accept_loss_above(archived_end).await;
         self.recover().await;
         self.configure("unclean.leader.election.enable", "false").await;
     }
@@ -158,7 +275,8 @@ impl Run<'_> {
         }
     }
 
-    async fn check_objects(&mut self) {
+    /// Returns the orphans.
+    async fn check_objects(&mut self) -> Vec<String> {
         let id = partition_id(&self.replica(1).unwrap());
         let catalog = Remote::of(&self.cluster.broker(1)).unwrap().catalog(&id).unwrap();
         let mut expected = Vec::new();
@@ -167,7 +285,14 @@ impl Run<'_> {
             expected.extend(ObjectKeys::new("", &id, segment).all().map(str::to_owned));
         }
         expected.sort();
-        assert_eq!(self.store.keys().await, expected);
+        let (listed, orphans): (Vec<_>, _) = self
+            .store
+            .keys()
+            .await
+            .into_iter()
+            .partition(|key| expected.contains(key) || !self.may_have_orphans);
+        assert_eq!(listed, expected);
+        orphans
     }
 
     /// Ends the store's faults, and lets unfinished copies become abandoned.
@@ -184,14 +309,15 @@ impl Run<'_> {
 async fn history(cluster: &mut Cluster) {
     let store = FaultyStore::new(&cluster.world.start("store", Arc::default()));
     cluster.store = Some(config::StoreClient(store.clone()));
-    cluster
-        .settings
-        .extend(["broker.session.timeout.ms=2000", "broker.heartbeat.interval.ms=500"].map(str::to_owned));
+    cluster.settings.extend(
+        ["broker.session.timeout.ms=2000", "broker.heartbeat.interval.ms=500", CAP].map(str::to_owned),
+    );
     cluster.machine(2).settings.push("follower.fetch.last.tiered.offset.enable=true".to_owned());
     cluster.use_dedicated_controller();
     cluster.start_all();
     let topic = cluster.start_with_topic(&NODES).await;
-    let mut run = Run { cluster, store, topic, acknowledged: BTreeMap::new(), deleted_end: 0 };
+    let mut run =
+        Run { cluster, store, topic, acknowledged: BTreeMap::new(), deleted_end: 0, may_have_orphans: false };
     for (key, value) in TOPIC_SETTINGS {
         run.configure(key, value).await;
     }
@@ -207,17 +333,26 @@ async fn history(cluster: &mut Cluster) {
     for node in NODES {
         run.check_records(node).await;
     }
-    run.check_objects().await;
+    let orphans = run.check_objects().await;
+    assert!(
+        NODES.into_iter().all(|node| run
+            .cluster
+            .broker(node)
+            .remote_storage
+            .as_ref()
+            .unwrap()
+            .problems()
+            .is_empty())
+    );
 
     run.store.set_faults(10, 200);
     run.produce(10).await;
-    let deletion = message!(delete_topics::DeleteTopicsRequest { timeout_ms = 4_000, topics [name = Some(TOPIC.into())] });
-    assert_eq!(run.cluster.send_request(1, &deletion).await.unwrap().responses[0].error_code, 0);
+    run.delete_topic().await;
     run.cluster.send_request(1, &client::create_topic_request(TOPIC, &NODES)).await;
     run.cluster.sleep(run.random(15_000)).await;
     NODES.into_iter().for_each(|node| run.cluster.cut_power(node));
     run.settle(2 * TWO_HOURS_MS).await;
-    assert_eq!(run.store.keys().await, [""; 0]);
+    assert_eq!(run.store.keys().await, orphans);
 }
 
 #[test]
@@ -235,7 +370,14 @@ fn a_directory_that_is_not_shared_keeps_the_followers_segments() {
     run(1, &[&BROKER_SETTINGS[..], &[STATIC_QUORUM]].concat(), async |cluster| {
         let topic = cluster.start_with_topic(&NODES).await;
         let store = FaultyStore::new(&cluster.client);
-        let mut run = Run { cluster, store, topic, acknowledged: BTreeMap::new(), deleted_end: 0 };
+        let mut run = Run {
+            cluster,
+            store,
+            topic,
+            acknowledged: BTreeMap::new(),
+            deleted_end: 0,
+            may_have_orphans: false,
+        };
         for (key, value) in TOPIC_SETTINGS {
             run.configure(key, value).await;
         }
@@ -259,7 +401,14 @@ fn a_cluster_whose_disks_have_filled_up_in_an_outage_copies_its_segments_afterwa
         // A disk of unlimited size gets no reserve.
         disks.iter().for_each(|disk| disk.set_capacity_bytes(Some(1 << 30)));
         let topic = cluster.start_with_topic(&NODES).await;
-        let mut run = Run { cluster, store, topic, acknowledged: BTreeMap::new(), deleted_end: 0 };
+        let mut run = Run {
+            cluster,
+            store,
+            topic,
+            acknowledged: BTreeMap::new(),
+            deleted_end: 0,
+            may_have_orphans: false,
+        };
         for (key, value) in TOPIC_SETTINGS {
             run.configure(key, value).await;
         }

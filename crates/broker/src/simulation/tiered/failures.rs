@@ -42,6 +42,7 @@ fn an_outage_costs_only_disk_space_and_does_not_delay_other_partitions() {
         node.client.call(&produce_request("t", 1, batch(&["local"])), 9).await;
         node.sleep(60_000).await;
         assert_eq!(node.metric("copy_lag_bytes"), 560);
+        assert!(node.problems().contains("injected failure"));
         assert_eq!(node.read(12).await, (22, ErrorCode::None));
         let mut both = fetch_request("t", 1, 0, 500);
         both.topics.extend(fetch_request("t", 0, 0, 500).topics);
@@ -54,6 +55,7 @@ fn an_outage_costs_only_disk_space_and_does_not_delay_other_partitions() {
         assert_eq!(node.offset(-4).await, 20);
         assert_eq!(node.read(0).await, (22, ErrorCode::None));
         assert_eq!(node.store.keys().await.len(), 15);
+        assert_eq!(node.problems(), "");
     });
 }
 
@@ -142,7 +144,7 @@ fn one_read_gets_past_many_copies_that_were_replaced() {
 }
 
 #[test]
-fn a_log_that_has_lost_its_start_offset_starts_at_its_first_remote_segment() {
+fn a_log_that_has_lost_its_start_offset_takes_it_from_the_store() {
     let disk = tiered_disk();
     run(&disk, async |node| {
         assert_eq!(retention::delete_records(&mut node.client, 6).await.0, 0);
@@ -154,8 +156,8 @@ fn a_log_that_has_lost_its_start_offset_starts_at_its_first_remote_segment() {
     disk.remove_file("/data/log-start-offset-checkpoint".as_ref()).unwrap();
     run(&disk, async |node| {
         node.sleep(3_000).await;
-        assert_eq!(node.offset(-2).await, 4);
-        assert_eq!(node.read(4).await, (22, ErrorCode::None));
+        assert_eq!(node.offset(-2).await, 6);
+        assert_eq!(node.read(6).await, (22, ErrorCode::None));
     });
 }
 
@@ -177,6 +179,8 @@ fn neither_a_lost_log_nor_an_operator_destroys_the_archive() {
         );
         node.sleep(10_000).await;
         assert_eq!(node.store.keys().await.len(), 9);
+        node.produce(12..13).await;
+        assert_eq!(node.read(0).await, (13, ErrorCode::None));
     });
 }
 
@@ -246,9 +250,9 @@ fn nothing_is_copied_while_the_directory_is_not_mounted() {
     run(&disk, async |node| {
         node.produce(14..22).await;
         node.sleep(5_000).await;
-        disk.write_file_atomically("/remote/NOT_MOUNTED".as_ref(), b"").unwrap();
+        assert!(node.problems().contains("lacks this cluster's marker"));
         assert_eq!(node.read(0).await, (0, ErrorCode::KafkaStorageError));
-        disk.remove_dir_all("/remote".as_ref()).unwrap();
+        assert!(!disk.exists("/remote".as_ref()).unwrap());
         disk.rename("/unmounted".as_ref(), "/remote".as_ref()).unwrap();
         node.sleep(5_000).await;
         assert_eq!(node.offset(-4).await, 20);
