@@ -1,10 +1,22 @@
-//! Runs the commands in `docs/recovery.md` exactly as written.
+//! Runs the commands in the pages on recovery exactly as written.
 
+use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
 use klamm_e2e::pages::commands_in;
 use klamm_e2e::{binary, broker, process, skip};
+
+/// Returns the output of the page's commands.
+fn follow(page: &str, folder: &Path) -> String {
+    std::fs::create_dir(folder.join("bin")).unwrap();
+    std::os::unix::fs::symlink(binary::klamm(), folder.join("bin/klamm")).unwrap();
+    let preamble = "PATH=$PWD/bin:$PATH; trap 'tail -n 20 *.log >&2; kill -9 $(cat *.pid) || true' EXIT; trap 'exit 1' TERM";
+    let script = format!("{preamble}\n{}", commands_in(page, "").join("\n"));
+    let mut command = Command::new("timeout");
+    command.args(["240", "sh", "-ec", &script]).current_dir(folder);
+    process::run(&mut command, b"", Duration::from_secs(300)).success()
+}
 
 #[test]
 #[ignore = "interop: needs curl and tar"]
@@ -13,13 +25,7 @@ fn the_page_on_backup_and_recovery_works_as_written() {
         return;
     }
     let folder = broker::temp_dir();
-    std::fs::create_dir(folder.path().join("bin")).unwrap();
-    std::os::unix::fs::symlink(binary::klamm(), folder.path().join("bin/klamm")).unwrap();
-    let preamble = "PATH=$PWD/bin:$PATH; trap 'tail -n 20 *.log >&2; kill -9 $(cat *.pid) || true' EXIT; trap 'exit 1' TERM";
-    let script = format!("{preamble}\n{}", commands_in("docs/recovery.md", "").join("\n"));
-    let mut command = Command::new("timeout");
-    command.args(["240", "sh", "-ec", &script]).current_dir(folder.path());
-    let output = process::run(&mut command, b"", Duration::from_secs(300)).success();
+    let output = follow("docs/recovery.md", folder.path());
     assert!(output.starts_with("first\nsecond\n"), "the backup should be restored: {output}");
     assert!(output.ends_with("first\nsecond\nthird\n"), "the quorum should be rebuilt: {output}");
     let names =
@@ -29,4 +35,15 @@ fn the_page_on_backup_and_recovery_works_as_written() {
         1,
         "the old files should be kept"
     );
+}
+
+#[test]
+#[ignore = "interop: needs curl"]
+fn a_cluster_that_has_lost_all_disks_gets_its_tiered_topics_back() {
+    if skip::require("a_cluster_that_has_lost_all_disks_gets_its_tiered_topics_back", "curl").is_none() {
+        return;
+    }
+    let output = follow("docs/tiered-recovery.md", broker::temp_dir().path());
+    let numbers = String::from_iter((1..=1_001).map(|number| format!("{number}\n")));
+    assert!(output.ends_with(&numbers), "{output}");
 }

@@ -28,3 +28,19 @@ fn kafka_and_klamm_share_an_archive() {
         Some(())
     });
 }
+
+#[test]
+#[ignore = "interop: needs Python"]
+fn drills_and_mistakes_leave_the_archive_whole() {
+    scenario("tiered/restore.py", |_, _| Some(()));
+}
+
+#[test]
+#[ignore = "interop: needs Python, MinIO and Azurite"]
+fn other_stores_work_while_their_keys_change() {
+    if std::env::var_os("KLAMM_TIERED_LONG").is_some() {
+        scenario("tiered/other_stores.py", |name, _| {
+            skip::require(name, "minio").and(skip::require(name, "azurite-blob")).map(drop)
+        });
+    }
+}

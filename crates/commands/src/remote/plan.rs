@@ -1,0 +1,94 @@
+//! What restoring a topic will bring back.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use anyhow::{Context, Result};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use klamm_archive::Archive;
+use klamm_protocol::ids::{Offset, PartitionIndex};
+use klamm_tiering::{Folder, PartitionCatalog, PartitionId};
+
+use super::sources::Source;
+
+const CONCURRENT_PARTITIONS: usize = 4;
+/// The local retention of a topic whose settings are unknown. It is Kafka's default for the whole retention.
+const LOCAL_RETENTION_MS: &str = "604800000";
+pub(super) const RETENTION_SETTINGS: [&str; 2] = ["retention.ms", "retention.bytes"];
+
+/// What the store has of one partition.
+#[derive(Default)]
+pub(super) struct PartitionPlan {
+    pub(super) offsets: Range<Offset>,
+    pub(super) segment_count: usize,
+    pub(super) size_bytes: u64,
+    pub(super) newest_timestamp_ms: Option<i64>,
+    pub(super) open_transaction_count: usize,
+    /// The offsets that are known to have been archived, and that no usable segment has.
+    pub(super) holes: Vec<String>,
+    /// The reason why each of the other segments cannot be used.
+    pub(super) unusable: BTreeMap<String, String>,
+    pub(super) inherited: BTreeSet<Folder>,
+}
+
+pub(super) async fn partitions(archive: &Archive, source: &Source) -> Result<Vec<PartitionPlan>> {
+    let plans = stream::iter(0..source.partition_count)
+        .map(|index| partition(archive, source.folder.partition(PartitionIndex(index)), source));
+    plans
+        .buffered(CONCURRENT_PARTITIONS)
+        .try_collect()
+        .await
+        .with_context(|| format!("cannot read {}", source.folder))
+}
+
+async fn partition(archive: &Archive, id: PartitionId, source: &Source) -> Result<PartitionPlan> {
+    let mut survey = archive.survey(&id, BTreeSet::new(), true).await?;
+    let tip = survey.tip().await?;
+    let noted_start = Offset(survey.note.start);
+    let mut plan = PartitionPlan { offsets: noted_start..noted_start, ..PartitionPlan::default() };
+
+    if let Some(tip) = tip {
+        let history = survey.history(&tip, &PartitionCatalog::empty(id)).await?;
+        plan.offsets = history.log_start..history.log_end;
+        plan.open_transaction_count = tip.state.open_transaction_count();
+        for extent in history.extents(plan.offsets.clone()) {
+            plan.segment_count += 1;
+            plan.size_bytes += extent.size_bytes();
+            plan.newest_timestamp_ms = plan.newest_timestamp_ms.max(Some(extent.segment.max_timestamp_ms));
+        }
+
+        // Without notes, nothing tells missing first segments from expired ones.
+        let first_listed = survey.listed().next().filter(|_| source.note.is_none());
+        let start = first_listed.map_or(noted_start, |(_, base)| base).max(history.first_epoch_start());
+        plan.holes.extend(
+            history
+                .holes(start..history.log_end)
+                .into_iter()
+                .map(|hole| format!("{} to {}", hole.start, hole.end.0 - 1)),
+        );
+    }
+
+    if !survey.unusable.is_empty() && survey.listed().any(|(_, base)| base >= plan.offsets.end) {
+        plan.holes.push(format!("{} and later", plan.offsets.end));
+    }
+    Ok(PartitionPlan { unusable: survey.unusable, inherited: survey.note.inherited, ..plan })
+}
+
+/// Returns the settings of the restored topic. Its retention is unlimited, because its records may be older than any limit.
+pub(super) fn settings(source: &Source, overrides: &[(String, String)]) -> BTreeMap<String, String> {
+    let mut settings = source.note.as_ref().map(|note| note.settings.clone()).unwrap_or_default();
+    settings.retain(|key, _| !key.ends_with(".throttled.replicas") && !key.starts_with("remote.log."));
+    settings.entry("local.retention.ms".to_owned()).or_insert_with(|| LOCAL_RETENTION_MS.to_owned());
+    settings.entry("cleanup.policy".to_owned()).or_insert_with(|| "delete".to_owned());
+    settings.insert("remote.storage.enable".to_owned(), "true".to_owned());
+    settings.extend(RETENTION_SETTINGS.map(|key| (key.to_owned(), "-1".to_owned())));
+
+    // An unlimited local retention would prevent any later limit on the total.
+    for (_, value) in
+        settings.iter_mut().filter(|(key, value)| key.starts_with("local.retention.") && *value == "-1")
+    {
+        "-2".clone_into(value);
+    }
+    settings.extend(overrides.iter().cloned());
+    settings
+}

@@ -1,0 +1,119 @@
+//! `klamm remote take-over`: writes a marker that lists this cluster's brokers, which makes every other copy of the cluster a reader.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use clap::Args;
+use klamm_archive::Archive;
+use klamm_client::Admin;
+use klamm_tiering::documents::Marker;
+
+use super::check::compare;
+use super::store::{Standing, StoreArgs, StoreOpener, ensure_writable, last_seen};
+use crate::report::row;
+use crate::session::{Consent, Session};
+
+/// Brokers that do not own the store read its marker every five seconds.
+const POLLS_MAX: u32 = 120;
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+pub(super) const EXAMPLES: &str = "\
+Examples:
+  klamm remote take-over --dry-run                      show who owns the store
+  klamm remote take-over --config server.properties     use the store and the keys in a broker's file
+
+A cluster that was restored from a backup only reads its store. After this command, its retention and its
+deleted topics delete objects there. Never run it in a restore drill.";
+
+#[derive(Args)]
+pub(super) struct TakeOver {
+    #[command(flatten)]
+    store: StoreArgs,
+    /// Accept a store that has neither this cluster's marker nor all of its segments.
+    #[arg(long)]
+    accept_missing: bool,
+    #[command(flatten)]
+    consent: Consent,
+}
+
+pub(super) async fn run(args: TakeOver, open: StoreOpener, session: &mut Session) -> Result<()> {
+    let (config, archive) = args.store.open(open, session).await?;
+    let admin = session.admin().await?;
+    let standing = Standing::read(&admin, &archive).await?;
+    ensure!(
+        !standing.members.is_empty(),
+        "no broker of this cluster checks who owns a store; upgrade them, and set klamm.remote.storage.url"
+    );
+    ensure_writable(&admin, &standing).await?;
+
+    let owner = match &standing.marker {
+        None => "nobody",
+        Some(_) if standing.is_owner() => "this cluster",
+        Some(_) => "another copy of this cluster",
+    };
+    session.report.table(
+        "store",
+        "url owner last_seen",
+        [row![config.to_string(), owner, standing.marker.as_ref().map(last_seen)]],
+    );
+    if standing.is_owner() {
+        return wait_for_brokers(&admin, &archive, None).await;
+    }
+    if standing.marker.is_none() && !args.accept_missing {
+        let comparison = compare(&admin, &archive)
+            .await
+            .context("cannot check the store's objects; --accept-missing skips that")?;
+        ensure!(
+            comparison.damaged.is_empty(),
+            "{config} lacks {} segment(s) of this cluster, so it may be the wrong store; if they are lost, add --accept-missing",
+            comparison.damaged.len()
+        );
+    }
+
+    if session
+        .confirm(args.consent, "let this cluster, and no other copy of it, write and delete in the store")?
+    {
+        claim(&admin, &archive).await?;
+        session.report.done_one("took over", config.to_string());
+    }
+    Ok(())
+}
+
+/// Writes the marker, and waits until all brokers have read it.
+pub(super) async fn claim(admin: &Admin, archive: &Archive) -> Result<()> {
+    let brokers = Standing::read(admin, archive).await?.members;
+    let written_ms = jiff::Timestamp::now().as_millisecond();
+    let generation = format!("{}-{written_ms}", brokers.first().context("no broker is running")?.incarnation);
+    let marker = Marker {
+        token: generation.clone(),
+        generation,
+        previous: None,
+        taken_over_ms: written_ms,
+        written_ms,
+        brokers,
+    };
+    wait_for_brokers(admin, archive, Some(&marker)).await
+}
+
+async fn wait_for_brokers(admin: &Admin, archive: &Archive, wanted: Option<&Marker>) -> Result<()> {
+    let mut problems = Vec::new();
+    for _ in 0..POLLS_MAX {
+        let standing = Standing::read(admin, archive).await?;
+        if standing.is_owner() && standing.readers.is_empty() {
+            return Ok(());
+        }
+
+        // The old owner can overwrite the marker if it has read its own just before.
+        if let Some(wanted) = wanted
+            && standing.marker.is_none_or(|found| found.generation != wanted.generation)
+        {
+            archive
+                .write(&Marker::key(&standing.cluster_id), wanted)
+                .await
+                .context("cannot write the store's marker")?;
+        }
+        problems = standing.problems;
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    bail!("not all brokers have found the marker; check that they use this store. {}", problems.join("; "))
+}
