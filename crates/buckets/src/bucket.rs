@@ -1,8 +1,8 @@
 //! Adapts a client of `object_store` to Klamm's interface. Dropping an operation's future cancels its request.
 
 use std::ops::Range;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -33,6 +33,8 @@ impl<T: object_store::ObjectStore + MultipartStore> Client for T {}
 pub(crate) struct Bucket {
     pub(crate) client: Arc<dyn Client>,
     pub(crate) dropped: Arc<DroppedUploads>,
+    /// The task that repeats the request holds the only strong reference.
+    pub(crate) upload_error: Arc<Mutex<Weak<String>>>,
     service: Service,
     class: Option<String>,
     runtime: Handle,
@@ -46,7 +48,15 @@ impl Bucket {
         class: Option<String>,
         runtime: Handle,
     ) -> Self {
-        Self { client, service, class, runtime, dropped: Arc::default(), is_versioned: Arc::default() }
+        Self {
+            client,
+            service,
+            class,
+            runtime,
+            dropped: Arc::default(),
+            upload_error: Arc::default(),
+            is_versioned: Arc::default(),
+        }
     }
 
     /// Starts an operation on the bucket's threads. It has a time limit if `size_bytes` is given and small.
@@ -148,6 +158,10 @@ impl ObjectStore for Bucket {
 
     fn abort_dropped_uploads(&self) -> StoreFuture<'_, ()> {
         Box::pin(self.dropped.abort_all(self))
+    }
+
+    fn upload_error(&self) -> Option<String> {
+        crate::lock(&self.upload_error).upgrade().as_deref().cloned()
     }
 
     fn keeps_deleted_objects(&self) -> bool {

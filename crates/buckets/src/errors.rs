@@ -6,7 +6,11 @@ use object_store::Error;
 /// The length limit of an error message. A proxy may respond with a whole web page.
 const MESSAGE_CHARS_MAX: usize = 600;
 /// The services' error codes that have a known cause, each with advice.
-const ADVICE: [(&[&str], &str); 6] = [
+const ADVICE: [(&[&str], &str); 7] = [
+    (
+        &["AssumeRoleWithWebIdentity"],
+        "the role cannot be assumed; check AWS_ROLE_ARN, its trust policy and the access to STS",
+    ),
     (&["status code: 407"], "the proxy needs another user or password; correct klamm.remote.storage.proxy"),
     (
         &["NoSuchBucket", "ContainerNotFound"],

@@ -15,13 +15,13 @@ use object_store::{Error, GetOptions};
 use tokio::time::Instant;
 
 use crate::bucket::Bucket;
-use crate::errors::{has_code, is_transient, status};
+use crate::errors::{explain, has_code, is_transient, status};
 use crate::lock;
 
 /// How long a request is repeated after its first failure.
 const RETRY_TIME_MAX: Duration = Duration::from_mins(5);
-/// The pause between attempts doubles up to this limit.
-const BACKOFF_MAX: Duration = Duration::from_secs(10);
+/// The pause between attempts doubles up to this limit. Each attempt can send its part several times.
+const BACKOFF_MAX: Duration = Duration::from_mins(1);
 /// How many uploads can wait to be aborted. Older ones are left to the bucket's lifecycle rule.
 const DROPPED_UPLOADS_MAX: usize = 1_000;
 /// How many uploads are aborted at the same time.
@@ -93,9 +93,10 @@ impl Upload for BucketUpload {
 
         let id = self.id.id.clone();
         self.bucket.run(self.id.path.as_ref(), None, |bucket, path| async move {
-            let part =
-                retry(is_transient, || bucket.client.put_part(&path, &id, index, bytes.clone().into()))
-                    .await?;
+            let part = retry(&bucket, is_transient, || {
+                bucket.client.put_part(&path, &id, index, bytes.clone().into())
+            })
+            .await?;
             slot.get_or_init(|| part);
             Ok(())
         })
@@ -112,7 +113,7 @@ impl Upload for BucketUpload {
             // A store that is still joining the parts for an earlier attempt has neither the upload nor the object.
             let may_succeed = |error: &Error| is_transient(error) || has_code(error, &["NoSuchUpload"]);
             let completed = self.bucket.run(self.id.path.as_ref(), None, |bucket, _| async move {
-                retry(may_succeed, || complete(&bucket, &id, &parts, size_bytes)).await
+                retry(&bucket, may_succeed, || complete(&bucket, &id, &parts, size_bytes)).await
             });
             completed.await?;
 
@@ -156,17 +157,24 @@ async fn complete(
 }
 
 async fn retry<T, F: Future<Output = Result<T, Error>>>(
+    bucket: &Bucket,
     may_succeed: fn(&Error) -> bool,
     attempt: impl Fn() -> F,
 ) -> Result<T, Error> {
     let mut result = attempt().await;
     let deadline = Instant::now() + RETRY_TIME_MAX;
-    let mut backoff = Duration::from_millis(500);
+    let mut backoff = Duration::from_secs(4);
 
-    while result.as_ref().is_err_and(may_succeed) && Instant::now() < deadline {
+    loop {
+        let message = match result {
+            Err(error) if may_succeed(&error) && Instant::now() < deadline => {
+                Arc::new(explain(error).to_string())
+            }
+            result => return result,
+        };
+        *lock(&bucket.upload_error) = Arc::downgrade(&message);
         tokio::time::sleep(backoff).await;
         backoff = BACKOFF_MAX.min(backoff * 2);
         result = attempt().await;
     }
-    result
 }

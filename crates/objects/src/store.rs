@@ -51,6 +51,10 @@ pub trait ObjectStore: Send + Sync {
     fn abort_dropped_uploads(&self) -> StoreFuture<'_, ()> {
         Box::pin(async { Ok(()) })
     }
+    /// Returns the error of a request of an upload that is still being repeated.
+    fn upload_error(&self) -> Option<String> {
+        None
+    }
     /// Returns whether the response to a write has shown that the store is versioned, so that deletions free no space.
     fn keeps_deleted_objects(&self) -> bool {
         false

@@ -28,6 +28,7 @@ pub(crate) struct Profile {
 
 impl Profile {
     pub(crate) fn parse(&self, text: &str) -> Result<AwsCredential, CredentialsError> {
+        let text = &text.replace("\r\n", "\n").replace('\r', "\n");
         self.check_kind(text)?;
         let fields = if self.is_required || text.lines().any(|line| section_name(line).is_some()) {
             self.section(text).ok_or_else(|| CredentialsError::NoProfile(self.name.clone()))?
