@@ -57,7 +57,7 @@ impl Archive {
         self.read_all(Handover::NAME).await
     }
 
-    /// Returns the folders of other topics that belong to `topic`.
+    /// Returns the folders that have been handed over to `topic`.
     pub async fn handed_over_to(&self, topic: TopicId) -> Result<Vec<Folder>, StoreError> {
         let is_heir = |handover: &Handover| handover.heir.as_ref().is_some_and(|heir| heir.topic_id == topic);
         Ok(self.handovers().await?.into_iter().filter(is_heir).map(|handover| handover.folder).collect())
@@ -75,6 +75,21 @@ impl Archive {
     pub async fn holder_of(&self, topic: TopicId) -> Result<Option<TopicId>, StoreError> {
         let handover: Option<Handover> = self.read(&Handover::key(topic)).await?;
         Ok(handover.map_or(Some(topic), |handover| handover.heir.map(|heir| heir.topic_id)))
+    }
+
+    /// Returns to whom the objects in `folder` belong, which by default is its own topic.
+    pub async fn handover_of(&self, folder: &Folder) -> Result<Handover, StoreError> {
+        let stored = self.read(&Handover::key(folder.topic_id)).await?;
+        Ok(stored.unwrap_or_else(|| Handover {
+            folder: folder.clone(),
+            heir: Some(folder.clone()),
+            readers: Default::default(),
+        }))
+    }
+
+    /// Records to whom a folder's objects belong.
+    pub async fn hand_over(&self, handover: &Handover) -> Result<(), StoreError> {
+        self.write(&Handover::key(handover.folder.topic_id), handover).await
     }
 
     /// Deletes all documents about a topic. Its note has the last key, so an interrupted deletion can be found and repeated.

@@ -63,7 +63,7 @@ enum Command {
     Connect(connect::ConnectArgs),
     /// Check whether the nodes of a Kafka cluster can be replaced with Klamm in place, or the other way round.
     Migrate(Box<klamm_commands::MigrateCommand>),
-    /// Check the remote store of tiered topics.
+    /// Check the remote store of tiered topics, or restore topics from it.
     Remote(Box<klamm_commands::RemoteCommand>),
     /// Repair the controller quorum of a stopped cluster.
     #[command(subcommand)]

@@ -48,7 +48,7 @@ pub enum Copier {
     Working,
     /// It evicts those below this offset, but the topic has `remote.log.copy.disable`.
     Disabled(Offset),
-    /// It has been unable to evict for some time. The segments below this offset have a copy.
+    /// It has been unable to evict for some time. No other topic pays for the segments below this offset.
     Stuck(Offset),
 }
 
@@ -134,6 +134,12 @@ pub fn choose(logs: &[LogSummary], excess: Excess, min_retention_ms: u64, now: W
         plan.segment_counts.iter_mut().zip(moved.segment_counts).for_each(|(count, more)| *count += more);
     }
     plan
+}
+
+/// Chooses only segments that have a copy already, and returns their number for each log.
+pub fn choose_copies(logs: &[LogSummary], excess_bytes: u64, now: WallMs) -> Vec<usize> {
+    let copied = Vec::from_iter(logs.iter().map(split).map(|[copied, ..]| copied));
+    choose_by_size(&copied, excess_bytes, 0, now).segment_counts
 }
 
 /// Splits a log into its copied segments, those that will be copied, copied ones that cannot be evicted now, and the rest.

@@ -84,13 +84,15 @@ pub struct PartitionNote {
     pub inherited: BTreeSet<Folder>,
 }
 
-/// Says that a topic's objects now belong to a topic that was restored from them. Only that topic may delete them.
+/// Says to whom a topic's objects belong, once another topic was restored from them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Handover {
     /// The folder of the objects.
     pub folder: Folder,
-    /// The restored topic, or `None` until it has been created.
+    /// The only topic that may delete the objects, or `None` until it has been created.
     pub heir: Option<Folder>,
+    /// Other topics of the heir's cluster that read the objects. One of them gets the objects if the heir is deleted.
+    pub readers: BTreeSet<Folder>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -184,7 +186,7 @@ mod tests {
             r#"{"version":1,"start":9,"leader_epoch":2,"inherited":["t-IxzjyasxTaWknKWa5r_peg"]}"#,
         );
         check::<Handover>(
-            r#"{"version":1,"folder":"a-kSMeNmgjR_SWBZ3Z38COAQ","heir":"t-IxzjyasxTaWknKWa5r_peg"}"#,
+            r#"{"version":1,"folder":"a-kSMeNmgjR_SWBZ3Z38COAQ","heir":"t-IxzjyasxTaWknKWa5r_peg","readers":[]}"#,
         );
         check::<crate::ownership::Proof>(
             r#"{"version":1,"tokens":["t"],"has_seen_marker":true,"taken_over_ms":3,"created_ms":5}"#,

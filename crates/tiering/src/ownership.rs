@@ -40,14 +40,11 @@ pub struct Claimant {
 }
 
 impl Proof {
-    /// Adds a token, and returns whether it is new.
-    pub fn remember(&mut self, token: &str) -> bool {
-        let is_new = !self.tokens.iter().any(|known| known == token);
-        if is_new {
-            self.tokens.insert(0, token.to_owned());
-            self.tokens.truncate(TOKENS_MAX);
-        }
-        is_new
+    /// Makes `token` the latest one, so that tokens whose writes fail cannot displace the one in the store.
+    pub fn remember(&mut self, token: &str) {
+        self.tokens.retain(|known| known != token);
+        self.tokens.insert(0, token.to_owned());
+        self.tokens.truncate(TOKENS_MAX);
     }
 }
 
@@ -132,5 +129,15 @@ mod tests {
 
         let taken_over = Marker { generation: "other".to_owned(), ..Marker::default() };
         assert_eq!(owner.review(&taken_over, &marker().brokers), None);
+    }
+
+    #[test]
+    fn failed_writes_do_not_displace_the_stored_token() {
+        let mut proof = Proof::default();
+        for unwritten in 0..9 {
+            proof.remember("stored");
+            proof.remember(&unwritten.to_string());
+            assert!(proof.tokens.iter().any(|token| token == "stored"));
+        }
     }
 }

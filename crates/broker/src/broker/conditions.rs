@@ -96,18 +96,38 @@ impl<H: Host> Broker<H> {
         conditions.extend(disk_conditions(&self.dirs));
         conditions.extend(self.limit_conditions());
         conditions.extend(self.clock_condition());
-        if let Some(storage) =
-            self.remote_storage.as_ref().filter(|_| self.image.load().first_tiered_topic().is_some())
-        {
-            conditions.extend(
-                storage.problems().into_iter().map(|message| ConditionKind::RemoteStorage.with(message)),
-            );
-        }
+        conditions.extend(self.remote_conditions());
 
         let settings = overridden_settings(&self.config_layers.load(), self.config.node_id)
             .into_iter()
             .chain(self.lone_bootstrap_server());
         conditions.extend(settings.map(|message| ConditionKind::Misconfigured.with(message)));
+        conditions
+    }
+
+    fn remote_conditions(&self) -> Vec<Condition> {
+        let is_in_use = self.image.load().first_tiered_topic().is_some();
+        let Some(storage) = self.remote_storage.as_ref().filter(|_| is_in_use) else { return Vec::new() };
+        let mut problems = storage.problems();
+        for dir in self.dirs.states().filter(|dir| dir.cap.rejects_tiered_producers()) {
+            problems.push(format!(
+                "{} is at its cap and rejects producers; tiered segments stay there while the store is slow, down or \
+                 read-only, a transaction is open, or their topic has remote.log.copy.disable",
+                dir.path.display()
+            ));
+        }
+
+        let mut conditions =
+            Vec::from_iter(problems.into_iter().map(|message| ConditionKind::RemoteStorage.with(message)));
+        for topic in
+            self.topics.load().topics().filter(|topic| topic.config.load().remote_restore_from.is_some())
+        {
+            let message = format!(
+                "the restore of {} has not finished; if `klamm remote restore` was interrupted, run it again",
+                topic.name
+            );
+            conditions.push(ConditionKind::Misconfigured.with(message));
+        }
         conditions
     }
 

@@ -172,7 +172,7 @@ fn apply_own_settings(store: &mut StoreConfig, reader: &ConfigReader<'_>) -> Res
     store.endpoint =
         own("endpoint").or(store.endpoint.take()).map(|url| url.trim_end_matches('/').to_owned());
     if store.endpoint.as_ref().is_some_and(|url| url.contains(['@', '?', '#'])) {
-        return Err("the endpoint contains @, ? or #; credentials have their own settings".to_owned());
+        return Err("the endpoint's URL contains @, ? or #; credentials have their own settings, and comments need their own line".to_owned());
     }
     store.region = own("region").or(store.region.take());
     store.ca_file = own("ca.file");

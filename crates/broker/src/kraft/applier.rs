@@ -21,6 +21,7 @@ use arc_swap::ArcSwap;
 use klamm_cluster::config::{ConfigLayers, Durability, TopicConfig};
 use klamm_cluster::image::{ConfigResource, ConfigResourceType, MetadataDelta, MetadataImage, TopicImage};
 use klamm_log::LogConfig;
+use klamm_log::tiered::Mark;
 use klamm_protocol::ids::{NodeId, PartitionIndex, TopicId};
 use klamm_protocol::topics::{REMOTE_LOG_METADATA_RETENTION, REMOTE_LOG_METADATA_TOPIC};
 use klamm_storage::log_dir::ChangeFlag;
@@ -193,11 +194,17 @@ impl<H: Host> Applier<H> {
             }
             for partition in topic.partitions.load().iter().flatten() {
                 let log_config = self.log_config(&config);
-                if partition.view.is_tiered() && !log_config.is_tiered {
+                let ends_tiering = partition.view.is_tiered() && !log_config.is_tiered;
+                partition.with_log(&self.host, move |log| log.set_config(log_config)).await;
+                if ends_tiering && !partition.is_leader() {
+                    if let Some(Err(error)) =
+                        partition.with_log_offloaded(&self.host, |log| log.set_mark(Mark::OwnStart)).await
+                    {
+                        partition.report_error(&error);
+                    }
                     partition.tiered.may_lack_head.store(true, Ordering::Release);
                     self.has_opened_faulty.set();
                 }
-                partition.with_log(&self.host, move |log| log.set_config(log_config)).await;
                 partition.set_flush_policy(&self.host, FlushPolicy::from(&config));
             }
             topic.config.store(Arc::new(config));

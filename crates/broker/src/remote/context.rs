@@ -110,7 +110,7 @@ impl<H: Host> Remote<H> {
     pub(super) async fn get(&self, key: &str, range: Range<u64>) -> Result<Bytes, StoreError> {
         let loaded = self.storage.store.get(key, range).await;
         if loaded == Err(StoreError::Missing)
-            && !self.storage.is_read_only
+            && self.storage.status.access() != Access::ReadOnly
             && self.read_marker().await?.is_none()
         {
             return Err(self.missing_marker());

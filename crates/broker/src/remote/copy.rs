@@ -22,6 +22,7 @@ use super::error::RemoteError;
 
 /// How many parts of one segment are uploaded at once. A single connection to S3 carries less than 100 MB/s.
 const PARTS_IN_FLIGHT_MAX: usize = 4;
+const CANCEL_CHECK_MS: u64 = 3_000;
 
 /// A copy that has not finished.
 pub(super) struct SegmentCopy<H: Host> {
@@ -153,8 +154,10 @@ impl<H: Host> SegmentCopy<H> {
             self.progress = Progress::Announced;
         }
         let keys = self.remote.keys(&self.id, &self.segment);
-        let ExportedIndexes { offsets, timestamps, producers, epochs, transactions } =
-            self.upload_batches(&keys.log, export).await?;
+        let ExportedIndexes { offsets, timestamps, producers, epochs, transactions } = tokio::select! { biased;
+            uploaded = self.upload_batches(&keys.log, export) => uploaded?,
+            () = self.until_unwanted() => return Err(RemoteError::Changed),
+        };
         let indexes = [offsets, timestamps, producers, epochs, transactions];
         storage.store.put(&keys.indexes, indexes.concat().into()).await?;
         let sizes = indexes.map(|index| index.len());
@@ -167,6 +170,16 @@ impl<H: Host> SegmentCopy<H> {
             sizes,
         );
         Ok(manifest)
+    }
+
+    /// A request can hang for minutes, and would keep a former leader from confirming its successor's copies.
+    async fn until_unwanted(&self) {
+        loop {
+            self.remote.sleep(CANCEL_CHECK_MS).await;
+            if !self.is_wanted() {
+                return;
+            }
+        }
     }
 
     async fn upload_batches(&self, key: &str, export: SegmentExport) -> Result<ExportedIndexes, RemoteError> {

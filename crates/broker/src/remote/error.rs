@@ -29,7 +29,9 @@ pub(crate) enum RemoteError {
         "the log has no leader epochs below offset {0}, so its earlier remote records cannot be read; make another replica the leader, restore the files leader-epoch-checkpoint and log-start-offset-checkpoint, or delete the records below that offset"
     )]
     LostEpochs(Offset),
-    #[error("the controller has not given the partition a higher leader epoch: {0}")]
+    #[error(
+        "the controller has not given the partition a higher leader epoch ({0}); all controllers must run this release of Klamm"
+    )]
     Controller(ErrorCode),
     #[error("klamm.remote.restore.from names no folder; delete the topic, and use `klamm remote restore`")]
     InvalidSource,
@@ -37,6 +39,10 @@ pub(crate) enum RemoteError {
         "copying pauses for ten minutes, because a segment or its new copy was damaged; the broker's log names it"
     )]
     CopyPaused,
+    #[error(
+        "a restore has taken over the topic's objects, and may delete them; `klamm remote take-over` takes them back"
+    )]
+    HandedOver,
     /// The task that checks the marker reports the cause.
     #[error("the store is unavailable, or this cluster may only read it")]
     NoAccess,

@@ -62,7 +62,7 @@ pub(super) async fn run<H: Host>(remote: Remote<H>) {
             .unwrap_or_else(|error| Access::Unavailable(error.to_string()));
         task.publish(Check {
             access: access.clone(),
-            write_error: task.write_error.clone(),
+            write_error: task.write_error.clone().or_else(|| storage.store.upload_error()),
             started_at,
             request_count,
         });
@@ -91,6 +91,11 @@ impl<H: Host> Ownership<H> {
         let path = proof_path(&remote);
         let proof =
             broker.host.offload(Pool::Flush, move || read_proof(&*disk, &path)).await.unwrap_or_default();
+        remote
+            .storage
+            .status
+            .is_copy
+            .store(proof.has_seen_marker && proof.tokens.is_empty(), Ordering::Release);
         Self {
             remote,
             saved: proof.clone(),
@@ -125,7 +130,12 @@ impl<H: Host> Ownership<H> {
     async fn check(&mut self, brokers: &[Member]) -> Result<Access, RemoteError> {
         let found = self.remote.read_marker().await?;
         if self.remote.storage.is_read_only {
-            return Ok(Access::ReadOnly);
+            let is_wrong_store = found.is_none() && self.claimant.proof.has_seen_marker;
+            return if is_wrong_store {
+                Err(self.remote.missing_marker().into())
+            } else {
+                Ok(Access::ReadOnly)
+            };
         }
         let Some(found) = found else { return self.adopt(brokers).await };
         self.claimant.proof.has_seen_marker = true;
@@ -251,6 +261,7 @@ impl<H: Host> Ownership<H> {
                 (!std::mem::replace(&mut self.was_read_only, true)).then_some(Doubt::Opened)
             }
             Access::Owner(_) => {
+                storage.status.is_copy.store(false, Ordering::Release);
                 if std::mem::take(&mut self.was_read_only) {
                     tracing::info!(store = %storage.config.store, "this cluster now owns the remote store");
                 }

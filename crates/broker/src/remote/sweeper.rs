@@ -18,7 +18,7 @@ use klamm_protocol::messages::describe_quorum::{
 use klamm_protocol::time::MonoMs;
 use klamm_protocol::topics::METADATA_TOPIC;
 use klamm_storage::partition::Partition;
-use klamm_tiering::documents::TopicNote;
+use klamm_tiering::documents::{Handover, TopicNote};
 use klamm_tiering::{PartitionCatalog, PartitionId};
 
 use super::context::Remote;
@@ -65,6 +65,7 @@ pub(super) async fn run<H: Host>(remote: Remote<H>) {
 }
 
 async fn sweep<H: Host>(remote: &Remote<H>, catalog: &PartitionCatalog) -> Result<(), RemoteError> {
+    pass_on_to_readers(remote, catalog).await?;
     let now = remote.broker.host.wall();
     let segments = Vec::from_iter(catalog.segments().filter(|segment| !segment.may_be_copying(now)).cloned());
     remote.delete_segments(catalog.id(), &segments, &|| is_unwanted(remote, catalog.id())).await?;
@@ -76,6 +77,26 @@ async fn sweep<H: Host>(remote: &Remote<H>, catalog: &PartitionCatalog) -> Resul
         && is_unwanted(remote, catalog.id())
     {
         remote.storage.archive.write(&key, &TopicNote { is_deleted: true, ..note }).await?;
+    }
+    Ok(())
+}
+
+/// Keeps the objects that a topic which was restored from this one still reads.
+async fn pass_on_to_readers<H: Host>(
+    remote: &Remote<H>,
+    catalog: &PartitionCatalog,
+) -> Result<(), RemoteError> {
+    let archive = &remote.storage.archive;
+    let own = catalog.id().folder();
+    remote.check_ownership().await?;
+    for folder in catalog.inherited().iter().chain([&own]) {
+        let mut handover = archive.handover_of(folder).await?;
+        handover.readers.retain(|reader| !is_unwanted(remote, &reader.partition(catalog.id().index)));
+        if handover.heir.as_ref() == Some(&own)
+            && let Some(reader) = handover.readers.pop_first()
+        {
+            archive.hand_over(&Handover { heir: Some(reader), ..handover }).await?;
+        }
     }
     Ok(())
 }

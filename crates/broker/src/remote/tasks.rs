@@ -184,6 +184,7 @@ async fn supervise<H: Host>(remote: Remote<H>, stop: watch::Receiver<bool>) {
         if remote.sources().is_empty() && remote.broker.image.load().first_tiered_topic().is_some() {
             remote.create_metadata_topic().await;
         }
+        lock(&remote.storage.kept_reads).expire(remote.now());
         remote.sleep(SCAN_INTERVAL_MS).await;
     }
 }

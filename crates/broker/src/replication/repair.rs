@@ -150,8 +150,13 @@ impl<H: Host> Repair<H> {
         }
 
         // The followers take turns, so that they do not all leave the ISR at once.
-        let rank =
-            self.state().and_then(|state| state.replicas.iter().position(|node| *node == self.identity.node));
+        let rank = self.state().and_then(|state| {
+            state
+                .replicas
+                .iter()
+                .filter(|node| **node != state.leader)
+                .position(|node| *node == self.identity.node)
+        });
         self.sleep(TURN_MS * rank.unwrap_or(0) as u64).await;
         let Some(state) = self.state().filter(|_| !partition.is_leader()) else { return };
         let leader_start = replica_reads::local_start(&self.broker, state.leader, self.key).await;
@@ -159,9 +164,11 @@ impl<H: Host> Repair<H> {
             return;
         }
 
+        // A replica at its cap would evict the records again.
         let min_isr = self.broker.image.load().min_insync_replicas(&partition.topic);
-        let may_leave =
-            leader_start.is_ok() && self.in_sync_peers().len() >= min_isr.min(state.replicas.len() - 1);
+        let may_leave = partition.has_spare_space()
+            && leader_start.is_ok()
+            && self.in_sync_peers().len() >= min_isr.min(state.replicas.len() - 1);
         let cause = format!(
             "{}-{} has fewer records than its leader since the end of tiering",
             partition.topic, partition.index
@@ -267,7 +274,7 @@ impl<H: Host> Repair<H> {
         }
         let leader = self.successor(last_epoch).ok_or(RepairError::NotWithdrawn)?;
 
-        tracing::warn!(damage, %leader, "a damaged replica has left the ISR, and will copy its log again");
+        tracing::warn!(damage, %leader, "a damaged or incomplete replica has left the ISR, and will copy its log again");
         self.read_whole_log(leader).await?;
         self.successor(last_epoch).ok_or(RepairError::Changed)?;
 

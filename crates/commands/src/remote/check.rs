@@ -213,6 +213,7 @@ impl Comparison {
             .map(|id| id.topic_id)
             .collect_ordered();
         for handover in archive.handovers().await? {
+            // A restored topic may need objects that their first topic has forgotten.
             topics.remove(&handover.folder.topic_id);
         }
 

@@ -31,6 +31,17 @@ pub(super) struct PartitionPlan {
     pub(super) inherited: BTreeSet<Folder>,
 }
 
+impl PartitionPlan {
+    /// Returns the offsets that were archived after a restore that has resulted in `restored`.
+    pub(super) fn archived_since(&self, restored: Option<&PartitionCatalog>) -> Option<String> {
+        let last = restored.and_then(|catalog| {
+            catalog.finished_from(Offset(0)).rfind(|segment| segment.inherited_from(catalog.id()).is_some())
+        });
+        let start = last.map_or(self.offsets.start, |segment| segment.offsets.end);
+        (start < self.offsets.end).then(|| format!("{start} to {}", self.offsets.end.0 - 1))
+    }
+}
+
 pub(super) async fn partitions(archive: &Archive, source: &Source) -> Result<Vec<PartitionPlan>> {
     let plans = stream::iter(0..source.partition_count)
         .map(|index| partition(archive, source.folder.partition(PartitionIndex(index)), source));

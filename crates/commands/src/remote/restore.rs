@@ -3,13 +3,15 @@
 //! The command creates each topic with a setting that names the old topic's folder. The leaders serve nothing until they have taken
 //! over that folder's segments. The command then checks their offsets, and removes the setting.
 //!
-//! The objects stay where they are. The new topic deletes them only if they were handed over to it, which is automatic only for a deleted
-//! topic of the same cluster. A drill therefore cannot harm the cluster that it restores from.
+//! The objects stay where they are. The new topic deletes them only if they were handed over to it, which is automatic only if this
+//! cluster owns them and no longer has their topic. A drill therefore cannot harm the cluster that it restores from.
+
+mod choice;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::Args;
 use klamm_archive::Archive;
 use klamm_client::admin::{ConfigChange, ConfigKind, ConfigResource, NewTopic};
@@ -17,9 +19,8 @@ use klamm_client::{Admin, Position, TopicPartition};
 use klamm_protocol::ids::{TopicId, Uuid};
 use klamm_protocol::topics::RESTORE_FROM_SETTING;
 use klamm_tiering::Folder;
-use klamm_tiering::documents::{Handover, Marker};
+use klamm_tiering::documents::Marker;
 
-use super::catalog::Metadata;
 use super::plan::{self, PartitionPlan, RETENTION_SETTINGS};
 use super::sources::{self, Source};
 use super::store::{Standing, StoreArgs, StoreOpener, ensure_writable, last_seen};
@@ -50,6 +51,9 @@ pub(super) struct Restore {
     /// Restore every topic that was not deleted.
     #[arg(long, conflicts_with_all = ["topics", "name"])]
     all: bool,
+    /// Consider only the topics of the cluster with this id.
+    #[arg(long, value_name = "ID", allow_hyphen_values = true)]
+    from_cluster: Option<String>,
     /// The name of the restored topic.
     #[arg(long = "as", value_name = "NAME", requires = "topics")]
     name: Option<String>,
@@ -92,6 +96,8 @@ struct Job {
     created: Option<TopicId>,
     is_finished: bool,
     hands_over: bool,
+    /// Whether another topic of this cluster keeps the objects.
+    shares: bool,
     partitions: Vec<PartitionPlan>,
 }
 
@@ -144,10 +150,9 @@ fn list(sources: &BTreeMap<TopicId, Source>, session: &mut Session) {
 impl Restorer {
     async fn run(&self, session: &mut Session) -> Result<()> {
         let mut requested = BTreeSet::from_iter(self.args.topics.iter().map(String::as_str));
-        let live = self
-            .sources
-            .values()
-            .filter(|source| self.args.all && !source.is_deleted() && !self.is_superseded(source));
+        let live = self.sources.values().filter(|source| {
+            self.args.all && self.is_selected(source) && !source.is_deleted() && !self.is_superseded(source)
+        });
         requested.extend(live.map(|source| &*source.folder.topic));
         let mut jobs: Vec<Job> = Vec::new();
         for topic in requested {
@@ -160,16 +165,25 @@ impl Restorer {
             jobs.push(job);
         }
 
+        let has_own_topics = self.sources.values().any(|source| self.is_live(source));
+        ensure!(
+            !jobs.is_empty() || has_own_topics,
+            "there is nothing to restore; `klamm remote restore` lists the store's topics, and deleted ones must be named"
+        );
+        if jobs.is_empty() {
+            session.hint("this cluster already has all of the store's topics");
+        }
+
         self.show(&jobs, session).await?;
         let hole_count: usize = jobs
             .iter()
-            .filter(|job| job.created.is_none())
+            .filter(|job| job.created.is_none() || job.is_finished)
             .flat_map(|job| &job.partitions)
             .map(|plan| plan.holes.len())
             .sum();
         ensure!(
             hole_count == 0 || self.args.accept_missing,
-            "{hole_count} range(s) of offsets are missing; put their objects back, or add --accept-missing"
+            "{hole_count} range(s) of offsets are missing; see the notes, and if that is acceptable, add --accept-missing"
         );
         for job in jobs.iter().filter(|job| job.created.is_none()) {
             self.admin.dry_run().create_topics([self.new_topic(job)]).await?.one()?;
@@ -207,104 +221,6 @@ impl Restorer {
         Ok(())
     }
 
-    /// Returns whether the store also has the topic that was restored from this one.
-    fn is_superseded(&self, source: &Source) -> bool {
-        source.heir().is_some_and(|heir| self.sources.contains_key(&heir.topic_id))
-    }
-
-    fn is_live(&self, source: &Source) -> bool {
-        self.existing.get(&*source.folder.topic) == Some(&source.folder.topic_id)
-    }
-
-    /// Returns `None` if `--all` has found one of the cluster's own topics.
-    async fn prepare(&self, requested: &str) -> Result<Option<Job>> {
-        let is_requested =
-            |source: &&Source| *source.folder.topic == *requested || source.folder.to_string() == requested;
-        let mut candidates = Vec::from_iter(self.sources.values().filter(is_requested));
-        let first = candidates.first().with_context(|| {
-            format!("the store has no topic {requested}; `klamm remote restore` lists its topics")
-        })?;
-        let name = self.args.name.clone().unwrap_or_else(|| first.folder.topic.to_string());
-        let created = self.existing.get(&name).copied();
-
-        let mut is_finished = false;
-        if let Some(id) = created {
-            candidates.retain(|source| source.folder.topic_id != id);
-            let is_own = candidates.iter().all(|source| source.is_deleted());
-            let unfinished = self.unfinished_source(&name).await?;
-            is_finished = unfinished.is_none();
-            match unfinished {
-                Some(folder) => candidates.retain(|source| source.folder == folder),
-                None => {
-                    let inherited = self.inherited_by(id).await?;
-                    let is_empty = |source: &Source| source.size_bytes == 0 && !source.is_deleted();
-                    candidates.retain(|source| {
-                        inherited.contains(&source.folder)
-                            || source.heir().is_some_and(|heir| heir.topic_id == id)
-                            || is_empty(source)
-                    });
-                }
-            }
-            if candidates.is_empty() && self.args.all && is_own {
-                return Ok(None);
-            }
-            ensure!(
-                !candidates.is_empty(),
-                "the cluster already has a topic {name}; choose another name with --as"
-            );
-        }
-
-        prefer(&mut candidates, |source| !self.is_superseded(source));
-        prefer(&mut candidates, |source| !self.is_live(source));
-        prefer(&mut candidates, |source| !source.is_deleted() || !self.args.all && source.size_bytes > 0);
-        if candidates.len() > 1 && !is_finished {
-            let folders = Vec::from_iter(candidates.iter().map(|source| source.folder.to_string()));
-            bail!(
-                "the store has several topics {requested}; name one of these folders instead: {}",
-                folders.join(", ")
-            );
-        }
-
-        let source = candidates[0].clone();
-        let holder = source.heir().unwrap_or(&source.folder);
-        let is_in_use =
-            self.existing.get(&*holder.topic) == Some(&holder.topic_id) && Some(holder.topic_id) != created;
-        ensure!(
-            !(self.args.take_over && is_in_use),
-            "the topic {} of this cluster still uses the objects, so they cannot be taken over",
-            holder.topic
-        );
-        let is_own_deleted = self.standing.is_owner()
-            && source.cluster_id() == Some(&self.standing.cluster_id)
-            && source.heir().is_none()
-            && !is_in_use;
-        let hands_over = self.args.take_over || is_own_deleted || Some(holder.topic_id) == created;
-        ensure!(
-            self.args.partitions.is_none_or(|count| count >= source.partition_count),
-            "{requested} has at least {} partitions",
-            source.partition_count
-        );
-        let partitions = plan::partitions(&self.archive, &source).await?;
-        Ok(Some(Job { name, source, created, is_finished, hands_over, partitions }))
-    }
-
-    async fn unfinished_source(&self, topic: &str) -> Result<Option<Folder>> {
-        let entries =
-            self.admin.describe_configs([ConfigResource::new(ConfigKind::Topic, topic)]).await?.one()?;
-        Ok(entries.get(RESTORE_FROM_SETTING).and_then(|entry| Folder::parse(entry.value.as_deref()?)))
-    }
-
-    async fn inherited_by(&self, topic: TopicId) -> Result<BTreeSet<Folder>> {
-        let mut metadata = Metadata::default();
-        metadata.catch_up(&self.admin).await?;
-        Ok(metadata
-            .catalog
-            .partitions()
-            .filter(|catalog| catalog.id().topic_id == topic)
-            .flat_map(|catalog| catalog.inherited())
-            .collect())
-    }
-
     async fn show(&self, jobs: &[Job], session: &mut Session) -> Result<()> {
         let mut rows = Vec::new();
         let mut notes = Vec::new();
@@ -312,6 +228,9 @@ impl Restorer {
             notes.push(row![job.name, self.describe_ownership(job).await?]);
             if job.is_finished {
                 notes.push(row![job.name, "its records have been restored already"]);
+                for (index, plan) in job.partitions.iter().enumerate() {
+                    notes.extend(plan.holes.iter().map(|hole| row![job.name, format!("partition {index} lacks the offsets {hole}, which were archived since; to get them, delete the topic and restore it again")]));
+                }
                 continue;
             }
 
@@ -368,6 +287,11 @@ impl Restorer {
 
     async fn describe_ownership(&self, job: &Job) -> Result<String> {
         let folder = &job.source.folder;
+        if job.shares {
+            return Ok(format!(
+                "it shares the objects in {folder}; the other topic's retention applies to them until that topic is deleted"
+            ));
+        }
         if !job.hands_over {
             return Ok(format!(
                 "it only reads the objects in {folder}, which their owner can still delete; --take-over changes that"
@@ -403,29 +327,26 @@ impl Restorer {
             Some(id) => id,
             None => TopicId(Uuid::parse(&self.admin.create_topics([self.new_topic(job)]).await?.one()?)?),
         };
-        if job.hands_over {
+        if job.hands_over || job.shares {
             self.hand_over(job, Some(Folder { topic: job.name.as_str().into(), topic_id })).await?;
         }
         Ok(topic_id)
     }
 
-    /// Hands over the source's folder, and the folders that belong to it. It may have only read others.
-    async fn hand_over(&self, job: &Job, heir: Option<Folder>) -> Result<()> {
+    /// Makes `topic` the heir or a reader of the source's folder, and of the inherited ones that have the same holder.
+    async fn hand_over(&self, job: &Job, topic: Option<Folder>) -> Result<()> {
         let source = &job.source.folder;
+        let holder = job.source.heir().unwrap_or(source);
         let inherited = BTreeSet::from_iter(job.partitions.iter().flat_map(|plan| &plan.inherited));
         for folder in inherited.into_iter().chain([source]) {
-            if folder == source
-                || self
-                    .archive
-                    .holder_of(folder.topic_id)
-                    .await?
-                    .is_none_or(|holder| holder == source.topic_id)
-            {
-                let handover = Handover { folder: folder.clone(), heir: heir.clone() };
-                self.archive
-                    .write(&Handover::key(folder.topic_id), &handover)
-                    .await
-                    .context("cannot write to the store")?;
+            let mut handover = self.archive.handover_of(folder).await?;
+            if handover.heir.as_ref().is_none_or(|heir| heir == holder) {
+                if job.shares {
+                    handover.readers.extend(topic.clone())
+                } else {
+                    handover.heir.clone_from(&topic)
+                }
+                self.archive.hand_over(&handover).await.context("cannot write to the store")?;
             }
         }
         Ok(())
@@ -474,12 +395,5 @@ impl Restorer {
             .alter_configs(BTreeMap::from([(ConfigResource::new(ConfigKind::Topic, &job.name), change)]))
             .await?
             .one()?)
-    }
-}
-
-/// Keeps only the candidates that satisfy `is_better`, unless there are none.
-fn prefer(candidates: &mut Vec<&Source>, is_better: impl Fn(&Source) -> bool) {
-    if candidates.iter().any(|source| is_better(source)) {
-        candidates.retain(|source| is_better(source));
     }
 }

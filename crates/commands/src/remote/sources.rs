@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, Result};
 use klamm_archive::Archive;
-use klamm_protocol::ids::TopicId;
+use klamm_protocol::ids::{TopicId, Uuid};
 use klamm_tiering::Folder;
-use klamm_tiering::documents::{Handover, TopicNote};
+use klamm_tiering::documents::{self, Handover, TopicNote};
 
 /// A topic that can be restored.
 #[derive(Clone)]
@@ -18,6 +18,8 @@ pub(super) struct Source {
     /// Without a note, this misses the last partitions if they have no segment.
     pub(super) partition_count: i32,
     pub(super) size_bytes: u64,
+    /// Whether any partition has had records, perhaps in another topic's folder.
+    pub(super) has_offsets: bool,
 }
 
 impl Source {
@@ -26,7 +28,7 @@ impl Source {
     }
 
     pub(super) fn heir(&self) -> Option<&Folder> {
-        self.handover.as_ref()?.heir.as_ref()
+        self.handover.as_ref()?.heir.as_ref().filter(|heir| **heir != self.folder)
     }
 
     pub(super) fn cluster_id(&self) -> Option<&str> {
@@ -35,8 +37,14 @@ impl Source {
 }
 
 pub(super) async fn find(archive: &Archive) -> Result<BTreeMap<TopicId, Source>> {
-    let unknown =
-        |folder: Folder| Source { folder, note: None, handover: None, partition_count: 0, size_bytes: 0 };
+    let unknown = |folder: Folder| Source {
+        folder,
+        note: None,
+        handover: None,
+        partition_count: 0,
+        size_bytes: 0,
+        has_offsets: false,
+    };
     let mut sources = BTreeMap::new();
     for note in archive.topic_notes().await.context("cannot read the store")? {
         let source = Source { partition_count: note.partitions, ..unknown(note.folder.clone()) };
@@ -51,6 +59,13 @@ pub(super) async fn find(archive: &Archive) -> Result<BTreeMap<TopicId, Source>>
             let source = sources.entry(folder.topic_id).or_insert_with(|| unknown(folder));
             source.partition_count = source.partition_count.max(i32::from(index) + 1);
             source.size_bytes += object.size_bytes;
+            source.has_offsets = true;
+        } else if let Some((id, name)) =
+            object.key.strip_prefix(documents::TOPICS_PREFIX).and_then(|rest| rest.split_once('/'))
+            && let Ok(id) = Uuid::parse(id)
+            && name.starts_with(|letter: char| letter.is_ascii_digit())
+        {
+            sources.entry(TopicId(id)).and_modify(|source| source.has_offsets = true);
         }
     }
 

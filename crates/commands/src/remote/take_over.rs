@@ -1,13 +1,16 @@
 //! `klamm remote take-over`: writes a marker that lists this cluster's brokers, which makes every other copy of the cluster a reader.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use klamm_archive::Archive;
 use klamm_client::Admin;
-use klamm_tiering::documents::Marker;
+use klamm_tiering::PartitionId;
+use klamm_tiering::documents::{Handover, Marker};
 
+use super::catalog::tiered_partitions;
 use super::check::compare;
 use super::store::{Standing, StoreArgs, StoreOpener, ensure_writable, last_seen};
 use crate::report::row;
@@ -56,7 +59,13 @@ pub(super) async fn run(args: TakeOver, open: StoreOpener, session: &mut Session
         "url owner last_seen",
         [row![config.to_string(), owner, standing.marker.as_ref().map(last_seen)]],
     );
-    if standing.is_owner() {
+    let reclaimed = lost_folders(&admin, &archive).await?;
+    if !reclaimed.is_empty() {
+        let rows = reclaimed.iter().map(|handover| {
+            row![handover.folder.to_string(), handover.heir.as_ref().map(|heir| &*heir.topic)]
+        });
+        session.report.table("folders", "folder returns_to", rows);
+    } else if standing.is_owner() {
         return wait_for_brokers(&admin, &archive, None).await;
     }
     if standing.marker.is_none() && !args.accept_missing {
@@ -74,9 +83,30 @@ pub(super) async fn run(args: TakeOver, open: StoreOpener, session: &mut Session
         .confirm(args.consent, "let this cluster, and no other copy of it, write and delete in the store")?
     {
         claim(&admin, &archive).await?;
+        for handover in &reclaimed {
+            archive.hand_over(handover).await.context("cannot write to the store")?;
+        }
         session.report.done_one("took over", config.to_string());
     }
     Ok(())
+}
+
+/// Returns the handovers that give this cluster's topics the objects back that a restore elsewhere has taken over.
+async fn lost_folders(admin: &Admin, archive: &Archive) -> Result<Vec<Handover>> {
+    let topics = BTreeSet::from_iter(tiered_partitions(admin).await?.values().map(PartitionId::folder));
+    let handovers = archive.handovers().await?;
+    let mut reclaimed = Vec::new();
+    for lost in handovers.iter().filter(|handover| {
+        topics.contains(&handover.folder) && handover.heir.as_ref() != Some(&handover.folder)
+    }) {
+        let taken_together = handovers
+            .iter()
+            .filter(|other| *other == lost || other.heir.is_some() && other.heir == lost.heir);
+        reclaimed.extend(
+            taken_together.map(|other| Handover { heir: Some(lost.folder.clone()), ..other.clone() }),
+        );
+    }
+    Ok(reclaimed)
 }
 
 /// Writes the marker, and waits until all brokers have read it.

@@ -30,11 +30,11 @@ def archive(megabytes):
     wait_until("all records are only in the store", lambda: sizes(broker.address, "t")["local_bytes"] == 0)
 
 
-def delete_topic():
-    command("topic", "delete", "t", "--yes")
+def delete_topic(name, left=0):
+    command("topic", "delete", name, "--yes")
     wait_until(
-        "the metadata lists no segment",
-        lambda: json.loads(command("remote", "check", "--output", "json").stdout)["store"][0]["segments"] == 0,
+        f"the metadata lists {left} segments",
+        lambda: json.loads(command("remote", "check", "--output", "json").stdout)["store"][0]["segments"] == left,
     )
 
 
@@ -47,6 +47,8 @@ assert "--as" in command("remote", "restore", "t", "--yes", check=False).stderr
 # A deletion by mistake.
 before = segments()
 command("topic", "delete", "t", "--yes")
+command("remote", "restore", "t", "--as", "peek", "--yes")
+command("topic", "delete", "peek", "--yes")
 assert "takes over" in command("remote", "restore", "t", "--yes").stdout
 assert "already" in command("remote", "restore", "t", "--yes").stdout
 assert segments() == before
@@ -73,16 +75,22 @@ assert refused.returncode == 1 and f"lacks the offsets {int(second.name[:20])} t
 pathlib.Path("hidden").rename(second)
 assert "only reads" in command("remote", "restore", "--all", "--yes").stdout
 workload.check()
-delete_topic()
+delete_topic("t")
 assert segments() == before
 
 # The same cluster replaces the lost one.
 command("remote", "restore", "--all", "--take-over", "--yes")
 archive(1)
 workload.check()
-delete_topic()
+
+# A topic that shares another's objects keeps them when that one is deleted.
+before = segments()
+assert "shares" in command("remote", "restore", "t", "--as", "renamed", "--yes").stdout
+delete_topic("t", len(before))
+assert segments() == before
+delete_topic("renamed")
 assert not segments()
-wait_until("the topics' documents are gone", lambda: not list(pathlib.Path("remote/klamm/topics").glob("*/*")))
+wait_until("the handovers are gone", lambda: not list(pathlib.Path("remote/klamm/topics").glob("*/handover.json")))
 broker.stop()
 
 # Restoring reads another topic's records, so the right to create topics is not enough.

@@ -5,11 +5,11 @@
 //!
 //! | Use | Effect |
 //! |---|---|
+//! | Above 80 | Segments that have a copy in remote storage are evicted, down to 75. That leaves space for an outage of the store. |
 //! | Above 90 | Replicas that are being added and moves from other directories get no space. |
 //! | Above 95 | The files of deleted topics are removed without delay. |
 //! | Above 100 | The retention task wakes and evicts down to 95. If it cannot get below 100, producers are rejected. Those of tiered topics wait for the copies after each append. |
-//! | Above 102 | Writers wait for the eviction after each append, which slows producers down without failing them. |
-//! | Above 103 | The producers of tiered topics are rejected, so that a slow store leaves space for the others. |
+//! | Above 102 | Writers wait for the eviction after each append, which slows producers down without failing them. Those of tiered topics are rejected, so that a slow store leaves space for the others. |
 //! | Above 104 | Producers are rejected. Only many concurrent writers, or a lowered cap, lead here. |
 //!
 //! **Invariant:** without a cap, an append only reads shared state, and is never delayed or rejected.
@@ -22,13 +22,15 @@ use klamm_host::Host;
 use klamm_protocol::time::MonoMs;
 use tokio::sync::Notify;
 
+const COPIES_TARGET_PERCENT: u64 = 75;
+const COPIES_PERCENT: u64 = 80;
 const SPARE_PERCENT: u64 = 90;
 const TARGET_PERCENT: u64 = 95;
 /// No record is deleted if moving the tiered ones to remote storage brings the use down to this.
 const TOLERATED_PERCENT: u64 = 99;
 const TIERED_WAIT_PERCENT: u64 = 100;
 const WAIT_PERCENT: u64 = 102;
-const TIERED_REJECT_PERCENT: u64 = 103;
+const TIERED_REJECT_PERCENT: u64 = 102;
 const REJECT_PERCENT: u64 = 104;
 /// Segments roll at a hundredth of the cap, but not below this size, which is Kafka's minimum.
 const SEGMENT_BYTES_MIN: u64 = 1 << 20;
@@ -74,6 +76,15 @@ impl CapUsage {
         self.cap_bytes / 100 * TARGET_PERCENT
     }
 
+    /// Returns how much to evict of the segments that have a copy in remote storage.
+    pub(crate) fn excess_copy_bytes(self) -> u64 {
+        if self.is_above_percent(COPIES_PERCENT) {
+            self.used_bytes - self.cap_bytes / 100 * COPIES_TARGET_PERCENT
+        } else {
+            0
+        }
+    }
+
     /// Returns by how much an eviction may miss its target before it deletes records.
     pub(crate) fn tolerance_bytes(self) -> u64 {
         self.cap_bytes / 100 * (TOLERATED_PERCENT - TARGET_PERCENT)
@@ -109,6 +120,15 @@ impl CapState {
     /// Returns the number of batches that were rejected because of the cap.
     pub fn rejected_batch_count(&self) -> u64 {
         self.rejected_batches.load(Relaxed)
+    }
+
+    /// Returns whether at least the producers of tiered topics are being rejected.
+    pub fn rejects_tiered_producers(&self) -> bool {
+        self.is_exhausted.load(Relaxed) || self.is_above_percent(TIERED_REJECT_PERCENT)
+    }
+
+    pub(crate) fn wants_copies_evicted(&self) -> bool {
+        self.is_above_percent(COPIES_TARGET_PERCENT)
     }
 
     /// Returns true if appends are outrunning the eviction. The writer should then call

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use klamm_log::directory::partition_metadata;
+use klamm_log::tiered::Mark;
 use klamm_log::{Log, LogConfig, LogError, OpenLogOptions, RecoveryReport, Tail};
 use klamm_protocol::ids::{DirectoryId, Offset, PartitionIndex, TopicId};
 use klamm_protocol::time::WallMs;
@@ -32,8 +33,8 @@ pub struct PartitionSpec {
     pub directory: DirectoryId,
     /// True if nothing can have been written to the partition yet.
     pub is_new: bool,
-    /// True while the topic is being restored from remote storage.
-    pub is_restoring: bool,
+    /// False if the partition cannot have any records in remote storage yet.
+    pub may_have_archive: bool,
     /// The log settings from the topic's configuration.
     pub config: LogConfig,
     /// When the partition's records are flushed and may be acknowledged.
@@ -104,6 +105,7 @@ impl LogDirs {
                     tracing::error!(topic = %spec.topic, partition = %spec.index, %error, "cannot become leader of the partition");
                     return None;
                 }
+                let has_own_start = log.view().limits().log_start > Offset(0) && log.has_mark(Mark::OwnStart);
                 let partition = Partition::new(
                     spec.topic.clone(),
                     spec.topic_id,
@@ -124,8 +126,8 @@ impl LogDirs {
                     partition
                         .tiered
                         .may_lack_head
-                        .store(limits.log_start > checkpointed_start, Ordering::Release);
-                } else if limits.log_start == limits.end.offset && (spec.is_restoring || !spec.is_new) {
+                        .store(has_own_start || limits.log_start > checkpointed_start, Ordering::Release);
+                } else if limits.log_start == limits.end.offset && spec.may_have_archive {
                     partition.tiered.raise_doubt(Doubt::Opened);
                 }
                 report.corruptions.iter().for_each(|corruption| partition.suspect(&corruption.path));
@@ -211,7 +213,11 @@ impl LogDirs {
             now,
         };
         if !exists {
-            return Ok((Log::create(options)?, RecoveryReport::default()));
+            let mut log = Log::create(options)?;
+            if spec.config.is_tiered && spec.may_have_archive {
+                log.set_mark(Mark::Recreated)?;
+            }
+            return Ok((log, RecoveryReport::default()));
         }
         let (mut log, report) = Log::open(options)?;
         log.set_config(spec.config.clone());

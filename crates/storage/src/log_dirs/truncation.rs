@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use klamm_host::Host;
-use klamm_log::tiered::RemoteState;
+use klamm_log::tiered::{Mark, RemoteState};
 use klamm_log::{Log, LogError};
 use klamm_protocol::ids::{LeaderEpoch, Offset};
 use klamm_protocol::time::WallMs;
@@ -103,7 +103,8 @@ impl LogDirs {
             }
             Truncation::LowerStart(start) => {
                 log.finish_removals()?;
-                self.lower_log_start(partition, log, start)
+                self.lower_log_start(partition, log, start)?;
+                log.clear_mark(Mark::OwnStart)
             }
             Truncation::Reset(offset) => {
                 let reset = |log: &mut Log| log.truncate_fully_and_start_at(offset, now);

@@ -16,6 +16,7 @@ use std::sync::Arc;
 
 use klamm_cluster::config::{ConfigLayers, DiskCap};
 use klamm_host::{Host, Pool};
+use klamm_log::tiered::Mark;
 use klamm_log::{Log, LogError};
 use klamm_protocol::ids::{DirectoryId, Offset, TopicId};
 use klamm_protocol::time::{MonoMs, WallMs};
@@ -51,6 +52,7 @@ pub(super) struct Capping {
     started_at: WallMs,
     warned_topics: BTreeMap<TopicId, MonoMs>,
     warned_dirs: BTreeMap<DirectoryId, MonoMs>,
+    waiting_dirs: BTreeMap<DirectoryId, MonoMs>,
 }
 
 struct LastScan {
@@ -95,6 +97,7 @@ impl Capping {
             started_at,
             warned_topics: BTreeMap::new(),
             warned_dirs: BTreeMap::new(),
+            waiting_dirs: BTreeMap::new(),
         }
     }
 
@@ -151,6 +154,7 @@ impl<H: Host> RetentionTask<H> {
         stop: &watch::Receiver<bool>,
     ) -> bool {
         let Some(measurement) = self.measure(dir, cap, SCAN_INTERVAL_MS).await else { return false };
+        self.evict_copies_early(&measurement, cap).await;
         self.roll_old_segments(measurement.replicas, measurement.usage, cap).await;
         if !measurement.usage.is_above_percent(100) {
             dir.cap.set_exhausted(false);
@@ -181,8 +185,45 @@ impl<H: Host> RetentionTask<H> {
         dir.cap.set_exhausted(is_exhausted);
         if is_exhausted {
             self.log_exhaustion(dir, usage, plan.held);
+        } else if plan.movable_bytes > 0
+            && dir.cap.rejects_tiered_producers()
+            && is_log_due(&mut self.capping.waiting_dirs, dir.id, self.storage.host.mono())
+        {
+            tracing::warn!(directory = %dir.path.display(), "the log directory is above its cap, and rejects producers until tiered segments have moved to remote storage");
         }
         has_evicted
+    }
+
+    /// Evicting a copied segment needs the store, so it must happen before the space is needed.
+    async fn evict_copies_early(&self, measurement: &Measurement, cap: &DiskCap) {
+        let excess_bytes =
+            CapUsage { used_bytes: measurement.kept_bytes, ..measurement.usage }.excess_copy_bytes();
+        let has_copies = |replica: &&Replica| {
+            let view = &replica.partition.view;
+            excess_bytes > 0 && view.copied_end() > view.local_start() && !replica.is_protected(cap)
+        };
+        let partitions = Vec::from_iter(
+            measurement.replicas.iter().filter(has_copies).map(|replica| replica.partition.clone()),
+        );
+        if partitions.is_empty() {
+            return;
+        }
+
+        let started_at = self.capping.started_at;
+        let now = self.storage.host.wall();
+        let job = move || {
+            let logs = Vec::from_iter(partitions.iter().map(|partition| summarize(partition, started_at).0));
+            for ((partition, log), count) in
+                partitions.iter().zip(&logs).zip(eviction::choose_copies(&logs, excess_bytes, now))
+            {
+                if let Some(last) = log.segments[..count].last()
+                    && partition.requested_eviction() < Some(last.end)
+                {
+                    partition.tiered.request_eviction(last.end);
+                }
+            }
+        };
+        self.storage.host.offload(Pool::ColdRead, job).await;
     }
 
     /// Measures a directory and publishes the result. Returns `None` if its cap cannot be determined.
@@ -331,7 +372,15 @@ impl<H: Host> RetentionTask<H> {
             let removal =
                 reserve.with_space(LogError::is_full, || log.evict_below(log_start, generation, now))?;
             let bytes = removal.size_bytes();
-            storage.removals.push(replica.partition, removal, 0);
+            storage.removals.push(replica.partition.clone(), removal, 0);
+            // If the topic is tiered later, this start offset must not delete the leader's copies.
+            if bytes > 0
+                && !replica.partition.is_leader()
+                && storage.layers.load().has_remote_storage()
+                && let Err(error) = log.set_mark(Mark::OwnStart)
+            {
+                replica.partition.dir().record_error(&error);
+            }
             Ok(bytes)
         };
         partition.with_log_offloaded(&self.storage.host, job).await.unwrap_or(Ok(0))
@@ -379,8 +428,18 @@ fn plan(
     let (logs, generations): (Vec<_>, Vec<_>) =
         replicas.iter().map(|replica| summarize(&replica.partition, started_at)).unzip();
     let plan = eviction::choose(&logs, excess, cap.min_retention_ms, now);
+
+    // Closing every tiered active segment would fill the store with tiny objects. Those that stay take less than the space between the
+    // tolerance and the cap.
+    let tiered_count = logs.iter().filter(|log| log.copies.is_some()).count().max(1) as u64;
+    let active_bytes_min = excess.tolerance_bytes / 5 / tiered_count;
     let evictions = replicas.into_iter().enumerate().filter_map(|(index, replica)| {
-        let last = logs[index].segments[..plan.segment_counts[index]].last()?;
+        let log = &logs[index];
+        let active_base = replica.partition.view.load().1.active().base_offset();
+        let is_worthwhile = |segment: &&SegmentSummary| {
+            log.copies.is_none() || segment.end <= active_base || segment.size_bytes >= active_bytes_min
+        };
+        let last = log.segments[..plan.segment_counts[index]].iter().rfind(is_worthwhile)?;
         Some(Eviction {
             replica,
             generation: generations[index],

@@ -12,6 +12,10 @@ use tokio::sync::watch;
 
 /// A result that has not been collected for this long gives way to a new one.
 const ABANDONED_AFTER_MS: u64 = 30_000;
+/// How long records are kept. This is a consumer's default `max.poll.interval.ms`.
+const RECORDS_AGE_MS_MAX: u64 = 300_000;
+/// How long an error is kept. The object may have been restored by then.
+const ERROR_AGE_MS_MAX: u64 = 5_000;
 /// A small result can keep a whole block in memory.
 const RESULT_BYTES_MIN: u64 = 1 << 20;
 
@@ -45,6 +49,13 @@ impl KeptReads {
 
     pub(crate) fn get(&self, key: &ReadKey) -> Option<watch::Receiver<Option<ReadOutcome>>> {
         self.reads.get(key).map(|read| read.outcome.clone())
+    }
+
+    pub(crate) fn expire(&mut self, now: MonoMs) {
+        self.reads.retain(|_, read| {
+            let is_error = matches!(*read.outcome.borrow(), Some(Err(_)));
+            now.since_ms(read.kept_at) < if is_error { ERROR_AGE_MS_MAX } else { RECORDS_AGE_MS_MAX }
+        });
     }
 
     pub(crate) fn remove(&mut self, key: &ReadKey) {

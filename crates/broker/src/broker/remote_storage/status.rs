@@ -1,6 +1,6 @@
 //! What this broker may do with the store. `crate::remote::ownership` is the only writer.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use klamm_protocol::time::MonoMs;
 use tokio::sync::{Notify, watch};
@@ -27,7 +27,7 @@ pub(crate) enum Access {
 #[derive(Clone, Default)]
 pub(crate) struct Check {
     pub(crate) access: Access,
-    /// Why an owner cannot write the marker. It may still delete objects, which a full store needs.
+    /// Why an owner cannot write the marker or a part of a segment. It may still delete objects, which a full store needs.
     pub(crate) write_error: Option<String>,
     pub(crate) started_at: MonoMs,
     /// The number of requests for a check that were made before this one started.
@@ -39,6 +39,8 @@ pub(crate) struct StoreStatus {
     pub(crate) latest: watch::Sender<Check>,
     pub(crate) requested: Notify,
     pub(crate) request_count: AtomicU64,
+    /// Set while this node's files are known to be a copy, and it has not been an owner since.
+    pub(crate) is_copy: AtomicBool,
 }
 
 impl StoreStatus {

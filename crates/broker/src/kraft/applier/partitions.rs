@@ -177,14 +177,16 @@ impl<H: Host> Applier<H> {
         state: &PartitionImage,
         config: &TopicConfig,
     ) -> PartitionSpec {
+        let is_new = state.leader_epoch == LeaderEpoch(0) && state.partition_epoch == 0;
+        let is_starting = self.published.image.load().is_empty();
         PartitionSpec {
             topic: topic.name.clone(),
             topic_id: topic.id,
             index,
             role: self.role(state),
             directory: state.directory_of(self.node),
-            is_new: state.leader_epoch == LeaderEpoch(0) && state.partition_epoch == 0,
-            is_restoring: config.remote_restore_from.is_some(),
+            is_new,
+            may_have_archive: !is_new || is_starting || config.remote_restore_from.is_some(),
             config: self.log_config(config),
             flush_policy: FlushPolicy::from(config),
         }

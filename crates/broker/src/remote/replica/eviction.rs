@@ -54,12 +54,15 @@ impl<H: Host> Replica<'_, H> {
             let idle_ms = remote.now().since_ms(progress_at);
             let copier = match self.lineage().map(|lineage| lineage.copied_end()) {
                 Ok(copied_end) if is_disabled && evicted.is_ok() => Copier::Disabled(copied_end),
+                // The topic itself is the cause, as with an open transaction.
+                _ if idle_ms >= STUCK_AFTER_MS && self.is_store_working() => Copier::Stuck(Offset(i64::MAX)),
                 copied_end if idle_ms >= STUCK_AFTER_MS => Copier::Stuck(copied_end.unwrap_or_default()),
                 _ => Copier::Working,
             };
             partition.tiered.set_copier(copier);
-            if !partition.is_in_isr() || idle_ms >= FOLLOWER_WAIT_MS {
-                self.copies_as_follower.store(partition.is_in_isr(), Ordering::Relaxed);
+            let needs_copies = partition.is_in_isr() && end > partition.view.copied_end();
+            if !needs_copies || idle_ms >= FOLLOWER_WAIT_MS {
+                self.copies_as_follower.store(needs_copies, Ordering::Relaxed);
             }
 
             if !has_evicted {
@@ -70,6 +73,10 @@ impl<H: Host> Replica<'_, H> {
                 }
             }
         }
+    }
+
+    fn is_store_working(&self) -> bool {
+        self.remote.storage.status.is_owner() && self.remote.storage.store_problem().is_none()
     }
 
     fn is_copy_running(&self) -> bool {
@@ -85,7 +92,7 @@ impl<H: Host> Replica<'_, H> {
                 })
             })
         };
-        self.remote.storage.status.is_owner()
+        self.is_store_working()
             && (self.is_copying.load(Ordering::Relaxed) || !self.partition.is_leader() && is_leader_copying())
     }
 

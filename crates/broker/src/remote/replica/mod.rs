@@ -6,6 +6,7 @@
 mod copying;
 mod epochs;
 mod eviction;
+mod leadership;
 mod recovery;
 mod retention;
 mod rounds;

@@ -10,17 +10,15 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use klamm_archive::{Survey, Tip};
-use klamm_cluster::controller::{AlterPartitions, BrokerIdentity, IsrRequest, requests};
-use klamm_cluster::image::{PartitionImage, RecoveryState};
+use klamm_cluster::image::RecoveryState;
 use klamm_host::{Host, Pool};
+use klamm_log::tiered::Mark;
 use klamm_log::{AppendOrigin, Log, PartitionView, trusted_batch};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{LeaderEpoch, Offset};
-use klamm_protocol::messages::alter_partition::{
-    AlterPartitionRequest, RequestPartitionData, RequestTopicData,
-};
 use klamm_protocol::records::BatchBuilder;
 use klamm_storage::log_dirs::Truncation;
 use klamm_storage::partition::Ticket;
@@ -28,15 +26,13 @@ use klamm_storage::partition::tiered::Doubt;
 use klamm_storage::retention::retention_limits;
 use klamm_tiering::{Folder, Lineage, PartitionCatalog};
 
+use super::leadership::ignore_old_controller;
 use super::shared::{LASTING_FAILURE_COUNT, Replica};
 use crate::broker::remote_storage::status::Access;
 use crate::remote::batches::Batches;
 use crate::remote::error::RemoteError;
 use crate::remote::objects::SegmentObjects;
 
-/// How far a restored log skips ahead in its leader epochs. Its original has used later epochs than the archive shows, and may still
-/// be running. Records with the same epoch and offset are taken to be the same.
-const EPOCH_GAP: i32 = 10_000;
 /// How long a log that is probably complete waits for the first response of the store, and for the metadata topic.
 const STORE_WAIT_MS: u64 = 2_000;
 const METADATA_WAIT_MS: u64 = 1_000;
@@ -86,8 +82,13 @@ impl<H: Host> Replica<'_, H> {
         let mut leader_epoch = self.partition.leader_epoch();
         let access = self.settled_access().await;
         let doubt = self.partition.tiered.doubt().ok_or(RemoteError::Changed)?;
-        if let Some(source) = &self.config()?.remote_restore_from {
-            let source = Folder::parse(source).ok_or(RemoteError::InvalidSource)?;
+        let has_store = matches!(access, Access::Owner(_) | Access::ReadOnly);
+        if !has_store && self.remote.storage.status.is_copy.load(Ordering::Acquire) {
+            return Err(RemoteError::NoAccess);
+        }
+
+        self.give_up_own_start(leader_epoch).await?;
+        if let Some(source) = self.pending_restore().await? {
             self.compare_with_store(Writer::Topic(&source), &mut leader_epoch).await?;
         } else if access == Access::ReadOnly || doubt == Doubt::StoreTakenOver {
             // After an unclean election, the brokers that could vouch for this one are usually down.
@@ -99,6 +100,10 @@ impl<H: Host> Replica<'_, H> {
             .await?;
         } else {
             self.compare_with_own_archive(&mut leader_epoch).await?;
+            if !has_store {
+                // This may turn out to be a snapshot, whose records must not be mistaken for its original's.
+                self.skip_epochs(&mut leader_epoch, 0, false).await.or_else(ignore_old_controller)?;
+            }
         }
         self.abort_archived_transactions().await?;
 
@@ -109,6 +114,45 @@ impl<H: Host> Replica<'_, H> {
                 .then(|| partition.tiered.resolve(doubt.max(Doubt::UncleanElection)))
         };
         self.partition.with_log(&self.remote.broker.host, release).await.flatten().ok_or(RemoteError::Changed)
+    }
+
+    /// Returns the folder to restore from, unless the topic has its own records already.
+    async fn pending_restore(&self) -> Result<Option<Folder>, RemoteError> {
+        let Some(source) =
+            self.config()?.remote_restore_from.clone().filter(|_| self.partition.view.size_bytes() == 0)
+        else {
+            return Ok(None);
+        };
+        let source = Folder::parse(&source).ok_or(RemoteError::InvalidSource)?;
+        let own =
+            self.remote.storage.archive.list(&format!("{}/{}/", self.id.folder(), self.id.index)).await?;
+        Ok(own.is_empty().then_some(source))
+    }
+
+    /// The disk cap may have raised this replica's start offset before the topic was tiered. That must not delete any copy.
+    async fn give_up_own_start(&self, leader_epoch: LeaderEpoch) -> Result<(), RemoteError> {
+        let broker = &self.remote.broker;
+        let log_start = self.partition.view.limits().log_start;
+        if log_start == Offset(0) || !self.has_mark(Mark::OwnStart).await? {
+            return Ok(());
+        }
+
+        let known =
+            self.known_segments().await.ok_or(RemoteError::Metadata(ErrorCode::LeaderNotAvailable))?;
+        let start =
+            known.finished_from(Offset(0)).map(|segment| segment.offsets.start).fold(log_start, Offset::min);
+        let is_done = broker
+            .dirs
+            .truncate_held(&broker.host, &self.partition, leader_epoch, Truncation::LowerStart(start))
+            .await?;
+        if is_done { Ok(()) } else { Err(RemoteError::Changed) }
+    }
+
+    async fn has_mark(&self, mark: Mark) -> Result<bool, RemoteError> {
+        self.partition
+            .with_log_blocking(&self.remote.broker.host, move |log| log.has_mark(mark))
+            .await
+            .ok_or(RemoteError::Changed)
     }
 
     async fn settled_access(&self) -> Access {
@@ -131,8 +175,17 @@ impl<H: Host> Replica<'_, H> {
         }
 
         // The metadata may have been lost together with the log.
+        let is_recreated =
+            is_empty && self.has_mark(Mark::Recreated).await? && !self.remote.sources().is_empty();
         match self.compare_with_store(Writer::ThisCluster, leader_epoch).await {
-            Err(RemoteError::NoAccess | RemoteError::Store(_)) if is_behind == Some(false) => Ok(()),
+            Err(RemoteError::NoAccess | RemoteError::Store(_))
+                if is_behind == Some(false) && !is_recreated =>
+            {
+                Ok(())
+            }
+            Ok(()) if is_recreated => {
+                self.change_log(|log| log.clear_mark(Mark::Recreated).map(|()| None)).await
+            }
             compared => compared,
         }
     }
@@ -197,12 +250,11 @@ impl<H: Host> Replica<'_, H> {
             || !storage.status.is_owner()
             || self.partition.tiered.doubt() == Some(Doubt::StoreTakenOver);
         if may_be_copy || truncation.is_some() && !may_restart {
-            let next = LeaderEpoch(leader_epoch.0.max(archived_epoch).saturating_add(EPOCH_GAP));
-            match self.request_epoch(*leader_epoch, next, truncation.is_some()).await {
-                // Kafka's controller does not know the request.
-                Err(RemoteError::Controller(ErrorCode::InvalidRequest))
-                    if truncation.is_none() || may_restart => {}
-                requested => *leader_epoch = requested.map(|()| next)?,
+            let skipped = self.skip_epochs(leader_epoch, archived_epoch, truncation.is_some()).await;
+            if truncation.is_none() || may_restart {
+                skipped.or_else(ignore_old_controller)?
+            } else {
+                skipped?
             }
         }
 
@@ -295,65 +347,6 @@ impl<H: Host> Replica<'_, H> {
         Ok(self.remote.broker.host.offload(Pool::ColdRead, read).await.is_some_and(|own| own == archived))
     }
 
-    fn partition_state(&self) -> Result<PartitionImage, RemoteError> {
-        let image = self.remote.broker.image.load();
-        // The image is published after the roles.
-        let state = image
-            .partition(self.id.topic_id, self.id.index)
-            .filter(|state| state.leader_epoch == self.partition.leader_epoch());
-        Ok(PartitionImage::clone(state.ok_or(RemoteError::Changed)?))
-    }
-
-    /// Has the controller move the partition to epoch `next`, and waits until this broker has applied that.
-    async fn request_epoch(
-        &self,
-        leader_epoch: LeaderEpoch,
-        next: LeaderEpoch,
-        restarts_log: bool,
-    ) -> Result<(), RemoteError> {
-        let broker = &self.remote.broker;
-        let node = broker.config.node_id;
-        let epoch = broker.image.load().broker(node).ok_or(RemoteError::Changed)?.epoch;
-        let partition_epoch = self.partition_state()?.partition_epoch;
-        let recovery_state = if restarts_log { RecoveryState::Recovering } else { RecoveryState::Recovered };
-
-        // A controller that does not know the additional field rejects the empty ISR.
-        let result = if let Some(controller) = broker.controller.remote() {
-            let partition = RequestPartitionData {
-                partition_index: self.id.index.0,
-                leader_epoch: leader_epoch.0,
-                partition_epoch,
-                leader_recovery_state: recovery_state.code(),
-                next_leader_epoch: next.0,
-                ..Default::default()
-            };
-            let topics = vec![RequestTopicData { topic_id: self.id.topic_id.0, partitions: vec![partition] }];
-            let request = AlterPartitionRequest { broker_id: node.0, broker_epoch: epoch.0, topics };
-            let response = controller.send(controller.deadline(), &request).await.ok();
-            response.and_then(|mut response| {
-                Some(ErrorCode::check(response.topics.pop()?.partitions.pop()?.error_code))
-            })
-        } else {
-            let partition = IsrRequest {
-                topic: self.id.topic_id,
-                partition: self.id.index,
-                leader_epoch,
-                partition_epoch,
-                isr: Vec::new(),
-                recovery_state,
-                next_leader_epoch: Some(next),
-            };
-            let command =
-                AlterPartitions { broker: BrokerIdentity { node, epoch }, partitions: vec![partition] };
-            let reply = broker.controller.call(requests::alter_partitions(command)).await.ok();
-            reply.and_then(|results| Some(results.ok()?.pop()?.1.map(drop).map_err(|error| error.code)))
-        };
-        result.unwrap_or(Err(ErrorCode::NotController)).map_err(RemoteError::Controller)?;
-
-        broker.follower.wait_for(|| self.partition.leader_epoch() >= next).await;
-        Ok(())
-    }
-
     /// A segment is copied only after its transactions have ended. If one of them is open, its marker was lost, and no coordinator will
     /// write it again.
     async fn abort_archived_transactions(&self) -> Result<(), RemoteError> {
@@ -400,20 +393,11 @@ impl<H: Host> Replica<'_, H> {
     }
 }
 
-/// Decides where a log starts that the store has no later records for.
+/// Lets a log continue after the deleted records if the store has none left.
 fn plan_start(writer: Writer<'_>, local: &Lineage, survey: &Survey) -> Option<Truncation> {
     let noted_start = Offset(survey.note.start);
     let last_epoch = local.epoch_at(local.log_end.plus(-1)).filter(|_| local.local_start < local.log_end);
     let was_deleted =
         last_epoch.is_none_or(|epoch| writer == Writer::ThisCluster && epoch.0 <= survey.note.leader_epoch);
-    if noted_start > local.log_end && was_deleted {
-        return Some(Truncation::Reset(noted_start));
-    }
-
-    // The disk cap may have raised this replica's start offset before the topic was tiered.
-    let first = local.catalog.finished_from(noted_start).next()?;
-    let is_private = writer == Writer::ThisCluster
-        && first.offsets.end <= local.log_start
-        && local.log_start < local.log_end;
-    is_private.then(|| Truncation::LowerStart(first.offsets.start.max(noted_start)))
+    (noted_start > local.log_end && was_deleted).then_some(Truncation::Reset(noted_start))
 }

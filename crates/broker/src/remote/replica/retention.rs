@@ -13,11 +13,15 @@ use super::shared::{Replica, SEGMENTS_PER_ROUND_MAX, StepResult};
 use crate::broker::remote_storage::status::Access;
 use crate::remote::error::RemoteError;
 
+/// How often a topic checks that it still holds its objects, as a multiple of the task's interval.
+const HOLDER_CHECK_INTERVALS: u64 = 10;
+
 #[derive(Default)]
 pub(super) struct Expiry {
     next_roll_at: MonoMs,
     /// The note in the store, and the epoch in which this leader has read it.
     note: Option<(LeaderEpoch, PartitionNote)>,
+    next_holder_check_at: MonoMs,
 }
 
 impl<H: Host> Replica<'_, H> {
@@ -84,6 +88,47 @@ impl<H: Host> Replica<'_, H> {
         let generation = self.partition.view.generation();
         self.raise_start(self.lineage()?.noted_start(&note), generation).await?;
         expiry.note = Some((leader_epoch, note));
+        Ok(false)
+    }
+
+    /// Applies the deletions of the topics whose objects this one only reads. Fails if its own objects have gone to another topic.
+    pub(super) async fn follow_holders(&self, expiry: &mut Expiry) -> StepResult {
+        let Self { remote, id, .. } = self;
+        let archive = &remote.storage.archive;
+        if remote.now() < expiry.next_holder_check_at
+            || !matches!(remote.storage.status.access(), Access::Owner(_) | Access::ReadOnly)
+        {
+            return Ok(false);
+        }
+
+        let _permit = remote.storage.maintenance.acquire().await;
+        let generation = self.partition.view.generation();
+        let lineage = self.lineage()?;
+        let mut intervals = HOLDER_CHECK_INTERVALS;
+        for folder in lineage.catalog.inherited() {
+            let Some(holder) =
+                archive.holder_of(folder.topic_id).await?.filter(|holder| *holder != id.topic_id)
+            else {
+                continue;
+            };
+            let note: PartitionNote =
+                archive.read(&PartitionNote::key(holder, id.index)).await?.unwrap_or_default();
+            let last = lineage
+                .catalog
+                .finished_from(Offset(0))
+                .rfind(|segment| segment.inherited_from(id).as_ref() == Some(&folder));
+            let end = last.map_or(Offset(0), |segment| segment.offsets.end);
+            self.raise_start(Offset(note.start).min(end).min(lineage.local_start), generation).await?;
+            intervals = 1;
+        }
+
+        if id.index.0 == 0
+            && remote.storage.status.is_owner()
+            && archive.holder_of(id.topic_id).await? != Some(id.topic_id)
+        {
+            return Err(RemoteError::HandedOver);
+        }
+        expiry.next_holder_check_at = remote.now().plus_ms(intervals * remote.interval_ms());
         Ok(false)
     }
 

@@ -89,6 +89,7 @@ impl<H: Host> Replica<'_, H> {
             steps.push(("apply retention", self.apply_total_retention().await));
         }
         if self.is_confirmed_leader() && has_metadata {
+            steps.push(("keep its remote segments", self.follow_holders(expiry).await));
             steps.push(("find all remote records", self.fill_holes(gaps).await));
             steps.push(("save the log start offset in the store", self.write_note(expiry).await));
             steps.push(("delete a remote segment", self.delete_segments(copying.segment_id()).await));

@@ -64,3 +64,33 @@ fn a_cap_that_is_set_during_a_restart_waits_for_the_copies_to_be_confirmed() {
         assert!(values(&node.client.call(&fetch_request("t", 0, 0, 500), 11).await)[0] == value(0));
     });
 }
+
+#[test]
+fn copied_segments_go_long_before_the_cap_so_that_an_outage_finds_space() {
+    let disk = MemoryDisk::default();
+    run_with(&disk, &[CAP], async |node| {
+        node.fill_plain(&disk).await;
+        node.write_large("t", 4).await;
+        node.sleep(4_000).await;
+        assert_eq!(node.offset(-4).await, 3);
+    });
+}
+
+#[test]
+fn an_open_transaction_stops_its_own_topic_instead_of_deleting_another() {
+    let disk = MemoryDisk::default();
+    run_with(
+        &disk,
+        &[CAP, NO_MIN_RETENTION, "transaction.abort.timed.out.transaction.cleanup.interval.ms=900000"],
+        async |node| {
+            node.fill_plain(&disk).await;
+            let mut open =
+                TransactionalClient::begin(&node.host, &node.running, "open", TransactionVersion::V2).await;
+            assert_eq!(open.write("t", 0, &["x"]).await, 0);
+            assert!(node.write_large("t", 20).await > 0);
+            assert!(node.problems().contains("rejects producers"));
+            node.sleep(70_000).await;
+            assert!(node.has_all_plain_records().await);
+        },
+    );
+}

@@ -117,13 +117,14 @@ fn a_lost_log_and_lost_metadata_come_back_from_the_store_after_a_power_cut_at_an
         assert_eq!(node.read(0).await, (14, ErrorCode::None));
     });
 
-    // The log stays held while the store is away, because the metadata lists later records.
-    let prepared = tiered_disk();
+    // The log stays held while the store is away, also across a restart.
     prepared.remove_dir_all("/data/t-0".as_ref()).unwrap();
     prepared.rename("/remote".as_ref(), "/unmounted".as_ref()).unwrap();
-    for steps in (0..).step_by(2) {
+    run(&prepared, async |_| {});
+    for steps in (0..).step_by(3) {
         let disk = prepared.fork();
         run(&disk, async |node| {
+            node.sleep(3_000).await;
             assert_eq!(node.read(0).await, (0, ErrorCode::NotLeaderOrFollower));
             disk.rename("/unmounted".as_ref(), "/remote".as_ref()).unwrap();
             disk.sync_dir("/".as_ref()).unwrap();
@@ -234,4 +235,19 @@ fn a_new_cluster_aborts_cut_transactions_reuses_producer_ids_and_deletes_no_borr
         node.sleep(5_000).await;
         assert_eq!(node.store.keys().await, keys);
     });
+}
+
+#[test]
+fn a_snapshot_that_starts_during_an_outage_does_not_continue_with_its_originals_records() {
+    let disk = disk_with_backup(0);
+    disk.rename("/remote".as_ref(), "/unmounted".as_ref()).unwrap();
+    run_with(&disk, &BACKUP, async |node| {
+        node.produce(14..17).await;
+        disk.rename("/unmounted".as_ref(), "/remote".as_ref()).unwrap();
+        node.store.hand_over_to(node.running.broker()).await;
+        node.sleep(5_000).await;
+    });
+
+    disk.remove_dir_all("/backup/t-0".as_ref()).unwrap();
+    run_with(&disk, &BACKUP, async |node| assert_eq!(node.read(0).await, (16, ErrorCode::None)));
 }

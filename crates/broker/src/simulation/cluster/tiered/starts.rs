@@ -4,7 +4,7 @@ use super::*;
 use crate::simulation::disk_cap::{NO_MIN_RETENTION, RECORDS_TO_FILL, add_ballast, value};
 
 fn with_topic(scenario: impl AsyncFnOnce(&mut Run<'_>)) {
-    let settings = [CAP, NO_MIN_RETENTION, "rlmm.config.remote.log.metadata.topic.replication.factor=3"];
+    let settings = [CAP, NO_MIN_RETENTION, "rlmm.config.remote.log.metadata.topic.replication.factor=2"];
     run(1, &[&BROKER_SETTINGS[..], &settings].concat(), async |cluster| {
         let store = FaultyStore::new(&cluster.world.start("store", Arc::default()));
         cluster.store = Some(config::StoreClient(store.clone()));
@@ -35,15 +35,21 @@ impl Run<'_> {
         assert_eq!([1, 2].map(|node| self.replica(node).unwrap().view.local_start().0 > 0), [false, true]);
     }
 
+    async fn take_follower_out_of_sync(&mut self) {
+        self.configure("unclean.leader.election.enable", "true").await;
+        self.cluster.kill(2);
+        self.cluster.sleep(15_000).await;
+    }
+
     /// Makes node 2 the leader, and returns the offset of the first record that it serves.
     async fn first_offset_after_failover(&mut self) -> i64 {
         self.cluster.cut_power(2);
         self.cluster.cut_power(1);
         self.cluster.cut_power(3);
+        self.store.set_faults(0, 0);
         self.cluster.start(2);
         self.cluster.sleep(30_000).await;
         self.cluster.start_all();
-        self.store.set_faults(0, 0);
         self.cluster.sleep(10_000).await;
         assert_eq!(self.leader(), 2);
 
@@ -57,16 +63,21 @@ impl Run<'_> {
 
 #[test]
 fn a_follower_that_has_evicted_before_tiering_deletes_nothing_as_the_leader() {
-    with_topic(async |run| {
-        run.overfill_follower().await;
-        run.configure("remote.storage.enable", "true").await;
-        run.cluster.sleep(10_000).await;
-        assert_eq!(run.first_offset_after_failover().await, 0);
-    });
+    for is_down in [false, true] {
+        with_topic(async |run| {
+            run.overfill_follower().await;
+            if is_down {
+                run.take_follower_out_of_sync().await;
+            }
+            run.configure("remote.storage.enable", "true").await;
+            run.cluster.sleep(10_000).await;
+            assert_eq!(run.first_offset_after_failover().await, 0);
+        });
+    }
 }
 
 #[test]
-fn a_trim_within_the_remote_records_survives_a_power_cut_during_an_outage() {
+fn a_trim_within_the_remote_records_during_an_outage_survives_an_unclean_election() {
     with_topic(async |run| {
         for (key, value) in TOPIC_SETTINGS {
             run.configure(key, value).await;
@@ -79,6 +90,7 @@ fn a_trim_within_the_remote_records_survives_a_power_cut_during_an_outage() {
             run.cluster.send_request(1, &request).await.unwrap().topics[0].partitions[0].error_code,
             0
         );
+        run.take_follower_out_of_sync().await;
         assert_eq!(run.first_offset_after_failover().await, 7);
     });
 }

@@ -1,0 +1,147 @@
+//! Decides which of the store's topics a name means, how far an earlier run has got, and who gets the objects.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use anyhow::{Context, Result, bail, ensure};
+use klamm_client::admin::{ConfigKind, ConfigResource};
+use klamm_protocol::ids::TopicId;
+use klamm_protocol::topics::RESTORE_FROM_SETTING;
+use klamm_tiering::{Folder, PartitionCatalog};
+
+use super::{Job, Restorer};
+use crate::remote::catalog::Metadata;
+use crate::remote::plan;
+use crate::remote::sources::Source;
+
+impl Restorer {
+    /// Returns whether the store also has the topic that was restored from this one.
+    pub(super) fn is_superseded(&self, source: &Source) -> bool {
+        source.heir().is_some_and(|heir| {
+            self.sources
+                .get(&heir.topic_id)
+                .is_some_and(|heir| !heir.is_deleted() || heir.folder.topic == source.folder.topic)
+        })
+    }
+
+    pub(super) fn is_selected(&self, source: &Source) -> bool {
+        self.args.from_cluster.is_none() || source.cluster_id() == self.args.from_cluster.as_deref()
+    }
+
+    /// Returns false for a topic that has only read another one's objects, as in a drill.
+    fn holds_objects(&self, source: &Source) -> bool {
+        source.size_bytes > 0 || self.sources.values().any(|other| other.heir() == Some(&source.folder))
+    }
+
+    pub(super) fn is_live(&self, source: &Source) -> bool {
+        self.existing.get(&*source.folder.topic) == Some(&source.folder.topic_id)
+    }
+
+    /// Returns `None` if `--all` has found one of the cluster's own topics.
+    pub(super) async fn prepare(&self, requested: &str) -> Result<Option<Job>> {
+        let is_requested =
+            |source: &&Source| *source.folder.topic == *requested || source.folder.to_string() == requested;
+        let mut candidates = Vec::from_iter(
+            self.sources.values().filter(is_requested).filter(|source| self.is_selected(source)),
+        );
+        let first = candidates.first().with_context(|| {
+            format!("the store has no topic {requested}; `klamm remote restore` lists its topics")
+        })?;
+        let name = self.args.name.clone().unwrap_or_else(|| first.folder.topic.to_string());
+        let created = self.existing.get(&name).copied();
+
+        let mut is_finished = false;
+        let mut catalogs = Vec::new();
+        if let Some(id) = created {
+            candidates.retain(|source| source.folder.topic_id != id);
+            let is_own = candidates.iter().all(|source| source.is_deleted());
+            let unfinished = self.unfinished_source(&name).await?;
+            is_finished = unfinished.is_none();
+            match unfinished {
+                Some(folder) => candidates.retain(|source| source.folder == folder),
+                None => {
+                    catalogs = self.catalogs_of(id).await?;
+                    let inherited =
+                        BTreeSet::from_iter(catalogs.iter().flat_map(|catalog| catalog.inherited()));
+                    let is_empty = |source: &Source| {
+                        !source.has_offsets && !source.is_deleted() && self.sources.contains_key(&id)
+                    };
+                    candidates.retain(|source| {
+                        inherited.contains(&source.folder)
+                            || source.heir().is_some_and(|heir| heir.topic_id == id)
+                            || is_empty(source)
+                    });
+                }
+            }
+            if candidates.is_empty() && self.args.all && is_own {
+                return Ok(None);
+            }
+            ensure!(
+                !candidates.is_empty(),
+                "the cluster already has a topic {name}; choose another name with --as"
+            );
+        }
+
+        prefer(&mut candidates, |source| !self.is_superseded(source));
+        prefer(&mut candidates, |source| !self.is_live(source) && self.holds_objects(source));
+        prefer(&mut candidates, |source| {
+            !source.is_deleted() || !self.args.all && self.holds_objects(source)
+        });
+        prefer(&mut candidates, |source| self.holds_objects(source));
+        if candidates.len() > 1 && !is_finished {
+            let folders = Vec::from_iter(candidates.iter().map(|source| source.folder.to_string()));
+            bail!(
+                "the store has several topics {requested}; add --from-cluster, or name one of these folders instead: {}",
+                folders.join(", ")
+            );
+        }
+
+        let source = candidates[0].clone();
+        let holder = source.heir().unwrap_or(&source.folder);
+        let is_in_use =
+            self.existing.get(&*holder.topic) == Some(&holder.topic_id) && Some(holder.topic_id) != created;
+        ensure!(
+            !(self.args.take_over && is_in_use),
+            "the topic {} of this cluster still uses the objects, so they cannot be taken over",
+            holder.topic
+        );
+        let holder_cluster = self.sources.get(&holder.topic_id).unwrap_or(&source).cluster_id();
+        let is_own_deleted =
+            self.standing.is_owner() && holder_cluster == Some(&self.standing.cluster_id) && !is_in_use;
+        let hands_over = self.args.take_over || is_own_deleted || Some(holder.topic_id) == created;
+        ensure!(
+            self.args.partitions.is_none_or(|count| count >= source.partition_count),
+            "{requested} has at least {} partitions",
+            source.partition_count
+        );
+        let mut partitions = plan::partitions(&self.archive, &source).await?;
+        for (index, plan) in (0..).zip(&mut partitions).filter(|_| is_finished) {
+            let catalog = catalogs.iter().find(|catalog| catalog.id().index.0 == index);
+            plan.holes = Vec::from_iter(
+                plan.archived_since(catalog.map(|catalog| &**catalog))
+                    .filter(|_| hands_over && Some(holder.topic_id) != created),
+            );
+        }
+        let shares = is_in_use && self.standing.is_owner();
+        Ok(Some(Job { name, source, created, is_finished, hands_over, shares, partitions }))
+    }
+
+    async fn unfinished_source(&self, topic: &str) -> Result<Option<Folder>> {
+        let entries =
+            self.admin.describe_configs([ConfigResource::new(ConfigKind::Topic, topic)]).await?.one()?;
+        Ok(entries.get(RESTORE_FROM_SETTING).and_then(|entry| Folder::parse(entry.value.as_deref()?)))
+    }
+
+    async fn catalogs_of(&self, topic: TopicId) -> Result<Vec<Arc<PartitionCatalog>>> {
+        let mut metadata = Metadata::default();
+        metadata.catch_up(&self.admin).await?;
+        Ok(metadata.catalog.partitions().filter(|catalog| catalog.id().topic_id == topic).cloned().collect())
+    }
+}
+
+/// Keeps only the candidates that satisfy `is_better`, unless there are none.
+fn prefer(candidates: &mut Vec<&Source>, is_better: impl Fn(&Source) -> bool) {
+    if candidates.iter().any(|source| is_better(source)) {
+        candidates.retain(|source| is_better(source));
+    }
+}
