@@ -41,8 +41,6 @@ struct Ownership<H: Host> {
     is_taken_over: bool,
     /// The token that was last seen in the store, and since when.
     token: Option<(String, MonoMs)>,
-    /// A token whose write has failed, and is repeated.
-    unwritten_token: Option<String>,
     write_error: Option<String>,
     /// The last reason not to adopt a store without a marker, and when it was found.
     refusal: Option<(Unmarked, MonoMs)>,
@@ -105,7 +103,6 @@ impl<H: Host> Ownership<H> {
             was_read_only: false,
             is_taken_over: false,
             token: None,
-            unwritten_token: None,
             write_error: None,
             refusal: None,
         }
@@ -147,7 +144,6 @@ impl<H: Host> Ownership<H> {
         self.token.take_if(|(token, _)| *token != found.token);
         let (_, seen_at) = self.token.get_or_insert((found.token.clone(), now));
         let is_due = now.since_ms(*seen_at) >= self.remote.interval_ms() || wanted != found;
-        self.unwritten_token.take_if(|token| *token == found.token);
         self.is_taken_over |= std::mem::replace(&mut self.claimant.proof.taken_over_ms, found.taken_over_ms)
             != found.taken_over_ms;
         self.claimant.proof.remember(&found.token);
@@ -219,10 +215,8 @@ impl<H: Host> Ownership<H> {
 
     async fn write(&mut self, mut marker: Marker) -> Result<(), RemoteError> {
         let Remote { broker, storage } = self.remote.clone();
-        let token = self
-            .unwritten_token
-            .get_or_insert_with(|| Uuid::from_random(broker.host.random()).to_string())
-            .clone();
+        // The token of a failed write is not used again, because a backup may have it by now.
+        let token = Uuid::from_random(broker.host.random()).to_string();
         self.claimant.proof.remember(&token);
         if self.save_proof().await || marker.token.is_empty() {
             marker.token = token;
@@ -230,7 +224,6 @@ impl<H: Host> Ownership<H> {
 
         marker.written_ms = broker.host.wall().0;
         storage.archive.write(&Marker::key(&broker.cluster_id), &marker).await?;
-        self.unwritten_token = None;
         self.token = Some((marker.token, self.remote.now()));
         Ok(())
     }

@@ -38,7 +38,7 @@ const STORE_WAIT_MS: u64 = 2_000;
 const METADATA_WAIT_MS: u64 = 1_000;
 const RETRY_MS_MAX: u64 = 2_000;
 
-/// Who has written the segments that a log may lack.
+/// The origin of the segments that a log may lack.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Writer<'a> {
     ThisCluster,
