@@ -12,9 +12,13 @@ from mixed_cluster import JAVA, SMALL_AND_QUICK, Cluster
 
 # The labels are named after their positions too, so the names differ unless the properties are in Kafka's order.
 PROPERTY = r"(?:, (\w+)=([^,]+))?"
+# Kafka has histograms for every API. Reading them all takes much of the time that a scrape has.
+SKIPPED = ["*Share*", "*Txn*", "*Token", "*Acls", "Streams*", "Sasl*", "Delete*", "*Voter", "*Quotas", "Describe*"]
+SKIPPED += ["*Reassignments", "*Telemetry*", "*Epoch", "Alter*", "*Group", "Update*", "Broker*"]
 RULES = rf"""
 lowercaseOutputName: true
 includeObjectNames: ["kafka.*:*"]
+excludeObjectNames: {json.dumps([f"kafka.network:type=RequestMetrics,request={name},*" for name in SKIPPED])}
 rules:
   - pattern: '^kafka.server<type=raft-metrics><>current-state: (\w+)'
     name: kafka_state
@@ -50,7 +54,10 @@ def expect(expression, expected):
         by_node = sorted(query(expression), key=lambda series: series["metric"].get("job"))
         return [float(series["value"][1]) for series in by_node]
 
-    wait_until(lambda: f"{expression} is {expected} instead of {values()}", lambda: values() == expected, 90)
+    def describe():
+        return f"{expression} is {expected} instead of {values()}; the scrapes took {query('scrape_duration_seconds')}"
+
+    wait_until(describe, lambda: values() == expected, 90)
 
 
 def shapes(node_id):
