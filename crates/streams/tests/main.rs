@@ -7,6 +7,7 @@ mod driver;
 mod failures;
 mod java;
 mod models;
+mod natural_code;
 mod quiet;
 #[cfg(feature = "schema-registry")]
 mod registry;

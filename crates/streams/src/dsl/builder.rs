@@ -5,17 +5,16 @@ use std::sync::Arc;
 use klamm_client::Properties;
 use klamm_client::streams::resolve_property;
 
-use super::options::{Source, Stored};
+use super::options::{Source, Stored, table_timestamps};
 use super::planner::{Planned, Planner, SOURCE_PREFIX};
 use super::steps::Steps;
 use super::stream::Stream;
 use super::table::{Table, plan_source_table, source_table_operator};
 use crate::data::Data;
 use crate::error::TopologyError;
-use crate::graph::{Operator, Optimizations, SourceSettings, TimestampExtractor};
+use crate::graph::{Operator, Optimizations, SourceSettings};
 use crate::operators::{tables, topics};
 use crate::processor::{KeyValueStore, SessionStore, WindowStore};
-use crate::record::Record;
 use crate::state::{StoreDefinition, StoreKind};
 use crate::topology::Topology;
 
@@ -69,14 +68,7 @@ impl StreamsBuilder {
         is_global: bool,
     ) -> Table<'_, K, V> {
         let Source { topics, timestamps, resets_to_latest } = source;
-        let timestamps = timestamps.map(|extract| -> TimestampExtractor {
-            Box::new(move |record, topic, services, time| {
-                let Record { key, value, timestamp, headers } =
-                    topics::decode::<Option<K>, Option<V>>(record, topic, services)?;
-                let row = key.zip(value).map(|(key, value)| Record { key, value, timestamp, headers });
-                Ok(row.map_or(Some(timestamp), |row| extract(&row, time)))
-            })
-        });
+        let timestamps = timestamps.map(table_timestamps);
         let settings = SourceSettings { topics: Vec::new(), timestamps, resets_to_latest };
         let source_operator = topics::source::<Option<K>, Option<V>>();
         let table_operator = source_table_operator::<Option<K>, Option<V>, K, V>(|key| key, |value| value);

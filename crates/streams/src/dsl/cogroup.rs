@@ -17,7 +17,8 @@ use crate::record::Change;
 use crate::windows::{FixedWindows, SessionWindows, Windowing};
 
 type Initializer<A> = Arc<dyn Fn() -> A + Send + Sync>;
-type OperatorFactory<K, A> = Box<dyn Fn(Option<Windowing>, Initializer<A>, Option<Merger<K, A>>) -> Operator>;
+type OperatorFactory<K, A> =
+    Box<dyn Fn(Option<Windowing>, Initializer<A>, Option<Merger<K, A>>) -> Operator + Send + Sync>;
 /// A stream, its aggregation, and the way to repartition it.
 type Input<'b, K, A> = (Handle<'b>, OperatorFactory<K, A>, fn() -> Repartition);
 

@@ -54,6 +54,10 @@ impl<K, V> Source<K, V> {
     ///
     /// The closure also receives the highest timestamp that was processed in the record's partition, if any. It
     /// returns `None` to drop the record. In a table, a tombstone always keeps its own timestamp.
+    ///
+    /// To read a field of the key or value, the closure needs their types: write `Source::<K, V>::topic`. With
+    /// [`Stream::timestamps`](crate::Stream::timestamps) and [`Table::timestamps`](crate::Table::timestamps), they are
+    /// inferred.
     pub fn timestamps(
         self,
         extract: impl Fn(&Record<K, V>, Option<i64>) -> Option<i64> + Send + Sync + 'static,
@@ -75,11 +79,7 @@ impl<K, V> Source<K, V> {
 impl<K: Data, V: Data> Source<K, V> {
     /// Returns the names of the topics, and the other settings of a source that reads them as a stream.
     pub(super) fn into_stream_settings(self) -> (Vec<String>, SourceSettings) {
-        let timestamps = self.timestamps.map(|extract| -> TimestampExtractor {
-            Box::new(move |record, topic, services, time| {
-                Ok(extract(&topics::decode(record, topic, services)?, time))
-            })
-        });
+        let timestamps = self.timestamps.map(stream_timestamps);
         (
             self.topics,
             SourceSettings { topics: Vec::new(), timestamps, resets_to_latest: self.resets_to_latest },
@@ -115,6 +115,22 @@ impl<K, V> fmt::Debug for Source<K, V> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Source").field("topics", &self.topics).finish_non_exhaustive()
     }
+}
+
+pub(super) fn stream_timestamps<K: Data, V: Data>(extract: Extractor<K, V>) -> TimestampExtractor {
+    Box::new(move |record, topic, services, time| {
+        Ok(extract(&topics::decode(record, topic, services)?, time))
+    })
+}
+
+/// Like [`stream_timestamps`], but a record with a null key or value keeps its own timestamp.
+pub(super) fn table_timestamps<K: Data, V: Data>(extract: Extractor<K, V>) -> TimestampExtractor {
+    Box::new(move |record, topic, services, time| {
+        let Record { key, value, timestamp, headers } =
+            topics::decode::<Option<K>, Option<V>>(record, topic, services)?;
+        let row = key.zip(value).map(|(key, value)| Record { key, value, timestamp, headers });
+        Ok(row.map_or(Some(timestamp), |row| extract(&row, time)))
+    })
 }
 
 /// The name and the options of a store. It corresponds to Java's `Materialized`.

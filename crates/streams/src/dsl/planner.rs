@@ -9,7 +9,8 @@ use std::sync::Arc;
 use super::options::Stored;
 use crate::error::TopologyError;
 use crate::graph::{
-    Emitter, Graph, Node, NodeId, Operator, Role, RowReader, SourceSettings, Topic, TopicId, TopicKind,
+    Emitter, Graph, Node, NodeId, Operator, Role, RowReader, SourceSettings, TimestampExtractor, Topic,
+    TopicId, TopicKind,
 };
 use crate::operators::topics::Repartition;
 use crate::state::{StoreDefinition, StoreId, StoreKind};
@@ -160,6 +161,19 @@ impl Planner {
         let sources = BTreeSet::from_iter(settings.topics.iter().copied());
         let node = self.add_node(name, Role::Source(settings), operator, &[]);
         Planned { node, sources, ..Planned::default() }
+    }
+
+    /// Sets the timestamp extractor of a step, whose first node must be a source.
+    pub(super) fn set_timestamps(
+        &mut self,
+        first_node: NodeId,
+        step: &Planned,
+        timestamps: TimestampExtractor,
+    ) {
+        match self.graph.nodes.get_mut(first_node).map(|node| &mut node.role) {
+            Some(Role::Source(settings)) => settings.timestamps = Some(timestamps),
+            _ => self.reject(step.node, "call `timestamps` directly on the result of `stream` or `table`"),
+        }
     }
 
     /// Returns the id of a topic that the application does not manage.

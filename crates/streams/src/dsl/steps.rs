@@ -1,11 +1,11 @@
 //! The list of builder calls that have not been planned yet.
 
-use std::cell::RefCell;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use super::options::Stored;
 use super::planner::{Effect, Planned, Planner, StepId};
 use crate::error::TopologyError;
-use crate::graph::{Emitter, Graph, Operator, Optimizations};
+use crate::graph::{Emitter, Graph, Operator, Optimizations, TimestampExtractor};
 
 /// What the qualifiers after a call have set.
 #[derive(Default)]
@@ -15,6 +15,7 @@ pub(super) struct Qualifiers {
     pub(super) stored: Option<(Stored, Emitter)>,
     /// The options of a join's stores.
     pub(super) join_stores: Option<Stored>,
+    pub(super) timestamps: Option<TimestampExtractor>,
 }
 
 impl Qualifiers {
@@ -24,14 +25,15 @@ impl Qualifiers {
     }
 }
 
-type Plan = Box<dyn FnOnce(&mut Planner, Qualifiers) -> Planned>;
+type Plan = Box<dyn FnOnce(&mut Planner, Qualifiers) -> Planned + Send>;
 
+/// The mutex lets a spawned task keep a builder and its streams across an `await`.
 #[derive(Default)]
-pub(super) struct Steps(RefCell<Vec<(Plan, Qualifiers)>>);
+pub(super) struct Steps(Mutex<Vec<(Plan, Qualifiers)>>);
 
 impl Steps {
     pub(super) fn add(&self, plan: Plan) -> Handle<'_> {
-        let mut steps = self.0.borrow_mut();
+        let mut steps = self.lock();
         steps.push((plan, Qualifiers::default()));
         Handle { steps: self, step: steps.len() - 1 }
     }
@@ -39,11 +41,20 @@ impl Steps {
     pub(super) fn plan(self, optimizations: Optimizations) -> Result<Graph, TopologyError> {
         let mut planner = Planner::default();
         planner.graph.optimizations = optimizations;
-        for (plan, qualifiers) in self.0.into_inner() {
+        for (plan, mut qualifiers) in self.lock().drain(..) {
+            let first_node = planner.graph.nodes.len();
+            let timestamps = qualifiers.timestamps.take();
             let planned = plan(&mut planner, qualifiers);
+            if let Some(timestamps) = timestamps {
+                planner.set_timestamps(first_node, &planned, timestamps);
+            }
             planner.planned.push(planned);
         }
         super::finish::finish(planner)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Vec<(Plan, Qualifiers)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -58,7 +69,7 @@ impl<'b> Handle<'b> {
     /// Adds a step that follows this one. `plan` receives the result of this one.
     pub(super) fn then(
         self,
-        plan: impl FnOnce(&mut Planner, Planned, Qualifiers) -> Planned + 'static,
+        plan: impl FnOnce(&mut Planner, Planned, Qualifiers) -> Planned + Send + 'static,
     ) -> Self {
         let step = self.step;
         self.steps.add(Box::new(move |planner, qualifiers| {
@@ -70,7 +81,7 @@ impl<'b> Handle<'b> {
     pub(super) fn then_with(
         self,
         other: Handle<'_>,
-        plan: impl FnOnce(&mut Planner, Planned, Planned, Qualifiers) -> Planned + 'static,
+        plan: impl FnOnce(&mut Planner, Planned, Planned, Qualifiers) -> Planned + Send + 'static,
     ) -> Self {
         Handle::then_all(&[self, other], move |planner, parents, qualifiers| {
             plan(planner, parents[0].clone(), parents[1].clone(), qualifiers)
@@ -81,7 +92,7 @@ impl<'b> Handle<'b> {
     /// Adds a step that follows all of `handles`.
     pub(super) fn then_all(
         handles: &[Self],
-        plan: impl FnOnce(&mut Planner, Vec<Planned>, Qualifiers) -> Planned + 'static,
+        plan: impl FnOnce(&mut Planner, Vec<Planned>, Qualifiers) -> Planned + Send + 'static,
     ) -> Self {
         let is_one_builder = handles.iter().all(|handle| std::ptr::eq(handle.steps, handles[0].steps));
         let steps: Vec<StepId> = handles.iter().map(|handle| handle.step).collect();
@@ -109,7 +120,7 @@ impl<'b> Handle<'b> {
     }
 
     pub(super) fn qualify(self, change: impl FnOnce(&mut Qualifiers)) {
-        change(&mut self.steps.0.borrow_mut()[self.step].1);
+        change(&mut self.steps.lock()[self.step].1);
     }
 
     pub(super) fn set_name(self, name: &str) {

@@ -3,6 +3,7 @@
 use std::marker::PhantomData;
 
 use super::grouped::GroupedStream;
+use super::options::stream_timestamps;
 use super::planner::{Effect, FILTER_PREFIX, Planned, SINK_PREFIX};
 use super::split::Split;
 use super::steps::{Handle, debug_as_name};
@@ -152,6 +153,27 @@ impl<'b, K: Payload, V: Payload> Stream<'b, K, V> {
             move |Record { key, value, timestamp, headers }, cx| {
                 let value = mapper(&key, value)?;
                 cx.forward(Record { key, value, timestamp, headers });
+                Ok(())
+            },
+        )
+    }
+
+    /// Replaces the value of each record, and drops the record if `mapper` returns `None`.
+    ///
+    /// On the stream of a table, `filter_map_values(|_, row| row)` drops the deletions. The operator has the generated
+    /// name of Java's `flatMapValues`.
+    #[must_use]
+    pub fn filter_map_values<V2: Payload>(
+        &self,
+        mapper: impl Fn(&K, V) -> Option<V2> + Send + Sync + 'static,
+    ) -> Stream<'b, K, V2> {
+        self.then(
+            "KSTREAM-FLATMAPVALUES-",
+            Effect::ChangesValue,
+            move |Record { key, value, timestamp, headers }, cx| {
+                if let Some(value) = mapper(&key, value) {
+                    cx.forward(Record { key, value, timestamp, headers });
+                }
                 Ok(())
             },
         )
@@ -340,6 +362,18 @@ impl<'b, K: Payload, V: Data> Stream<'b, K, V> {
 }
 
 impl<'b, K: Data, V: Data> Stream<'b, K, V> {
+    /// Takes each record's timestamp from `extract`, as [`Source::timestamps`](crate::Source::timestamps) does.
+    ///
+    /// Call it on the result of [`StreamsBuilder::stream`](crate::StreamsBuilder::stream). `build` rejects it after any other
+    /// operator.
+    pub fn timestamps(
+        self,
+        extract: impl Fn(&Record<K, V>, Option<i64>) -> Option<i64> + Send + Sync + 'static,
+    ) -> Self {
+        self.handle.qualify(|qualifiers| qualifiers.timestamps = Some(stream_timestamps(Box::new(extract))));
+        self
+    }
+
     /// Writes the records to a topic, partitioned by their keys.
     pub fn to(&self, topic: &str) -> Sink<'b, K, V> {
         self.add_sink(Some(topic.to_owned()), topics::sink::<K, V>())

@@ -111,7 +111,7 @@ pub(super) fn look_up<K, V: Data, L: Data, T>(
 
 enum Kind {
     Immediate(Operator),
-    Delayed { grace_ms: i64, join: EncodedJoin, operator: Box<dyn FnOnce(DelayedJoin) -> Operator> },
+    Delayed { grace_ms: i64, join: EncodedJoin, operator: Box<dyn FnOnce(DelayedJoin) -> Operator + Send> },
 }
 
 fn delayed<K: Data, V: Data>(grace_ms: i64, join: Join<K, V>) -> Kind {

@@ -3,7 +3,7 @@
 use std::sync::{Arc, OnceLock};
 
 use super::grouped_table::GroupedTable;
-use super::options::{Stored, Suppressed};
+use super::options::{Stored, Suppressed, table_timestamps};
 use super::planner::{Effect, Planned, Planner, TableKind};
 use super::steps::{Handle, Qualifiers, debug_as_name};
 use super::stream::Stream;
@@ -217,6 +217,18 @@ impl<'b, K: Data, V: Data> Table<'b, K, V> {
         Self::new(handle, codec, |_, _, _| {
             unreachable!("the planner adds the store of a table that is looked up")
         })
+    }
+
+    /// Takes each record's timestamp from `extract`, as [`Source::timestamps`](crate::Source::timestamps) does.
+    ///
+    /// Call it on the result of [`StreamsBuilder::table`](crate::StreamsBuilder::table). `build` rejects it after any other
+    /// operator.
+    pub fn timestamps(
+        self,
+        extract: impl Fn(&Record<K, V>, Option<i64>) -> Option<i64> + Send + Sync + 'static,
+    ) -> Self {
+        self.handle.qualify(|qualifiers| qualifiers.timestamps = Some(table_timestamps(Box::new(extract))));
+        self
     }
 
     /// Keeps the table in a store with this name, so that it can be queried and its topics keep their names when the

@@ -1,0 +1,79 @@
+//! Checks that the code which a new user writes first compiles and works.
+
+use klamm_streams::testing::TestDriver;
+use klamm_streams::*;
+use serde::{Deserialize, Serialize};
+
+use crate::support::{ms, simulate, topology};
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+struct Order {
+    placed_at: i64,
+}
+
+#[test]
+fn a_timestamp_extractor_needs_no_type_arguments() {
+    let topology = topology(|b| {
+        b.stream::<String, Json<Order>>("stream")
+            .timestamps(|order, _| Some(order.value.0.placed_at))
+            .to("out");
+        let table =
+            b.table::<String, Json<Order>>("table").timestamps(|order, _| Some(order.value.0.placed_at));
+        table.to_stream().to("out");
+    });
+    let mut driver = TestDriver::new(&topology).unwrap();
+
+    driver.input("stream").at(9).send("k", Json(Order { placed_at: 1 })).unwrap();
+    driver.input("table").at(9).send("k", Json(Order { placed_at: 2 })).unwrap();
+    driver.input("table").at(9).send("k", ()).unwrap();
+
+    let records = driver.records::<(), ()>("out").unwrap();
+    assert_eq!(Vec::from_iter(records.iter().map(|record| record.timestamp)), [1, 2, 9]);
+}
+
+#[test]
+fn a_timestamp_extractor_after_another_operator_is_refused() {
+    let builder = StreamsBuilder::new();
+    builder.stream::<i64, i64>("in").repartition().timestamps(|record, _| Some(record.value)).to("out");
+    assert!(builder.build().unwrap_err().to_string().contains("call `timestamps` directly"));
+}
+
+#[test]
+fn the_stream_of_a_table_can_drop_its_deletions() {
+    let topology =
+        topology(|b| _ = b.table::<String, i64>("in").to_stream().filter_map_values(|_, row| row).to("out"));
+    let mut driver = TestDriver::new(&topology).unwrap();
+
+    for value in [Some(1_i64), None, Some(2)] {
+        driver.input("in").send("k", value).unwrap();
+    }
+    assert_eq!(driver.values::<i64>("out").unwrap(), [1, 2]);
+}
+
+#[test]
+fn a_spawned_task_can_build_a_topology_and_start_it() {
+    simulate(1, async |cluster| {
+        let directory = tempfile::tempdir().unwrap();
+        let bootstrap = Bootstrap::from(&cluster);
+        let task = tokio::spawn(async move {
+            let builder = StreamsBuilder::new();
+            let stream = builder.stream::<String, i64>("in");
+            let grouped = stream.group_by_key();
+            let table = grouped.count();
+            let _others = (
+                stream.split(),
+                stream.join_stream(&stream, JoinWindows::within(ms(1)), |_, _| ()),
+                grouped.cogroup(|_, value, sum: i64| sum + value),
+                grouped.windowed_by(TimeWindows::of(ms(1))),
+                grouped.windowed_by_sessions(SessionWindows::with_gap(ms(1))),
+                table.group_by(|_, count| (*count, *count)),
+                builder.global_table::<String, i64>("out"),
+            );
+
+            let connector = Streams::builder(bootstrap, "app", builder.build().unwrap());
+            let streams = connector.set("state.dir", directory.path().display()).start().await?;
+            streams.close().await
+        });
+        task.await.unwrap().unwrap();
+    });
+}
