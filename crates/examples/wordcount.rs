@@ -7,11 +7,12 @@
 //! klamm consume word-counts --from-beginning
 //! ```
 //!
-//! Kill it and start it again: it continues from its local state, and counts no word twice. An argument sets the
-//! cluster's address, and further arguments set properties, such as `state.dir=/var/lib/wordcount`.
+//! Ctrl-C or SIGTERM closes it. You can also kill it: the next start continues from the local state in
+//! `streams-state`, and counts no word twice. An argument sets the cluster's address, and further arguments set
+//! properties, such as `state.dir=/var/lib/wordcount`.
 
-use klamm_client::{Admin, ErrorCode, NewTopic};
-use klamm_streams::{BoxError, Streams, StreamsBuilder, Topology, TopologyError};
+use klamm_client::{Admin, Bootstrap, ErrorCode, NewTopic};
+use klamm_streams::{BoxError, Streams, StreamsBuilder, Topology, TopologyError, shutdown_signal};
 
 fn topology() -> Result<Topology, TopologyError> {
     let builder = StreamsBuilder::new();
@@ -34,8 +35,12 @@ fn words(line: &str) -> Vec<String> {
 }
 
 async fn create_topics(address: &str) -> Result<(), BoxError> {
+    // The cluster may still be starting.
+    println!("waiting up to a minute for the cluster at {address}");
+    let admin = Admin::connect(Bootstrap::from(address).set("klamm.connect.wait.ms", 60_000)).await?;
+
     let topics = ["lines", "word-counts"].map(|name| NewTopic::new(name).partitions(3));
-    for (_, created) in Admin::connect(address).await?.create_topics(topics).await? {
+    for (_, created) in admin.create_topics(topics).await? {
         match created {
             Err(error) if error.code() != Some(ErrorCode::TOPIC_ALREADY_EXISTS) => return Err(error.into()),
             _ => {}
@@ -49,15 +54,16 @@ async fn run() -> Result<(), BoxError> {
     let address = arguments.next().unwrap_or_else(|| "127.0.0.1:9092".to_owned());
     create_topics(&address).await?;
 
-    let mut builder =
-        Streams::builder(&address, "wordcount", topology()?).set("processing.guarantee", "exactly_once_v2");
+    let mut builder = Streams::builder(&address, "wordcount", topology()?)
+        .set("processing.guarantee", "exactly_once_v2")
+        .set("state.dir", "streams-state");
     for argument in arguments {
         let (key, value) =
             argument.split_once('=').ok_or(format!("expected KEY=VALUE, found {argument:?}"))?;
         builder = builder.set(key, value);
     }
     let streams = builder.start().await?;
-    streams.run_until(tokio::signal::ctrl_c()).await?;
+    streams.run_until(shutdown_signal()).await?;
     Ok(())
 }
 

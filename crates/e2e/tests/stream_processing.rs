@@ -205,7 +205,7 @@ impl Wordcount {
     }
 
     fn stop(&mut self) -> ExitStatus {
-        kill_process(Pid::from_child(&self.child), Signal::INT).unwrap();
+        kill_process(Pid::from_child(&self.child), Signal::TERM).unwrap();
         let status = self.child.wait().unwrap();
         for lines in &self.output {
             lines.wait_for(Instant::now() + TIMEOUT, |_| None::<()>);

@@ -78,6 +78,18 @@ pub enum Error {
         list_counts(.0)
     )]
     NotCopartitioned(Vec<(String, i32)>),
+    /// The topics that match a pattern have different numbers of partitions, and are read by tasks that have stores.
+    #[error(
+        "the topics that match {pattern} must have the same number of partitions because their tasks have stores, \
+         but {}; call `repartition` on the stream, or change the pattern",
+        list_counts(counts)
+    )]
+    PatternPartitions {
+        /// The pattern.
+        pattern: String,
+        /// Two of the topics, with their partition counts.
+        counts: Vec<(String, i32)>,
+    },
     /// An internal topic exists, but with another number of partitions than the topology needs.
     #[error(
         "the internal topic {topic} has {found} partitions, but the topology needs {expected}; if the partitions \

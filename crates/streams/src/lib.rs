@@ -19,12 +19,14 @@ mod location;
 mod metrics;
 mod operators;
 mod processor;
+mod prometheus;
 mod query;
 mod record;
 #[cfg(feature = "schema-registry")]
 mod registered;
 #[cfg(feature = "schema-registry")]
 mod registry;
+mod signal;
 mod state;
 mod streams;
 mod task;
@@ -63,7 +65,8 @@ pub use crate::query::{KeyValueQuery, SessionQuery, WindowQuery};
 pub use crate::record::{Headers, Record, RecordOrigin, SourceRecord, TaskId};
 #[cfg(feature = "schema-registry")]
 pub use crate::registered::{HasSchema, Registered};
+pub use crate::signal::shutdown_signal;
 pub use crate::streams::{Streams, StreamsConnector};
 pub use crate::topology::Topology;
 pub use crate::windows::{FixedWindows, JoinWindows, SessionWindows, SlidingWindows, TimeWindows};
-pub use crate::worker::State;
+pub use crate::worker::{State, StateChange};

@@ -13,9 +13,10 @@ use crate::data::Data;
 use crate::error::{Error, QueryError};
 use crate::handler::{Decision, Failure, Handler};
 use crate::metrics::{RestoreListener, RestoreProgress, TaskMetrics};
+use crate::prometheus::Scrape;
 use crate::query::{self, KeyValueQuery, SessionQuery, StoreQuery, WindowQuery};
 use crate::topology::Topology;
-use crate::worker::{self, Control, Started, State};
+use crate::worker::{self, Control, Started, State, StateChange, StateListener};
 
 /// Configures and starts a [`Streams`] instance. Create one with [`Streams::builder`].
 #[must_use]
@@ -25,6 +26,7 @@ pub struct StreamsConnector {
     topology: Topology,
     handler: Option<Handler>,
     restore_listener: Option<RestoreListener>,
+    state_listener: Option<StateListener>,
 }
 
 impl StreamsConnector {
@@ -48,7 +50,18 @@ impl StreamsConnector {
         self
     }
 
+    /// Sets a function that is called with the instance's first [`State`], and then with each change of it, in order.
+    /// The last state is `Stopped`, which comes with the error if the instance has failed.
+    ///
+    /// The workers wait for the function, so it must not block, for example on a query.
+    pub fn on_state_change(mut self, listener: impl Fn(&StateChange) + Send + Sync + 'static) -> Self {
+        self.state_listener = Some(Box::new(listener));
+        self
+    }
+
     /// Connects to the cluster, creates the internal topics, and starts processing in the background.
+    ///
+    /// If no broker responds, this logs a warning and keeps trying for `klamm.connect.wait.ms`, by default a minute.
     ///
     /// This returns before the instance has joined its group. The tokio runtime must keep running for as long as the
     /// instance does.
@@ -66,7 +79,15 @@ impl StreamsConnector {
             let mut settings =
                 Settings::parse(&self.application_id, self.bootstrap.properties(), &self.topology.0)?;
             settings.failures.handler = self.handler;
-            worker::start(self.bootstrap, settings, self.topology.0, self.restore_listener).await.map(Streams)
+            worker::start(
+                self.bootstrap,
+                settings,
+                self.topology.0,
+                self.restore_listener,
+                self.state_listener,
+            )
+            .await
+            .map(Streams)
         })
     }
 }
@@ -86,6 +107,23 @@ impl fmt::Debug for StreamsConnector {
 ///
 /// End an instance with [`close`](Self::close) or [`run_until`](Self::run_until). Dropping it is safe too, but is
 /// like a crash: the work since the last commit is repeated at the next start.
+///
+/// # Sharing an instance
+///
+/// Put it into an `Arc` to use it from other tasks, such as those of a web server. End it with
+/// [`shutdown`](Self::shutdown) or [`shutdown_on`](Self::shutdown_on), which need only a reference.
+///
+/// ```no_run
+/// use std::sync::Arc;
+///
+/// use klamm_streams::{Error, Streams, shutdown_signal};
+///
+/// async fn serve(streams: Arc<Streams>) -> Result<(), Error> {
+///     let shared = streams.clone();
+///     tokio::spawn(async move { shared.key_value_store::<String, i64>("counts")?.get("ann").await });
+///     streams.shutdown_on(shutdown_signal()).await
+/// }
+/// ```
 pub struct Streams(Started);
 
 impl Streams {
@@ -104,24 +142,35 @@ impl Streams {
             topology,
             handler: None,
             restore_listener: None,
+            state_listener: None,
         }
     }
 
-    /// Processes records until `signal` completes, and then closes the instance.
+    /// Processes records until `signal` completes, and then closes the instance. The usual signal is
+    /// [`shutdown_signal`](crate::shutdown_signal).
     ///
     /// # Errors
     ///
     /// Returns as soon as the instance has stopped because of an error, and fails if the final commit does.
     pub async fn run_until<T>(self, signal: impl Future<Output = T>) -> Result<(), Error> {
+        self.shutdown_on(signal).await
+    }
+
+    /// Like [`run_until`](Self::run_until), for an instance that is shared.
+    ///
+    /// # Errors
+    ///
+    /// Fails in the same cases as `run_until`.
+    pub async fn shutdown_on<T>(&self, signal: impl Future<Output = T>) -> Result<(), Error> {
         tokio::select! {
             biased;
             stopped = self.stopped() => return stopped,
             _ = signal => {}
         }
-        self.close().await
+        self.shutdown().await
     }
 
-    /// Commits, saves the local state, and leaves the group.
+    /// Commits, saves the local state, and leaves the group. For an `Arc<Streams>`, use [`shutdown`](Self::shutdown).
     ///
     /// If the cluster is unavailable, this takes until the commit has timed out, which by default is one or two
     /// minutes. To wait less, use a timeout: dropping this future is the same as dropping the instance.
@@ -130,6 +179,18 @@ impl Streams {
     ///
     /// Returns the error that had already stopped the instance, or that of the final commit.
     pub async fn close(self) -> Result<(), Error> {
+        self.shutdown().await
+    }
+
+    /// Like [`close`](Self::close), for an instance that is shared. Later queries fail with [`QueryError::Stopped`].
+    ///
+    /// Any number of tasks may call this, and all get the same result. Once begun, the closing goes on even if this
+    /// future is dropped.
+    ///
+    /// # Errors
+    ///
+    /// Fails in the same cases as `close`.
+    pub async fn shutdown(&self) -> Result<(), Error> {
         self.0.instance.request(Control::Close);
         self.stopped().await
     }
@@ -143,7 +204,7 @@ impl Streams {
         let status = &self.0.instance.status;
         status
             .wait_for(|status| {
-                (status.state() == State::Stopped).then(|| status.error.clone().map_or(Ok(()), Err))
+                (status.announced == Some(State::Stopped)).then(|| status.error.clone().map_or(Ok(()), Err))
             })
             .await
     }
@@ -219,6 +280,24 @@ impl Streams {
     #[must_use]
     pub fn metrics(&self) -> BTreeMap<&'static str, u64> {
         self.0.instance.metrics.snapshot()
+    }
+
+    /// Returns the metrics of the instance, its tasks and their stores in the text format of Prometheus. Serve them
+    /// with the content type `text/plain; version=0.0.4`.
+    ///
+    /// This waits neither for the workers nor for the cluster. Each worker reports on its tasks about once a second,
+    /// and `klamm_streams_worker_report_age_seconds` grows while it is too busy to do so.
+    #[must_use]
+    pub fn prometheus_metrics(&self) -> String {
+        let instance = &self.0.instance;
+        let scrape = Scrape {
+            application_id: &instance.settings.application_id,
+            state: self.state(),
+            counters: instance.metrics.counters(),
+            workers: instance.reports(),
+            now_ms: instance.runtime.mono().0,
+        };
+        scrape.to_text()
     }
 }
 

@@ -45,6 +45,10 @@ impl Topology {
         let successors = order.names(&order.successors[id]);
         let predecessors = order.names(&order.predecessors[id]);
         _ = match &node.role {
+            Role::Source(source) if source.is_pattern => {
+                let pattern = &graph.patterns[&source.topics[0]].text;
+                writeln!(text, "    Source: {name} (topics: {pattern})\n      --> {successors}")
+            }
             Role::Source(source) => {
                 let topics = as_java_set(source.topics.iter().map(|topic| &*graph.topics[*topic].name));
                 writeln!(text, "    Source: {name} (topics: [{topics}])\n      --> {successors}")

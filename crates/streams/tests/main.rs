@@ -6,8 +6,10 @@ mod cluster;
 mod driver;
 mod failures;
 mod java;
+mod life_cycle;
 mod models;
 mod natural_code;
+mod patterns;
 mod quiet;
 #[cfg(feature = "schema-registry")]
 mod registry;

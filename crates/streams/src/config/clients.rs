@@ -38,6 +38,9 @@ const JAVA_ONLY_PREFIXES: [&str; 9] = [
     "rocksdb.",
 ];
 
+/// Listing all topics is expensive, and `metadata.max.age.ms` may be 0.
+const MATCH_INTERVAL_MS_MIN: u64 = 100;
+
 pub(crate) struct Clients {
     pub(crate) consumer: Properties,
     pub(crate) restore_consumer: Properties,
@@ -52,6 +55,10 @@ pub(crate) struct Clients {
     pub(crate) session_timeout_ms: u64,
     pub(crate) api_timeout_ms: u64,
     pub(crate) fetch_wait_ms: u64,
+    /// How long a start waits for the cluster.
+    pub(crate) connect_wait_ms: u64,
+    /// How often the cluster's topics are compared with the sources' patterns.
+    pub(crate) match_interval_ms: u64,
 }
 
 impl Clients {
@@ -99,6 +106,7 @@ impl Clients {
         let fixed = |properties: Properties| {
             properties.set("enable.auto.commit", false).set("allow.auto.create.topics", false)
         };
+        let admin = common.clone().and(&prefixed("admin.")?);
         Ok(Self {
             instance_id: Reader(&consumer).text("group.instance.id")?,
             client_id: Reader(&common).text("client.id")?,
@@ -107,11 +115,15 @@ impl Clients {
             session_timeout_ms: Reader(&consumer).count("session.timeout.ms", 45_000)?,
             api_timeout_ms: Reader(&common).count("default.api.timeout.ms", 60_000)?,
             fetch_wait_ms: Reader(&consumer).count("fetch.max.wait.ms", 500)?,
+            connect_wait_ms: Reader(&admin).count("klamm.connect.wait.ms", 60_000)?,
+            match_interval_ms: Reader(&consumer)
+                .count("metadata.max.age.ms", 30_000)?
+                .max(MATCH_INTERVAL_MS_MIN),
             consumer: fixed(consumer),
             restore_consumer: fixed(state_consumer("restore.consumer.")?),
             global_consumer: fixed(state_consumer("global.consumer.")?),
             producer: producer.set("buffer.memory", buffer_bytes),
-            admin: common.and(&prefixed("admin.")?),
+            admin,
         })
     }
 

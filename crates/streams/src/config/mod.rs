@@ -109,6 +109,12 @@ impl Settings {
         }
         check_unsupported(&reader)?;
         check_optimizations(&reader, graph)?;
+        let group = GroupSettings::read(properties)?;
+        if group.is_streams_group && !graph.patterns.is_empty() {
+            let problem =
+                "brokers do not support Source::pattern in a streams group; use classic, or list the topics";
+            return Err(reader.error("group.protocol", problem));
+        }
         let guarantee = reader.one_of("processing.guarantee", &["at_least_once", "exactly_once_v2"])?;
         let is_exactly_once = guarantee == "exactly_once_v2";
         let worker_count = reader.number("num.stream.threads", 1..=WORKERS_MAX, 1)? as usize;
@@ -165,7 +171,7 @@ impl Settings {
                 paces_joins_as_java: false,
             },
             clients,
-            group: GroupSettings::read(properties)?,
+            group,
             services: services(properties)?,
         })
     }

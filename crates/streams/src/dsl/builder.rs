@@ -67,9 +67,9 @@ impl StreamsBuilder {
         source: Source<K, V>,
         is_global: bool,
     ) -> Table<'_, K, V> {
-        let Source { topics, timestamps, resets_to_latest } = source;
+        let Source { topics, is_pattern, timestamps, resets_to_latest } = source;
         let timestamps = timestamps.map(table_timestamps);
-        let settings = SourceSettings { topics: Vec::new(), timestamps, resets_to_latest };
+        let settings = SourceSettings { topics: Vec::new(), is_pattern, timestamps, resets_to_latest };
         let source_operator = topics::source::<Option<K>, Option<V>>();
         let table_operator = source_table_operator::<Option<K>, Option<V>, K, V>(|key| key, |value| value);
         Table::with_store(self.steps.add(Box::new(move |planner, mut qualifiers| {
@@ -80,7 +80,7 @@ impl StreamsBuilder {
             let source_name =
                 planner.name(qualifiers.name.as_ref().map(|name| format!("{name}-source")), SOURCE_PREFIX);
             let name = planner.name(qualifiers.name, "KTABLE-SOURCE-");
-            if topics.len() > 1 {
+            if topics.len() > 1 || is_pattern {
                 planner.reject_name(name.clone(), "a table reads exactly one topic");
             }
             let mut store = planner.define_store(stored, store_name, StoreKind::KeyValue, true);
@@ -194,6 +194,10 @@ pub(super) fn plan_source(
     if topics.is_empty() {
         planner.reject_name(name.clone(), "a source must read at least one topic");
     }
-    let topics = topics.into_iter().map(|topic| planner.external_topic(topic)).collect();
+    let topics = if settings.is_pattern {
+        Vec::from_iter(planner.add_pattern(&name, &topics[0]))
+    } else {
+        topics.into_iter().map(|topic| planner.external_topic(topic)).collect()
+    };
     planner.add_source(name, SourceSettings { topics, ..settings }, operator)
 }

@@ -7,7 +7,7 @@ use super::merge_repartitions::merge_repartitions;
 use super::planner::Planner;
 use super::stages::{assign_stages, disable_caches_before_calls};
 use crate::error::TopologyError;
-use crate::graph::{Graph, NodeId, TopicKind, check_name};
+use crate::graph::{Graph, NodeId, TopicId, TopicKind, check_name};
 use crate::task::check_entries;
 
 pub(super) fn finish(mut planner: Planner) -> Result<Graph, TopologyError> {
@@ -73,7 +73,8 @@ fn keep_null_keys_for_left_joins(planner: &mut Planner) {
 }
 
 fn check_names(graph: &Graph) -> Result<(), TopologyError> {
-    graph.topics.iter().try_for_each(|topic| check_name("topic", &topic.name))?;
+    let mut named = graph.topics.iter().enumerate().filter(|(id, _)| !graph.patterns.contains_key(id));
+    named.try_for_each(|(_, topic)| check_name("topic", &topic.name))?;
     graph.stores.iter().try_for_each(|store| check_name("store", &store.name))?;
     graph.nodes.iter().try_for_each(|node| check_name("node", &node.name))?;
     let internal = graph.topics.iter().filter(|topic| topic.kind != TopicKind::External);
@@ -93,9 +94,15 @@ fn check_unique<'a>(
 }
 
 fn check_sources(graph: &Graph) -> Result<(), TopologyError> {
+    let is_also_matched = |id: TopicId| {
+        let topic = &graph.topics[id];
+        let is_named = topic.kind == TopicKind::External && !graph.patterns.contains_key(&id);
+        is_named && graph.patterns.values().any(|pattern| pattern.matches(&topic.name))
+    };
+
     let mut seen = BTreeSet::new();
     let mut topics = graph.nodes.iter().filter_map(|node| node.source()).flat_map(|source| &source.topics);
-    match topics.find(|topic| !seen.insert(**topic)) {
+    match topics.find(|topic| !seen.insert(**topic) || is_also_matched(**topic)) {
         Some(topic) => Err(TopologyError::TopicReadTwice(graph.topics[*topic].name.clone())),
         None if seen.is_empty() => Err(TopologyError::NoSource),
         None => Ok(()),

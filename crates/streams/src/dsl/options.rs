@@ -35,6 +35,8 @@ pub(super) type Extractor<K, V> = Box<dyn Fn(&Record<K, V>, Option<i64>) -> Opti
 #[must_use]
 pub struct Source<K, V> {
     pub(super) topics: Vec<String>,
+    /// Whether the only element of `topics` is a regular expression.
+    pub(super) is_pattern: bool,
     pub(super) timestamps: Option<Extractor<K, V>>,
     pub(super) resets_to_latest: Option<bool>,
 }
@@ -47,7 +49,25 @@ impl<K, V> Source<K, V> {
 
     /// Reads several topics as one.
     pub fn topics(names: impl IntoIterator<Item: Into<String>>) -> Self {
-        Self { topics: names.into_iter().map(Into::into).collect(), timestamps: None, resets_to_latest: None }
+        Self {
+            topics: names.into_iter().map(Into::into).collect(),
+            is_pattern: false,
+            timestamps: None,
+            resets_to_latest: None,
+        }
+    }
+
+    /// Reads all topics whose entire name matches a regular expression, such as `orders-.*`, as one stream.
+    ///
+    /// Topics may be created and deleted while the application runs. A new one is found within 30 seconds, or within
+    /// `metadata.max.age.ms` if you set that, and is read from its beginning. The application's internal topics and
+    /// its dead-letter topic never match.
+    ///
+    /// No other source may read a matching topic. If the topics can have different numbers of partitions, call
+    /// [`repartition`](crate::Stream::repartition) before any operator that has a store. Tables, global stores and
+    /// `group.protocol=streams` do not support patterns.
+    pub fn pattern(pattern: impl Into<String>) -> Self {
+        Self { is_pattern: true, ..Self::topic(pattern) }
     }
 
     /// Takes each record's timestamp from `extract`, instead of using the one that the record was produced with.
@@ -82,7 +102,12 @@ impl<K: Data, V: Data> Source<K, V> {
         let timestamps = self.timestamps.map(stream_timestamps);
         (
             self.topics,
-            SourceSettings { topics: Vec::new(), timestamps, resets_to_latest: self.resets_to_latest },
+            SourceSettings {
+                topics: Vec::new(),
+                is_pattern: self.is_pattern,
+                timestamps,
+                resets_to_latest: self.resets_to_latest,
+            },
         )
     }
 }

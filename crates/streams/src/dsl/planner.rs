@@ -9,8 +9,8 @@ use std::sync::Arc;
 use super::options::Stored;
 use crate::error::TopologyError;
 use crate::graph::{
-    Emitter, Graph, Node, NodeId, Operator, Role, RowReader, SourceSettings, TimestampExtractor, Topic,
-    TopicId, TopicKind,
+    Emitter, Graph, Node, NodeId, Operator, Pattern, Role, RowReader, SourceSettings, TimestampExtractor,
+    Topic, TopicId, TopicKind,
 };
 use crate::operators::topics::Repartition;
 use crate::state::{StoreDefinition, StoreId, StoreKind};
@@ -187,6 +187,15 @@ impl Planner {
         })
     }
 
+    /// Returns the id of the topic that stands for the pattern of the node `source`, or rejects that node.
+    pub(super) fn add_pattern(&mut self, source: &str, text: &str) -> Option<TopicId> {
+        let reject = |error| self.reject_name(source.to_owned(), format!("its pattern is invalid: {error}"));
+        let pattern = Pattern::new(text).map_err(reject).ok()?;
+        let id = self.external_topic(pattern.placeholder());
+        self.graph.patterns.insert(id, pattern);
+        Some(id)
+    }
+
     pub(super) fn define_store(
         &mut self,
         stored: Stored,
@@ -210,7 +219,7 @@ impl Planner {
         topics: &[String],
         settings: &SourceSettings,
     ) -> StoreDefinition {
-        if topics.len() > 1 {
+        if topics.len() > 1 || settings.is_pattern {
             self.reject_name(definition.name.clone(), "a global store reads exactly one topic");
         } else if definition.kind != StoreKind::KeyValue {
             self.reject_name(definition.name.clone(), "a global store cannot be versioned");
@@ -311,7 +320,8 @@ impl Planner {
         source: (String, Operator),
     ) -> Planned {
         let sink = self.add_node(sink.0, Role::Sink(Some(id)), sink.1, parents);
-        let settings = SourceSettings { topics: vec![id], timestamps: None, resets_to_latest: Some(false) };
+        let settings =
+            SourceSettings { topics: vec![id], resets_to_latest: Some(false), ..Default::default() };
         let planned = self.add_source(source.0, settings, source.1);
         self.repartition_edges.push((sink, planned.node));
         planned

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use klamm_client::TopicPartition;
 
-use super::node::{Graph, Node, Subtopology, TopicKind};
+use super::node::{Graph, Node, Subtopology, TopicId, TopicKind};
 use crate::data::Services;
-use crate::error::{Error, Unavailable, catch_panic};
+use crate::error::{Error, TopologyError, Unavailable, catch_panic};
 use crate::handler::FailurePolicy;
 use crate::record::{Record, SourceRecord, TaskId};
 use crate::state::{StoreDefinition, StoreId, TaskState};
@@ -74,6 +74,39 @@ impl Application {
         let mut changelogs = self.changelogs.iter().zip(&self.graph.stores);
         self.is_repartition_topic(name)
             || changelogs.any(|(changelog, store)| **changelog == *name && store.source_topic.is_none())
+    }
+
+    /// Returns whether `name` is like those of the application's internal topics, even if the topology does not use it.
+    pub(crate) fn looks_internal(&self, name: &str) -> bool {
+        let is_of_foreign_key_join =
+            name.ends_with("-topic") && name.to_ascii_lowercase().contains("-subscription-");
+        name.strip_prefix(&self.id).is_some_and(|rest| rest.starts_with('-'))
+            && (name.ends_with("-changelog") || name.ends_with("-repartition") || is_of_foreign_key_join)
+    }
+
+    /// Returns the pattern by which the application reads a topic, and fails if there are several.
+    pub(crate) fn pattern_for(&self, topic: &str) -> Result<Option<TopicId>, TopologyError> {
+        let mut matching = self.graph.patterns.iter().filter(|(_, pattern)| pattern.matches(topic));
+        let Some((id, _)) = matching.next() else { return Ok(None) };
+
+        let is_dead_letter_topic = self.failures.dead_letter_topic.as_deref() == Some(topic);
+        if self.is_internal(topic) || self.looks_internal(topic) || is_dead_letter_topic {
+            return Ok(None);
+        }
+        match matching.next() {
+            Some(_) => Err(TopologyError::TopicReadTwice(topic.to_owned())),
+            None => Ok(Some(*id)),
+        }
+    }
+
+    /// Returns whether the application reads a topic by a pattern.
+    pub(crate) fn is_matched(&self, topic: &str) -> bool {
+        self.pattern_for(topic) != Ok(None)
+    }
+
+    /// Returns the pattern whose placeholder is `name`.
+    pub(crate) fn pattern_named(&self, name: &str) -> Option<TopicId> {
+        self.graph.patterns.keys().copied().find(|id| *self.topics[*id] == *name)
     }
 
     /// Writes a record of a store's changelog to that store.

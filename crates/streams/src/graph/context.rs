@@ -33,6 +33,7 @@ pub(crate) enum Call<'a> {
 /// A task's instance of a processor, with its types erased.
 pub(crate) trait ProcessorInstance: Send {
     fn call(&mut self, call: Call<'_>, cx: &mut NodeContext<'_>) -> Result<(), BoxError>;
+    fn close(&mut self) -> Result<(), BoxError>;
 }
 
 /// Something that a node does once the asynchronous calls before it have finished.
@@ -122,6 +123,22 @@ impl TaskData {
             processors: std::iter::repeat_with(|| None).take(node_count).collect(),
             scratch: Vec::new(),
         }
+    }
+
+    /// Closes and drops the processors, from the sources towards the sinks. Returns the errors of those that fail.
+    pub(crate) fn close_processors(&mut self, app: &Application) -> Vec<Error> {
+        let errors = self.processors.iter_mut().zip(&app.graph.nodes).filter_map(|(processor, node)| {
+            let mut processor = processor.take()?;
+            let cause = catch_panic(move || processor.close()).err()?.into();
+            Some(Error::Record {
+                stage: Stage::Processing,
+                node: node.name.clone(),
+                task: self.id,
+                origin: None,
+                cause,
+            })
+        });
+        errors.collect()
     }
 }
 

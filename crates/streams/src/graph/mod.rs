@@ -9,6 +9,7 @@ mod context;
 mod deferred;
 mod node;
 mod output;
+mod pattern;
 mod schedules;
 mod tables;
 
@@ -22,5 +23,6 @@ pub(crate) use self::node::{
     Subtopology, TimestampExtractor, Topic, TopicId, TopicKind, check_name, operator, take_record,
 };
 pub(crate) use self::output::{Output, OutputRecord, Route};
+pub(crate) use self::pattern::Pattern;
 pub use self::schedules::{Clock, Schedule};
 pub(crate) use self::tables::Fold;

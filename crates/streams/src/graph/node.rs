@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use super::context::{NodeContext, ProcessorInstance};
 use super::deferred::KEY_CALLS_MAX;
+use super::pattern::Pattern;
 use crate::calls::Calls;
 use crate::data::{BoxError, Payload, Services};
 use crate::error::TopologyError;
@@ -148,6 +149,8 @@ pub(crate) enum Role {
 #[derive(Default)]
 pub(crate) struct SourceSettings {
     pub(crate) topics: Vec<TopicId>,
+    /// Whether its only topic stands for a pattern.
+    pub(crate) is_pattern: bool,
     pub(crate) timestamps: Option<TimestampExtractor>,
     /// Overrides `auto.offset.reset`: `true` for `latest`, and `false` for `earliest`.
     pub(crate) resets_to_latest: Option<bool>,
@@ -172,7 +175,7 @@ pub(crate) enum TopicKind {
 pub(crate) struct Subtopology {
     /// The nodes, sorted by id.
     pub(crate) nodes: Vec<NodeId>,
-    /// The topics that it reads, each with its source node.
+    /// The topics that it reads, each with its source node. A topic may stand for a [`Pattern`].
     pub(crate) sources: Vec<(TopicId, NodeId)>,
     /// The stores, sorted by id.
     pub(crate) stores: Vec<StoreId>,
@@ -220,6 +223,8 @@ pub(crate) struct Graph {
     pub(crate) nodes: Vec<Node>,
     pub(crate) stores: Vec<Arc<StoreDefinition>>,
     pub(crate) topics: Vec<Topic>,
+    /// The topics that stand for patterns.
+    pub(crate) patterns: BTreeMap<TopicId, Pattern>,
     pub(crate) subtopologies: Vec<Arc<Subtopology>>,
     /// Sets of topics that must have the same number of partitions, because they are joined.
     pub(crate) copartition_groups: Vec<BTreeSet<TopicId>>,

@@ -97,6 +97,19 @@ pub trait Processor<K, V>: Send + 'static {
     ) -> Result<(), BoxError> {
         Ok(())
     }
+
+    /// Is called once when the task ends, if [`init`](Self::init) has succeeded. Release resources here.
+    ///
+    /// A task ends when the instance closes or fails, when the task moves or its partitions change, and when a commit
+    /// fails. Nothing is committed afterwards, so the processor can no longer forward records or use its stores. A
+    /// crash skips this call, and so does dropping the instance.
+    ///
+    /// # Errors
+    ///
+    /// An error is logged, and [`TestDriver::close`](crate::testing::TestDriver::close) returns it.
+    fn close(&mut self) -> Result<(), BoxError> {
+        Ok(())
+    }
 }
 
 /// Returns the operator of a node that runs a processor.
@@ -105,18 +118,26 @@ pub(crate) fn operator() -> Operator {
 }
 
 pub(crate) fn erase<K: Payload, V: Payload, P: Processor<K, V>>(processor: P) -> Box<dyn ProcessorInstance> {
-    Box::new(Erased::<K, V, P>(processor, PhantomData))
+    Box::new(Erased::<K, V, P> { processor, is_initialized: false, types: PhantomData })
 }
 
-struct Erased<K, V, P>(P, PhantomData<fn(K, V)>);
+struct Erased<K, V, P> {
+    processor: P,
+    is_initialized: bool,
+    types: PhantomData<fn(K, V)>,
+}
 
 impl<K: Payload, V: Payload, P: Processor<K, V>> ProcessorInstance for Erased<K, V, P> {
     fn call(&mut self, call: Call<'_>, cx: &mut NodeContext<'_>) -> Result<(), BoxError> {
         let context = &mut Context::new(cx);
         match call {
-            Call::Init => self.0.init(context),
-            Call::Process(input) => self.0.process(take_record(input), context),
-            Call::Punctuate(schedule, time) => self.0.punctuate(schedule, time, context),
+            Call::Init => self.processor.init(context).map(|()| self.is_initialized = true),
+            Call::Process(input) => self.processor.process(take_record(input), context),
+            Call::Punctuate(schedule, time) => self.processor.punctuate(schedule, time, context),
         }
+    }
+
+    fn close(&mut self) -> Result<(), BoxError> {
+        if self.is_initialized { self.processor.close() } else { Ok(()) }
     }
 }

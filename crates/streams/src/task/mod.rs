@@ -94,7 +94,7 @@ impl Task {
         }
     }
 
-    /// Adds a partition to the task of a global store, which has no committed offsets.
+    /// Adds a partition that has no committed offset, such as one of a global store's topic.
     pub(crate) fn add_input(&mut self, input: InputStart) {
         self.queues.push(InputQueue::new(input.partition, input.source, input.progress, None, -1));
     }
@@ -109,10 +109,22 @@ impl Task {
         self.check()
     }
 
+    /// Closes the processors, and returns the errors of those that fail. The task cannot run afterwards.
+    pub(crate) fn close_processors(&mut self) -> Vec<Error> {
+        self.data.close_processors(&self.app)
+    }
+
     /// Ends the task, and returns its state as of the last commit.
     pub(crate) fn into_state(mut self) -> TaskState {
+        for error in self.close_processors() {
+            tracing::error!("cannot close a processor: {error}");
+        }
         self.data.state.roll_back();
         self.data.state
+    }
+
+    pub(crate) fn id(&self) -> TaskId {
+        self.data.id
     }
 
     pub(crate) fn state(&self) -> &TaskState {

@@ -135,10 +135,10 @@ impl TestDriverBuilder {
 pub struct TestDriver {
     pub(super) app: Arc<Application>,
     /// The subtopologies that have tasks, with their ids.
-    subtopologies: Vec<(u32, Arc<Subtopology>)>,
+    pub(super) subtopologies: Vec<(u32, Arc<Subtopology>)>,
     pub(super) topics: Topics,
     /// The tasks of the global stores, and then all others.
-    tasks: Vec<Task>,
+    pub(super) tasks: Vec<Task>,
     /// The offset up to which each partition's records have been queued.
     pub(super) fetched: BTreeMap<TopicPartition, i64>,
     committed: Offsets,
@@ -302,6 +302,17 @@ impl TestDriver {
         self.start_tasks()
     }
 
+    /// Commits, and [closes](crate::Processor::close) the processors. A crash and dropping the driver do neither.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a record fails, or if a processor fails to close.
+    pub fn close(mut self) -> Result<(), Error> {
+        let committed = self.commit();
+        let errors = Vec::from_iter(self.tasks.iter_mut().flat_map(Task::close_processors));
+        committed.and(errors.into_iter().next().map_or(Ok(()), Err))
+    }
+
     fn now(&self) -> Now {
         Now { mono_ms: self.topics.wall_ms.max(0) as u64, wall_ms: self.topics.wall_ms }
     }
@@ -384,8 +395,8 @@ impl TestDriver {
 
     fn inputs(&mut self, subtopology: &Subtopology, index: i32) -> Vec<InputStart> {
         let mut inputs = Vec::new();
-        for &(topic, source) in &subtopology.sources {
-            let partition = TopicPartition { topic: self.app.topics[topic].clone(), partition: index };
+        for (topic, source) in self.source_topics(subtopology) {
+            let partition = TopicPartition { topic, partition: index };
             if index < self.topics.partition_count(&partition.topic) {
                 let committed = self.committed.get(&partition).cloned();
                 let position = committed.as_ref().map_or(0, |committed| committed.offset);
@@ -404,6 +415,7 @@ impl TestDriver {
             if commits && self.commits_each_record {
                 self.commit_tasks()?;
             }
+            self.add_new_matches()?;
             self.fetch();
             let mut has_processed = false;
             for task in &mut self.tasks {

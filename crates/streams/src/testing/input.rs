@@ -41,7 +41,8 @@ impl Input<'_> {
     /// Fails if the topology does not read the topic, if encoding fails, or with an [`Error`](crate::Error) if processing does.
     pub fn send(self, key: impl TestData, value: impl TestData) -> Result<(), BoxError> {
         let Self { driver, topic, partition, timestamp, headers } = self;
-        if !driver.fetched.keys().any(|input| *input.topic == *topic) {
+        let is_read = driver.fetched.keys().any(|input| *input.topic == *topic);
+        if !is_read && driver.app.pattern_for(topic)?.is_none() {
             return Err(format!("the topology does not read the topic {topic}").into());
         }
         let (key, partition_bytes) = key.encode_for_test(&driver.app.services.keys(topic, Some(&headers)))?;

@@ -23,6 +23,7 @@
 
 mod driver;
 mod input;
+mod patterns;
 mod topics;
 
 pub use self::driver::{TestDriver, TestDriverBuilder};

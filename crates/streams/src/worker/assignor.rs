@@ -15,8 +15,8 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use klamm_assignment::assignor::{self, MemberSpec};
 use klamm_assignment::task::{Role, Task, Tasks};
+use klamm_client::Partitions;
 use klamm_client::streams::CustomAssignor;
-use klamm_client::{Partitions, TopicPartition};
 use klamm_protocol::ordered::CollectOrdered;
 
 use super::topics::Layout;
@@ -55,7 +55,7 @@ impl CustomAssignor for Assignor {
         let shares = assign_tasks(&members, leader_hash, &tasks, &self.settings);
         let hosts = hosts(&members, &shares);
         let assignments = members.iter().zip(shares).map(|(member, share)| {
-            let partitions = share.tasks.iter().flat_map(|task| self.partitions_of(*task, &layout));
+            let partitions = share.tasks.iter().flat_map(|task| layout.partitions_of(*task));
             let assignment = Assignment {
                 member_layout_hash: member.layout_hash,
                 leader_topology_hash: leader_hash,
@@ -67,15 +67,6 @@ impl CustomAssignor for Assignor {
             (partitions.collect_ordered(), assignment.encode().into())
         });
         assignments.collect()
-    }
-}
-
-impl Assignor {
-    fn partitions_of(&self, task: TaskId, layout: &Layout) -> Vec<TopicPartition> {
-        let topics =
-            self.app.subtopology(task).sources.iter().map(|(topic, _)| self.app.topics[*topic].clone());
-        let topics = topics.filter(|topic| task.partition < layout.partition_counts[&**topic]);
-        topics.map(|topic| TopicPartition { topic, partition: task.partition }).collect()
     }
 }
 

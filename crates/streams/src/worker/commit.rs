@@ -18,6 +18,7 @@ use super::processing::refresh_progress;
 use super::restore::wipe;
 use super::sender::Sender;
 use super::slot::{Membership, Slot, Worker};
+use super::subscription::deletion;
 use crate::error::Error;
 use crate::task::Task;
 
@@ -56,8 +57,16 @@ impl Worker {
         if committing.is_empty() {
             return Ok(());
         }
+        let deletion = deletion(&self.instance, &offsets);
         let ((sender, consumer), queries) = self.split();
-        let ends = queries.serve_during(sender.commit(consumer, offsets)).await?;
+        let ends = tokio::select! {
+            biased;
+            ends = queries.serve_during(sender.commit(consumer, offsets)) => ends?,
+            error = deletion => {
+                consumer.request_rejoin();
+                return Err(Interrupt::Retry(error));
+            }
+        };
         let now = self.instance.now();
         for id in committing {
             let task =

@@ -36,7 +36,11 @@ impl Worker {
                 Ok(Some(Event::Assigned(_))) if self.instance.settings.group.is_streams_group => {
                     self.handle_streams_assignment().await?
                 }
-                Ok(Some(Event::Assigned(_))) => self.handle_classic_assignment()?,
+                Ok(Some(Event::Assigned(added))) => {
+                    let committed = self.commit_before_adding(&added).await;
+                    self.handle_classic_assignment()?;
+                    committed?
+                }
                 Ok(Some(Event::Lost(_))) => self.handle_lost()?,
                 Ok(Some(_)) => {}
                 Ok(None) if self.consumer.is_waiting_to_join() && !self.instance.is_stopping() => {
@@ -60,7 +64,10 @@ impl Worker {
             let position = || self.consumer.progress(partition).map(|progress| progress.position);
             _ = self.consumer.pause(partition);
             if let Some(safe_offset) = queue.map(|queue| queue.safe_offset()).or_else(position) {
-                _ = self.consumer.reload_position(partition, Some(safe_offset));
+                // A matching topic may have been created again, which only its committed offset reflects.
+                let is_committed = queue.is_some_and(|queue| queue.committed_offset() == Some(safe_offset));
+                let needs_bound = !(is_committed && self.instance.app.is_matched(&partition.topic));
+                _ = self.consumer.reload_position(partition, needs_bound.then_some(safe_offset));
             }
         }
         slot.stop();
@@ -96,6 +103,9 @@ impl Worker {
         match self.split().1.serve_during(instance.unless_stopping(prepare)).await {
             Some(Ok(layout)) => {
                 *lock(&instance.layout) = layout;
+                if !instance.app.graph.patterns.is_empty() {
+                    self.subscribe()?;
+                }
                 Ok(true)
             }
             Some(Err(Error::Client(error))) if is_temporary(&error) => {
@@ -158,6 +168,13 @@ impl Worker {
         Ok(())
     }
 
+    /// Commits if a running task gains a partition. It starts again, and would repeat its work during the rebalance.
+    async fn commit_before_adding(&mut self, added: &Partitions) -> Result<(), Interrupt> {
+        let is_running =
+            self.tasks_of(added).keys().any(|id| self.slots.get(id).and_then(Slot::task).is_some());
+        if is_running { self.commit().await } else { Ok(()) }
+    }
+
     async fn handle_revoking(&mut self, partitions: &Partitions) -> Result<(), Interrupt> {
         let committed = self.commit().await;
         for id in self.tasks_of(partitions).into_keys() {
@@ -175,7 +192,10 @@ impl Worker {
     fn open_task(&mut self, id: TaskId, partitions: Vec<(TopicPartition, NodeId)>) -> Result<(), Interrupt> {
         for (partition, source) in &partitions {
             let settings = self.instance.app.graph.nodes[*source].source();
-            if let Some(is_latest) = settings.and_then(|settings| settings.resets_to_latest) {
+            // Starting at the end of a new topic would skip the records that were written before it was found.
+            if lock(&self.instance.layout).new_topics.contains(&partition.topic) {
+                self.consumer.set_reset(partition, false)?;
+            } else if let Some(is_latest) = settings.and_then(|settings| settings.resets_to_latest) {
                 self.consumer.set_reset(partition, is_latest)?;
             }
             self.consumer.pause(partition)?;

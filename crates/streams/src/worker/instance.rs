@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 use klamm_client::runtime::Runtime;
 use klamm_client::streams::BootstrapExt;
 use klamm_client::{Admin, Bootstrap, Properties, TopicPartition};
+use klamm_protocol::ordered::CollectOrdered;
 
 use super::topics::Layout;
 use super::watch::{Watch, lock};
@@ -33,6 +34,20 @@ pub enum State {
     /// The instance was closed, or has failed.
     Stopped,
 }
+
+/// A change of an instance's state. See [`StreamsConnector::on_state_change`](crate::StreamsConnector::on_state_change).
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct StateChange {
+    /// The state before the change, or `None` if the instance has just started.
+    pub previous: Option<State>,
+    /// The new state.
+    pub current: State,
+    /// The error that is stopping the instance or has stopped it, if any.
+    pub error: Option<Error>,
+}
+
+pub(crate) type StateListener = Box<dyn Fn(&StateChange) + Send + Sync>;
 
 /// What the workers must do. It only ever moves to a later variant.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -67,18 +82,37 @@ pub(crate) struct Metrics {
     pub(super) wipes: AtomicU64,
 }
 
+/// The value of one of the instance's counters.
+pub(crate) struct Counter {
+    pub(crate) name: &'static str,
+    pub(crate) help: &'static str,
+    pub(crate) value: u64,
+}
+
 impl Metrics {
-    pub(crate) fn snapshot(&self) -> BTreeMap<&'static str, u64> {
+    pub(crate) fn counters(&self) -> Vec<Counter> {
         let counters = [
-            ("process-total", &self.processed),
-            ("dropped-records-total", &self.dropped),
-            ("restore-total", &self.restored),
-            ("commit-total", &self.commits),
-            ("failed-commit-total", &self.failed_commits),
-            ("state-wipe-total", &self.wipes),
+            ("process-total", &self.processed, "Input records that were processed."),
+            ("dropped-records-total", &self.dropped, "Records that were dropped or skipped."),
+            ("restore-total", &self.restored, "Changelog records that were restored."),
+            ("commit-total", &self.commits, "Successful commits."),
+            ("failed-commit-total", &self.failed_commits, "Times that uncommitted work had to be repeated."),
+            ("state-wipe-total", &self.wipes, "Times that local state was discarded."),
         ];
-        counters.map(|(name, counter)| (name, counter.load(Relaxed))).into()
+        counters.map(|(name, counter, help)| Counter { name, help, value: counter.load(Relaxed) }).into()
     }
+
+    pub(crate) fn snapshot(&self) -> BTreeMap<&'static str, u64> {
+        self.counters().into_iter().map(|counter| (counter.name, counter.value)).collect_ordered()
+    }
+}
+
+/// The metrics that a worker has last published. They can be read while the worker is busy.
+#[derive(Clone)]
+pub(crate) struct WorkerReport {
+    /// The time on the monotonic clock.
+    pub(crate) at_ms: u64,
+    pub(crate) tasks: Vec<TaskMetrics>,
 }
 
 pub(crate) struct Status {
@@ -86,6 +120,8 @@ pub(crate) struct Status {
     pub(super) workers: Vec<State>,
     /// The first error that stopped a worker.
     pub(crate) error: Option<Error>,
+    /// The last state for which the listener has returned.
+    pub(crate) announced: Option<State>,
 }
 
 impl Status {
@@ -100,6 +136,8 @@ pub(crate) struct Instance {
     pub(crate) runtime: Arc<dyn Runtime>,
     pub(crate) status: Watch<Status>,
     pub(crate) metrics: Metrics,
+    /// The last report of each worker.
+    pub(super) reports: Vec<Mutex<WorkerReport>>,
     pub(super) control: Watch<Control>,
     pub(super) process_id: String,
     pub(super) bootstrap: Bootstrap,
@@ -111,6 +149,8 @@ pub(crate) struct Instance {
     /// Views of the global stores, while those are restored and open.
     pub(crate) global_stores: Watch<Option<Arc<TaskState>>>,
     pub(super) restore_listener: Option<RestoreListener>,
+    /// The lock is held during each change of state, so that the listener sees all changes in order.
+    pub(super) state_listener: Mutex<Option<StateListener>>,
 }
 
 impl Instance {
@@ -118,9 +158,15 @@ impl Instance {
         self.control.update(|current| *current = control.max(*current));
     }
 
-    /// Returns the number of tasks of a subtopology.
+    pub(crate) fn reports(&self) -> Vec<WorkerReport> {
+        self.reports.iter().map(|report| lock(report).clone()).collect()
+    }
+
+    /// Returns the number of partitions of a subtopology's stores, or 0 for a global store.
     pub(crate) fn task_count(&self, subtopology: usize) -> i32 {
-        lock(&self.layout).task_counts[subtopology]
+        // A key must have a partition even while a pattern matches no topic.
+        let count_min = i32::from(!self.app.graph.subtopologies[subtopology].is_global);
+        lock(&self.layout).task_counts[subtopology].max(count_min)
     }
 
     pub(crate) fn locate(&self, task: TaskId) -> KeyLocation {
@@ -186,8 +232,30 @@ impl Instance {
     /// Sets the state of a worker, or of the reader of the global stores, whose number follows those of the workers.
     pub(super) fn publish_state(&self, number: usize, state: State) {
         if self.status.read(|status| status.workers[number - 1] != state) {
-            self.status.update(|status| status.workers[number - 1] = state);
+            self.change_status(|status| status.workers[number - 1] = state);
         }
+    }
+
+    /// Applies `update`, and calls the listener if it has not seen the resulting state yet.
+    pub(super) fn change_status(&self, update: impl FnOnce(&mut Status)) {
+        let listener = lock(&self.state_listener);
+        let change = self.status.update(|status| {
+            update(status);
+            StateChange { previous: status.announced, current: status.state(), error: status.error.clone() }
+        });
+        if change.previous == Some(change.current) {
+            return;
+        }
+
+        tracing::info!(application = self.settings.application_id, state = ?change.current, "the state has changed");
+        if let Some(listener) = &*listener {
+            let report = || {
+                listener(&change);
+                Ok(())
+            };
+            catch_panic(report).unwrap_or_else(|error| tracing::warn!("the state listener {error}"));
+        }
+        self.status.update(|status| status.announced = Some(change.current));
     }
 
     /// Records the error that stopped a worker, and closes the other workers.

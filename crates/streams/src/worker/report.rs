@@ -6,12 +6,17 @@ use klamm_assignment::task::Role;
 use klamm_client::TopicPartition;
 use klamm_client::streams::StreamsConsumer;
 
-use super::slot::{Restore, Slot};
+use super::instance::WorkerReport;
+use super::slot::{Restore, Slot, Worker};
+use super::watch::lock;
 use crate::graph::Application;
 use crate::metrics::{StoreMetrics, TaskMetrics, TaskStatus};
 use crate::record::TaskId;
 use crate::state::{Store, StoreId, TaskState};
 use crate::task::{InputQueue, Task};
+
+/// How often a worker publishes its metrics.
+const REPORT_INTERVAL_MS: u64 = 1_000;
 
 /// The parts of a worker, other than its slots, that metrics come from.
 pub(super) struct Reporter<'w> {
@@ -39,6 +44,29 @@ pub(super) fn restore_lag(
 ) -> Option<u64> {
     let end = restore.end_offset.or_else(|| consumer?.progress(partition)?.end)?;
     Some((end - position).max(0) as u64)
+}
+
+impl Worker {
+    /// Publishes the metrics of the tasks at intervals, and whenever the tasks or their statuses have changed.
+    pub(super) fn publish_metrics(&self) {
+        let at_ms = self.now_ms();
+        let mut report = lock(&self.instance.reports[self.number - 1]);
+        let reported = report.tasks.iter().map(|task| (task.id, task.status));
+        let current = self.slots.iter().map(|(id, slot)| (*id, status_of(slot)));
+        if at_ms < report.at_ms + REPORT_INTERVAL_MS && reported.eq(current) {
+            return;
+        }
+
+        let reporter = Reporter {
+            app: &self.instance.app,
+            worker: self.number,
+            consumer: &self.consumer,
+            restore_consumer: self.restore_consumer.as_ref(),
+            restores: &self.restores,
+        };
+        let tasks = self.slots.iter().map(|(id, slot)| reporter.task_metrics(*id, slot)).collect();
+        *report = WorkerReport { at_ms, tasks };
+    }
 }
 
 impl Reporter<'_> {

@@ -7,21 +7,21 @@ use std::thread::JoinHandle;
 
 use futures_util::future::OptionFuture;
 use futures_util::{FutureExt, StreamExt};
+use klamm_client::Bootstrap;
 use klamm_client::runtime::{BoxFuture, MonoMs, Runtime};
 use klamm_client::streams::{BootstrapExt, StreamsConsumer};
-use klamm_client::{Admin, Bootstrap};
 use tokio::sync::mpsc;
 
 use super::assignor::Assignor;
 use super::calls::poll_calls;
 use super::directory::StateDirectory;
 use super::global::GlobalReader;
-use super::instance::{Control, Instance, Metrics, Query, State, Status};
+use super::instance::{Control, Instance, Metrics, Query, State, StateListener, Status, WorkerReport};
 use super::interrupt::Interrupt;
 use super::maintenance::Storage;
 use super::sender::Sender;
 use super::slot::{Completed, Membership, Phase, Timers, Worker};
-use super::watch::Watch;
+use super::watch::{Watch, lock};
 use super::{streams_group, threads, topics};
 use crate::config::Settings;
 use crate::error::{Error, panic_message};
@@ -60,6 +60,7 @@ pub(crate) async fn start(
     settings: Settings,
     graph: Arc<Graph>,
     restore_listener: Option<RestoreListener>,
+    state_listener: Option<StateListener>,
 ) -> Result<Started, Error> {
     let runtime = bootstrap.effective_runtime();
     let bootstrap = bootstrap.runtime(runtime.clone());
@@ -68,7 +69,7 @@ pub(crate) async fn start(
     if app.graph.has_repartition_topics() {
         settings.clients.check_partitioner()?;
     }
-    let admin = Admin::connect(bootstrap.with_properties(settings.clients.admin.clone())).await?;
+    let admin = topics::connect(&bootstrap, &settings, &*runtime).await?;
     let has_static_members = topics::check_versions(&app, &settings, &admin).await?;
     let mut process_id = random_uuid(&*runtime);
     let mut storage = None;
@@ -81,16 +82,19 @@ pub(crate) async fn start(
     }
     let layout = topics::prepare(&app, &settings, &admin, &*runtime, None).await?;
     topics::check_sinks(&app, bootstrap.with_properties(settings.clients.producer.clone())).await?;
-    topics::warn_about_unused(&app, &settings.application_id, &admin).await;
+    topics::warn_about_unused(&app, &admin).await;
     let first_state = if has_global_stores { State::Restoring } else { State::Rebalancing };
     let states = vec![first_state; settings.worker_count + usize::from(has_global_stores)];
+    let empty_report = |_| Mutex::new(WorkerReport { at_ms: runtime.mono().0, tasks: Vec::new() });
     let instance = Arc::new(Instance {
-        status: Watch::new(Status { workers: states, error: None }),
+        status: Watch::new(Status { workers: states, error: None, announced: None }),
         hosts: Mutex::default(),
         global_stores: Watch::new((!has_global_stores).then(Arc::default)),
         restore_listener,
+        state_listener: Mutex::new(state_listener),
         control: Watch::default(),
         metrics: Metrics::default(),
+        reports: (0..settings.worker_count).map(empty_report).collect(),
         layout: Arc::new(Mutex::new(layout)),
         app,
         settings,
@@ -112,6 +116,9 @@ pub(crate) async fn start(
         let reader = GlobalReader::connect(instance.clone(), storage.clone()).await?;
         runs.push(Box::pin(reader.run(runs.len() + 1)));
     }
+
+    // The listener receives the first state before any worker can change it.
+    instance.change_status(|_| {});
     let directory = storage.map_or_else(Weak::new, |storage| Arc::downgrade(&storage.directory));
     for (number, run) in (1..).zip(runs) {
         let supervised = Box::pin(supervise(instance.clone(), number, directory.clone(), run));
@@ -189,7 +196,7 @@ impl Worker {
         if let Some(id) = clients.instance_id.as_ref().or(own_id) {
             consumer = consumer.set("group.instance.id", format!("{id}-{number}"));
         }
-        let mut consumer = if group.is_streams_group {
+        let consumer = if group.is_streams_group {
             StreamsConsumer::connect_to_streams_group(consumer, streams_group::identity(&instance)).await?
         } else {
             let assignor =
@@ -197,19 +204,12 @@ impl Worker {
             StreamsConsumer::connect(consumer, Some(Arc::new(assignor)), clients.instance_id.is_none())
                 .await?
         };
-        let mut sources = BTreeMap::new();
-        for (id, subtopology) in app.graph.partitioned_subtopologies() {
-            sources.extend(
-                subtopology.sources.iter().map(|(topic, node)| (app.topics[*topic].clone(), (id, *node))),
-            );
-        }
-        consumer.subscribe(sources.keys())?;
         let mut restore_consumer = None;
         if app.graph.stores.iter().any(|store| store.has_changelog) {
             let bootstrap = instance.client(&clients.restore_consumer, number, "restore-consumer");
             restore_consumer = Some(StreamsConsumer::connect(bootstrap, None, false).await?);
         }
-        Ok(Self {
+        let mut worker = Self {
             sender: Sender::connect(instance.clone(), number).await?,
             instance,
             number,
@@ -217,7 +217,8 @@ impl Worker {
             consumer,
             restore_consumer,
             slots: BTreeMap::new(),
-            sources,
+            sources: BTreeMap::new(),
+            matches: Default::default(),
             restores: BTreeMap::new(),
             membership: Membership::Outside,
             queries,
@@ -231,7 +232,9 @@ impl Worker {
             purged_offsets: BTreeMap::new(),
             group_offsets: Default::default(),
             timers: Timers::default(),
-        })
+        };
+        worker.subscribe()?;
+        Ok(worker)
     }
 
     async fn run(mut self) {
@@ -254,9 +257,12 @@ impl Worker {
         let restored = instance.global_stores.wait_for(|stores| stores.as_ref().map(drop));
         self.split().1.serve_during(instance.unless_stopping(restored)).await;
         // An instance that has only global stores needs no group.
-        if self.sources.is_empty() {
+        if instance.app.graph.partitioned_subtopologies().next().is_none() {
             instance.publish_state(self.number, State::Running);
-            self.split().1.serve_during(instance.requested(Control::Close)).await;
+            while !instance.is_stopping() {
+                self.publish_metrics();
+                self.split().1.serve_during(instance.unless_stopping(instance.sleep_ms(IDLE_MS_MAX))).await;
+            }
         }
         if instance.settings.group.is_streams_group {
             self.report_task_offsets();
@@ -292,6 +298,7 @@ impl Worker {
         self.follow_clock()?;
         self.attend().await?;
         self.run_timers()?;
+        self.watch_patterns();
         if is_busy {
             tokio::task::yield_now().await;
             return Ok(());
@@ -333,6 +340,7 @@ impl Worker {
         match completed {
             Completed::Lookup(number, changelogs) => self.handle_lookup(number, &changelogs?),
             Completed::GroupOffsets(offsets) => self.handle_group_offsets(offsets)?,
+            Completed::Matches(matches) => self.handle_matches(matches),
             Completed::Purge(offsets) => {
                 self.purged_offsets = offsets;
                 self.timers.is_purging = false;
@@ -351,6 +359,7 @@ impl Worker {
             Membership::Assigned => State::Restoring,
             Membership::Outside | Membership::Joining { .. } => State::Rebalancing,
         };
+        self.publish_metrics();
         self.instance.publish_state(self.number, state);
     }
 }
@@ -364,6 +373,9 @@ impl Drop for StoppedGuard {
         if !instance.is_stopping() {
             instance.fail(Error::WorkerLost("its runtime was shut down".to_owned()));
         }
-        instance.status.update(|status| status.workers[*number - 1] = State::Stopped);
+        if let Some(report) = instance.reports.get(*number - 1) {
+            lock(report).tasks.clear();
+        }
+        instance.publish_state(*number, State::Stopped);
     }
 }

@@ -15,6 +15,7 @@ use tokio::sync::oneshot;
 
 use super::instance::{Instance, Query};
 use super::maintenance::Storage;
+use super::matches::Matches;
 use super::sender::Sender;
 use crate::data::BoxError;
 use crate::error::Error;
@@ -35,6 +36,8 @@ pub(super) struct Worker {
     pub(super) slots: BTreeMap<TaskId, Slot>,
     /// The subtopology and the source node of each topic that the application reads.
     pub(super) sources: BTreeMap<Arc<str>, (u32, NodeId)>,
+    /// The matches of the patterns to which the consumer is subscribed.
+    pub(super) matches: Matches,
     /// The changelog partitions that are being restored.
     pub(super) restores: BTreeMap<TopicPartition, Restore>,
     pub(super) membership: Membership,
@@ -74,6 +77,8 @@ pub(super) struct Timers {
     pub(super) checkpoint_at: u64,
     pub(super) purge_at: u64,
     pub(super) is_purging: bool,
+    /// When the patterns' matches are checked next. It is `u64::MAX` while the topics are being listed.
+    pub(super) match_at: u64,
     /// Since when commits have been failing.
     pub(super) failing_since: Option<u64>,
     /// Since when the group has been refusing this worker because of its other members.
@@ -136,6 +141,7 @@ pub(super) struct Restore {
 
 pub(super) enum Completed {
     Lookup(u64, Result<Vec<Changelog>, Error>),
+    Matches(Result<Matches, Error>),
     /// The repartition topics were purged up to these offsets.
     Purge(BTreeMap<TopicPartition, i64>),
     /// The group's committed offsets, for the standby tasks. They are `None` if the request has failed.

@@ -11,6 +11,7 @@ use klamm_client::{Offsets, TopicPartition};
 use super::interrupt::Interrupt;
 use super::report::restore_lag;
 use super::slot::{Completed, Membership, Phase, Restore, Slot, Worker};
+use super::watch::lock;
 use crate::record::TaskId;
 use crate::task::limit_expiry;
 
@@ -56,10 +57,8 @@ impl Worker {
             let subtopology = app.subtopology(*id);
             let partition =
                 |topic: &Arc<str>| TopicPartition { topic: topic.clone(), partition: id.partition };
-            let committed = subtopology
-                .sources
-                .iter()
-                .filter_map(|(topic, _)| offsets.get(&partition(&app.topics[*topic])));
+            let inputs = Vec::from_iter(lock(&self.instance.layout).partitions_of(*id));
+            let committed = inputs.iter().filter_map(|input| offsets.get(input));
             limit_expiry(&app.graph, subtopology, committed.cloned(), state);
             let mut is_current = true;
             for &store in &subtopology.stores {

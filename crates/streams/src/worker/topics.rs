@@ -1,25 +1,32 @@
 //! Checks the cluster and the application's topics, and creates the internal ones.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use futures_util::future::join_all;
 use klamm_assignment::partitioning::{self, Problem};
 use klamm_client::admin::TopicDescription;
 use klamm_client::runtime::Runtime;
-use klamm_client::{Admin, Bootstrap, ErrorCode, NewTopic, Producer};
+use klamm_client::streams::BootstrapExt;
+use klamm_client::{Admin, Bootstrap, Class, ErrorCode, NewTopic, Producer, TopicPartition};
 use klamm_protocol::messages::streams_group_records::TopicInfo;
 use klamm_protocol::ordered::CollectOrdered;
 
+use super::matches::Matches;
 use crate::config::Settings;
 use crate::error::Error;
-use crate::graph::{Application, Role, TopicKind, check_name};
+use crate::graph::{Application, NodeId, Role, TopicKind, check_name};
 use crate::internal_topics::{describe, to_error};
+use crate::record::TaskId;
 
 /// How often a missing source topic is looked up. It may have been created a moment ago, through another broker.
 const LOOKUP_ATTEMPTS_MAX: u32 = 4;
 const LOOKUP_DELAY_MS: u64 = 250;
 /// How often internal topics are created and checked again before a broker that does not show them is given up on.
 const CREATE_ATTEMPTS_MAX: u32 = 40;
+const CONNECT_RETRY_MS: u64 = 500;
+/// How often a start logs that it is still waiting for the cluster.
+const CONNECT_REPORT_MS: u64 = 10_000;
 
 /// The partition counts of the topics that an application reads, and the resulting tasks.
 #[derive(Clone, Debug, Default)]
@@ -27,15 +34,109 @@ pub(super) struct Layout {
     /// The number of tasks of each subtopology.
     pub(super) task_counts: Vec<i32>,
     pub(super) partition_counts: BTreeMap<String, i32>,
+    /// The topics that the tasks of each subtopology read, including those that match patterns.
+    pub(super) sources: Vec<Vec<SourceTopic>>,
+    pub(super) matches: Matches,
+    /// The matches that have appeared since the instance started.
+    pub(super) new_topics: BTreeSet<Arc<str>>,
     /// The id of each internal topic.
     internal_ids: BTreeMap<String, String>,
 }
 
+#[derive(Clone, Debug)]
+pub(super) struct SourceTopic {
+    pub(super) name: Arc<str>,
+    pub(super) node: NodeId,
+    pub(super) partition_count: i32,
+}
+
 impl Layout {
-    /// Returns a hash of the topology's hash and of the partition counts. An assignment depends on both.
+    /// `topics` are those that the topology names, as far as they exist.
+    fn new(
+        app: &Application,
+        topics: BTreeMap<String, TopicDescription>,
+        matches: Matches,
+        previous: Option<&Self>,
+    ) -> Self {
+        let mut partition_counts = partition_counts(&topics);
+        partition_counts.extend(matches.all().map(|(name, count)| (name.to_string(), count)));
+
+        let mut sources = vec![Vec::new(); app.graph.subtopologies.len()];
+        for (id, subtopology) in app.graph.partitioned_subtopologies() {
+            for &(topic, node) in &subtopology.sources {
+                let name = &app.topics[topic];
+                let named = partition_counts.get(&**name).map(|count| (name, *count));
+                for (name, partition_count) in matches.of(topic).chain(named) {
+                    sources[id as usize].push(SourceTopic { name: name.clone(), node, partition_count });
+                }
+            }
+        }
+
+        let widest =
+            |topics: &Vec<SourceTopic>| topics.iter().map(|topic| topic.partition_count).max().unwrap_or(0);
+        let is_new = |name: &Arc<str>| {
+            previous.is_some_and(|previous| {
+                previous.new_topics.contains(name) || !previous.matches.contains(name)
+            })
+        };
+        let internal = topics.into_iter().filter(|(name, _)| app.is_internal(name));
+        Self {
+            task_counts: sources.iter().map(widest).collect(),
+            new_topics: matches.all().map(|(name, _)| name.clone()).filter(is_new).collect_ordered(),
+            internal_ids: internal.map(|(name, topic)| (name, topic.id)).collect_ordered(),
+            partition_counts,
+            sources,
+            matches,
+        }
+    }
+
+    /// Returns the partitions that a task reads.
+    pub(super) fn partitions_of(&self, task: TaskId) -> impl Iterator<Item = TopicPartition> {
+        let TaskId { subtopology, partition } = task;
+        let topics =
+            self.sources[subtopology as usize].iter().filter(move |topic| partition < topic.partition_count);
+        topics.map(move |topic| TopicPartition { topic: topic.name.clone(), partition })
+    }
+
+    /// Returns a hash of the topology's hash, the partition counts and the matches. An assignment depends on them all.
     pub(super) fn hash(&self, topology_hash: u64) -> u64 {
-        let counts: Vec<u8> = self.partition_counts.values().flat_map(|count| count.to_be_bytes()).collect();
-        xxhash_rust::xxh3::xxh3_64_with_seed(&counts, topology_hash)
+        let mut bytes: Vec<u8> =
+            self.partition_counts.values().flat_map(|count| count.to_be_bytes()).collect();
+        bytes.extend(self.matches.all().flat_map(|(name, _)| name.bytes().chain([0])));
+        xxhash_rust::xxh3::xxh3_64_with_seed(&bytes, topology_hash)
+    }
+}
+
+/// Connects the admin client, and waits for a cluster that is not up yet.
+pub(super) async fn connect(
+    bootstrap: &Bootstrap,
+    settings: &Settings,
+    runtime: &dyn Runtime,
+) -> Result<Admin, klamm_client::Error> {
+    const KEY: &str = "klamm.connect.wait.ms";
+    let limit_ms = settings.clients.connect_wait_ms;
+    // The client could wait by itself, but would not say so.
+    let bootstrap = bootstrap.with_properties(settings.clients.admin.clone()).set(KEY, 0);
+
+    let started = runtime.mono();
+    let mut report_after_ms = 0;
+    loop {
+        let error = match Admin::connect(bootstrap.clone()).await {
+            Err(error) if error.class() == Class::Retriable && limit_ms > 0 => error,
+            connected => return connected,
+        };
+
+        let waited_ms = runtime.mono().since_ms(started);
+        if waited_ms >= limit_ms {
+            let last = Some(Box::new(error));
+            return Err(klamm_client::Error::TimedOut { property: KEY, after_ms: limit_ms, last });
+        }
+        let left_ms = limit_ms - waited_ms;
+        if waited_ms >= report_after_ms {
+            report_after_ms = waited_ms + CONNECT_REPORT_MS;
+            tracing::warn!("waiting up to {} s for the cluster ({KEY}): {error}", left_ms.div_ceil(1_000));
+        }
+        runtime.sleep_until(runtime.mono().plus_ms(CONNECT_RETRY_MS.min(left_ms))).await;
     }
 }
 
@@ -96,8 +197,13 @@ pub(super) async fn prepare(
         .filter_map(|store| store.source_topic.as_deref());
     let global: Vec<&str> = global.collect();
     let names: BTreeSet<&str> = names.chain(global.iter().copied()).collect_ordered();
-    let names = Vec::from_iter(names);
+    let names = Vec::from_iter(names.into_iter().filter(|name| app.pattern_named(name).is_none()));
     names.iter().try_for_each(|name| check_name("topic", name))?;
+
+    let matches = Matches::find(app, admin).await?;
+    matches.check_partitions(app)?;
+    matches.log_changes(app, previous.map(|previous| &previous.matches));
+
     let mut attempt = 0;
     loop {
         attempt += 1;
@@ -105,28 +211,28 @@ pub(super) async fn prepare(
         let is_replaced =
             |(name, id): &(&String, &String)| topics.get(*name).is_none_or(|topic| topic.id != **id);
         let replaced = previous.and_then(|previous| previous.internal_ids.iter().find(is_replaced));
-        let counts = topics.iter().map(|(name, topic)| (name.clone(), topic.partitions.len() as i32));
-        let partition_counts: BTreeMap<String, i32> = counts.collect_ordered();
-        let existing = |topic: &str| partition_counts.get(topic).copied();
+
+        let mut counts = partition_counts(&topics);
+        let mut subtopologies = subtopologies.clone();
+        matches.apply(app, &mut subtopologies, &mut counts);
+        let existing = |topic: &str| counts.get(topic).copied();
         let missing_global =
             Vec::from_iter(global.iter().filter(|name| existing(name).is_none()).map(ToString::to_string));
-        let computed = if missing_global.is_empty() {
+        let mut computed = if missing_global.is_empty() {
             partitioning::compute(&subtopologies, &existing)
         } else {
             Err(Problem::MissingSources(missing_global))
         };
+        // The topics after a pattern without a match have no partition count yet.
+        if let Ok(partitioning) = &mut computed {
+            partitioning.missing_topics.retain(|(_, count)| *count > 0);
+        }
+
         match computed {
             _ if replaced.is_some() && attempt < LOOKUP_ATTEMPTS_MAX => {}
             _ if let Some((name, _)) = replaced => return Err(Error::InternalTopicDeleted(name.clone())),
             Ok(partitioning) if partitioning.missing_topics.is_empty() => {
-                let task_count =
-                    |id: usize| partitioning.task_counts.get(&*id.to_string()).copied().unwrap_or(0);
-                let internal = topics.into_iter().filter(|(name, _)| app.is_internal(name));
-                return Ok(Layout {
-                    internal_ids: internal.map(|(name, topic)| (name, topic.id)).collect_ordered(),
-                    task_counts: (0..app.graph.subtopologies.len()).map(task_count).collect(),
-                    partition_counts,
-                });
+                return Ok(Layout::new(app, topics, matches, previous));
             }
             Ok(partitioning) if attempt < CREATE_ATTEMPTS_MAX => {
                 create(admin, &partitioning.missing_topics, settings.replication_factor).await?;
@@ -172,14 +278,9 @@ pub(super) async fn check_sinks(app: &Application, producer: Bootstrap) -> Resul
 
 /// Warns about internal topics that the topology does not use, because that usually means that generated names have
 /// shifted and the state is no longer found.
-pub(super) async fn warn_about_unused(app: &Application, application_id: &str, admin: &Admin) {
-    let prefix = format!("{application_id}-");
+pub(super) async fn warn_about_unused(app: &Application, admin: &Admin) {
     let is_unused = |name: &String| {
-        let is_of_foreign_key_join =
-            name.ends_with("-topic") && name.to_ascii_lowercase().contains("-subscription-");
-        let looks_internal = name.starts_with(&prefix)
-            && (name.ends_with("-changelog") || name.ends_with("-repartition") || is_of_foreign_key_join);
-        looks_internal && !app.topics.iter().chain(&app.changelogs).any(|used| **used == **name)
+        app.looks_internal(name) && !app.topics.iter().chain(&app.changelogs).any(|used| **used == **name)
     };
     let unused: Vec<String> =
         admin.list_topics().await.unwrap_or_default().into_keys().filter(is_unused).collect();
@@ -190,6 +291,10 @@ pub(super) async fn warn_about_unused(app: &Application, application_id: &str, a
             unused.join(", ")
         );
     }
+}
+
+fn partition_counts(topics: &BTreeMap<String, TopicDescription>) -> BTreeMap<String, i32> {
+    topics.iter().map(|(name, topic)| (name.clone(), topic.partitions.len() as i32)).collect_ordered()
 }
 
 /// Describes those of `names` that exist.

@@ -1,0 +1,94 @@
+//! Keeps a worker subscribed to the source topics while the matches of patterns come and go.
+//!
+//! A worker subscribes to topics by name, each time that it joins its group. The first worker of an instance lists
+//! the cluster's topics at intervals, and starts a rebalance if the matches have changed.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use klamm_client::{ErrorCode, Offsets};
+use klamm_protocol::ordered::CollectOrdered;
+
+use super::instance::Instance;
+use super::matches::Matches;
+use super::slot::{Completed, Membership, Worker};
+use super::watch::lock;
+use crate::error::Error;
+
+/// How long a commit may take before its topics are checked, and the time between such checks.
+const DELETION_CHECK_MS: u64 = 1_000;
+
+impl Worker {
+    /// Subscribes to the source topics of the instance's layout.
+    pub(super) fn subscribe(&mut self) -> Result<(), klamm_client::Error> {
+        let layout = lock(&self.instance.layout).clone();
+        // A topic that is gone stays in `sources`, because its partitions have yet to be revoked.
+        for (id, topics) in (0..).zip(&layout.sources) {
+            self.sources.extend(topics.iter().map(|topic| (topic.name.clone(), (id, topic.node))));
+        }
+
+        self.matches = layout.matches;
+        self.consumer.subscribe(layout.sources.iter().flatten().map(|topic| &topic.name))
+    }
+
+    /// Checks at intervals whether other topics match the patterns by now.
+    pub(super) fn watch_patterns(&mut self) {
+        let instance = &self.instance;
+        if instance.app.graph.patterns.is_empty()
+            || self.membership != Membership::Assigned
+            || self.now_ms() < self.timers.match_at
+        {
+            return;
+        }
+
+        // Another worker may have listed the topics later than this one, in the same rebalance.
+        let known = lock(&instance.layout).matches.clone();
+        if self.number > 1 || known != self.matches {
+            return self.handle_matches(Ok(known));
+        }
+
+        self.timers.match_at = u64::MAX;
+        let instance = instance.clone();
+        self.run_in_background(Box::pin(async move {
+            Completed::Matches(Matches::find(&instance.app, &instance.admin).await)
+        }));
+    }
+
+    pub(super) fn handle_matches(&mut self, matches: Result<Matches, Error>) {
+        self.timers.match_at = self.now_ms().saturating_add(self.instance.settings.clients.match_interval_ms);
+        match matches {
+            Ok(matches) if matches == self.matches => {}
+            Err(Error::Client(error)) => {
+                tracing::warn!("cannot look for topics that match the patterns: {error}")
+            }
+            // Joining commits first, and then checks the topics again and reports any problem with them.
+            Ok(_) | Err(_) => self.consumer.request_rejoin(),
+        }
+    }
+}
+
+/// Returns a future that completes if a topic in `offsets` was matched by a pattern and has been deleted.
+///
+/// The commit of those offsets cannot succeed, and the clients would retry it until it has timed out.
+pub(super) fn deletion(instance: &Arc<Instance>, offsets: &Offsets) -> impl Future<Output = Error> + use<> {
+    let instance = instance.clone();
+    let topics = offsets.keys().map(|partition| &partition.topic);
+    let matched: BTreeSet<Arc<str>> =
+        topics.filter(|topic| instance.app.is_matched(topic)).cloned().collect_ordered();
+    async move {
+        if matched.is_empty() {
+            return std::future::pending().await;
+        }
+
+        loop {
+            instance.sleep_ms(DELETION_CHECK_MS).await;
+            let Ok(topics) = instance.admin.describe_topics(&matched).await else { continue };
+            let mut errors = topics.into_iter().filter_map(|(_, topic)| topic.err());
+            if let Some(error) =
+                errors.find(|error| error.code() == Some(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION))
+            {
+                return error.into();
+            }
+        }
+    }
+}
