@@ -15,6 +15,7 @@ pub mod fuzzing;
 mod graph;
 mod handler;
 mod internal_topics;
+mod late;
 mod location;
 mod metrics;
 mod operators;
@@ -55,6 +56,7 @@ pub use crate::dsl::{
 pub use crate::error::{Error, QueryError, TopologyError};
 pub use crate::graph::{Clock, Schedule};
 pub use crate::handler::{Decision, Failure, Stage};
+pub use crate::late::LateRecord;
 pub use crate::location::{Endpoint, KeyLocation};
 pub use crate::metrics::{RestoreProgress, StoreMetrics, TaskMetrics, TaskStatus};
 pub use crate::processor::{

@@ -38,6 +38,9 @@ pub struct TaskMetrics {
     pub lag: Option<u64>,
     /// The highest timestamp of the input, or `None` before the first record.
     pub stream_time: Option<i64>,
+    /// How far the time that closes windows is behind the highest timestamp, because it waits for the tasks before a
+    /// repartition topic. It is 0 until that time has advanced once.
+    pub watermark_lag_ms: u64,
     /// The number of asynchronous calls that are running.
     pub running_calls: usize,
     /// The size of the task's files. All stores of a task share them.

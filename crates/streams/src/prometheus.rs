@@ -37,6 +37,11 @@ const TASK_FAMILIES: &[Family<TaskMetrics>] = &[
     ("task_stream_time_seconds", "The highest timestamp of the task's input.", |task| {
         task.stream_time.map(seconds)
     }),
+    (
+        "task_watermark_lag_seconds",
+        "How far the time that closes windows trails the highest timestamp.",
+        |task| Some(seconds(task.watermark_lag_ms as i64)),
+    ),
     ("task_running_calls", "Asynchronous calls that are running.", |task| Some(task.running_calls as f64)),
     ("task_disk_bytes", "The size of the task's files.", |task| Some(task.disk_bytes as f64)),
 ];

@@ -12,6 +12,7 @@ use crate::config::Settings;
 use crate::data::Data;
 use crate::error::{Error, QueryError};
 use crate::handler::{Decision, Failure, Handler};
+use crate::late::{LateListener, LateRecord};
 use crate::metrics::{RestoreListener, RestoreProgress, TaskMetrics};
 use crate::prometheus::Scrape;
 use crate::query::{self, KeyValueQuery, SessionQuery, StoreQuery, WindowQuery};
@@ -25,6 +26,7 @@ pub struct StreamsConnector {
     application_id: String,
     topology: Topology,
     handler: Option<Handler>,
+    late_listener: Option<LateListener>,
     restore_listener: Option<RestoreListener>,
     state_listener: Option<StateListener>,
 }
@@ -40,6 +42,14 @@ impl StreamsConnector {
     /// properties, and runs on a worker's thread.
     pub fn on_failure(mut self, handler: impl Fn(&Failure<'_>) -> Decision + Send + Sync + 'static) -> Self {
         self.handler = Some(Arc::new(handler));
+        self
+    }
+
+    /// Sets a function that receives each record that is late for a windowed aggregate, a join of two streams or a
+    /// versioned table. It runs on a worker's thread, and sees a record again if its processing is repeated. To keep such
+    /// records under the processing guarantee, set `klamm.late.records.topic`.
+    pub fn on_late(mut self, listener: impl Fn(&LateRecord<'_>) + Send + Sync + 'static) -> Self {
+        self.late_listener = Some(Arc::new(listener));
         self
     }
 
@@ -79,6 +89,7 @@ impl StreamsConnector {
             let mut settings =
                 Settings::parse(&self.application_id, self.bootstrap.properties(), &self.topology.0)?;
             settings.failures.handler = self.handler;
+            settings.late.listener = self.late_listener;
             worker::start(
                 self.bootstrap,
                 settings,
@@ -141,6 +152,7 @@ impl Streams {
             application_id: application_id.to_owned(),
             topology,
             handler: None,
+            late_listener: None,
             restore_listener: None,
             state_listener: None,
         }
@@ -273,6 +285,7 @@ impl Streams {
     /// |---|---|
     /// | `process-total` | Input records that were processed, including those of repartition topics |
     /// | `dropped-records-total` | Records that were late, reached a table or join with a null key, or were skipped by a handler |
+    /// | `late-records-total` | Records that were [late](StreamsConnector::on_late), also if only for some of their windows |
     /// | `restore-total` | Changelog records that were restored |
     /// | `commit-total` | Successful commits |
     /// | `failed-commit-total` | Times that the work since the last commit had to be repeated |

@@ -1,11 +1,13 @@
 //! The integration tests of klamm-streams.
 #![allow(clippy::disallowed_methods, reason = "tokio's clock is also the simulation's clock")]
 
+mod backlogs;
 mod calls;
 mod cluster;
 mod driver;
 mod failures;
 mod java;
+mod late;
 mod life_cycle;
 mod models;
 mod natural_code;

@@ -15,12 +15,12 @@ const GROUP_COUNT: i64 = 5;
 const WINDOW_MS: i64 = 1_000;
 /// The difference between the timestamps of consecutive input records.
 const STEP_MS: i64 = 10;
-const PROPERTIES: &str = "session.timeout.ms=6000 heartbeat.interval.ms=500 transaction.timeout.ms=4000 \
+pub const PROPERTIES: &str = "session.timeout.ms=6000 heartbeat.interval.ms=500 transaction.timeout.ms=4000 \
                           max.poll.interval.ms=20000 request.timeout.ms=5000 state.cleanup.delay.ms=30000 \
                           acceptable.recovery.lag=4";
 
 /// Returns a cluster and the properties of its applications. The seed selects the protocol and the standbys.
-fn group_for(seed: u64) -> (klamm_testing::Builder, String) {
+pub fn group_for(seed: u64) -> (klamm_testing::Builder, String) {
     let standby_count = (seed / 4 + 1) % 2;
     let protocol = if seed % 4 < 2 { "classic" } else { "streams" };
     let cluster = Cluster::builder()
@@ -52,7 +52,7 @@ fn topology() -> Topology {
     builder.build().unwrap()
 }
 
-fn seeds(count: u64) -> impl Iterator<Item = u64> {
+pub fn seeds(count: u64) -> impl Iterator<Item = u64> {
     let seeds = std::env::var("KLAMM_STREAMS_SEEDS").ok();
     let seeds = seeds.as_ref().and_then(|seeds| seeds.split_once(".."));
     let seeds = seeds.map_or(0..count, |(from, to)| from.parse().unwrap()..to.parse().unwrap());
@@ -147,7 +147,7 @@ async fn check_stores_equal_changelogs(cluster: &Cluster, instances: &[Instance]
 }
 
 /// Starts an instance, and tries again while the cluster is unavailable, as a service manager would.
-async fn start(application: &Application) -> Instance {
+pub async fn start(application: &Application) -> Instance {
     for _ in 0..100 {
         // The previous process releases its directory when its tasks have ended.
         sleep(ms(100)).await;

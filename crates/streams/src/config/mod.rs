@@ -18,8 +18,9 @@ pub(crate) use self::group::GroupSettings;
 use self::reader::Reader;
 use crate::data::Services;
 use crate::error::Error;
-use crate::graph::{Application, Graph, Limits, Optimizations, check_name};
+use crate::graph::{Application, Graph, Limits, Optimizations, RepartitionTime, check_name};
 use crate::handler::{Decision, FailurePolicy};
+use crate::late::LatePolicy;
 
 /// Every property that this library reads itself. All others belong to the clients.
 const KEYS: &[&str] = &[
@@ -40,7 +41,9 @@ const KEYS: &[&str] = &[
     "errors.dead.letter.queue.topic.name",
     "group.protocol",
     "klamm.idle.advance.ms",
+    "klamm.late.records.topic",
     "klamm.memory.bytes",
+    "klamm.repartition.time",
     "max.task.idle.ms",
     "max.warmup.replicas",
     "num.standby.replicas",
@@ -92,6 +95,7 @@ pub(crate) struct Settings {
     pub(crate) task_timeout_ms: u64,
     pub(crate) queries_read_committed: bool,
     pub(crate) failures: FailurePolicy,
+    pub(crate) late: LatePolicy,
     pub(crate) limits: Limits,
     pub(crate) clients: Clients,
     pub(crate) group: GroupSettings,
@@ -163,11 +167,13 @@ impl Settings {
             task_timeout_ms: reader.count("task.timeout.ms", 300_000)?,
             queries_read_committed: isolation == "read_committed",
             failures: failure_policy(&reader)?,
+            late: LatePolicy { listener: None, topic: topic_name(&reader, "klamm.late.records.topic")? },
             limits: Limits {
                 record_bytes_max: clients.record_bytes_max,
                 is_cache_enabled: cache_bytes > 0,
                 idle_ms_max: u64::try_from(reader.number("max.task.idle.ms", -1..=i64::MAX, 0)?).ok(),
                 idle_advance_ms,
+                repartition_time: repartition_time(&reader)?,
                 paces_joins_as_java: false,
             },
             clients,
@@ -178,7 +184,14 @@ impl Settings {
 
     /// Returns the application that runs `graph` under `limits`.
     pub(crate) fn application(&self, graph: Arc<Graph>, limits: Limits) -> Application {
-        Application::new(graph, &self.application_id, self.failures.clone(), limits, self.services.clone())
+        Application::new(
+            graph,
+            &self.application_id,
+            self.failures.clone(),
+            self.late.clone(),
+            limits,
+            self.services.clone(),
+        )
     }
 }
 
@@ -201,6 +214,22 @@ fn commit_interval_ms(
         return Err(reader.error("klamm.idle.advance.ms", problem));
     }
     Ok(interval_ms)
+}
+
+fn repartition_time(reader: &Reader<'_>) -> Result<RepartitionTime, Error> {
+    Ok(match reader.one_of("klamm.repartition.time", &["wait", "strict", "immediate"])? {
+        "strict" => RepartitionTime::Strict,
+        "immediate" => RepartitionTime::Immediate,
+        _ => RepartitionTime::Wait,
+    })
+}
+
+fn topic_name(reader: &Reader<'_>, key: &str) -> Result<Option<String>, Error> {
+    let topic = reader.text(key)?;
+    if let Some(topic) = &topic {
+        check_name("topic", topic).map_err(|error| reader.error(key, error))?;
+    }
+    Ok(topic)
 }
 
 fn check_unsupported(reader: &Reader<'_>) -> Result<(), Error> {
@@ -281,11 +310,7 @@ fn failure_policy(reader: &Reader<'_>) -> Result<FailurePolicy, Error> {
             Err(reader.error(key, allowed))
         }
     };
-    let dead_letter_key = "errors.dead.letter.queue.topic.name";
-    let dead_letter_topic = reader.text(dead_letter_key)?;
-    if let Some(topic) = &dead_letter_topic {
-        check_name("topic", topic).map_err(|error| reader.error(dead_letter_key, error))?;
-    }
+    let dead_letter_topic = topic_name(reader, "errors.dead.letter.queue.topic.name")?;
     Ok(FailurePolicy {
         deserialization: decision(
             reader.first_set([

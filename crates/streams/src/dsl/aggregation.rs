@@ -9,7 +9,7 @@ use crate::data::{BoxError, Data};
 use crate::graph::{Emitter, NodeId, Operator, operator};
 use crate::operators::aggregates;
 use crate::operators::tables::encode_key;
-use crate::operators::topics::Repartition;
+use crate::operators::topics::{Repartition, without_outdated_ids};
 use crate::record::{Headers, Record};
 use crate::state::{StoreId, StoreKind};
 use crate::windows::Windowing;
@@ -56,11 +56,20 @@ pub(super) fn aggregator<K: Data, V: Data, A: Data>(
             }
             values.encode(&step(&key, &value, aggregate)?)
         };
-        aggregates::add(
-            cx,
-            windowing,
-            Record { key: bytes.as_deref(), value: value.is_null(), timestamp, headers },
-            fold,
+        let record =
+            Record { key: bytes.as_deref(), value: value.is_null(), timestamp, headers: headers.clone() };
+        let Some(lateness) = aggregates::add(cx, windowing, record, fold)?.filter(|_| cx.count_late()) else {
+            return Ok(());
+        };
+
+        // In a schema registry, the changelog's subject belongs to the aggregate, so the value needs one of its own.
+        let topic = format!("{}-{}-late", cx.app.id, cx.store(store).definition.name);
+        let value = cx.app.services.values(&topic, None).encode(&value)?;
+        let headers = without_outdated_ids(&headers, K::HAS_SCHEMA_ID, V::HAS_SCHEMA_ID).into_owned();
+        cx.pass_on_late(
+            lateness,
+            &topic,
+            Record { key: bytes.as_deref(), value: value.as_deref(), timestamp, headers },
         )
     })
 }

@@ -386,6 +386,7 @@ fn add_suppression(
         let store = planner.define_store(stored, store_name.clone(), StoreKind::Buffer, true);
         planner.attach_store(node, store, emitter);
         planner.node(node).time_name = Some(store_name);
+        planner.node(node).only_limits_rate = windows.is_none();
         planner.node(node).on_time = Some(Box::new(move |cx| suppression.emit_due(cx)));
         planner.enable_old_values(parent.node, true);
         planner.tables.insert(node, TableKind::Suppressed(parent.node));

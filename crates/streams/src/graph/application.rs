@@ -6,9 +6,11 @@ use bytes::Bytes;
 use klamm_client::TopicPartition;
 
 use super::node::{Graph, Node, Subtopology, TopicId, TopicKind};
+use super::watermarks::{self, RepartitionTime, Watermark};
 use crate::data::Services;
 use crate::error::{Error, TopologyError, Unavailable, catch_panic};
 use crate::handler::FailurePolicy;
+use crate::late::LatePolicy;
 use crate::record::{Record, SourceRecord, TaskId};
 use crate::state::{StoreDefinition, StoreId, TaskState};
 
@@ -22,6 +24,7 @@ pub(crate) struct Limits {
     pub(crate) idle_ms_max: Option<u64>,
     /// The value of `klamm.idle.advance.ms`.
     pub(crate) idle_advance_ms: Option<u64>,
+    pub(crate) repartition_time: RepartitionTime,
     /// Whether a join delays its unmatched records as Java's does. Only the test driver sets this.
     pub(crate) paces_joins_as_java: bool,
 }
@@ -34,6 +37,8 @@ pub(crate) struct Application {
     /// The name that each store's changelog topic has, or would have.
     pub(crate) changelogs: Vec<Arc<str>>,
     pub(crate) failures: FailurePolicy,
+    pub(crate) late: LatePolicy,
+    pub(crate) watermarks: Vec<Watermark>,
     pub(crate) limits: Limits,
     pub(crate) services: Services,
 }
@@ -43,6 +48,7 @@ impl Application {
         graph: Arc<Graph>,
         id: &str,
         failures: FailurePolicy,
+        late: LatePolicy,
         limits: Limits,
         services: Services,
     ) -> Self {
@@ -58,8 +64,13 @@ impl Application {
             id: id.to_owned(),
             topics: topics.collect(),
             changelogs: changelogs.collect(),
+            watermarks: match limits.repartition_time {
+                RepartitionTime::Wait | RepartitionTime::Strict => watermarks::plan(&graph),
+                RepartitionTime::Immediate => Vec::new(),
+            },
             graph,
             failures,
+            late,
             limits,
             services,
         }

@@ -56,11 +56,19 @@ pub(crate) struct StoreCounts {
     pub(crate) writes: u64,
 }
 
-/// The times of one node in one task. All but `earliest` are committed with the task's offsets.
+/// The times of one node in one task. Those that decide results are committed with the task's offsets.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct NodeTimes {
     /// The highest timestamp that has reached the node.
+    pub(crate) highest: i64,
+    /// A lower bound for the timestamps that have reached the node.
+    pub(crate) lowest: i64,
+    /// The time by which the node closes windows. It trails `highest` only if it is held.
     pub(crate) observed: i64,
+    /// Whether `observed` waits for the tasks before a repartition topic.
+    pub(crate) is_held: bool,
+    /// The stream time up to which the node's punctuations may run.
+    pub(crate) stream_time_max: i64,
     /// The closing time up to which a windowed aggregate has emitted its windows.
     pub(crate) emitted_until: i64,
     /// A number whose meaning depends on the operator, or -1.
@@ -70,8 +78,16 @@ pub(crate) struct NodeTimes {
 }
 
 impl NodeTimes {
-    pub(crate) const NONE: Self =
-        Self { observed: NO_TIME, emitted_until: NO_TIME, counter: -1, earliest: 0 };
+    pub(crate) const NONE: Self = Self {
+        highest: NO_TIME,
+        lowest: 0,
+        observed: NO_TIME,
+        is_held: false,
+        stream_time_max: i64::MAX,
+        emitted_until: NO_TIME,
+        counter: -1,
+        earliest: 0,
+    };
 }
 
 /// Everything of a task that operators change.
@@ -89,6 +105,8 @@ pub(crate) struct TaskData {
     pub(crate) dropped_count: u64,
     /// The part of `dropped_count` that the metrics include.
     pub(crate) reported_dropped_count: u64,
+    /// The number of late records that the metrics do not include yet.
+    pub(crate) late_count: u64,
     /// Whether anything was written since the last commit.
     pub(crate) has_written: bool,
     pub(crate) is_commit_requested: bool,
@@ -117,6 +135,7 @@ impl TaskData {
             schedules: Schedules::default(),
             dropped_count: 0,
             reported_dropped_count: 0,
+            late_count: 0,
             has_written: false,
             is_commit_requested: false,
             fatal_error: None,
@@ -250,17 +269,6 @@ impl<'a> NodeContext<'a> {
         }
     }
 
-    /// Raises the time of a node to `timestamp`, and returns that time.
-    pub(crate) fn observe(&mut self, node: NodeId, timestamp: i64) -> i64 {
-        let times = &mut self.task.times[node];
-        times.observed = times.observed.max(timestamp);
-        for id in &self.app.graph.nodes[node].expiring_stores {
-            let store = self.task.state.store_mut(*id);
-            store.time_max = store.time_max.max(times.observed);
-        }
-        times.observed
-    }
-
     /// Runs `work`, during which the current update does or does not count as outdated.
     pub(crate) fn with_outdated<T>(&mut self, is_outdated: bool, work: impl FnOnce(&mut Self) -> T) -> T {
         let outer = std::mem::replace(&mut self.is_outdated, is_outdated);
@@ -329,6 +337,9 @@ impl<'a> NodeContext<'a> {
     pub(crate) fn send(&mut self, record: OutputRecord<'_>) -> Result<(), BoxError> {
         self.check_size(record.topic, record.size_bytes())?;
         self.send_unchecked(record);
+        if let Role::Sink(_) = self.node().role {
+            self.times().highest = self.times().highest.max(self.timestamp);
+        }
         Ok(())
     }
 

@@ -12,6 +12,8 @@ mod output;
 mod pattern;
 mod schedules;
 mod tables;
+mod time;
+mod watermarks;
 
 pub(crate) use self::application::{Application, Limits};
 pub(crate) use self::context::{
@@ -26,3 +28,7 @@ pub(crate) use self::output::{Output, OutputRecord, Route};
 pub(crate) use self::pattern::Pattern;
 pub use self::schedules::{Clock, Schedule};
 pub(crate) use self::tables::Fold;
+pub(crate) use self::time::Lateness;
+pub(crate) use self::watermarks::{
+    Gate, RepartitionTime, SENDER_TIME_HEADER, Watermark, WatermarkId, WatermarkKind,
+};

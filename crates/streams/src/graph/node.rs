@@ -86,6 +86,8 @@ pub(crate) struct Node {
     /// Set if the operator decides by the highest timestamp that it has seen. That time is committed under this name.
     pub(crate) time_name: Option<String>,
     pub(crate) on_time: Option<TimeHook>,
+    /// Whether that time only limits the rate of updates, so that no record can be late for it.
+    pub(crate) only_limits_rate: bool,
     /// The stores whose windows do not expire ahead of the node's time.
     pub(crate) expiring_stores: Vec<StoreId>,
     /// Whether the operator's [counter](super::NodeTimes::counter) is committed too.
@@ -119,6 +121,7 @@ impl Node {
             keeps_null_keys: false,
             time_name: None,
             on_time: None,
+            only_limits_rate: false,
             expiring_stores: Vec::new(),
             keeps_counter: false,
             calls: None,
@@ -248,6 +251,12 @@ impl Graph {
         subtopology.stores.dedup();
         subtopology.is_global = subtopology.stores.iter().any(|store| self.stores[*store].is_global);
         Subtopology { nodes, ..subtopology }
+    }
+
+    /// Returns the id of a node's subtopology.
+    pub(crate) fn subtopology_containing(&self, node: NodeId) -> u32 {
+        let id = self.subtopologies.iter().position(|subtopology| subtopology.nodes.contains(&node));
+        id.expect("every node is in a subtopology") as u32
     }
 
     /// Returns the subtopologies that have tasks, with their ids.

@@ -5,7 +5,8 @@ use super::node::NodeId;
 /// The clock that a schedule follows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Clock {
-    /// The highest timestamp of the task's input records. It stands still while no records arrive.
+    /// The highest timestamp of the task's input records. It stands still while no records arrive. After a
+    /// repartition topic, it waits for the tasks that write to that topic.
     Stream,
     /// The system's clock.
     Wall,
@@ -66,13 +67,25 @@ impl Schedules {
         self.entries.iter().filter(|entry| entry.clock == clock).filter_map(|entry| entry.due_at).min()
     }
 
-    /// Returns the earliest schedule that is due at `now`, and moves it past `now`. Missed times are skipped.
-    pub(crate) fn take_due(&mut self, clock: Clock, now: i64) -> Option<(NodeId, Schedule)> {
-        let due_at = self.next_due(clock).filter(|due_at| *due_at <= now)?;
-        let entry =
-            self.entries.iter_mut().find(|entry| entry.clock == clock && entry.due_at == Some(due_at))?;
-        entry.due_at = next_time(due_at, entry.interval_ms, now);
-        Some((entry.node, entry.id))
+    pub(crate) fn follows_stream_time(&self, node: NodeId) -> bool {
+        self.entries.iter().any(|entry| entry.node == node && entry.clock == Clock::Stream)
+    }
+
+    /// Returns the earliest schedule that is due at the time of its node, with that time, and moves it past that time.
+    /// Missed times are skipped.
+    pub(crate) fn take_due(
+        &mut self,
+        clock: Clock,
+        time_of: impl Fn(NodeId) -> i64,
+    ) -> Option<(NodeId, Schedule, i64)> {
+        let is_due = |entry: &&mut Entry| {
+            entry.clock == clock && entry.due_at.is_some_and(|at| at <= time_of(entry.node))
+        };
+        let entry = self.entries.iter_mut().filter(is_due).min_by_key(|entry| entry.due_at)?;
+
+        let time = time_of(entry.node);
+        entry.due_at = next_time(entry.due_at?, entry.interval_ms, time);
+        Some((entry.node, entry.id, time))
     }
 }
 

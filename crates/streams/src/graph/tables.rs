@@ -7,6 +7,7 @@
 use super::context::NodeContext;
 use super::node::NodeId;
 use super::output::{OutputRecord, Route};
+use super::time::Lateness;
 use crate::data::{BoxError, DataContext};
 use crate::formats::buffered::VERSION_HEADER;
 use crate::record::{Change, Headers, Record};
@@ -124,7 +125,7 @@ impl<'a> NodeContext<'a> {
         headers: &Headers,
     ) -> Result<(), BoxError> {
         if let StoreKind::Versioned { .. } = self.store(id).definition.kind {
-            return self.write_version(id, key, value, self.timestamp).map(drop);
+            return self.write_version(id, key, value, self.timestamp, headers).map(drop);
         }
         self.check_logged_size(id, key.size_bytes() + value.map_or(0, <[u8]>::len) + headers.size_bytes())?;
         if value.is_some() || !self.store(id).ignores_nulls() {
@@ -148,6 +149,7 @@ impl<'a> NodeContext<'a> {
         key: StoreKey,
         value: Option<&[u8]>,
         timestamp: i64,
+        headers: &Headers,
     ) -> Result<Placement, BoxError> {
         let keys = self.store(id).keys;
         let entry = keys.of_window(&keys.to_changelog(&key), timestamp, 0)?;
@@ -156,6 +158,12 @@ impl<'a> NodeContext<'a> {
         let placement = placement.map_err(|error| self.fail(error))?;
         if placement == Placement::Expired {
             self.count_dropped("it is older than the history of its versioned store");
+            if self.count_late() {
+                let lateness = Lateness { store: id, time: self.store(id).time(), is_partial: false };
+                let key = keys.to_changelog(&key);
+                let record = Record { key: Some(&*key), value, timestamp, headers: headers.clone() };
+                self.pass_on_late(lateness, &self.app.changelogs[id], record)?;
+            }
         } else {
             self.send_to_changelog(id, &key, value, Some(timestamp), &Headers::default());
         }
@@ -233,7 +241,7 @@ impl<'a> NodeContext<'a> {
     ) -> Result<(), BoxError> {
         let id = self.own_store();
         if let StoreKind::Versioned { .. } = self.store(id).definition.kind {
-            let placement = self.write_version(id, key.clone(), value, timestamp)?;
+            let placement = self.write_version(id, key.clone(), value, timestamp, &headers)?;
             if placement != Placement::Expired {
                 let key = self.store(id).keys.to_changelog(&key);
                 let value = Change { new: value, old: old.as_ref().map(Row::value) };

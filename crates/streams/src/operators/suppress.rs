@@ -70,11 +70,31 @@ impl Suppression {
             if record_count <= self.records_max && byte_count <= self.bytes_max {
                 return Ok(());
             }
+            if cx.times().is_held && !self.is_full_without_waiting_rows(cx)? {
+                return Ok(());
+            }
             if !self.emits_when_full || self.emit_first(cx, i64::MAX, 1)? == 0 {
                 let node = cx.node().name.clone();
                 return Err(cx.fail(Error::BufferFull { node, task: cx.task.id, record_count, byte_count }));
             }
         }
+    }
+
+    /// Returns whether the buffer exceeds its limits even without the rows that only wait for upstream tasks. Those do not
+    /// count, because a backlog would otherwise stop the application at every start.
+    fn is_full_without_waiting_rows(&self, cx: &mut NodeContext<'_>) -> Result<bool, BoxError> {
+        // The rows are counted only once for as many updates as there were rows, which keeps the cost per update constant.
+        let times = cx.times();
+        times.counter -= 1;
+        if times.counter >= 0 {
+            return Ok(false);
+        }
+
+        let closed_until = times.highest.saturating_sub(self.delay_ms);
+        let size = cx.store(cx.own_store()).buffered_size_after(closed_until);
+        let (record_count, byte_count) = size.map_err(|error| cx.fail(error))?;
+        cx.times().counter = record_count as i64;
+        Ok(record_count > self.records_max || byte_count > self.bytes_max)
     }
 
     /// Emits up to `count_max` rows whose buffer time is at most `time_max`, and returns their number.

@@ -5,7 +5,9 @@ use std::borrow::Cow;
 
 use crate::data::{BoxError, Data, DataContext, KEY_SCHEMA_ID_HEADER, Services, VALUE_SCHEMA_ID_HEADER};
 use crate::formats::regrouped;
-use crate::graph::{NodeContext, Operator, OutputRecord, Role, Route, TopicKind, operator};
+use crate::graph::{
+    NodeContext, Operator, OutputRecord, Role, Route, SENDER_TIME_HEADER, TopicKind, operator,
+};
 use crate::record::{Change, Headers, Record, SourceRecord};
 
 /// A sink's buffer is freed after a record that was larger than this.
@@ -30,7 +32,10 @@ pub(crate) fn decode<K: Data, V: Data>(
 pub(crate) fn source<K: Data, V: Data>() -> Operator {
     Box::new(|_: &mut dyn Any, cx| {
         let (source, origin) = cx.source.zip(cx.origin.as_ref()).expect("a source node has an input record");
-        let record = decode::<K, V>(source, &origin.partition.topic, &cx.app.services)?;
+        let mut record = decode::<K, V>(source, &origin.partition.topic, &cx.app.services)?;
+        if record.headers.get(SENDER_TIME_HEADER).is_some() {
+            record.headers.remove(SENDER_TIME_HEADER);
+        }
         accept_source(cx);
         cx.forward(Record { timestamp: cx.timestamp, ..record });
         Ok(())
@@ -63,7 +68,12 @@ pub(crate) fn send<K: Data, V: Data>(
     partition: Option<u32>,
     record: &Record<K, V>,
 ) -> Result<(), BoxError> {
-    let headers = &*without_outdated_ids(&record.headers, K::HAS_SCHEMA_ID, V::HAS_SCHEMA_ID);
+    let mut headers = without_outdated_ids(&record.headers, K::HAS_SCHEMA_ID, V::HAS_SCHEMA_ID);
+    if let Some(time) = cx.time_to_send() {
+        headers.to_mut().push(SENDER_TIME_HEADER, time.to_be_bytes());
+    }
+    let headers = &*headers;
+
     let mut scratch = std::mem::take(&mut cx.task.scratch);
     let has_key = !record.key.is_null();
     if has_key {
@@ -92,7 +102,7 @@ pub(crate) fn send<K: Data, V: Data>(
 }
 
 /// Removes the schema id headers of the parts that are encoded again, which have their new ids in their own bytes.
-pub(super) fn without_outdated_ids(
+pub(crate) fn without_outdated_ids(
     headers: &Headers,
     has_key_id: bool,
     has_value_id: bool,

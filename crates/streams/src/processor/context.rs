@@ -84,7 +84,8 @@ impl<'c, 't, K: Payload, V: Payload> Context<'c, 't, K, V> {
     pub fn schedule_from(&mut self, start: i64, interval: Duration, clock: Clock) -> Schedule {
         // The calls up to the current stream time were made before the last commit, so a restart does not repeat them.
         let after = match clock {
-            Clock::Stream => self.cx.stream_time,
+            Clock::Stream if self.cx.origin.is_some() => self.cx.stream_time,
+            Clock::Stream => self.cx.stream_time.min(self.cx.times().stream_time_max),
             Clock::Wall => self.cx.wall_ms,
         };
         self.cx.task.schedules.add(self.cx.node_id, clock, millis(interval).max(1), start.max(0), after)

@@ -58,6 +58,21 @@ impl Store {
         (self.counters.record_count, self.counters.byte_count)
     }
 
+    /// Like [`buffered_size`](Self::buffered_size), for the rows whose buffer time is after `time`. It reads them all.
+    pub(crate) fn buffered_size_after(&self, time: i64) -> Result<(u64, u64), Error> {
+        let mut record_count = 0;
+        let mut byte_count = 0;
+        let mut cursor = Cursor::new(self.index_from.clone()..self.keys.end(), true, Visibility::Latest);
+        while let Some((StoreKey(index), _)) = cursor.next(self)?
+            && let Some((key, _)) = self.keys.row_of(&index).filter(|(_, buffer_time)| *buffer_time > time)
+        {
+            record_count += 1;
+            byte_count +=
+                self.get(&key, Visibility::Latest)?.map_or(0, |row| key.0.len() + row.0.len()) as u64;
+        }
+        Ok((record_count, byte_count))
+    }
+
     fn update_index(&mut self, key: &StoreKey, old: Option<&Row>, new: Option<&[u8]>) -> Option<Row> {
         let old = old.map(Row::bytes);
         let size_bytes = |value: Option<&[u8]>| value.map_or(0, |value| (key.0.len() + value.len()) as u64);

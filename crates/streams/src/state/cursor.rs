@@ -139,18 +139,25 @@ impl KeyWindows {
     fn next_range(&mut self, store: &Store, visibility: Visibility) -> Result<Option<Range<Blob>>, Error> {
         let keys = store.keys;
         let last = *self.segments.end();
-        if last - self.segments.start() >= Self::SEARCHED_SEGMENTS_MIN {
-            let remaining = keys.segment_range(*self.segments.start(), last as u64 + 1);
+        let first = *self.segments.start();
+        let range_in =
+            |segment| keys.window_range(segment, &self.key, *self.starts.start(), *self.starts.end());
+        if self.segments.is_empty() {
+            return Ok(None);
+        }
+
+        if let Some(filters) = store.filters.as_ref().filter(|filters| filters.covers(first)) {
+            let found = filters.first_with(first..=last, keys.without_window(&range_in(first).start));
+            let Some(segment) = found else { return Ok(None) };
+            self.segments = segment..=last;
+        } else if last - first >= Self::SEARCHED_SEGMENTS_MIN {
+            let remaining = keys.segment_range(first, last as u64 + 1);
             let first_row = Cursor::new(remaining, false, visibility).next(store)?;
             let Some((start, _)) = first_row.and_then(|(key, _)| keys.window_of(&key)) else {
                 return Ok(None);
             };
             self.segments = keys.segment_of(start)..=last;
         }
-        let Some(segment) = self.segments.next() else { return Ok(None) };
-        let range = keys.window_range(segment, &self.key, *self.starts.start(), *self.starts.end());
-        let filters = store.filters.as_ref();
-        let is_empty = filters.is_some_and(|it| !it.may_contain(segment, keys.without_window(&range.start)));
-        Ok(Some(if is_empty { keys.end()..keys.end() } else { range }))
+        Ok(self.segments.next().map(range_in))
     }
 }

@@ -78,7 +78,7 @@ impl StoreKind {
     }
 
     /// Returns how far behind the highest time in the store a row expires, if rows do.
-    pub(super) fn retention_ms(self) -> Option<i64> {
+    pub(crate) fn retention_ms(self) -> Option<i64> {
         match self {
             Self::Window { retention_ms, .. } | Self::Session { retention_ms } => Some(retention_ms),
             Self::Versioned { history_ms } => Some(history_ms.saturating_add(1)),

@@ -7,6 +7,7 @@
 //! or about a segment that has too many keys.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 /// The size of a segment's first filter. When a filter is full, another one of twice the size is added.
 const WORDS_MIN: usize = 64;
@@ -58,10 +59,21 @@ impl KeyFilters {
         }
     }
 
-    /// Returns false only if `key` was never added to `segment`.
-    pub(super) fn may_contain(&self, segment: i64, key: &[u8]) -> bool {
-        segment < self.first_segment
-            || self.segments.get(&segment).is_some_and(|segment| segment.may_contain(Probe::of(key)))
+    /// Returns the first of `segments` to which `key` may have been added.
+    pub(super) fn first_with(&self, segments: RangeInclusive<i64>, key: &[u8]) -> Option<i64> {
+        if segments.is_empty() || !self.covers(*segments.start()) {
+            return segments.min();
+        }
+        let probe = Probe::of(key);
+        self.segments
+            .range(segments)
+            .find(|(_, segment)| segment.may_contain(probe))
+            .map(|(number, _)| *number)
+    }
+
+    /// Returns whether every key of `segment` has been added.
+    pub(super) fn covers(&self, segment: i64) -> bool {
+        segment >= self.first_segment
     }
 
     /// Frees the filters of the segments before `segment`.
@@ -101,7 +113,7 @@ mod tests {
     fn every_added_key_is_found_and_few_others_are() {
         let mut filters = KeyFilters::new(1);
         let found_count = |filters: &KeyFilters, segment, keys: std::ops::Range<u32>| {
-            keys.filter(|key| filters.may_contain(segment, &key.to_be_bytes())).count()
+            keys.filter(|key| filters.first_with(segment..=segment, &key.to_be_bytes()).is_some()).count()
         };
         (0..50_000_u32).for_each(|key| filters.add(1, &key.to_be_bytes()));
         assert_eq!(found_count(&filters, 1, 0..50_000), 50_000);

@@ -138,9 +138,9 @@ impl Keys {
         Some((i64::from_be_bytes(*rest.last_chunk()?), suffix))
     }
 
-    /// Returns the part of a window's key that all windows of the same key and segment share.
+    /// Returns the part of a window's key that all windows of the same key share.
     pub(super) fn without_window<'k>(&self, key: &'k [u8]) -> &'k [u8] {
-        &key[..key.len() - TIME_BYTES - self.suffix_bytes()]
+        &key[PREFIX_BYTES + TIME_BYTES..key.len() - TIME_BYTES - self.suffix_bytes()]
     }
 
     pub(super) fn segment_of(&self, time: i64) -> i64 {

@@ -250,6 +250,11 @@ impl Store {
         time / segment_ms < (self.oldest_start(Visibility::Latest) - 1).max(0) / segment_ms
     }
 
+    /// Returns the time by which the store's rows expire.
+    pub(crate) fn time(&self) -> i64 {
+        self.counters.time.min(self.time_max)
+    }
+
     /// Returns the retained part of a range of window starts.
     pub(crate) fn retained(
         &self,

@@ -3,6 +3,9 @@
 //! An aggregate that emits on close keeps its closing time under its store's name, as in Java. Java forgets the
 //! highest timestamp that an operator has seen, which reopens closed windows. Here it is a further entry, whose name
 //! is a hash of the store's name in order to save space.
+//!
+//! Each watermark has two more entries, as far as they fit. Java commits entries that it does not know unchanged, so
+//! these count only together with the offset that they were written for.
 
 use std::collections::BTreeMap;
 
@@ -11,8 +14,19 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::error::TopologyError;
 use crate::formats::commit_metadata::CommitMetadata;
-use crate::graph::{Graph, NodeId, NodeTimes, Subtopology};
+use crate::graph::{Application, Graph, NodeId, NodeTimes, Subtopology, Watermark, WatermarkId};
 use crate::state::TaskState;
+
+/// The entry with the offset that the entries of the watermarks were committed with.
+const STAMP: &str = "t:offset";
+
+/// What a task commits about one of its watermarks.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct CommittedTimes {
+    pub(super) released: i64,
+    /// The time that it would have if it did not wait.
+    pub(super) highest: i64,
+}
 
 type Field = fn(&mut NodeTimes) -> &mut i64;
 
@@ -41,20 +55,66 @@ pub(super) fn restore(
     for (name, node, field) in fields(graph, subtopology) {
         let time = field(&mut times[node]);
         *time = entries.get(&name).map_or(*time, |entry| *entry.max(time));
+        times[node].highest = times[node].highest.max(times[node].observed);
     }
 }
 
-/// Tells the stores whose windows expire the committed times of their operators.
+/// Adds the entries of as many watermarks as fit. They must then be [stamped](stamp).
+pub(super) fn add_watermarks<'a>(
+    entries: &mut BTreeMap<String, i64>,
+    watermarks: impl Iterator<Item = (&'a Watermark, CommittedTimes)>,
+) {
+    for (watermark, times) in watermarks {
+        let [released, highest] = names_of(watermark);
+        if CommitMetadata::fits(entries.keys().map(String::as_str).chain([&*released, &*highest, STAMP])) {
+            entries.extend([(released, times.released), (highest, times.highest), (STAMP.to_owned(), -1)]);
+        }
+    }
+}
+
+/// Ties the entries of the watermarks, if there are any, to the offset that they are committed with.
+pub(super) fn stamp(entries: &mut BTreeMap<String, i64>, offset: i64) {
+    if let Some(stamp) = entries.get_mut(STAMP) {
+        *stamp = offset;
+    }
+}
+
+/// Returns the times of those of `watermarks` that were committed with an offset.
+pub(super) fn committed_times(
+    watermarks: &[Watermark],
+    committed: &CommittedOffset,
+) -> Vec<(WatermarkId, CommittedTimes)> {
+    let entries = CommitMetadata::decode(&committed.metadata).map(|metadata| metadata.entries);
+    let Some(entries) = entries.filter(|entries| entries.get(STAMP) == Some(&committed.offset)) else {
+        return Vec::new();
+    };
+
+    let times = watermarks.iter().enumerate().filter_map(|(id, watermark)| {
+        let [released, highest] =
+            names_of(watermark).map(|name| entries.get(&name).map(|time| *time.max(&-1)));
+        Some((id, CommittedTimes { released: released?, highest: highest? }))
+    });
+    times.collect()
+}
+
+/// Tells the stores whose windows expire the committed times of their operators and watermarks.
 pub(crate) fn limit_expiry(
-    graph: &Graph,
+    app: &Application,
     subtopology: &Subtopology,
     committed: impl Iterator<Item = CommittedOffset>,
     state: &mut TaskState,
 ) {
+    let graph = &*app.graph;
     let mut times = vec![NodeTimes::NONE; graph.nodes.len()];
-    for metadata in committed.filter_map(|committed| CommitMetadata::decode(&committed.metadata)) {
+    let mut stream_time = -1;
+    let mut watermarks = BTreeMap::new();
+    for committed in committed {
+        let Some(metadata) = CommitMetadata::decode(&committed.metadata) else { continue };
         restore(graph, subtopology, &metadata.entries, &mut times);
+        stream_time = metadata.partition_time.max(stream_time);
+        watermarks.extend(committed_times(&app.watermarks, &committed));
     }
+
     let mut limits = BTreeMap::new();
     for &node in &subtopology.nodes {
         for store in &graph.nodes[node].expiring_stores {
@@ -62,6 +122,14 @@ pub(crate) fn limit_expiry(
             *limit = times[node].observed.max(*limit);
         }
     }
+    for (id, watermark) in app.watermarks.iter().enumerate() {
+        let released = watermarks.get(&id).map_or(stream_time, |times| times.released);
+        for store in watermark.stores.iter().filter(|store| subtopology.stores.contains(store)) {
+            let limit = limits.entry(*store).or_insert(released);
+            *limit = released.min(*limit);
+        }
+    }
+
     for (store, limit) in limits {
         state.store_mut(store).time_max = limit;
     }
@@ -89,8 +157,6 @@ fn fields(graph: &Graph, subtopology: &Subtopology) -> Vec<(String, NodeId, Fiel
     for &id in &subtopology.nodes {
         let node = &graph.nodes[id];
         let Some(name) = &node.time_name else { continue };
-        // A store's name cannot contain a colon, so these names are never those of stores.
-        let hashed = |name: &str| format!("t:{:012x}", xxh3_64(name.as_bytes()) >> 16);
         fields.push((hashed(name), id, |times| &mut times.observed));
         if node.keeps_counter {
             fields.push((hashed(&format!("{name}/counter")), id, |times| &mut times.counter));
@@ -100,4 +166,13 @@ fn fields(graph: &Graph, subtopology: &Subtopology) -> Vec<(String, NodeId, Fiel
         }
     }
     fields
+}
+
+fn names_of(watermark: &Watermark) -> [String; 2] {
+    ["released", "highest"].map(|time| hashed(&format!("{}/{time}", watermark.name)))
+}
+
+/// Returns the name of an entry that Java does not have. A store's name cannot contain a colon, so it is never one.
+fn hashed(name: &str) -> String {
+    format!("t:{:012x}", xxh3_64(name.as_bytes()) >> 16)
 }

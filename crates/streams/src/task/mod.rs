@@ -10,7 +10,10 @@
 mod entries;
 mod queue;
 mod quiet;
+mod upstream;
+mod watermarks;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use klamm_client::streams::Progress;
@@ -20,12 +23,14 @@ pub(crate) use self::entries::{check_entries, limit_expiry};
 use self::queue::Head;
 pub(crate) use self::queue::{InputQueue, InputRecord};
 use self::quiet::QuietPeriod;
+pub(crate) use self::upstream::{Survey, Upstream};
+use self::watermarks::Held;
 use crate::data::BoxError;
 use crate::error::Error;
 use crate::formats::commit_metadata::CommitMetadata;
 use crate::graph::{
-    Application, Call, CallId, Clock, Deferred, NodeContext, NodeId, Output, PendingCall, StoreCounts,
-    Subtopology, TaskData, Work,
+    Application, Call, CallId, Clock, Deferred, NodeContext, NodeId, Output, PendingCall, Schedule,
+    StoreCounts, Subtopology, TaskData, Watermark, WatermarkId, Work,
 };
 use crate::record::{RecordOrigin, TaskId};
 use crate::state::{StoreId, TaskState};
@@ -53,13 +58,19 @@ pub(crate) struct Task {
     /// Since when the task has had records in some queues, while another has been empty and without lag.
     idle_since_ms: Option<u64>,
     quiet: Option<QuietPeriod>,
+    /// The watermarks that wait for other tasks.
+    held: BTreeMap<WatermarkId, Held>,
     /// Whether the task has stopped taking records because it had no room for further calls.
     is_held_back: bool,
     processed_count: u64,
+    /// When the last record was processed, on the monotonic clock.
+    processed_at_ms: u64,
 }
 
 impl Task {
     /// Creates a task whose state is restored. Call [`start`](Self::start) before anything else.
+    ///
+    /// `waits` says whether a watermark after a repartition topic must wait for the tasks before it.
     pub(crate) fn new(
         app: Arc<Application>,
         subtopology: Arc<Subtopology>,
@@ -67,10 +78,12 @@ impl Task {
         state: TaskState,
         global_stores: Arc<TaskState>,
         inputs: Vec<InputStart>,
+        waits: &dyn Fn(&Watermark) -> bool,
     ) -> Self {
         let mut data = TaskData::new(id, state, global_stores, app.graph.nodes.len());
-        let committed = inputs.iter().filter_map(|input| input.committed.clone());
-        limit_expiry(&app.graph, &subtopology, committed, &mut data.state);
+        let committed = Vec::from_iter(inputs.iter().filter_map(|input| input.committed.clone()));
+        limit_expiry(&app, &subtopology, committed.iter().cloned(), &mut data.state);
+
         let mut queues = Vec::new();
         for InputStart { partition, source, progress, committed } in inputs {
             let committed_offset = committed.as_ref().map(|committed| committed.offset);
@@ -82,16 +95,21 @@ impl Task {
             data.stream_time = data.stream_time.max(time);
             queues.push(InputQueue::new(partition, source, progress, committed_offset, time));
         }
-        Self {
+
+        let mut task = Self {
             app,
             subtopology,
             data,
             queues,
             idle_since_ms: None,
             quiet: None,
+            held: BTreeMap::new(),
             is_held_back: false,
             processed_count: 0,
-        }
+            processed_at_ms: 0,
+        };
+        task.restore_watermarks(&committed, waits);
+        task
     }
 
     /// Adds a partition that has no committed offset, such as one of a global store's topic.
@@ -149,12 +167,21 @@ impl Task {
             - std::mem::replace(&mut self.data.reported_dropped_count, self.data.dropped_count)
     }
 
+    /// Returns the number of late records since the last call.
+    pub(crate) fn take_late_count(&mut self) -> u64 {
+        std::mem::take(&mut self.data.late_count)
+    }
+
     pub(crate) fn is_global(&self) -> bool {
         self.subtopology.is_global
     }
 
     pub(crate) fn processed_count(&self) -> u64 {
         self.processed_count
+    }
+
+    pub(crate) fn processed_at_ms(&self) -> u64 {
+        self.processed_at_ms
     }
 
     pub(crate) fn dropped_count(&self) -> u64 {
@@ -187,9 +214,12 @@ impl Task {
         !self.data.backlog.is_empty()
     }
 
-    /// Returns whether finished calls allow the task to go on, with their results or with its input.
+    /// Returns whether finished calls allow the task to go on, with their results or with its input, or whether a
+    /// watermark can advance.
     pub(crate) fn can_resume(&self) -> bool {
-        self.data.backlog.has_next() || self.is_held_back && !self.data.backlog.is_full(0)
+        self.data.backlog.has_next()
+            || self.is_held_back && !self.data.backlog.is_full(0)
+            || self.next_step().is_some()
     }
 
     /// Does the next piece of the work that was waiting for a call. Returns false if there is none.
@@ -221,6 +251,7 @@ impl Task {
         let Some((input, head)) = queue.pop(&self.app) else { return Ok(false) };
         self.quiet = None;
         self.processed_count += 1;
+        self.processed_at_ms = now.mono_ms;
         let mut cx = NodeContext::new(&self.app, &mut self.data, output, now.wall_ms);
         cx.node_id = queue.source;
         cx.origin = Some(RecordOrigin { partition: queue.partition.clone(), offset: input.offset });
@@ -255,8 +286,7 @@ impl Task {
 
     /// Runs the punctuations that are due on one clock.
     pub(crate) fn punctuate(&mut self, clock: Clock, now: Now, output: &mut dyn Output) -> Result<(), Error> {
-        let time = if clock == Clock::Wall { now.wall_ms } else { self.data.stream_time };
-        while let Some((node, schedule)) = self.data.schedules.take_due(clock, time) {
+        while let Some((node, schedule, time)) = self.take_due(clock, now) {
             let mut cx = NodeContext::new(&self.app, &mut self.data, output, now.wall_ms);
             // In a later stage, the processor may cancel the schedule before this call's turn comes.
             let punctuate = Work::new(move |cx| {
@@ -266,6 +296,14 @@ impl Task {
             cx.run_in_turn(node, time, punctuate);
         }
         self.check()
+    }
+
+    fn take_due(&mut self, clock: Clock, now: Now) -> Option<(NodeId, Schedule, i64)> {
+        let TaskData { schedules, stream_time, times, .. } = &mut self.data;
+        schedules.take_due(clock, |node| match clock {
+            Clock::Wall => now.wall_ms,
+            Clock::Stream => times[node].stream_time_max.min(*stream_time),
+        })
     }
 
     /// Returns the time on the monotonic clock at which the task has work even if no record arrives.
@@ -316,11 +354,14 @@ impl Task {
     /// committing an offset fences a member that was replaced.
     pub(crate) fn collect_offsets(&self, offsets: &mut Offsets) {
         assert!(!self.has_backlog(), "a commit waits for all calls");
-        let entries = entries::collect(&self.app.graph, &self.subtopology, &self.data.times);
+        let mut entries = entries::collect(&self.app.graph, &self.subtopology, &self.data.times);
+        entries::add_watermarks(&mut entries, self.watermark_times());
+
         let mut metadata = CommitMetadata { partition_time: -1, entries };
         for queue in &self.queues {
             metadata.partition_time = queue.time;
             let (offset, leader_epoch) = queue.position();
+            entries::stamp(&mut metadata.entries, offset);
             offsets.insert(
                 queue.partition.clone(),
                 CommittedOffset { offset, leader_epoch, metadata: metadata.encode() },
@@ -336,6 +377,7 @@ impl Task {
         self.data.has_written = false;
         self.data.is_commit_requested = false;
         self.queues.iter_mut().for_each(InputQueue::mark_committed);
+        self.note_committed_watermarks();
     }
 
     fn check(&self) -> Result<(), Error> {

@@ -57,8 +57,8 @@ impl Task {
         }
         let timed =
             self.subtopology.nodes.iter().filter(|node| self.app.graph.nodes[**node].time_name.is_some());
-        for &node in timed.filter(|node| self.data.times[**node].observed >= 0) {
-            quiet.node_times.entry(node).or_insert(self.data.times[node].observed - quiet.advanced_ms);
+        for &node in timed.filter(|node| self.data.times[**node].highest >= 0) {
+            quiet.node_times.entry(node).or_insert(self.data.times[node].highest - quiet.advanced_ms);
         }
         quiet.advanced_ms = elapsed_ms as i64;
         let stream_time = quiet.stream_time.saturating_add(quiet.advanced_ms);

@@ -17,6 +17,7 @@ use crate::error::{Error, QueryError};
 use crate::graph::{Application, Clock, Limits, PendingCall, Subtopology};
 use crate::handler::{Decision, Failure, Handler};
 use crate::internal_topics;
+use crate::late::{LateListener, LateRecord};
 use crate::operators::topics::decode;
 use crate::query::{Request, decode_rows};
 use crate::record::{Headers, Record, TaskId};
@@ -31,6 +32,7 @@ pub struct TestDriverBuilder {
     topology: Topology,
     properties: Properties,
     handler: Option<Handler>,
+    late_listener: Option<LateListener>,
     partition_count: i32,
     is_single_task: bool,
     commits_each_record: bool,
@@ -47,6 +49,12 @@ impl TestDriverBuilder {
     /// Sets the handler for failed records. See [`StreamsConnector::on_failure`](crate::StreamsConnector::on_failure).
     pub fn on_failure(mut self, handler: impl Fn(&Failure<'_>) -> Decision + Send + Sync + 'static) -> Self {
         self.handler = Some(Arc::new(handler));
+        self
+    }
+
+    /// Sets the function for late records. See [`StreamsConnector::on_late`](crate::StreamsConnector::on_late).
+    pub fn on_late(mut self, listener: impl Fn(&LateRecord<'_>) + Send + Sync + 'static) -> Self {
+        self.late_listener = Some(Arc::new(listener));
         self
     }
 
@@ -91,6 +99,7 @@ impl TestDriverBuilder {
             &self.topology.0,
         )?;
         settings.failures.handler = self.handler;
+        settings.late.listener = self.late_listener;
         // All records that exist are in the queues, so a task never has a reason to wait.
         let limits =
             Limits { idle_ms_max: None, paces_joins_as_java: self.is_single_task, ..settings.limits };
@@ -163,6 +172,7 @@ impl TestDriver {
             topology: topology.clone(),
             properties: Properties::new(),
             handler: None,
+            late_listener: None,
             partition_count: 1,
             is_single_task: false,
             commits_each_record: true,
@@ -338,6 +348,8 @@ impl TestDriver {
                     state,
                     global_stores.clone(),
                     inputs,
+                    // The tasks process the records in the order in which the test sends them.
+                    &|_| false,
                 ));
             }
         }
@@ -360,6 +372,7 @@ impl TestDriver {
                 self.restore(subtopology, 0)?,
                 Arc::default(),
                 inputs,
+                &|_| false,
             );
             task.start(self.now(), &mut self.topics)?;
             self.tasks.push(task);

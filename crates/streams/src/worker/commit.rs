@@ -22,10 +22,26 @@ use super::subscription::deletion;
 use crate::error::Error;
 use crate::task::Task;
 
+/// How often the tasks that a watermark waits for are committed under at-least-once. Windows close about this much later.
+const UPSTREAM_COMMIT_INTERVAL_MS: u64 = 500;
 /// The pause before the work is repeated. It keeps a failure that persists from filling the log.
 const RETRY_DELAY_MS: u64 = 100;
 /// How often a task's local state is replaced before its damage counts as a fault of the disk.
 const DAMAGE_COUNT_MAX: u32 = 2;
+
+/// The tasks that a commit includes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Scope {
+    All,
+    /// Those that a watermark waits for. The others keep their record caches.
+    Upstream,
+}
+
+impl Scope {
+    fn includes(self, task: &Task) -> bool {
+        task.needs_commit() && (self == Self::All || task.is_upstream())
+    }
+}
 
 impl Worker {
     pub(super) fn is_commit_due(&self) -> bool {
@@ -36,37 +52,56 @@ impl Worker {
                 || self.uncommitted_bytes() >= self.instance.settings.budget.overlay_bytes)
     }
 
+    /// Returns when the tasks that a watermark waits for are due to be committed ahead of the others, if they are.
+    pub(super) fn upstream_commit_at(&self) -> Option<u64> {
+        let is_needed = self.may_need_commit
+            && self.membership == Membership::Assigned
+            && !self.instance.settings.is_exactly_once
+            && self.tasks().any(Task::is_upstream);
+        is_needed.then_some(self.timers.upstream_commit_at)
+    }
+
     pub(super) async fn commit(&mut self) -> Result<(), Interrupt> {
+        self.commit_tasks(Scope::All).await
+    }
+
+    pub(super) async fn commit_upstream_tasks(&mut self) -> Result<(), Interrupt> {
+        self.commit_tasks(Scope::Upstream).await
+    }
+
+    async fn commit_tasks(&mut self, scope: Scope) -> Result<(), Interrupt> {
         // Under exactly-once, nothing is processed during a rebalance, and the generation may be outdated.
         if self.instance.settings.is_exactly_once && self.membership != Membership::Assigned {
             return Ok(());
         }
-        self.finish_work().await?;
+        self.finish_work(scope).await?;
         let mut offsets = Offsets::new();
         let mut committing = Vec::new();
         for id in Vec::from_iter(self.slots.keys().copied()) {
             let Some(task) = self.slots.get_mut(&id).and_then(Slot::task_mut) else { continue };
             refresh_progress(task, &self.consumer);
-            if task.needs_commit() {
+            if scope.includes(task) {
                 self.instance.metrics.dropped.fetch_add(task.take_dropped_count(), Relaxed);
+                self.instance.metrics.late.fetch_add(task.take_late_count(), Relaxed);
                 task.collect_offsets(&mut offsets);
                 committing.push(id);
             }
         }
-        self.may_need_commit = false;
+        self.may_need_commit = scope != Scope::All;
+        self.timers.upstream_commit_at = self.now_ms() + UPSTREAM_COMMIT_INTERVAL_MS;
         if committing.is_empty() {
             return Ok(());
         }
         let deletion = deletion(&self.instance, &offsets);
         let ((sender, consumer), queries) = self.split();
-        let ends = tokio::select! {
+        tokio::select! {
             biased;
-            ends = queries.serve_during(sender.commit(consumer, offsets)) => ends?,
+            committed = queries.serve_during(sender.commit(consumer, offsets)) => committed?,
             error = deletion => {
                 consumer.request_rejoin();
                 return Err(Interrupt::Retry(error));
             }
-        };
+        }
         let now = self.instance.now();
         for id in committing {
             let task =
@@ -81,7 +116,7 @@ impl Worker {
                 let end = if is_source {
                     input.map(|queue| queue.position().0)
                 } else {
-                    ends.get(&changelog).copied()
+                    self.sender.take_end(&changelog)
                 };
                 if let Some(end) = end {
                     let position = &mut task.state_mut().store_mut(*store).position;
@@ -92,18 +127,20 @@ impl Worker {
             task.finish_commit(now);
         }
         self.instance.metrics.commits.fetch_add(1, Relaxed);
-        self.timers.failing_since = None;
-        self.timers.commit_at = self.now_ms().saturating_add(self.instance.settings.commit_interval_ms);
+        if scope == Scope::All {
+            self.timers.failing_since = None;
+            self.timers.commit_at = self.now_ms().saturating_add(self.instance.settings.commit_interval_ms);
+        }
         self.limit_memtables().await
     }
 
     /// Waits for the calls and flushes the caches. Each can cause more of the other, in a later stage.
-    async fn finish_work(&mut self) -> Result<(), Interrupt> {
+    async fn finish_work(&mut self, scope: Scope) -> Result<(), Interrupt> {
         loop {
             self.finish_calls().await?;
             for id in Vec::from_iter(self.slots.keys().copied()) {
                 let task = self.slots.get_mut(&id).and_then(Slot::task_mut);
-                if let Some(task) = task.filter(|task| task.needs_commit()) {
+                if let Some(task) = task.filter(|task| scope.includes(task)) {
                     task.flush_caches(true, self.instance.now(), &mut self.sender)?;
                     self.drain().await?;
                 }

@@ -291,7 +291,8 @@ impl GlobalStore {
             wipe(instance, self.id, &mut self.slot, reason);
         };
         let subtopology = app.subtopology(self.id).clone();
-        let mut task = Task::new(app.clone(), subtopology, self.id, state, Arc::default(), Vec::new());
+        let mut task =
+            Task::new(app.clone(), subtopology, self.id, state, Arc::default(), Vec::new(), &|_| false);
         task.start(instance.now(), &mut NoOutput)?;
         self.slot.phase = Phase::Running(Box::new(task));
         Ok(())

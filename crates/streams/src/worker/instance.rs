@@ -14,7 +14,7 @@ use super::topics::Layout;
 use super::watch::{Watch, lock};
 use crate::config::Settings;
 use crate::error::{Error, catch_panic};
-use crate::graph::Application;
+use crate::graph::{Application, Gate, Watermark};
 use crate::location::{Host, KeyLocation, locate};
 use crate::metrics::{RestoreListener, RestoreProgress, TaskMetrics, TaskStatus};
 use crate::record::TaskId;
@@ -76,6 +76,7 @@ pub(crate) type Query = Box<dyn FnOnce(&TaskView<'_>) + Send>;
 pub(crate) struct Metrics {
     pub(super) processed: AtomicU64,
     pub(super) dropped: AtomicU64,
+    pub(super) late: AtomicU64,
     pub(super) restored: AtomicU64,
     pub(super) commits: AtomicU64,
     pub(super) failed_commits: AtomicU64,
@@ -94,6 +95,7 @@ impl Metrics {
         let counters = [
             ("process-total", &self.processed, "Input records that were processed."),
             ("dropped-records-total", &self.dropped, "Records that were dropped or skipped."),
+            ("late-records-total", &self.late, "Records that were late for an operator."),
             ("restore-total", &self.restored, "Changelog records that were restored."),
             ("commit-total", &self.commits, "Successful commits."),
             ("failed-commit-total", &self.failed_commits, "Times that uncommitted work had to be repeated."),
@@ -167,6 +169,15 @@ impl Instance {
         // A key must have a partition even while a pattern matches no topic.
         let count_min = i32::from(!self.app.graph.subtopologies[subtopology].is_global);
         lock(&self.layout).task_counts[subtopology].max(count_min)
+    }
+
+    /// Returns whether records can reach a watermark's node in another order than one task has read them in.
+    pub(super) fn can_be_disordered(&self, watermark: &Watermark) -> bool {
+        let has_several_tasks = |gate: &Gate| match gate {
+            Gate::Source(node) => self.task_count(self.app.graph.subtopology_containing(*node) as usize) != 1,
+            Gate::Watermark(_) => false,
+        };
+        !watermark.has_single_path || watermark.gates.iter().any(has_several_tasks)
     }
 
     pub(crate) fn locate(&self, task: TaskId) -> KeyLocation {

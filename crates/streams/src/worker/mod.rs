@@ -37,6 +37,7 @@ mod slot;
 mod standby;
 mod streams_group;
 mod subscription;
+mod surveys;
 mod threads;
 mod topics;
 mod upkeep;

@@ -1,10 +1,12 @@
 //! Feeds fetched records to the tasks, and runs them.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::{Bytes, BytesMut};
 use klamm_client::Records;
 use klamm_client::streams::StreamsConsumer;
+use klamm_protocol::ordered::CollectOrdered;
 
 use super::interrupt::Interrupt;
 use super::slot::{Membership, Slot, Worker};
@@ -17,6 +19,10 @@ const BURST_MS_MAX: u64 = 20;
 const ROUND_MS_MAX: u64 = 100;
 /// How much longer than `fetch.max.wait.ms` two fetches may be apart before the cluster counts as having been away.
 const FETCH_GAP_MS_MAX: u64 = 3_000;
+/// How far a task before a repartition topic may be ahead of another one's backlog before it lets that one go first.
+const LEAD_MS_MAX: i64 = 60_000;
+/// How long it does so at a time, and how long the other task may have processed nothing.
+const YIELD_MS_MAX: u64 = 1_000;
 /// The size of the blocks into which input records are copied.
 const INPUT_BLOCK_BYTES: usize = 16 << 10;
 
@@ -62,19 +68,18 @@ impl Worker {
     pub(super) async fn process(&mut self) -> Result<bool, Interrupt> {
         self.exchange_calls();
         let now = self.instance.now();
-        let has_work = |task: &Task| {
-            task.can_resume()
-                || task.queues().iter().any(|queue| !queue.is_empty())
-                || task.wake_at(now).is_some_and(|at| at <= now.mono_ms)
-        };
+        let has_work =
+            |task: &Task| has_due_work(task, now) || task.queues().iter().any(|queue| !queue.is_empty());
         let ready = self.slots.iter().filter(|(_, slot)| slot.task().is_some_and(has_work));
         let mut ready = Vec::from_iter(ready.map(|(id, _)| *id));
         let first = ready.partition_point(|id| Some(*id) <= self.last_run);
         ready.rotate_left(first);
+
+        let yielding = self.yielding_tasks(now);
         let mut is_busy = false;
         for id in ready {
             let processed_before = self.processed_count;
-            while self.may_process() && !self.instance.is_stopping() {
+            while self.may_process() && !self.instance.is_stopping() && !yielding.contains(&id) {
                 if self.now_ms() >= now.mono_ms + ROUND_MS_MAX {
                     is_busy = true;
                     break;
@@ -91,6 +96,33 @@ impl Worker {
             self.limit_queues(id)?;
         }
         Ok(is_busy || self.may_process() && self.tasks().any(Task::can_resume))
+    }
+
+    /// Returns the tasks that should wait for a task with older input. Results do not depend on this, but the further the
+    /// writers of a repartition topic are apart, the more windows stay open after it.
+    fn yielding_tasks(&mut self, now: Now) -> BTreeSet<TaskId> {
+        let is_active =
+            |task: &Task| task.is_upstream() && now.mono_ms < task.processed_at_ms() + YIELD_MS_MAX;
+
+        let mut oldest = BTreeMap::new();
+        for (id, slot) in &mut self.slots {
+            let Some(task) = slot.task_mut().filter(|task| is_active(task)) else { continue };
+            refresh_progress(task, &self.consumer);
+            if let Some(time) = task.stream_time().filter(|_| !task.is_caught_up() && !task.has_backlog()) {
+                let oldest = oldest.entry(id.subtopology).or_insert(time);
+                *oldest = time.min(*oldest);
+            }
+        }
+
+        let yields = |id: &TaskId, task: &Task| {
+            let times = task.stream_time().zip(oldest.get(&id.subtopology));
+            times.is_some_and(|(time, oldest)| time - oldest > LEAD_MS_MAX)
+                && is_active(task)
+                && !has_due_work(task, now)
+        };
+        let yielding =
+            self.slots.iter().filter(|(id, slot)| slot.task().is_some_and(|task| yields(id, task)));
+        yielding.map(|(id, _)| *id).collect_ordered()
     }
 
     /// Lets the times of the tasks that have no input follow the clock, if the application wants that.
@@ -142,6 +174,8 @@ impl Worker {
         }
         if self.is_commit_due() {
             self.commit().await?;
+        } else if self.upstream_commit_at().is_some_and(|at| at <= self.now_ms()) {
+            self.commit_upstream_tasks().await?;
         }
         self.split().1.answer_waiting();
         Ok(())
@@ -166,7 +200,10 @@ impl Worker {
         let mut now = started;
         let count_before = task.processed_count();
         let pause = loop {
-            if !task.resume(now, &mut self.sender)? && !task.process(now, &mut self.sender)? {
+            if !task.resume(now, &mut self.sender)?
+                && !task.step_watermark(now, &mut self.sender)?
+                && !task.process(now, &mut self.sender)?
+            {
                 break Pause::Idle;
             }
             let mono_ms = self.instance.runtime.mono().0;
@@ -185,6 +222,7 @@ impl Worker {
         self.processed_count += count;
         self.instance.metrics.processed.fetch_add(count, Relaxed);
         self.instance.metrics.dropped.fetch_add(task.take_dropped_count(), Relaxed);
+        self.instance.metrics.late.fetch_add(task.take_late_count(), Relaxed);
         Ok(pause)
     }
 
@@ -212,6 +250,11 @@ pub(super) fn refresh_progress(task: &mut Task, consumer: &StreamsConsumer) {
             queue.set_progress(progress);
         }
     }
+}
+
+/// Returns whether a task has something to do other than its input.
+fn has_due_work(task: &Task, now: Now) -> bool {
+    task.can_resume() || task.wake_at(now).is_some_and(|at| at <= now.mono_ms)
 }
 
 fn copy(buffer: &mut BytesMut, bytes: &[u8]) -> Bytes {

@@ -86,6 +86,7 @@ impl Reporter<'_> {
             dropped_total: task.map_or(0, Task::dropped_count),
             lag: task.and_then(|task| task.queues().iter().map(lag).sum()),
             stream_time: task.and_then(Task::stream_time),
+            watermark_lag_ms: task.map_or(0, Task::watermark_lag_ms),
             running_calls: task.map_or(0, Task::running_call_count),
             disk_bytes: slot.engine.as_ref().map_or(0, |engine| engine.disk_bytes()),
             stores: stores.map(|store| self.store_metrics(id, task, store)).collect(),

@@ -16,6 +16,7 @@ use super::lookup::{find_mismatch, is_behind, look_up};
 use super::maintenance::Storage;
 use super::slot::{Changelog, Completed, Phase, Restore, Slot, Worker};
 use crate::error::Error;
+use crate::graph::Watermark;
 use crate::record::{Record, TaskId};
 use crate::state::{ChangelogPosition, DiskEngine, Engine, StoreId, TaskState};
 use crate::task::{InputStart, Task, limit_expiry};
@@ -188,7 +189,7 @@ impl Worker {
         let app = &self.instance.app;
         let committed: Vec<CommittedOffset> =
             slot.partitions.iter().filter_map(|(partition, _)| self.consumer.committed(partition)).collect();
-        limit_expiry(&app.graph, app.subtopology(id), committed.into_iter(), state);
+        limit_expiry(app, app.subtopology(id), committed.into_iter(), state);
         let mut restores = Vec::new();
         for Changelog { store, partition, topic_id, start_offset, end_offset, .. } in changelogs {
             let position = &mut state.store_mut(store).position;
@@ -305,7 +306,9 @@ impl Worker {
         let mut state = slot.state.take().expect("a restored task has its state open");
         state.commit(now.wall_ms);
         let app = &self.instance.app;
-        let task = Task::new(app.clone(), app.subtopology(id).clone(), id, state, global_stores, inputs);
+        let waits = |watermark: &Watermark| self.instance.can_be_disordered(watermark);
+        let task =
+            Task::new(app.clone(), app.subtopology(id).clone(), id, state, global_stores, inputs, &waits);
         slot.phase = Phase::Running(Box::new(task));
         for (partition, _) in &slot.partitions {
             self.consumer.resume(partition)?;

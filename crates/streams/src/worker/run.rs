@@ -231,6 +231,7 @@ impl Worker {
             may_need_commit: false,
             purged_offsets: BTreeMap::new(),
             group_offsets: Default::default(),
+            upstream: Default::default(),
             timers: Timers::default(),
         };
         worker.subscribe()?;
@@ -299,6 +300,7 @@ impl Worker {
         self.attend().await?;
         self.run_timers()?;
         self.watch_patterns();
+        self.survey_upstream();
         if is_busy {
             tokio::task::yield_now().await;
             return Ok(());
@@ -318,6 +320,8 @@ impl Worker {
         let wake_at = [
             Some(now.mono_ms + if is_opening { LEASE_POLL_MS } else { IDLE_MS_MAX }),
             (self.may_need_commit && can_commit).then_some(self.timers.commit_at),
+            self.upstream_commit_at(),
+            self.survey_at(),
             self.tasks().filter_map(|task| task.wake_at(now)).min().filter(|_| self.may_process()),
         ];
         let timer =
@@ -341,6 +345,7 @@ impl Worker {
             Completed::Lookup(number, changelogs) => self.handle_lookup(number, &changelogs?),
             Completed::GroupOffsets(offsets) => self.handle_group_offsets(offsets)?,
             Completed::Matches(matches) => self.handle_matches(matches),
+            Completed::Survey(survey) => self.handle_survey(survey),
             Completed::Purge(offsets) => {
                 self.purged_offsets = offsets;
                 self.timers.is_purging = false;

@@ -142,13 +142,11 @@ impl Sender {
     }
 
     /// Waits until all records are acknowledged, and commits `offsets`. Under exactly-once, both happen atomically.
-    ///
-    /// Returns the offset after the last record in each partition that was written to.
     pub(super) async fn commit(
         &mut self,
         consumer: &StreamsConsumer,
         offsets: Offsets,
-    ) -> Result<BTreeMap<TopicPartition, i64>, Interrupt> {
+    ) -> Result<(), Interrupt> {
         self.drain().await?;
         self.open().await?;
         if let Some(transactions) = &self.transactions {
@@ -163,7 +161,12 @@ impl Sender {
             consumer.commit_offsets(offsets).await?;
         }
         self.partition_counts.clear();
-        Ok(std::mem::take(&mut lock(&self.deliveries).ends))
+        Ok(())
+    }
+
+    /// Returns the offset after the last acknowledged record of a partition, if there was one since the last call.
+    pub(super) fn take_end(&self, partition: &TopicPartition) -> Option<i64> {
+        lock(&self.deliveries).ends.remove(partition)
     }
 
     /// Aborts the open transaction, so that consumers need not wait for it to time out.

@@ -22,7 +22,7 @@ use crate::error::Error;
 use crate::graph::{CallId, NodeId, Work};
 use crate::record::TaskId;
 use crate::state::{DiskEngine, StoreId, TaskState};
-use crate::task::Task;
+use crate::task::{Survey, Task, Upstream};
 
 pub(super) struct Worker {
     pub(super) instance: Arc<Instance>,
@@ -56,6 +56,7 @@ pub(super) struct Worker {
     pub(super) purged_offsets: BTreeMap<TopicPartition, i64>,
     /// The group's committed offsets as of the last lookup for the standby tasks.
     pub(super) group_offsets: Offsets,
+    pub(super) upstream: Upstream,
     pub(super) timers: Timers,
 }
 
@@ -74,6 +75,11 @@ pub(super) enum Membership {
 #[derive(Default)]
 pub(super) struct Timers {
     pub(super) commit_at: u64,
+    /// When the tasks that others wait for are committed, if that is before the next commit of all tasks.
+    pub(super) upstream_commit_at: u64,
+    pub(super) survey_at: u64,
+    pub(super) is_surveying: bool,
+    pub(super) stall_report_at: u64,
     pub(super) checkpoint_at: u64,
     pub(super) purge_at: u64,
     pub(super) is_purging: bool,
@@ -146,6 +152,7 @@ pub(super) enum Completed {
     Purge(BTreeMap<TopicPartition, i64>),
     /// The group's committed offsets, for the standby tasks. They are `None` if the request has failed.
     GroupOffsets(Option<Offsets>),
+    Survey(Result<Survey, klamm_client::Error>),
 }
 
 impl Slot {

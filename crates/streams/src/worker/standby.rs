@@ -59,7 +59,7 @@ impl Worker {
                 |topic: &Arc<str>| TopicPartition { topic: topic.clone(), partition: id.partition };
             let inputs = Vec::from_iter(lock(&self.instance.layout).partitions_of(*id));
             let committed = inputs.iter().filter_map(|input| offsets.get(input));
-            limit_expiry(&app.graph, subtopology, committed.cloned(), state);
+            limit_expiry(&app, subtopology, committed.cloned(), state);
             let mut is_current = true;
             for &store in &subtopology.stores {
                 let changelog = partition(&app.changelogs[store]);

@@ -258,7 +258,7 @@ pub(super) async fn check_sinks(app: &Application, producer: Bootstrap) -> Resul
         Role::Source(_) | Role::Processor => None,
     });
     let sinks = sinks.map(|topic| &*app.topics[topic]).chain(app.failures.dead_letter_topic.as_deref());
-    let sinks: BTreeSet<&str> = sinks.collect_ordered();
+    let sinks: BTreeSet<&str> = sinks.chain(app.late.topic.as_deref()).collect_ordered();
     if sinks.is_empty() {
         return Ok(());
     }

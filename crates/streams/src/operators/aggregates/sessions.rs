@@ -1,6 +1,6 @@
 //! Aggregates records in sessions.
 
-use super::indexed;
+use super::{Outcome, indexed};
 use crate::data::BoxError;
 use crate::graph::{Fold, NodeContext};
 use crate::record::Headers;
@@ -15,7 +15,7 @@ pub(super) fn add(
     close_time: i64,
     (key, headers): (&[u8], &Headers),
     fold: Fold<'_>,
-) -> Result<(), BoxError> {
+) -> Result<Outcome, BoxError> {
     let id = cx.own_store();
     let keys = cx.store(id).keys;
     let timestamp = cx.timestamp;
@@ -25,15 +25,17 @@ pub(super) fn add(
     let mut cursor = cx.store(id).key_windows(key, timestamp - windows.gap_ms..=i64::MAX, Visibility::Latest);
     while let Some((session, row)) = cx.next_row(id, &mut cursor)? {
         let (session_end, session_start) = keys.window_of(&session).ok_or("a session has a malformed key")?;
-        if session_start <= timestamp.saturating_add(windows.gap_ms) {
-            start = start.min(session_start);
-            end = end.max(session_end);
-            touched.push((session, row));
+        // The sessions of a key do not overlap, so the further ones start later still.
+        if session_start > timestamp.saturating_add(windows.gap_ms) {
+            break;
         }
+        start = start.min(session_start);
+        end = end.max(session_end);
+        touched.push((session, row));
     }
     if end < close_time {
         cx.count_dropped("its session has closed");
-        return Ok(());
+        return Ok(Outcome::DROPPED);
     }
     // Whatever can fail comes first, so that a skipped record deletes no session.
     let merged = keys.of_window(key, end, start)?;
@@ -48,5 +50,6 @@ pub(super) fn add(
         cx.write_own_row(session, Some(row), None, timestamp, headers.clone())?;
     }
     indexed::note_window(cx, end);
-    cx.write_own_row(merged, replaced, value.as_deref(), timestamp, headers)
+    cx.write_own_row(merged, replaced, value.as_deref(), timestamp, headers)?;
+    Ok(Outcome::ADDED)
 }

@@ -6,7 +6,7 @@
 //!
 //! The left window of an early record would begin before time 0. All such records share the window that begins at 0.
 
-use super::indexed;
+use super::{Outcome, indexed};
 use crate::data::BoxError;
 use crate::graph::{Fold, NodeContext};
 use crate::record::Headers;
@@ -20,11 +20,11 @@ pub(super) fn add(
     close_time: i64,
     (key, headers): (&[u8], &Headers),
     fold: Fold<'_>,
-) -> Result<(), BoxError> {
+) -> Result<Outcome, BoxError> {
     let timestamp = cx.timestamp;
     if windows.end_of(timestamp) < close_time {
         cx.count_dropped("its window has closed");
-        return Ok(());
+        return Ok(Outcome::DROPPED);
     }
     let id = cx.own_store();
     let keys = cx.store(id).keys;
@@ -35,6 +35,8 @@ pub(super) fn add(
     while let Some((window, row)) = cx.next_row(id, &mut cursor)? {
         nearby.push((keys.window_of(&window).ok_or("a window has a malformed key")?.0, row));
     }
+
+    let mut outcome = Outcome::default();
     for change in plan(&nearby, windows, timestamp) {
         let window = keys.of_window(key, change.start, 0)?;
         indexed::note_window(cx, change.start);
@@ -42,14 +44,16 @@ pub(super) fn add(
             Kind::Copy(later) => (Some(later.value().to_vec()), None, later.timestamp()),
             _ if windows.end_of(change.start) < close_time => {
                 cx.count_dropped("its window has closed");
+                outcome.is_late = true;
                 continue;
             }
             Kind::Update(old) => (fold(&[old.value()])?, Some(old.clone()), timestamp.max(old.timestamp())),
             Kind::Create(earlier) => (fold(earlier.map(Row::value).as_slice())?, None, timestamp),
         };
         cx.write_own_row(window, old, value.as_deref(), last_timestamp, headers.clone())?;
+        outcome.is_added |= change.start <= timestamp;
     }
-    Ok(())
+    Ok(outcome)
 }
 
 struct WindowChange<'r> {

@@ -1,5 +1,6 @@
 //! Aggregates records in tumbling and hopping windows.
 
+use super::Outcome;
 use crate::data::BoxError;
 use crate::graph::{Fold, NodeContext};
 use crate::record::{Change, Headers, Record};
@@ -13,17 +14,20 @@ pub(super) fn add(
     close_time: i64,
     (key, headers): (&[u8], &Headers),
     fold: Fold<'_>,
-) -> Result<(), BoxError> {
+) -> Result<Outcome, BoxError> {
     let timestamp = cx.timestamp;
     let keys = cx.store(cx.own_store()).keys;
+    let mut outcome = Outcome::default();
     for start in windows.starts(timestamp) {
         if windows.end_of(start) > close_time {
             cx.aggregate_row(keys.of_window(key, start, 0)?, headers.clone(), fold)?;
+            outcome.is_added = true;
         } else {
             cx.count_dropped("its window has closed");
+            outcome.is_late = true;
         }
     }
-    Ok(())
+    Ok(outcome)
 }
 
 /// Emits the windows that end at or before `close_time` and have not been emitted yet, by start and then by key.

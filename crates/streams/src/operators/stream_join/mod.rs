@@ -12,7 +12,7 @@ use bytes::Bytes;
 
 use crate::data::BoxError;
 use crate::formats::joins::Side;
-use crate::graph::{NodeContext, NodeId};
+use crate::graph::{Lateness, NodeContext, NodeId};
 use crate::record::{Headers, Record};
 use crate::state::{StoreId, Visibility};
 use crate::windows::JoinWindows;
@@ -89,6 +89,7 @@ impl StreamJoin {
             self.emit(cx, Some(key), pair(side, value, Some(other)), timestamp.max(other_timestamp), headers);
             Ok(())
         })?;
+        self.report_if_late(cx, side, record, time, is_matched)?;
         if is_matched || !is_outer {
             return Ok(());
         }
@@ -112,6 +113,7 @@ impl StreamJoin {
         };
         let time = cx.observe(cx.node_id, timestamp);
         let mut needs_own_match = timestamp > (time - self.windows.retention_ms()).saturating_add(1);
+        let mut is_matched = needs_own_match;
         for side in Side::BOTH {
             for_each_in(
                 cx,
@@ -119,6 +121,7 @@ impl StreamJoin {
                 key,
                 self.range(side, timestamp),
                 &mut |cx, other_timestamp, other| {
+                    is_matched = true;
                     // With two stores, the record would find itself here.
                     if side == Side::Right
                         && other_timestamp > timestamp
@@ -140,7 +143,25 @@ impl StreamJoin {
         if needs_own_match {
             self.emit(cx, Some(key), [Some(value); 2], timestamp, headers);
         }
-        Ok(())
+        self.report_if_late(cx, Side::Left, record, time, is_matched)
+    }
+
+    /// Tells the application about a record whose window has closed, so that its matches may have expired.
+    fn report_if_late(
+        &self,
+        cx: &mut NodeContext<'_>,
+        side: Side,
+        record: &Encoded,
+        time: i64,
+        is_partial: bool,
+    ) -> Result<(), BoxError> {
+        if record.timestamp >= self.open_from(time, side) || !cx.count_late() {
+            return Ok(());
+        }
+
+        let store = self.stores[usize::from(side == Side::Right)];
+        let late = record.clone().with_key(record.key.as_deref()).with_value(record.value.as_deref());
+        cx.pass_on_late(Lateness { store, time, is_partial }, &cx.app.changelogs[store], late)
     }
 
     /// Returns the timestamps that match a record of `side`.

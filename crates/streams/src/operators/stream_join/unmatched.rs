@@ -149,7 +149,7 @@ impl StreamJoin {
     }
 
     /// Returns the lowest timestamp at which a record of `side` can still find a match.
-    fn open_from(&self, time: i64, side: Side) -> i64 {
+    pub(super) fn open_from(&self, time: i64, side: Side) -> i64 {
         time.saturating_sub(self.reach_ms(side)).saturating_sub(self.windows.grace_ms)
     }
 }
