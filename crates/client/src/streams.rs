@@ -15,17 +15,20 @@ use klamm_protocol::messages::streams_group_heartbeat::{StreamsGroupHeartbeatReq
 use crate::bootstrap::Bootstrap;
 use crate::config::{ConfigValues, Properties, Role};
 use crate::consumer::Consumer;
+use crate::consumer::task::Shared;
 pub use crate::core::consumer::custom_assignor::CustomAssignor;
 pub use crate::core::consumer::member::streams::{TaskAssignment, TaskSet};
 use crate::core::consumer::positions::{EARLIEST, LATEST};
 use crate::core::consumer::state::Event;
+pub use crate::core::producer::receipt::Refusal;
+use crate::core::producer::receipt::{Delivery, Outcome};
 use crate::core::producer::transaction::TransactionManager;
 use crate::driver::resolve_config_provider;
 use crate::driver::runtime::Runtime;
 use crate::error::Error;
 use crate::parallel::Retry;
 use crate::partition::{CommittedOffset, Offsets, TopicPartition};
-use crate::producer::Producer;
+use crate::producer::{Producer, ProducerBuilder};
 #[cfg(feature = "schema-registry")]
 pub use crate::schema_registry::transport::{RegistryRequest, RegistryResponse, RegistryTransport};
 use crate::transaction::TransactionalProducer;
@@ -206,6 +209,17 @@ impl StreamsConsumer {
         self.change(|core, _| core.join(user_data));
     }
 
+    /// Returns the current session, which lasts until the consumer next loses its partitions.
+    #[must_use]
+    pub fn session(&self) -> Session {
+        Session { consumer: self.0.0.clone(), loss_count: self.0.0.with_core(|core| core.loss_count()) }
+    }
+
+    /// Restarts `max.poll.interval.ms`, for a caller that makes progress but cannot handle events yet.
+    pub fn keep_alive(&self) {
+        self.0.0.with_core(|core| core.handle_poll_ended(self.0.0.cluster.runtime.mono()));
+    }
+
     /// Starts another rebalance.
     pub fn request_rejoin(&self) {
         self.change(|core, _| core.request_rejoin());
@@ -279,6 +293,62 @@ impl std::ops::DerefMut for StreamsConsumer {
     fn deref_mut(&mut self) -> &mut Consumer {
         &mut self.0
     }
+}
+
+/// The period in which a member may assume that its partitions are its own.
+#[derive(Clone)]
+pub struct Session {
+    consumer: Arc<Shared>,
+    loss_count: u64,
+}
+
+impl Session {
+    /// Checks the session by the clock, without waiting for the consumer's background task.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the session has ended.
+    pub fn check(&self) -> Result<(), Error> {
+        self.consumer
+            .with_core(|core| core.check_session(self.consumer.cluster.runtime.mono(), self.loss_count))
+    }
+
+    /// Sets the session timeout of a streams group, which its heartbeats do not report.
+    pub fn set_group_timeout_ms(&self, timeout_ms: u64) {
+        self.consumer.with_core(|core| core.set_group_session_ms(timeout_ms));
+    }
+
+    /// Makes a producer fail instead of sending or retrying a batch after this session has ended.
+    pub fn guard(self, producer: ProducerBuilder) -> ProducerBuilder {
+        producer.guard(Box::new(move || self.check()))
+    }
+}
+
+impl std::fmt::Debug for Session {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Session").finish_non_exhaustive()
+    }
+}
+
+/// Makes a record that a broker refuses fail alone, without its batch or its transaction.
+///
+/// Neither a flush nor a commit reports such a record, so the caller must pass every delivery to [`refusal_of`].
+pub fn isolate_refusals(producer: &Producer) {
+    producer.update(|sender| sender.isolates_refusals = true);
+}
+
+/// Returns the record of a delivery if a broker has refused it. [`Delivery::is_settled`] must have returned true.
+#[must_use]
+pub fn refusal_of(delivery: &Delivery) -> Option<(&TopicPartition, &Refusal)> {
+    match delivery.receipt.outcome.get()? {
+        Outcome::Refused(refusal) => Some((&delivery.receipt.partition, refusal)),
+        _ => None,
+    }
+}
+
+/// Stops a producer at once, without sending what it has buffered.
+pub fn discard(producer: &Producer) {
+    producer.update(|sender| sender.shut_down());
 }
 
 /// The transactions of a producer, controlled by separate calls.

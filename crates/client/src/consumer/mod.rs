@@ -6,7 +6,7 @@
 mod builder;
 mod handle;
 mod stream;
-mod task;
+pub(crate) mod task;
 
 use std::sync::Mutex;
 use std::task::Poll;

@@ -70,6 +70,12 @@ impl ProducerBuilder {
         self
     }
 
+    #[cfg(feature = "streams")]
+    pub(crate) fn guard(mut self, guard: super::task::Guard) -> Self {
+        self.hooks.guard = Some(guard);
+        self
+    }
+
     /// Connects to the cluster and returns the producer.
     ///
     /// This requests metadata from a broker, so that a wrong address or password fails here and not at the

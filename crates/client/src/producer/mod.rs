@@ -219,8 +219,9 @@ impl Producer {
             sender.unsettled().map(|batch| batch.receipt.clone()).collect()
         });
         while let Some(receipt) = receipts.pop() {
-            if let Outcome::Split(_, halves) = receipt.outcome.wait().await {
-                receipts.extend_from_slice(halves);
+            if let Outcome::Moved(places) = receipt.outcome.wait().await {
+                let firsts = places.iter().filter(|place| place.index == 0);
+                receipts.extend(firsts.map(|place| place.receipt.clone()));
             }
         }
         self.shared().report();

@@ -17,15 +17,19 @@ use crate::core::timing::{NEVER, Timer};
 use crate::driver::calls::Calls;
 use crate::driver::cluster::{Cluster, ConnectionKind, KeyType, Target};
 use crate::driver::dialer::{ReadyConnection, RequestLimits};
+use crate::error::Error;
 use crate::record::EncodedRecord;
 
 type Interceptor = Box<dyn Fn(&EncodedRecord<'_>, &mut Vec<(String, Vec<u8>)>) + Send + Sync>;
 type OnDelivery = Box<dyn Fn(&BatchReport) + Send + Sync>;
+pub(super) type Guard = Box<dyn Fn() -> Result<(), Error> + Send + Sync>;
 
 #[derive(Default)]
 pub(super) struct Hooks {
     pub(super) interceptors: Vec<Interceptor>,
     pub(super) on_delivery: Option<OnDelivery>,
+    /// Runs before anything is sent or sent again. Its error fails the producer.
+    pub(super) guard: Option<Guard>,
 }
 
 pub(crate) struct Shared {
@@ -132,7 +136,11 @@ impl Task {
             let responses = calls.next(&*cluster.runtime, &cluster.signal, wake_at).await;
             let mut timer = Timer::at(cluster.runtime.mono());
             let view = cluster.view();
+            let objection = self.0.hooks.guard.as_ref().and_then(|guard| guard().err());
             let mut state = lock(state);
+            if let Some(error) = objection {
+                state.sender.transactions.fail(error);
+            }
             for handle in responses {
                 handle(&mut state, timer.now);
             }

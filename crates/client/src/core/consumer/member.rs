@@ -85,6 +85,12 @@ pub(crate) struct Member {
     request_count: u64,
     /// The send time of the last request that the coordinator accepted as a sign of life.
     last_heartbeat_at: MonoMs,
+    /// When the session was last checked.
+    checked_at: MonoMs,
+    /// The group's own session timeout, if the coordinator has one and the application has looked it up.
+    pub(crate) group_session_ms: Option<u64>,
+    /// How often the member has lost partitions.
+    pub(crate) loss_count: u64,
     backoff: Backoff,
     pub(crate) custom: custom::State,
     classic: classic::State,
@@ -97,6 +103,8 @@ pub(crate) struct Member {
 /// How many times the member tries to leave its group. This is enough to find a coordinator that has moved;
 /// after that, the session timeout removes the member.
 pub(crate) const LEAVE_ATTEMPTS_MAX: u32 = 3;
+/// How often a member that is not suspended looks at the clock within one session timeout.
+const CHECKS_PER_SESSION: u64 = 10;
 
 impl Member {
     /// Creates a member. Under KIP-848, `generated_id` is its member ID for its whole lifetime (KIP-1082).
@@ -118,6 +126,9 @@ impl Member {
             in_flight: None,
             request_count: 0,
             last_heartbeat_at: MonoMs(0),
+            checked_at: MonoMs(0),
+            group_session_ms: None,
+            loss_count: 0,
             custom: custom::State::default(),
             classic: classic::State::default(),
             consumer: consumer::State::default(),
@@ -168,6 +179,7 @@ impl Member {
     }
 
     pub(crate) fn lose_membership(&mut self) {
+        self.loss_count += u64::from(!self.owned.is_empty());
         self.lost.append(&mut self.owned);
         self.generation = -1;
         self.target = None;
@@ -248,9 +260,20 @@ impl Member {
     pub(crate) fn expire(&mut self, timer: &mut Timer) {
         let waits_at_coordinator = self.classic.is_joining() && self.in_flight.is_some();
         let session_ms = self.settings.session_timeout_ms.max(3 * self.consumer.interval_ms);
+        let session_ms = session_ms.min(self.group_session_ms.unwrap_or(u64::MAX));
+
+        // A stream processor keeps writing while it joins. If it is suspended then, the response that it finds
+        // afterwards is no sign of life, so the gap itself must be noticed.
+        let gap_ms = timer.now.0.saturating_sub(self.checked_at.0);
+        self.checked_at = self.checked_at.max(timer.now);
+        let watches_gaps = self.settings.custom_assignor.is_some() && !self.owned.is_empty();
+        if watches_gaps {
+            timer.wake_at(timer.now.plus_ms(session_ms.div_ceil(CHECKS_PER_SESSION)));
+        }
+
         if self.generation >= 0
-            && !waits_at_coordinator
-            && timer.is_due(self.last_heartbeat_at.plus_ms(session_ms))
+            && (watches_gaps && gap_ms >= session_ms
+                || !waits_at_coordinator && timer.is_due(self.last_heartbeat_at.plus_ms(session_ms)))
         {
             tracing::warn!(
                 "group {}: no heartbeat succeeded for {session_ms} ms, so this consumer has lost its \

@@ -1,6 +1,7 @@
 //! The bytes of one batch. Records are appended to it, it is compressed once, and its header is written when
 //! it is sent.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::task::Waker;
@@ -13,7 +14,8 @@ use klamm_protocol::records::{
 use klamm_protocol::time::MonoMs;
 
 use super::memory::Buffer;
-use super::receipt::{Outcome, Receipt};
+use super::receipt::{Delivery, Outcome, Receipt, Refusal};
+use crate::error::Error;
 use crate::record::EncodedRecord;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -205,7 +207,46 @@ impl Batch {
     /// Splits the batch into two open batches that keep the records' sequence numbers (KIP-126). Each
     /// delivery follows its record into the right half.
     pub(crate) fn split(self) -> [Self; 2] {
-        let Body::Closed(buffer) = &self.body else { unreachable!("only closed batches are split") };
+        let middle = self.record_count() / 2;
+        let halves = self.with_records(|records| {
+            let (first, second) = records.split_at(middle as usize);
+            [self.part(first, 0), self.part(second, middle)]
+        });
+        self.receipt.outcome.fulfill(Outcome::Moved(halves.iter().flat_map(Self::deliveries).collect()));
+        halves
+    }
+
+    /// Fails the records whose indexes are in `refused`, and returns an open batch of the others if there are any.
+    pub(crate) fn without(self, mut refused: BTreeMap<i32, Error>) -> Option<Self> {
+        self.with_records(|records| {
+            let kept = (0..).zip(records).filter(|(index, _)| !refused.contains_key(index));
+            let kept: Vec<_> = kept.map(|(_, record)| *record).collect();
+            let rest = (!kept.is_empty()).then(|| self.part(&kept, 0));
+
+            let mut kept_deliveries = Vec::from_iter(rest.iter().flat_map(Self::deliveries)).into_iter();
+            let deliveries = (0..).zip(records).filter_map(|(index, record)| {
+                let Some(cause) = refused.remove(&index) else { return kept_deliveries.next() };
+                let receipt = Receipt::new(self.receipt.partition.clone(), Waker::noop().clone());
+                receipt.outcome.fulfill(Outcome::Refused(Box::new(Refusal::new(cause, record))));
+                Some(Delivery { receipt, index: 0 })
+            });
+            self.receipt.outcome.fulfill(Outcome::Moved(deliveries.collect()));
+            rest
+        })
+    }
+
+    pub(crate) fn indexes_without_key(&self) -> Vec<i32> {
+        self.with_records(|records| {
+            (0..).zip(records).filter(|(_, record)| record.key.is_none()).map(|(index, _)| index).collect()
+        })
+    }
+
+    fn deliveries(&self) -> impl Iterator<Item = Delivery> {
+        (0..self.record_count()).map(|index| Delivery { receipt: self.receipt.clone(), index })
+    }
+
+    fn with_records<T>(&self, read: impl FnOnce(&[EncodedRecord<'_>]) -> T) -> T {
+        let Body::Closed(buffer) = &self.body else { unreachable!("only closed batches are read") };
         let compressed = Bytes::from_owner(SharedBuffer(buffer.clone())).slice(BATCH_HEADER_BYTES..);
         let codec = self.header.attributes.compression().expect("this producer wrote a valid codec");
         let payload = records::decompress(codec, &compressed, i32::MAX as usize, &mut Scratch::new())
@@ -224,34 +265,32 @@ impl Batch {
                 ..Default::default()
             })
             .collect();
-        let middle = batch_records.len() / 2;
-        let halves = [0..middle, middle..batch_records.len()].map(|range| {
-            let sequence = self.sequence.map(|first| sequence_after(first, range.start as i32));
-            let records = &batch_records[range];
-            let size_bytes =
-                BATCH_HEADER_BYTES + records.iter().map(EncodedRecord::size_bytes_max).sum::<usize>();
-            let receipt = Receipt::new(self.receipt.partition.clone(), Waker::noop().clone());
-            let mut half = Self::open(
-                receipt,
-                buffer.memory.overdraw(Vec::with_capacity(size_bytes)),
-                records[0].timestamp_ms,
-                self.created_at,
-            );
-            for record in records {
-                half.push(record);
-            }
-            Self {
-                sequence,
-                failures: self.failures,
-                is_retried: self.is_retried,
-                may_be_written: self.may_be_written,
-                ..half
-            }
-        });
-        self.receipt
-            .outcome
-            .fulfill(Outcome::Split(middle as i32, halves.each_ref().map(|half| half.receipt.clone())));
-        halves
+        read(&batch_records)
+    }
+
+    /// Returns an open batch of `records`, whose sequence numbers begin `skipped_count` after this one's.
+    fn part(&self, records: &[EncodedRecord<'_>], skipped_count: i32) -> Self {
+        let Body::Closed(buffer) = &self.body else { unreachable!("only closed batches are divided") };
+        let sequence = self.sequence.map(|first| sequence_after(first, skipped_count));
+        let size_bytes =
+            BATCH_HEADER_BYTES + records.iter().map(EncodedRecord::size_bytes_max).sum::<usize>();
+        let receipt = Receipt::new(self.receipt.partition.clone(), Waker::noop().clone());
+        let mut part = Self::open(
+            receipt,
+            buffer.memory.overdraw(Vec::with_capacity(size_bytes)),
+            records[0].timestamp_ms,
+            self.created_at,
+        );
+        for record in records {
+            part.push(record);
+        }
+        Self {
+            sequence,
+            failures: self.failures,
+            is_retried: self.is_retried,
+            may_be_written: self.may_be_written,
+            ..part
+        }
     }
 }
 

@@ -117,6 +117,23 @@ impl Queue {
         true
     }
 
+    /// Gives the last `count` sequence numbers of the first batch to the later ones. No request may be in flight.
+    /// Returns false if the broker has a batch under the old numbers, or may still receive one.
+    pub(crate) fn release_sequences(&mut self, count: i32) -> bool {
+        let Some(first) = self.batches[0].sequence else { return true };
+        let numbered = self.batches.iter().filter(|batch| batch.sequence.is_some());
+        let end = sequence_after(first, numbered.map(Batch::record_count).sum());
+        if end != self.next_sequence || self.batches.iter().any(|batch| batch.may_be_written) {
+            return false;
+        }
+
+        let later = self.batches.iter_mut().skip(1).filter_map(|batch| batch.sequence.as_mut());
+        for sequence in later.chain([&mut self.next_sequence]) {
+            *sequence = sequence_after(*sequence, -count);
+        }
+        true
+    }
+
     /// Returns the index of the next batch that may be sent.
     pub(crate) fn next_sendable(&self, timer: &mut Timer) -> Option<usize> {
         let index = self.batches.iter().position(|batch| !batch.is_in_flight)?;

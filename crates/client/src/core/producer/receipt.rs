@@ -6,10 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::task::{Context, Poll, Waker};
 
+use bytes::Bytes;
+
 use crate::core::promise::Promise;
 use crate::error::{DeliveryError, Error, FlushError};
 use crate::partition::TopicPartition;
-use crate::record::RecordMetadata;
+use crate::record::{EncodedRecord, RecordMetadata};
 
 #[derive(Debug)]
 pub(crate) struct Receipt {
@@ -29,8 +31,39 @@ pub(crate) enum Outcome {
     Written(RecordMetadata),
     /// The batch failed. The map holds the broker's errors for individual records (KIP-467).
     Failed(DeliveryError, BTreeMap<i32, Error>),
-    /// The batch was split. The records from this index on are in the second half.
-    Split(i32, [Arc<Receipt>; 2]),
+    /// The records were moved to other batches. The list has the new place of each.
+    Moved(Vec<Delivery>),
+    /// The receipt is that of one record, which was taken out of its batch.
+    Refused(Box<Refusal>),
+}
+
+/// A record that a broker has refused.
+#[derive(Clone, Debug)]
+#[cfg_attr(not(feature = "streams"), allow(dead_code, reason = "only a stream processor reads the record"))]
+pub struct Refusal {
+    /// The broker's error.
+    pub cause: Error,
+    /// The record's timestamp.
+    pub timestamp_ms: i64,
+    /// The record's key.
+    pub key: Option<Bytes>,
+    /// The record's value.
+    pub value: Option<Bytes>,
+    /// The names and values of the record's headers.
+    pub headers: Vec<(Bytes, Option<Bytes>)>,
+}
+
+impl Refusal {
+    pub(crate) fn new(cause: Error, record: &EncodedRecord<'_>) -> Self {
+        let copy = Bytes::copy_from_slice;
+        Self {
+            cause,
+            timestamp_ms: record.timestamp_ms,
+            key: record.key.map(copy),
+            value: record.value.map(copy),
+            headers: record.headers.iter().map(|(name, value)| (copy(name), value.map(copy))).collect(),
+        }
+    }
 }
 
 impl Receipt {
@@ -62,12 +95,15 @@ impl Delivery {
     /// Awaiting a delivery can end its batch's linger early. Calling this method does not.
     #[must_use]
     pub fn is_settled(&mut self) -> bool {
-        while let Some(Outcome::Split(split_index, halves)) = self.receipt.outcome.get() {
-            let (half, index) =
-                if self.index < *split_index { (0, self.index) } else { (1, self.index - split_index) };
-            *self = Self { receipt: halves[half].clone(), index };
+        loop {
+            match self.receipt.outcome.get() {
+                Some(Outcome::Moved(places)) => {
+                    let place = &places[self.index as usize];
+                    *self = Self { receipt: place.receipt.clone(), index: place.index };
+                }
+                outcome => return outcome.is_some(),
+            }
         }
-        matches!(self.receipt.outcome.get(), Some(Outcome::Written(_) | Outcome::Failed(..)))
     }
 }
 
@@ -90,7 +126,8 @@ impl Future for Delivery {
                     ..*error
                 })
             }
-            Outcome::Split(..) => return self.poll(context),
+            Outcome::Refused(refusal) => Err(refusal.cause.clone().into()),
+            Outcome::Moved(_) => return self.poll(context),
         })
     }
 }

@@ -3,6 +3,7 @@
 //!
 //! **Invariant:** Every record that `append` accepts is settled exactly once.
 
+mod refusals;
 mod requests;
 mod responses;
 mod waiting;
@@ -55,6 +56,8 @@ pub(crate) struct Sender {
     pub(crate) reports: Vec<BatchReport>,
     pub(crate) hints: Hints,
     pub(crate) unreported: UnreportedFailures,
+    /// Whether a record that a broker refuses fails alone. Only its delivery then reports that.
+    pub(crate) isolates_refusals: bool,
     counts: Counts,
 }
 
@@ -128,6 +131,7 @@ impl Sender {
             reports: Vec::new(),
             hints: Hints::default(),
             unreported: UnreportedFailures::default(),
+            isolates_refusals: false,
             counts: Counts::default(),
         }
     }

@@ -2,11 +2,13 @@
 
 use bytes::Bytes;
 use klamm_protocol::messages::streams_group_heartbeat::TaskOffset;
+use klamm_protocol::time::MonoMs;
 
-use super::Core;
+use super::{Core, partitions_lost_error};
 use crate::core::consumer::chunk::OffsetAndEpoch;
 use crate::core::consumer::member::streams::TaskAssignment;
 use crate::core::consumer::positions::Stage;
+use crate::core::timing::Timer;
 use crate::error::Error;
 use crate::partition::TopicPartition;
 
@@ -23,6 +25,22 @@ impl Core {
         if self.is_waiting_to_join() {
             self.member.custom.subscription_data = Some(user_data);
         }
+    }
+
+    pub(crate) fn loss_count(&self) -> u64 {
+        self.member.loss_count
+    }
+
+    /// Fails if the member has lost partitions more than `loss_count` times, or the clock says that it has.
+    pub(crate) fn check_session(&mut self, now: MonoMs, loss_count: u64) -> Result<(), Error> {
+        self.expire(&mut Timer::at(now));
+        self.check_member()?;
+        if self.member.loss_count == loss_count { Ok(()) } else { Err(partitions_lost_error()) }
+    }
+
+    pub(crate) fn set_group_session_ms(&mut self, timeout_ms: u64) {
+        self.member.group_session_ms = Some(timeout_ms);
+        self.needs_poll = true;
     }
 
     pub(crate) fn request_rejoin(&mut self) {

@@ -87,10 +87,9 @@ impl Sender {
         index: usize,
         response: &PartitionProduceResponse,
     ) {
-        let queue = &mut self.topics[queue_index.0].queues[queue_index.1];
         let code = Code::of(response.error_code);
         if let Code::None | Code::DuplicateSequenceNumber = code {
-            queue.handle_acknowledged(now);
+            self.queue(queue_index).handle_acknowledged(now);
             let offset = if code == Code::None { response.base_offset } else { -1 };
             let log_append_time_ms = Some(response.log_append_time_ms).filter(|ms| *ms >= 0);
             self.settle(
@@ -104,6 +103,11 @@ impl Sender {
             );
             return;
         }
+        if self.isolates_refusals && self.isolate_refusal(queue_index, index, response) {
+            return;
+        }
+
+        let queue = &mut self.topics[queue_index.0].queues[queue_index.1];
         let broker_error =
             |message: Option<&str>| Error::refused(response.error_code, &queue.partition, message);
         let error = broker_error(response.error_message.as_deref());
