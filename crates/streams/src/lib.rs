@@ -55,7 +55,7 @@ pub use crate::dsl::{
 };
 pub use crate::error::{Error, QueryError, TopologyError};
 pub use crate::graph::{Clock, Schedule};
-pub use crate::handler::{Decision, Failure, Stage};
+pub use crate::handler::{Decision, Failure, RefusedRecord, Stage};
 pub use crate::late::LateRecord;
 pub use crate::location::{Endpoint, KeyLocation};
 pub use crate::metrics::{RestoreProgress, StoreMetrics, TaskMetrics, TaskStatus};

@@ -16,6 +16,7 @@ mod quiet;
 #[cfg(feature = "schema-registry")]
 mod registry;
 mod scaling;
+mod sending;
 mod simulation;
 mod support;
 mod topologies;

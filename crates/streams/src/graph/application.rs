@@ -120,6 +120,12 @@ impl Application {
         self.graph.patterns.keys().copied().find(|id| *self.topics[*id] == *name)
     }
 
+    /// Returns whether only `to_dynamic` can have chosen an output topic, so that it was not checked at the start.
+    pub(crate) fn is_chosen_dynamically(&self, name: &str) -> bool {
+        self.topics.iter().chain(&self.changelogs).all(|known| **known != *name)
+            && self.failures.dead_letter_topic.as_deref() != Some(name)
+    }
+
     /// Writes a record of a store's changelog to that store.
     ///
     /// A record of a table's own topic is converted as it was when it was processed. One that cannot be converted

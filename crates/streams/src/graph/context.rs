@@ -3,7 +3,7 @@
 //! Records pass through the graph depth first. An error or panic is handled at the node in which it occurs, so a
 //! parent never sees the failure of a child.
 //!
-//! **Invariant:** After a fatal error, no further operator runs, and the task is never committed.
+//! **Invariant:** After a fatal error, no further operator runs, and the task is never committed past the record.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -12,11 +12,11 @@ use std::sync::Arc;
 use super::application::Application;
 use super::deferred::{Attempt, Backlog, Cause, Deferred};
 use super::node::{Node, NodeId, Role};
-use super::output::{Output, OutputRecord, Route};
+use super::output::{Output, OutputRecord, OverLimit, Provenance};
 use super::schedules::{Schedule, Schedules};
 use crate::data::{BoxError, Payload};
 use crate::error::{Error, Unavailable, catch_panic};
-use crate::handler::{Decision, Failure, Stage};
+use crate::handler::{Decision, Failure, Stage, shorten_dead_letter};
 use crate::record::{Record, RecordOrigin, SourceRecord, TaskId};
 use crate::state::{StoreId, TaskState};
 
@@ -164,7 +164,7 @@ impl TaskData {
 pub(crate) struct NodeContext<'a> {
     pub(crate) app: &'a Application,
     pub(crate) task: &'a mut TaskData,
-    output: &'a mut dyn Output,
+    pub(super) output: &'a mut dyn Output,
     /// The node that is running.
     pub(crate) node_id: NodeId,
     pub(crate) wall_ms: i64,
@@ -336,7 +336,20 @@ impl<'a> NodeContext<'a> {
     /// Sends a record, unless it is too large for the producer.
     pub(crate) fn send(&mut self, record: OutputRecord<'_>) -> Result<(), BoxError> {
         self.check_size(record.topic, record.size_bytes())?;
-        self.send_unchecked(record);
+        if let Role::Sink(Some(topic)) = self.node().role
+            && let Some(timestamp) = record.timestamp
+        {
+            self.output.sink_limits(topic).check_time(record.topic, timestamp, self.wall_ms)?;
+        }
+
+        self.task.has_written = true;
+        let provenance = Provenance {
+            task: self.task.id,
+            node: self.node_id,
+            origin: self.origin.as_ref(),
+            source: self.source,
+        };
+        self.output.send_skippable(record, provenance);
         if let Role::Sink(_) = self.node().role {
             self.times().highest = self.times().highest.max(self.timestamp);
         }
@@ -368,6 +381,7 @@ impl<'a> NodeContext<'a> {
             return;
         }
         let stage = match self.node().role {
+            _ if cause.is::<OverLimit>() => Stage::Production,
             Role::Source(_) => Stage::Deserialization,
             Role::Processor => Stage::Processing,
             Role::Sink(_) => Stage::Production,
@@ -379,6 +393,7 @@ impl<'a> NodeContext<'a> {
             task: Some(self.task.id),
             origin: self.origin.as_ref(),
             source: self.source,
+            refused: None,
         };
         if cause.is::<Unavailable>() || self.app.failures.decide(&failure) == Decision::Fail {
             return self.fail_record(stage, cause);
@@ -391,21 +406,11 @@ impl<'a> NodeContext<'a> {
         );
         self.task.dropped_count += 1;
         let Some(topic) = &self.app.failures.dead_letter_topic else { return };
-        let headers = failure.dead_letter_headers();
-        let letter = OutputRecord {
-            topic,
-            route: Route::Key,
-            timestamp: self.source.map(|source| source.timestamp).filter(|timestamp| *timestamp >= 0),
-            key: self.source.and_then(|source| source.key.as_deref()),
-            value: self.source.and_then(|source| source.value.as_deref()),
-            headers: &headers,
-        };
-        if letter.size_bytes() <= self.app.limits.record_bytes_max {
-            return self.send_unchecked(letter);
+        let mut letter = failure.dead_letter(self.wall_ms);
+        if OutputRecord::of(topic, &letter).size_bytes() > self.app.limits.record_bytes_max {
+            letter = shorten_dead_letter(&letter);
         }
-        // The record is too large to be copied. The headers still say where to find it.
-        let headers = Failure { source: None, ..failure }.dead_letter_headers();
-        self.send_unchecked(OutputRecord { key: None, value: None, headers: &headers, ..letter });
+        self.send_unchecked(OutputRecord::of(topic, &letter));
     }
 
     fn fail_record(&mut self, stage: Stage, cause: BoxError) {

@@ -24,7 +24,7 @@ pub(crate) use self::node::{
     BranchCondition, Emitter, Graph, Node, NodeId, Operator, Optimizations, Role, RowReader, SourceSettings,
     Subtopology, TimestampExtractor, Topic, TopicId, TopicKind, check_name, operator, take_record,
 };
-pub(crate) use self::output::{Output, OutputRecord, Route};
+pub(crate) use self::output::{Output, OutputRecord, Provenance, Route, TopicLimits};
 pub(crate) use self::pattern::Pattern;
 pub use self::schedules::{Clock, Schedule};
 pub(crate) use self::tables::Fold;

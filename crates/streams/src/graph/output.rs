@@ -1,6 +1,8 @@
 //! The records that a task writes.
 
-use crate::record::Headers;
+use super::node::{NodeId, TopicId};
+use crate::record::{Headers, RecordOrigin, SourceRecord, TaskId};
+use crate::state::StoreId;
 
 /// The size of a record batch's header and of a record's fields other than its key, value and headers, rounded up.
 const RECORD_OVERHEAD_BYTES: usize = 100;
@@ -44,7 +46,19 @@ pub(crate) struct OutputRecord<'a> {
     pub(crate) headers: &'a Headers,
 }
 
-impl OutputRecord<'_> {
+impl<'a> OutputRecord<'a> {
+    /// Addresses an encoded record to the partition of its key.
+    pub(crate) fn of(topic: &'a str, record: &'a SourceRecord) -> Self {
+        Self {
+            topic,
+            route: Route::Key,
+            timestamp: Some(record.timestamp),
+            key: record.key.as_deref(),
+            value: record.value.as_deref(),
+            headers: &record.headers,
+        }
+    }
+
     /// Returns an upper bound for the size of a batch that holds only this record.
     pub(crate) fn size_bytes(&self) -> usize {
         let size_bytes = |bytes: Option<&[u8]>| bytes.map_or(0, <[u8]>::len);
@@ -57,8 +71,69 @@ impl OutputRecord<'_> {
     }
 }
 
+/// Where an output record comes from.
+#[derive(Clone, Copy)]
+pub(crate) struct Provenance<'a> {
+    pub(crate) task: TaskId,
+    pub(crate) node: NodeId,
+    pub(crate) origin: Option<&'a RecordOrigin>,
+    pub(crate) source: Option<&'a SourceRecord>,
+}
+
+/// The records that a topic accepts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct TopicLimits {
+    /// How far a timestamp may be ahead of the clock.
+    pub(crate) after_ms_max: i64,
+    /// How far a timestamp may be behind the clock.
+    pub(crate) before_ms_max: i64,
+    pub(crate) record_bytes_max: usize,
+}
+
+impl TopicLimits {
+    pub(crate) const NONE: Self =
+        Self { after_ms_max: i64::MAX, before_ms_max: i64::MAX, record_bytes_max: usize::MAX };
+
+    pub(super) fn check_time(&self, topic: &str, timestamp: i64, now_ms: i64) -> Result<(), OverLimit> {
+        let (side, limit_ms) =
+            if timestamp > now_ms { ("after", self.after_ms_max) } else { ("before", self.before_ms_max) };
+        if timestamp.saturating_sub(now_ms).saturating_abs() <= limit_ms {
+            return Ok(());
+        }
+        Err(OverLimit(format!(
+            "{topic} does not accept the timestamp {timestamp}, which is more than {limit_ms} ms {side} this \
+             machine's time (message.timestamp.{side}.max.ms)"
+        )))
+    }
+
+    pub(super) fn check_size(&self, topic: &str, size_bytes: usize) -> Result<(), OverLimit> {
+        if size_bytes <= self.record_bytes_max {
+            return Ok(());
+        }
+        Err(OverLimit(format!("{topic} does not accept a record of {size_bytes} bytes (max.message.bytes)")))
+    }
+}
+
+/// A record that an internal topic would refuse. It is a failure of production, in whichever node it occurs.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(super) struct OverLimit(String);
+
 /// Receives the records of a task: the producer in a worker, or a list in the test driver.
 pub(crate) trait Output {
     /// Accepts a record. A failure to send it is reported later, and fails the next commit.
     fn send(&mut self, record: OutputRecord<'_>);
+
+    /// Accepts a record that the application's handler may skip if a broker refuses it.
+    fn send_skippable(&mut self, record: OutputRecord<'_>, _: Provenance<'_>) {
+        self.send(record);
+    }
+
+    fn changelog_limits(&self, _: StoreId) -> &TopicLimits {
+        &TopicLimits::NONE
+    }
+
+    fn sink_limits(&self, _: TopicId) -> &TopicLimits {
+        &TopicLimits::NONE
+    }
 }

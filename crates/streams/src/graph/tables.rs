@@ -2,7 +2,7 @@
 //!
 //! Everything here works on bytes, so it is compiled once for all key and value types.
 //!
-//! **Invariant:** A row is written to a store only if its changelog record is small enough to be sent.
+//! **Invariant:** A row is written to a store only if its changelog is expected to accept its size and its time.
 
 use super::context::NodeContext;
 use super::node::NodeId;
@@ -127,6 +127,7 @@ impl<'a> NodeContext<'a> {
         if let StoreKind::Versioned { .. } = self.store(id).definition.kind {
             return self.write_version(id, key, value, self.timestamp, headers).map(drop);
         }
+        self.check_logged_time(id, self.timestamp)?;
         self.check_logged_size(id, key.size_bytes() + value.map_or(0, <[u8]>::len) + headers.size_bytes())?;
         if value.is_some() || !self.store(id).ignores_nulls() {
             self.count_if_expired(id, &key);
@@ -154,6 +155,7 @@ impl<'a> NodeContext<'a> {
         let keys = self.store(id).keys;
         let entry = keys.of_window(&keys.to_changelog(&key), timestamp, 0)?;
         self.check_row_size(id, &key, value)?;
+        self.check_logged_time(id, timestamp)?;
         let placement = self.task.state.store_mut(id).put_version(key.clone(), (timestamp, entry), value);
         let placement = placement.map_err(|error| self.fail(error))?;
         if placement == Placement::Expired {
@@ -186,7 +188,20 @@ impl<'a> NodeContext<'a> {
         if !self.store(id).definition.writes_changelog() {
             return Ok(());
         }
-        self.check_size(&self.app.changelogs[id], OutputRecord::size_bytes_with(content_bytes))
+        let topic = &self.app.changelogs[id];
+        let size_bytes = OutputRecord::size_bytes_with(content_bytes);
+        self.check_size(topic, size_bytes)?;
+        Ok(self.output.changelog_limits(id).check_size(topic, size_bytes)?)
+    }
+
+    /// Fails if a store's changelog would refuse a time as too far in the future. An operator calls this before it
+    /// observes the time, so that a record that is skipped closes no window.
+    pub(crate) fn check_not_ahead(&self, id: StoreId, timestamp: i64) -> Result<(), BoxError> {
+        if timestamp > self.wall_ms { self.check_logged_time(id, timestamp) } else { Ok(()) }
+    }
+
+    fn check_logged_time(&self, id: StoreId, timestamp: i64) -> Result<(), BoxError> {
+        Ok(self.output.changelog_limits(id).check_time(&self.app.changelogs[id], timestamp, self.wall_ms)?)
     }
 
     /// Passes on the updates that the record cache is holding back for a node's store.
@@ -251,6 +266,7 @@ impl<'a> NodeContext<'a> {
             return Ok(());
         }
         self.check_row_size(id, &key, value)?;
+        self.check_logged_time(id, timestamp)?;
         self.count_if_expired(id, &key);
         let new = value.map(|value| Row::new(timestamp, value));
         if self.is_cached(id) {

@@ -28,6 +28,7 @@ impl DelayedJoin {
         record: Record<&[u8], &[u8]>,
     ) -> Result<(), BoxError> {
         let Record { key, value, timestamp, .. } = record;
+        cx.check_not_ahead(self.store, timestamp)?;
         if timestamp < cx.observe(cx.node_id, timestamp) - self.grace_ms {
             return (self.join)(record, self.store, cx);
         }

@@ -8,6 +8,7 @@
 //! which partition's records arrive first.
 
 mod entries;
+mod failed;
 mod queue;
 mod quiet;
 mod upstream;
@@ -20,6 +21,7 @@ use klamm_client::streams::Progress;
 use klamm_client::{CommittedOffset, Offsets, TopicPartition};
 
 pub(crate) use self::entries::{check_entries, limit_expiry};
+use self::failed::FailedInput;
 use self::queue::Head;
 pub(crate) use self::queue::{InputQueue, InputRecord};
 use self::quiet::QuietPeriod;
@@ -62,6 +64,7 @@ pub(crate) struct Task {
     held: BTreeMap<WatermarkId, Held>,
     /// Whether the task has stopped taking records because it had no room for further calls.
     is_held_back: bool,
+    failed_input: Option<FailedInput>,
     processed_count: u64,
     /// When the last record was processed, on the monotonic clock.
     processed_at_ms: u64,
@@ -105,6 +108,7 @@ impl Task {
             quiet: None,
             held: BTreeMap::new(),
             is_held_back: false,
+            failed_input: None,
             processed_count: 0,
             processed_at_ms: 0,
         };
@@ -261,10 +265,15 @@ impl Task {
             Head::Failed(cause) => cx.handle_failure(cause),
             Head::At(timestamp) => {
                 cx.deliver(queue.source, timestamp, &mut ());
-                if cx.is_source_decoded {
+                if cx.is_source_decoded && cx.task.fatal_error.is_none() {
                     queue.time = queue.time.max(timestamp);
                 }
             }
+        }
+        if let Some(error) = cx.task.fatal_error.clone() {
+            let is_decoded = cx.is_source_decoded;
+            self.failed_input = Some(FailedInput { queue: index, input, is_decoded });
+            return Err(error);
         }
         self.punctuate(Clock::Stream, now, output)?;
         if was_held_back {

@@ -149,6 +149,13 @@ impl InputQueue {
         Some((input, head))
     }
 
+    /// Undoes the last [`pop`](Self::pop).
+    pub(super) fn put_back(&mut self, input: InputRecord) {
+        self.head = None;
+        self.size_bytes += input.size_bytes();
+        self.records.push_front(input);
+    }
+
     fn extract(&self, record: &SourceRecord, app: &Application) -> Head {
         let extractor = app.graph.nodes[self.source].source().and_then(|source| source.timestamps.as_ref());
         let partition_time = (self.time >= 0).then_some(self.time);

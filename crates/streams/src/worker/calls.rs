@@ -42,6 +42,8 @@ impl Worker {
             }
             has_resumed |= self.sender.needs_drain();
             self.drain().await?;
+            // Each call has a timeout, so the worker is not stuck, however many calls there are.
+            self.consumer.keep_alive();
             if !has_resumed {
                 tokio::select! {
                     biased;

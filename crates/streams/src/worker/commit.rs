@@ -12,6 +12,7 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use klamm_client::{Offsets, TopicPartition};
+use klamm_protocol::ordered::CollectOrdered;
 
 use super::interrupt::{Interrupt, is_temporary};
 use super::processing::refresh_progress;
@@ -48,6 +49,7 @@ impl Worker {
         self.membership == Membership::Assigned
             && self.may_need_commit
             && (self.now_ms() >= self.timers.commit_at
+                || self.sender.needs_commit()
                 || self.tasks().any(Task::is_commit_requested)
                 || self.uncommitted_bytes() >= self.instance.settings.budget.overlay_bytes)
     }
@@ -73,6 +75,10 @@ impl Worker {
         // Under exactly-once, nothing is processed during a rebalance, and the generation may be outdated.
         if self.instance.settings.is_exactly_once && self.membership != Membership::Assigned {
             return Ok(());
+        }
+        // This checks the session, so that a worker that was suspended does not flush its outdated caches.
+        if self.tasks().any(Task::needs_commit) {
+            self.drain().await?;
         }
         self.finish_work(scope).await?;
         let mut offsets = Offsets::new();
@@ -128,10 +134,40 @@ impl Worker {
         }
         self.instance.metrics.commits.fetch_add(1, Relaxed);
         if scope == Scope::All {
-            self.timers.failing_since = None;
+            if self.has_repeated_failed_work() {
+                self.timers.failing_since = None;
+            }
             self.timers.commit_at = self.now_ms().saturating_add(self.instance.settings.commit_interval_ms);
         }
         self.limit_memtables().await
+    }
+
+    /// Commits the work before the record that stops the worker, if its task can take that record back.
+    pub(super) async fn commit_before(&mut self, error: &Error) {
+        let may_repeat = !self.instance.settings.is_exactly_once;
+        let Error::Record { task, .. } = error else { return };
+        let task = self.slots.get_mut(task).and_then(Slot::task_mut);
+        if self.membership != Membership::Assigned
+            || !task.is_some_and(|task| task.take_back_failure(may_repeat))
+        {
+            return;
+        }
+
+        if let Err(Interrupt::Retry(cause) | Interrupt::Fatal(cause)) = self.commit().await {
+            tracing::warn!(worker = self.number, "cannot commit the work before the failed record: {cause}");
+        }
+    }
+
+    /// Returns whether the tasks have committed the records of the first attempt that failed. Other commits say
+    /// nothing about those, and must not restart `task.timeout.ms`.
+    fn has_repeated_failed_work(&self) -> bool {
+        self.slots.values().all(|slot| {
+            slot.partitions.iter().all(|(partition, _)| {
+                let Some(position) = self.timers.failed_positions.get(partition) else { return true };
+                let mut queues = slot.task().into_iter().flat_map(Task::queues);
+                queues.any(|queue| queue.partition == *partition && queue.safe_offset() >= *position)
+            })
+        })
     }
 
     /// Waits for the calls and flushes the caches. Each can cause more of the other, in a later stage.
@@ -162,6 +198,13 @@ impl Worker {
         tracing::warn!(worker = self.number, "repeating the work since the last commit: {cause}");
         self.instance.metrics.failed_commits.fetch_add(1, Relaxed);
         self.sender.discard().await;
+        if self.timers.failing_since.is_none() {
+            // A task with damaged state is restored first, which may take longer than the timeout.
+            let queues = self.tasks().flat_map(Task::queues).filter(|_| cause.damaged_directory().is_none());
+            let moved = queues.filter(|queue| queue.position().0 > queue.safe_offset());
+            self.timers.failed_positions =
+                moved.map(|queue| (queue.partition.clone(), queue.position().0)).collect_ordered();
+        }
         for id in Vec::from_iter(self.slots.keys().copied()) {
             self.reset_task(id);
         }
@@ -218,13 +261,14 @@ impl Worker {
                 .into());
             }
             let number = self.number;
+            let session = self.consumer.session();
             let connect = async {
                 instance.sleep_ms(RETRY_DELAY_MS).await;
-                Sender::connect(instance.clone(), number).await
+                Sender::connect(instance.clone(), number, session).await
             };
             match self.split().1.serve_during(instance.unless_stopping(connect)).await {
                 Some(Ok(sender)) => {
-                    self.sender = sender;
+                    self.sender.replace_with(sender);
                     return Ok(());
                 }
                 Some(Err(error)) if is_temporary(&error) => cause = error.into(),

@@ -24,6 +24,8 @@ mod global;
 mod group;
 mod instance;
 mod interrupt;
+mod ledger;
+mod limits;
 mod lookup;
 mod maintenance;
 mod matches;

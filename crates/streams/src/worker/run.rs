@@ -210,7 +210,7 @@ impl Worker {
             restore_consumer = Some(StreamsConsumer::connect(bootstrap, None, false).await?);
         }
         let mut worker = Self {
-            sender: Sender::connect(instance.clone(), number).await?,
+            sender: Sender::connect(instance.clone(), number, consumer.session()).await?,
             instance,
             number,
             storage,
@@ -272,7 +272,10 @@ impl Worker {
             match self.step().await {
                 Ok(()) => {}
                 Err(Interrupt::Retry(cause)) => self.recover(cause).await?,
-                Err(Interrupt::Fatal(error)) => return Err(error),
+                Err(Interrupt::Fatal(error)) => {
+                    self.commit_before(&error).await;
+                    return Err(error);
+                }
             }
         }
         match self.commit().await {

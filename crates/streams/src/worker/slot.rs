@@ -87,6 +87,8 @@ pub(super) struct Timers {
     pub(super) match_at: u64,
     /// Since when commits have been failing.
     pub(super) failing_since: Option<u64>,
+    /// How far the tasks had read when that began. Only a commit that gets as far ends it.
+    pub(super) failed_positions: BTreeMap<TopicPartition, i64>,
     /// Since when the group has been refusing this worker because of its other members.
     pub(super) refused_since: Option<u64>,
     pub(super) standby_refresh_at: u64,

@@ -81,6 +81,10 @@ fn comparable(mut topics: BTreeMap<String, Vec<Written>>, run: &Run) -> BTreeMap
     for (topic, records) in &mut topics {
         let is_buffer = topic.contains("SUPPRESS") || topic == "app-final-store-changelog";
         for record in records.iter_mut() {
+            // A dead letter has the time of its writing, and the record's time in a header.
+            if let Some((_, time)) = record.headers.pop_if(|(name, _)| name == "__streams.errors.timestamp") {
+                record.timestamp = String::from_utf8(time.unwrap()).unwrap().parse().ok();
+            }
             // These two headers hold the name of a Java class and a Java stack trace.
             for (name, value) in &mut record.headers {
                 value.take_if(|_| name.ends_with(".exception") || name.ends_with(".stacktrace"));

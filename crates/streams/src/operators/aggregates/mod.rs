@@ -42,6 +42,7 @@ pub(crate) fn add(
         return cx.aggregate_row(cx.store(cx.own_store()).keys.of_table(key)?, headers, fold).map(|()| None);
     };
 
+    cx.check_not_ahead(cx.own_store(), timestamp)?;
     let time = cx.observe(cx.node_id, timestamp).max(cx.sender_time().unwrap_or(-1));
     let close_time = time.saturating_sub(windowing.closing_delay_ms());
     // The windows that this record closes are emitted first. Its own windows may be so much later that the others

@@ -44,6 +44,9 @@ pub(crate) struct StreamJoin {
 /// Passes a record from a window node to its side, and then stores it.
 pub(crate) fn forward_and_store(cx: &mut NodeContext<'_>, record: Encoded) -> Result<(), BoxError> {
     let id = cx.node().stores[0];
+    if record.key.is_some() {
+        cx.check_not_ahead(id, record.timestamp)?;
+    }
     let key =
         record.key.as_ref().map(|key| cx.store(id).next_window_key(key, record.timestamp)).transpose()?;
     let value = record.value.clone();
