@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use klamm_client::{Decode, Json};
 
+use crate::checked::Findings;
 use crate::record::Headers;
 
 /// Any error. Closures, processors and encoders return it, so that `?` works in them.
@@ -36,6 +37,12 @@ impl<T: Clone + Send + 'static> Payload for T {}
 /// | `Option<T>` | Null for `None`. No other type accepts null. |
 /// | `()` | Null. It decodes from anything, so use it for keys that you ignore. |
 ///
+/// A tuple of two to six such types has no counterpart in Kafka. Each element is written as its size in four bytes, or
+/// -1 for null, and then its bytes.
+///
+/// `Json` and `Registered` sort each `HashMap` and `HashSet` in a key. They refuse infinity and NaN if these cannot be
+/// read back, as in JSON.
+///
 /// # Examples
 ///
 /// ```
@@ -66,7 +73,7 @@ pub trait Data: Payload {
 
     /// Appends the encoded value to `out`. It is not called for a value that [is null](Self::is_null).
     ///
-    /// Equal keys must have equal bytes, because stores and partitions compare the bytes.
+    /// Equal keys must have equal bytes, because stores and partitions compare the bytes. Equal values need not.
     ///
     /// # Errors
     ///
@@ -113,6 +120,8 @@ pub struct DataContext<'a> {
         allow(dead_code, reason = "only a registry makes use of this")
     )]
     pub(crate) is_transient: bool,
+    /// Whether the bytes may be decoded later, so that data which would not survive that must be refused.
+    pub(crate) is_read_back: bool,
 }
 
 /// The services that encodings can use.
@@ -124,7 +133,7 @@ pub(crate) struct Services {
 
 impl Services {
     pub(crate) fn keys<'a>(&'a self, topic: &'a str, headers: Option<&'a Headers>) -> DataContext<'a> {
-        DataContext { topic, is_key: true, headers, services: self, is_transient: false }
+        DataContext { topic, is_key: true, headers, services: self, is_transient: false, is_read_back: true }
     }
 
     pub(crate) fn values<'a>(&'a self, topic: &'a str, headers: Option<&'a Headers>) -> DataContext<'a> {
@@ -286,8 +295,15 @@ impl Data for () {
 }
 
 impl<T: serde::Serialize + serde::de::DeserializeOwned + Payload> Data for Json<T> {
-    fn encode(&self, out: &mut Vec<u8>, _: &DataContext<'_>) -> Result<(), BoxError> {
-        Ok(serde_json::to_writer(out, &self.0)?)
+    fn encode(&self, out: &mut Vec<u8>, context: &DataContext<'_>) -> Result<(), BoxError> {
+        let start = out.len();
+        let findings = Findings::new(context.is_key);
+        serde_json::to_writer(&mut *out, &findings.watch(&self.0))?;
+
+        if findings.has_doubts() && context.is_read_back {
+            findings.verify(&self.0, serde_json::from_slice(&out[start..]))?;
+        }
+        Ok(())
     }
 
     fn decode(bytes: &[u8], _: &DataContext<'_>) -> Result<Self, BoxError> {

@@ -5,6 +5,7 @@
 
 mod background;
 mod calls;
+mod checked;
 mod config;
 mod data;
 mod dsl;

@@ -1,11 +1,13 @@
 //! Keys and values in the wire format of a schema registry.
 
 use std::any::TypeId;
+use std::ops::{Deref, DerefMut};
 
 use klamm_client::schema_registry::{RegistryError, SerializerBuilder};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::checked::Findings;
 use crate::data::{BoxError, Data, DataContext, KEY_SCHEMA_ID_HEADER, Payload, VALUE_SCHEMA_ID_HEADER};
 use crate::error::Unavailable;
 use crate::registry::{Registry, URL_KEY, status_of};
@@ -49,25 +51,49 @@ pub trait HasSchema: Serialize + DeserializeOwned + Payload {
 /// }
 ///
 /// let builder = StreamsBuilder::new();
-/// builder.stream::<String, Registered<Order>>("orders").filter(|_, order| order.0.cents > 10_000).to("large-orders");
+/// builder.stream::<String, Registered<Order>>("orders").filter(|_, order| order.cents > 10_000).to("large-orders");
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Registered<T>(pub T);
+
+impl<T> Deref for Registered<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.0
+    }
+}
+
+impl<T> DerefMut for Registered<T> {
+    fn deref_mut(&mut self) -> &mut T {
+        &mut self.0
+    }
+}
 
 impl<T: HasSchema> Data for Registered<T> {
     const HAS_SCHEMA_ID: bool = true;
 
     fn encode(&self, out: &mut Vec<u8>, context: &DataContext<'_>) -> Result<(), BoxError> {
+        let findings = Findings::new(context.is_key);
         // No schema is registered for bytes that never reach a topic.
         if context.is_transient {
-            return Ok(serde_json::to_writer(out, &self.0)?);
+            return Ok(serde_json::to_writer(out, &findings.watch(&self.0))?);
         }
+
         let serializer =
             registry(context)?.serializer(context.topic, (TypeId::of::<T>(), context.is_key), T::schema);
         let serializer = serializer.map_err(|error| {
             Unavailable(format!("cannot get the schema for writing to {}: {error}", context.topic))
         })?;
-        out.extend(serializer.serialize(&self.0)?);
+        let bytes = serializer.serialize(&findings.watch(&self.0))?;
+
+        if findings.has_doubts() && context.is_read_back {
+            match Self::decode(&bytes, &DataContext { headers: None, ..*context }) {
+                Err(error) if error.is::<Unavailable>() => return Err(error),
+                read => findings.verify(&self.0, read.map(|read| read.0))?,
+            }
+        }
+        out.extend(bytes);
         Ok(())
     }
 

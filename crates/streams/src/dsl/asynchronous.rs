@@ -98,7 +98,11 @@ impl<'b, K: Data, V: Payload> Stream<'b, K, V> {
             let mut key = None;
             if calls.is_ordered_by_key {
                 let topic = format!("{}-{}", cx.app.id, cx.node().name);
-                let context = DataContext { is_transient: true, ..cx.app.services.keys(&topic, None) };
+                let context = DataContext {
+                    is_transient: true,
+                    is_read_back: false,
+                    ..cx.app.services.keys(&topic, None)
+                };
                 key = context.encode(&record.key)?;
             }
             let call = call.clone();
