@@ -1,5 +1,6 @@
 //! Entry points for the fuzz targets. They are not part of the public API.
 
+use crate::data::Services;
 use crate::formats::buffered::Buffered;
 use crate::formats::commit_metadata::CommitMetadata;
 use crate::formats::joins::{self, DelayedKey, Side, UnmatchedKey};
@@ -15,6 +16,8 @@ use crate::state::Checkpoint;
 #[must_use]
 pub fn decode_all_formats(bytes: &[u8]) -> usize {
     let text = String::from_utf8_lossy(bytes);
+    let services = Services::default();
+    let values = services.values("", None);
     let accepted = [
         CommitMetadata::decode(&text).map(|it| assert_eq!(CommitMetadata::decode(&it.encode()), Some(it))),
         Subscription::decode(bytes).map(|it| assert_eq!(Subscription::decode(&it.encode()), Some(it))),
@@ -28,6 +31,10 @@ pub fn decode_all_formats(bytes: &[u8]) -> usize {
         joins::decode_unmatched(bytes).map(|it| {
             assert_eq!(joins::decode_unmatched(&joins::encode_unmatched(Side::Left, &it)), Some(it))
         }),
+        values
+            .decode::<(Option<Vec<u8>>, String)>(Some(bytes))
+            .ok()
+            .map(|tuple| assert_eq!(values.encode(&tuple).ok().flatten().as_deref(), Some(bytes))),
         regrouped::decode(bytes).map(|it| {
             assert_eq!(regrouped::encode(it.clone()).as_deref().and_then(regrouped::decode), Some(it))
         }),

@@ -12,6 +12,25 @@ struct Order {
 }
 
 #[test]
+fn a_tuple_can_be_an_aggregate_and_a_key() {
+    let topology = topology(|b| {
+        let grouped = b.stream::<String, f64>("in").group_by(|key, _| (key.clone(), None::<i64>, true));
+        let totals = grouped.aggregate(|| (0.0, 0), |_, value, (sum, count)| (sum + value, count + 1));
+        totals.stored("totals");
+    });
+    let mut driver = TestDriver::new(&topology).unwrap();
+    for value in [1.5, 2.0] {
+        driver.input("in").send("k", value).unwrap();
+        driver.crash().unwrap();
+    }
+
+    let key = b"\0\0\0\x01k\xff\xff\xff\xff\0\0\0\x01\x01".to_vec();
+    assert_eq!(driver.rows::<Vec<u8>, (f64, i32)>("totals").unwrap(), [(key, (3.5, 2))]);
+    assert!(driver.rows::<(String, ()), ()>("totals").is_err());
+    assert!(driver.rows::<(), (f64, i32, ())>("totals").is_err());
+}
+
+#[test]
 fn a_timestamp_extractor_needs_no_type_arguments() {
     let topology = topology(|b| {
         b.stream::<String, Json<Order>>("stream")

@@ -97,3 +97,15 @@ fn a_foreign_key_join_finds_a_key_whose_schema_id_was_in_a_header() {
     driver.input("left").header("__key_schema_id", b"\0\0\0\0\x01").send(b"\x06".to_vec(), 2_i64).unwrap();
     assert_eq!(driver.values::<i64>("out").unwrap(), [101, 102]);
 }
+
+#[test]
+fn the_elements_of_a_tuple_can_have_different_schemas() {
+    let topology = topology(|b| {
+        let pair = |cents| (Registered(Amount::<0> { cents }), Registered(Amount::<2> { cents }));
+        let pairs = b.stream::<String, i64>("in").map_values(pair).repartition();
+        pairs.map_values(|(one, other)| one.cents + other.cents).to("out");
+    });
+    let mut driver = TestDriver::builder(&topology).set("schema.registry.url", "mock://").build().unwrap();
+    driver.input("in").send("a", 2_i64).unwrap();
+    assert_eq!(driver.values::<i64>("out").unwrap(), [4]);
+}

@@ -11,3 +11,4 @@ pub(crate) mod membership;
 pub(crate) mod murmur3;
 pub(crate) mod primitives;
 pub(crate) mod regrouped;
+mod tuples;
