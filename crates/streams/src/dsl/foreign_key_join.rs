@@ -10,7 +10,7 @@ use crate::data::Data;
 use crate::graph::{Emitter, Operator, Topic, TopicKind};
 use crate::operators::foreign_key::{self, Extractor, Left, Topics};
 use crate::operators::{tables, topics};
-use crate::state::{JoinRows, StoreKind};
+use crate::state::{JoinRows, StoreId, StoreKind};
 
 impl<'b, K: Data, V: Data> Table<'b, K, V> {
     /// Joins each row with the row of `other` whose key `foreign_key` returns. The result has the keys of this table,
@@ -49,15 +49,15 @@ impl<'b, K: Data, V: Data> Table<'b, K, V> {
     ) -> Table<'b, K, R> {
         let left_rows = self.getter.clone();
         let right_rows = other.getter.clone();
-        let operators = Box::new(move |topics: Topics| {
-            let left = Arc::new(Left { topics, extractor, keeps_unmatched });
+        let operators = Box::new(move |topics: Topics, store: Option<StoreId>| {
+            let left = Arc::new(Left { topics, store, rows: left_rows, extractor, keeps_unmatched });
             Operators {
                 subscriber: left.clone().subscriber(),
                 responder: foreign_key::responder(topics, right_rows),
                 notifier: foreign_key::notifier::<F, W>(topics),
                 response_sink: foreign_key::response_sink(K::HAS_SCHEMA_ID),
                 response_source: topics::source::<K, Vec<u8>>(),
-                resolver: left.resolver(left_rows, joiner),
+                resolver: left.resolver(joiner),
                 result: source_table_operator::<K, Option<R>, K, R>(Some, |value| value),
                 emitter: tables::emit::<K, R>,
             }
@@ -84,7 +84,7 @@ fn plan(
     planner: &mut Planner,
     [left, right]: [Planned; 2],
     mut qualifiers: Qualifiers,
-    operators: Box<dyn FnOnce(Topics) -> Operators>,
+    operators: Box<dyn FnOnce(Topics, Option<StoreId>) -> Operators>,
 ) -> Planned {
     const REGISTRATION: &str = "KTABLE-FK-JOIN-SUBSCRIPTION-REGISTRATION-";
     const PROCESSOR: &str = "KTABLE-FK-JOIN-SUBSCRIPTION-PROCESSOR-";
@@ -113,9 +113,11 @@ fn plan(
     let [subscriptions, responses] = [subscriptions_name, responses_name].map(|name| {
         planner.add_topic(Topic { name: format!("{name}-topic"), kind: TopicKind::Repartition(None) })
     });
-    let operators = operators(Topics { subscriptions, responses });
     planner.enable_old_values(right.node, true);
     planner.enable_old_values(left.node, true);
+    let left_store =
+        planner.store_of(left.node).filter(|id| planner.graph.stores[*id].kind != StoreKind::Buffer);
+    let operators = operators(Topics { subscriptions, responses }, left_store);
 
     let subscriber = planner.add_processor(subscriber_name, operators.subscriber, &[left.node]);
     let subscribed = planner.connect_through(

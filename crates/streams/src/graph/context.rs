@@ -14,6 +14,7 @@ use super::deferred::{Attempt, Backlog, Cause, Deferred};
 use super::node::{Node, NodeId, Role};
 use super::output::{Output, OutputRecord, OverLimit, Provenance};
 use super::schedules::{Schedule, Schedules};
+use super::subscriptions::SentSubscriptions;
 use crate::data::{BoxError, Payload};
 use crate::error::{Error, Unavailable, catch_panic};
 use crate::handler::{Decision, Failure, Stage, shorten_dead_letter};
@@ -102,6 +103,7 @@ pub(crate) struct TaskData {
     /// The times of each node of the graph.
     pub(crate) times: Vec<NodeTimes>,
     pub(crate) schedules: Schedules,
+    pub(crate) subscriptions: SentSubscriptions,
     pub(crate) dropped_count: u64,
     /// The part of `dropped_count` that the metrics include.
     pub(crate) reported_dropped_count: u64,
@@ -133,6 +135,7 @@ impl TaskData {
             stream_time: NO_TIME,
             times: vec![NodeTimes::NONE; node_count],
             schedules: Schedules::default(),
+            subscriptions: SentSubscriptions::default(),
             dropped_count: 0,
             reported_dropped_count: 0,
             late_count: 0,

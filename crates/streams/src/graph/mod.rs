@@ -11,6 +11,7 @@ mod node;
 mod output;
 mod pattern;
 mod schedules;
+mod subscriptions;
 mod tables;
 mod time;
 mod watermarks;
@@ -27,6 +28,7 @@ pub(crate) use self::node::{
 pub(crate) use self::output::{Output, OutputRecord, Provenance, Route, TopicLimits};
 pub(crate) use self::pattern::Pattern;
 pub use self::schedules::{Clock, Schedule};
+pub(crate) use self::subscriptions::{RowId, SentSubscription};
 pub(crate) use self::tables::Fold;
 pub(crate) use self::time::Lateness;
 pub(crate) use self::watermarks::{

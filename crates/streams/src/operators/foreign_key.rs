@@ -3,17 +3,29 @@
 //! The two rows are usually in different tasks. The left task sends a *subscription* to the task of the foreign key,
 //! which stores it. That task sends a *response* at once, and again whenever the right row changes. A response carries
 //! the hash of the left value that it is meant for, because the left row may have changed in the meantime.
+//!
+//! An equal hash proves that a response is current, but a different one proves nothing: a `HashMap` has another order
+//! each time, and a release may add a field. The left task therefore remembers its latest subscriptions, and decides:
+//!
+//! | The response | Decision |
+//! |---|---|
+//! | Has the hash of the row's stored bytes, or of a new encoding | Join. |
+//! | Belongs to the row's latest subscription | Join. |
+//! | Belongs to an earlier subscription | Drop it. If the latest one may get no response to replace it, subscribe again. |
+//! | Is for a row whose latest subscription is unknown | Subscribe again. The response to that is recognized. |
 
 use std::sync::Arc;
 
-use super::tables::Getter;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed, xxh3_128_with_seed};
+
+use super::tables::{Getter, read_encoded};
 use super::topics::{sink_topic, without_outdated_ids};
-use crate::data::{BoxError, Data};
+use crate::data::{BoxError, Data, DataContext};
 use crate::formats::foreign_key::{Instruction, Response, Subscription, ValueHash, store_key};
 use crate::formats::murmur3;
-use crate::graph::{NodeContext, Operator, OutputRecord, Route, TopicId, operator};
+use crate::graph::{NodeContext, Operator, OutputRecord, Route, RowId, SentSubscription, TopicId, operator};
 use crate::record::{Change, Record};
-use crate::state::{Cursor, Visibility};
+use crate::state::{Cursor, Row, StoreId, Visibility};
 
 /// A foreign key and a subscription, as they are in their topic.
 type EncodedSubscription = Record<Option<Vec<u8>>, Vec<u8>>;
@@ -38,9 +50,34 @@ struct Reference {
     hash: ValueHash,
 }
 
+impl Reference {
+    fn digest(&self) -> u64 {
+        let seed = self.foreign_key.as_deref().map_or(0, xxh3_64);
+        xxh3_64_with_seed(&self.hash.unwrap_or_default(), seed)
+    }
+}
+
+/// What the left task does with a response.
+enum Resolution {
+    Join,
+    /// The row is deleted or refers to nothing, so its result is known without a response.
+    JoinWithoutMatch,
+    Drop,
+    SubscribeAgain(Reference),
+}
+
+/// A row of the left table. Both fields are `None` if it does not exist.
+struct LeftRow<V> {
+    value: Option<V>,
+    stored: Option<Row>,
+}
+
 /// The left table of a join.
 pub(crate) struct Left<K, V, F> {
     pub(crate) topics: Topics,
+    /// The store of the table, unless its rows are computed from other tables.
+    pub(crate) store: Option<StoreId>,
+    pub(crate) rows: Getter<K, V>,
     pub(crate) extractor: Extractor<K, V, F>,
     pub(crate) keeps_unmatched: bool,
 }
@@ -59,10 +96,22 @@ impl<K: Data, V: Data, F: Data> Left<K, V, F> {
             if new.is_some() && new_key.is_none() && !self.keeps_unmatched {
                 cx.count_dropped("its foreign key is null");
             }
-            let hash = self.hash(cx, new.as_ref())?;
+
+            let hash = self.subscription_hash(cx, &record.key, new.as_ref())?;
             let primary_key = self.primary_key(cx, &record.key)?;
+            let reference = Reference { foreign_key: new_key, hash };
+            let digest = reference.digest();
             let is_left_row = self.keeps_unmatched && (new.is_some() || old.is_some());
-            for (foreign_key, instruction) in instructions(old_key, new_key, is_left_row) {
+            let instructions = instructions(old_key, reference.foreign_key, is_left_row);
+
+            let is_always_answered = matches!(
+                instructions.last(),
+                Some((_, Instruction::SubscribeAndRespond | Instruction::UnsubscribeAndRespond))
+            );
+            cx.task
+                .subscriptions
+                .remember(self.row_id(&primary_key), SentSubscription { digest, is_always_answered });
+            for (foreign_key, instruction) in instructions {
                 let value = subscription(cx, instruction, hash, &primary_key);
                 cx.forward(Record {
                     key: foreign_key,
@@ -78,37 +127,85 @@ impl<K: Data, V: Data, F: Data> Left<K, V, F> {
     /// Returns the operator that joins a response with the left row, if that has not changed since it subscribed.
     pub(crate) fn resolver<W: Data, R: Data>(
         self: Arc<Self>,
-        left: Getter<K, V>,
         joiner: impl Fn(&V, Option<&W>) -> Option<R> + Send + Sync + 'static,
     ) -> Operator {
         operator(move |record: Record<K, Vec<u8>>, cx| {
             let response =
                 Response::decode(&record.value).ok_or("the value is not a response of a foreign-key join")?;
-            // An update that the record cache is holding back has not sent its subscription yet.
-            let row = left(&record.key, Visibility::Forwarded, cx)?.map(|(value, _)| value);
-            let hash = self.hash(cx, row.as_ref())?;
-            if hash == response.hash {
-                // The headers are those of an input record, and do not describe the value in the response.
-                let values = cx.app.services.values(&cx.app.topics[self.topics.responses], None);
-                let right: Option<W> = values.decode(response.value)?;
-                let joined = row.and_then(|row| joiner(&row, right.as_ref()));
-                cx.forward(record.with_value(joined));
-                return Ok(());
-            }
-            cx.count_dropped("the row that it responds to has changed");
-            if self.keeps_unmatched || response.value.is_some() {
-                return Ok(());
-            }
-            // This response should have deleted the joined row, and the row's later subscription gets no response if
-            // it has no match either. Without what follows, the joined row would stay forever.
-            let reference = Reference { foreign_key: self.foreign_key(cx, &record.key, row.as_ref())?, hash };
-            if reference.foreign_key.is_none() {
-                cx.forward(record.with_value(None::<R>));
-                return Ok(());
-            }
+            let row = self.read(cx, &record.key)?;
             let primary_key = self.primary_key(cx, &record.key)?;
-            subscribe_again(cx, self.topics, &record.with_key(primary_key).with_value(reference))
+            let id = self.row_id(&primary_key);
+
+            let right = match self.resolve(cx, (&record.key, id), &row, &response)? {
+                Resolution::Join => response.value,
+                Resolution::JoinWithoutMatch => None,
+                Resolution::Drop => {
+                    cx.count_dropped("the row that it responds to has changed");
+                    return Ok(());
+                }
+                Resolution::SubscribeAgain(reference) => {
+                    let digest = reference.digest();
+                    subscribe_again(cx, self.topics, &record.with_key(primary_key).with_value(reference))?;
+                    cx.task.subscriptions.await_response(id, digest);
+                    return Ok(());
+                }
+            };
+
+            // The headers are those of an input record, and do not describe the value in the response.
+            let values = cx.app.services.values(&cx.app.topics[self.topics.responses], None);
+            let right: Option<W> = values.decode(right)?;
+            let joined = row.value.and_then(|left| joiner(&left, right.as_ref()));
+            cx.forward(record.with_value(joined));
+            Ok(())
         })
+    }
+
+    fn resolve(
+        &self,
+        cx: &mut NodeContext<'_>,
+        (key, id): (&K, RowId),
+        row: &LeftRow<V>,
+        response: &Response<'_>,
+    ) -> Result<Resolution, BoxError> {
+        let value = row.value.as_ref();
+        let has_stored_hash =
+            row.stored.as_ref().is_some_and(|stored| Some(murmur3::hash(stored.value())) == response.hash);
+        if has_stored_hash || self.encode(cx, value)?.as_deref().map(murmur3::hash) == response.hash {
+            cx.task.subscriptions.forget(id);
+            return Ok(Resolution::Join);
+        }
+
+        // In an inner join, this response deletes the joined row. A later subscription may get no response if it has no
+        // match either, and the joined row would then stay forever.
+        let deletes_row = !self.keeps_unmatched && response.value.is_none();
+        let answered = Reference { foreign_key: self.foreign_key(cx, key, value)?, hash: response.hash };
+        Ok(match cx.task.subscriptions.latest(id) {
+            Some(latest) if latest.digest == answered.digest() => {
+                cx.task.subscriptions.remember(id, latest);
+                Resolution::Join
+            }
+            Some(latest) if latest.is_always_answered || !deletes_row => Resolution::Drop,
+            _ if value.is_none() && !deletes_row => Resolution::Drop,
+            _ if answered.foreign_key.is_none() => Resolution::JoinWithoutMatch,
+            _ => Resolution::SubscribeAgain(Reference {
+                hash: self.subscription_hash(cx, key, value)?,
+                ..answered
+            }),
+        })
+    }
+
+    /// Reads a row without the updates that the record cache is holding back, because they have not subscribed yet.
+    fn read(&self, cx: &mut NodeContext<'_>, key: &K) -> Result<LeftRow<V>, BoxError> {
+        let Some(store) = self.store else {
+            let value = (self.rows)(key, Visibility::Forwarded, cx)?.map(|(value, _)| value);
+            return Ok(LeftRow { value, stored: None });
+        };
+        let stored = read_encoded(cx, store, key, Visibility::Forwarded)?.map(|(row, _)| row);
+        Ok(LeftRow { value: cx.data_contexts(store).1.decode(stored.as_ref().map(Row::value))?, stored })
+    }
+
+    fn row_id(&self, primary_key: &[u8]) -> RowId {
+        xxh3_128_with_seed(primary_key, self.topics.subscriptions as u64).to_be_bytes()
     }
 
     fn foreign_key(
@@ -127,10 +224,30 @@ impl<K: Data, V: Data, F: Data> Left<K, V, F> {
         Ok(cx.app.services.keys(&topic, None).encode(key)?.ok_or("the key of a table must not be null")?)
     }
 
-    fn hash(&self, cx: &NodeContext<'_>, value: Option<&V>) -> Result<ValueHash, BoxError> {
+    /// Encodes a value as Java does for its hash.
+    fn encode(&self, cx: &NodeContext<'_>, value: Option<&V>) -> Result<Option<Vec<u8>>, BoxError> {
         let Some(value) = value else { return Ok(None) };
         let topic = format!("{}-vh", cx.app.topics[self.topics.subscriptions]);
-        Ok(cx.app.services.values(&topic, None).encode(value)?.as_deref().map(murmur3::hash))
+        DataContext { is_read_back: false, ..cx.app.services.values(&topic, None) }.encode(value)
+    }
+
+    /// Returns Java's hash if the value's encoding is repeatable, and otherwise that of its stored bytes if it has any.
+    fn subscription_hash(
+        &self,
+        cx: &mut NodeContext<'_>,
+        key: &K,
+        value: Option<&V>,
+    ) -> Result<ValueHash, BoxError> {
+        let Some((encoded, value)) = self.encode(cx, value)?.zip(value) else { return Ok(None) };
+        if let Some(store) = self.store
+&& let Some((stored, _)) = read_encoded(cx, store, key, Visibility::Forwarded)?
+&& stored.value() != encoded
+// A repeatable encoding differs from the stored one if it depends on its topic, as a schema id can.
+&& cx.data_contexts(store).1.encode(value)?.as_deref() != Some(stored.value())
+        {
+            return Ok(Some(murmur3::hash(stored.value())));
+        }
+        Ok(Some(murmur3::hash(&encoded)))
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use crate::data::{BoxError, Data, DataContext, Payload, Services};
 use crate::graph::NodeContext;
 use crate::record::{Change, Record, SourceRecord};
-use crate::state::{StoreId, Visibility};
+use crate::state::{Row, StoreId, Visibility};
 
 /// The encoding of a table's values. It is set only if the table can have a store, so other tables may hold any type.
 pub(crate) struct Codec<V> {
@@ -47,12 +47,23 @@ pub(crate) fn read<K: Data, V>(
     key: &K,
     visibility: Visibility,
 ) -> Result<Timestamped<V>, BoxError> {
+    let Some((row, timestamp)) = read_encoded(cx, store, key, visibility)? else { return Ok(None) };
+    Ok(Some(((codec.decode)(row.value(), &cx.data_contexts(store).1)?, timestamp)))
+}
+
+/// Like [`read`], without decoding the value.
+pub(crate) fn read_encoded<K: Data>(
+    cx: &mut NodeContext<'_>,
+    store: StoreId,
+    key: &K,
+    visibility: Visibility,
+) -> Result<Timestamped<Row>, BoxError> {
     // A key that the store cannot hold has no row.
     let key = encode_key(cx, store, key)?.and_then(|key| cx.store(store).keys.of_table(&key).ok());
     let Some(key) = key else { return Ok(None) };
     let Some(row) = cx.get_row(store, &key, visibility)? else { return Ok(None) };
     let timestamp = cx.store(store).timestamp_of(&key, row.timestamp());
-    Ok(Some(((codec.decode)(row.value(), &cx.data_contexts(store).1)?, timestamp)))
+    Ok(Some((row, timestamp)))
 }
 
 /// Applies an update to the current node's table: it is stored if the table has a store, and forwarded.
