@@ -49,6 +49,16 @@ jobs:
       - name: Link a program that uses klamm-streams, whose tests need a broker
         run: cargo build --locked --package klamm-examples --examples
 
+  without-c-code:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    env:
+      RUSTFLAGS: --cfg klamm_streams_minimal
+    steps:
+      - uses: actions/checkout@v4
+      - run: cargo check --locked --package klamm-streams
+      - run: cargo check --locked --package klamm-streams --features schema-registry
+
   packages:
     runs-on: ubuntu-24.04
     timeout-minutes: 30

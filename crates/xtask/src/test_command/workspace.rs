@@ -154,6 +154,27 @@ mod tests {
     }
 
     #[test]
+    fn the_libraries_leave_out_c_code_only_on_request() {
+        const MINIMAL: &str = "--cfg klamm_streams_minimal";
+        const ALL: [&str; 3] = ["aws-lc-sys", "lz4-sys", "zstd-sys"];
+        for (package, flags, features, expected) in [
+            ("klamm-client", "", "schema-registry", &[][..]),
+            ("klamm-streams", "", "", &ALL[..]),
+            ("klamm-streams", MINIMAL, "schema-registry", &[][..]),
+            ("klamm-streams", MINIMAL, "tls,lz4,zstd", &ALL[..]),
+        ] {
+            let mut command = cargo(root(), &["tree", "--locked", "--edges=no-dev", "--no-default-features"]);
+            command.args(["--package", package, "--features", features]).env("RUSTFLAGS", flags);
+            let output = command.output().unwrap();
+            assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+
+            let tree = String::from_utf8(output.stdout).unwrap();
+            let built = Vec::from_iter(ALL.into_iter().filter(|name| tree.contains(name)));
+            assert_eq!(built, expected, "{package} {flags} {features}");
+        }
+    }
+
+    #[test]
     fn features_crate_enables_every_feature_that_the_workspace_uses() {
         let workspace = resolved(&["--workspace"]);
         let features = resolved(&["--package", FEATURES_PACKAGE]);
