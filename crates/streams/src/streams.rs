@@ -289,7 +289,7 @@ impl Streams {
     /// | `restore-total` | Changelog records that were restored |
     /// | `commit-total` | Successful commits |
     /// | `failed-commit-total` | Times that the work since the last commit had to be repeated |
-    /// | `state-wipe-total` | Times that a task's local state was discarded and restored in full |
+    /// | `state-wipe-total` | Times that the local state of a store or a whole task was discarded and restored in full |
     #[must_use]
     pub fn metrics(&self) -> BTreeMap<&'static str, u64> {
         self.0.instance.metrics.snapshot()

@@ -11,6 +11,7 @@ mod foreign_keys;
 mod java;
 mod late;
 mod life_cycle;
+mod local_state;
 mod models;
 mod natural_code;
 mod patterns;

@@ -77,7 +77,7 @@ impl Request {
     }
 
     fn sort_and_limit(&self, rows: &mut Vec<FoundRow>) {
-        rows.sort_by(|one, other| one.sort_key.cmp(&other.sort_key));
+        rows.sort_by(|one, other| one.sort_key.sort_bytes().cmp(other.sort_key.sort_bytes()));
         rows.truncate(self.limit());
     }
 
@@ -182,7 +182,7 @@ impl StoreQuery {
     }
 
     fn read_global(&self, request: &Request) -> Result<Vec<FoundRow>, QueryError> {
-        let Some(stores) = self.instance.global_stores.read(Option::clone) else {
+        let Some(stores) = self.instance.usable_global_stores() else {
             let is_stopping = self.instance.is_stopping();
             return Err(if is_stopping {
                 QueryError::Stopped
@@ -201,7 +201,7 @@ impl StoreQuery {
                 return self.read_global(&request);
             }
             let request = Arc::new(request);
-            let mut response = self.ask_all(&request).await?;
+            let mut response = self.search(&request).await?;
             request.sort_and_limit(&mut response.rows);
             self.check_complete(&request, &response)?;
             Ok(response.rows)
@@ -209,13 +209,14 @@ impl StoreQuery {
     }
 
     /// Fails if the rows may be in a partition that was not searched.
-    ///
-    /// Every local partition is searched, so that a key is found even if its producer used another partitioner.
     fn check_complete(&self, request: &Request, response: &Response) -> Result<(), QueryError> {
         let store = self.name().to_owned();
-        let task_count = self.instance.task_count(self.subtopology);
-        let is_ready = match request.partition_key().map(|key| partition_of(key, task_count)) {
-            None => response.restoring_partitions.is_empty() && !response.is_unassigned,
+        // A worker that has lost its assignment still has the state of its last one.
+        let accepts_unassigned = self.includes_stale && !response.ready_partitions.is_empty();
+        let is_ready = match self.partition_of(request) {
+            None => {
+                response.restoring_partitions.is_empty() && (!response.is_unassigned || accepts_unassigned)
+            }
             Some(partition)
                 if !response.rows.is_empty() || response.ready_partitions.contains(&partition) =>
             {
@@ -234,21 +235,61 @@ impl StoreQuery {
         if is_ready { Ok(()) } else { Err(QueryError::Restoring(store)) }
     }
 
-    async fn ask_all(&self, request: &Arc<Request>) -> Result<Response, QueryError> {
+    /// Returns the partition that the default partitioner gives the key, if the request is about one key.
+    fn partition_of(&self, request: &Request) -> Option<i32> {
+        Some(partition_of(request.partition_key()?, self.instance.task_count(self.subtopology)))
+    }
+
+    /// Asks the worker that has the key's partition. If that finds nothing, it asks the others that have a part of the
+    /// store, so that a key is found even if its producer used another partitioner.
+    async fn search(&self, request: &Arc<Request>) -> Result<Response, QueryError> {
+        if self.workers.iter().any(mpsc::Sender::is_closed) {
+            return Err(QueryError::Stopped);
+        }
+
+        let home = self.partition_of(request).map(|partition| self.task(partition));
+        let mut owners = Vec::new();
+        let mut others = Vec::new();
+        self.instance.worker_tasks.read(|all| {
+            for (number, worker) in (1..).zip(self.workers.iter()) {
+                // A worker without tasks is asked too, because it may still be waiting for its assignment.
+                match all.get(&number).filter(|tasks| !tasks.is_empty()) {
+                    Some(tasks) if home.is_some_and(|home| tasks.contains(&home)) => {
+                        owners.push(worker.clone())
+                    }
+                    Some(tasks) if tasks.iter().all(|id| id.subtopology as usize != self.subtopology) => {}
+                    _ => others.push(worker.clone()),
+                }
+            }
+        });
+
+        let search = async {
+            let mut response = Response::default();
+            self.ask(&owners, request, &mut response).await?;
+            if response.rows.is_empty() {
+                self.ask(&others, request, &mut response).await?;
+            }
+            Ok(response)
+        };
+        with_timeout(&self.instance, search).await
+    }
+
+    async fn ask(
+        &self,
+        workers: &[mpsc::Sender<Query>],
+        request: &Arc<Request>,
+        all: &mut Response,
+    ) -> Result<(), QueryError> {
         let this = self.clone();
         let request = request.clone();
-        let mut all = Response::default();
-        for response in
-            ask_workers(&self.instance, &self.workers, Arc::new(move |view| this.answer(&request, view)))
-                .await?
-        {
+        for response in ask_workers(workers, Arc::new(move |view| this.answer(&request, view))).await? {
             let response = response.map_err(|error| QueryError::Failed(error.into()))?;
             all.rows.extend(response.rows);
             all.ready_partitions.extend(response.ready_partitions);
             all.restoring_partitions.extend(response.restoring_partitions);
             all.is_unassigned |= response.is_unassigned;
         }
-        Ok(all)
+        Ok(())
     }
 
     /// Runs on a worker.
@@ -276,7 +317,8 @@ impl StoreQuery {
 }
 
 pub(crate) async fn task_metrics(started: &Started) -> Result<Vec<TaskMetrics>, QueryError> {
-    let metrics = ask_workers(&started.instance, &started.queries, Arc::new(|view| (view.metrics)())).await?;
+    let ask = ask_workers(&started.queries, Arc::new(|view| (view.metrics)()));
+    let metrics = with_timeout(&started.instance, ask).await?;
     let mut metrics: Vec<TaskMetrics> = metrics.into_iter().flatten().collect();
     metrics.sort_by_key(|task| task.id);
     Ok(metrics)
@@ -284,21 +326,24 @@ pub(crate) async fn task_metrics(started: &Started) -> Result<Vec<TaskMetrics>, 
 
 /// Has every worker call `read` between two records, and returns the results.
 async fn ask_workers<T: Send + 'static>(
-    instance: &Instance,
     workers: &[mpsc::Sender<Query>],
     read: Arc<dyn Fn(&TaskView<'_>) -> T + Send + Sync>,
 ) -> Result<Vec<T>, QueryError> {
-    let ask = async {
-        let mut pending = Vec::new();
-        for worker in workers {
-            let (sender, receiver) = oneshot::channel();
-            let read = read.clone();
-            let query: Query = Box::new(move |view| _ = sender.send(read(view)));
-            worker.send(query).await.map_err(|_| QueryError::Stopped)?;
-            pending.push(receiver);
-        }
-        futures_util::future::try_join_all(pending).await.map_err(|_| QueryError::Stopped)
-    };
+    let mut pending = Vec::new();
+    for worker in workers {
+        let (sender, receiver) = oneshot::channel();
+        let read = read.clone();
+        let query: Query = Box::new(move |view| _ = sender.send(read(view)));
+        worker.send(query).await.map_err(|_| QueryError::Stopped)?;
+        pending.push(receiver);
+    }
+    futures_util::future::try_join_all(pending).await.map_err(|_| QueryError::Stopped)
+}
+
+async fn with_timeout<T>(
+    instance: &Instance,
+    ask: impl Future<Output = Result<T, QueryError>>,
+) -> Result<T, QueryError> {
     let limit_ms = instance.settings.clients.api_timeout_ms;
     let deadline = instance.runtime.mono().plus_ms(limit_ms);
     instance.runtime.timeout_at(deadline, ask).await.ok_or(QueryError::TimedOut(limit_ms))?

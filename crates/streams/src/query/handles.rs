@@ -190,6 +190,9 @@ macro_rules! common_methods {
     ($($type:ident),*) => {$(
         impl<K, V> $type<K, V> {
             /// Also reads the stores of standby tasks and of tasks that are restoring, which may be out of date.
+            ///
+            /// Such a handle also works during an outage of the cluster, when the instance can no longer know
+            /// whether its tasks have moved.
             #[must_use]
             pub fn including_stale(self) -> Self {
                 Self(StoreQuery { includes_stale: true, ..self.0 }, PhantomData)

@@ -1,7 +1,7 @@
 //! Reads the stores of a running instance.
 //!
-//! A store is only ever touched by its worker. A query is therefore sent to every worker, which runs it between two
-//! records. Only a global store is read directly.
+//! A store is only ever touched by its worker. A query is therefore sent to the workers that have the store, which run
+//! it between two records. Only a global store is read directly.
 
 mod dispatch;
 mod handles;

@@ -146,6 +146,11 @@ impl StoreDefinition {
         format!("{} {} {}{layout}{index}{source}", self.name, self.kind.name(), self.has_changelog)
     }
 
+    /// Returns the store's name in a [fingerprint](Self::fingerprint).
+    pub(super) fn name_in(fingerprint: &str) -> &str {
+        fingerprint.split_once(' ').map_or(fingerprint, |(name, _)| name)
+    }
+
     /// Returns the settings that Java gives the changelog topic by default.
     pub(crate) fn default_topic_configs(&self, additional_retention_ms: i64) -> BTreeMap<String, String> {
         /// How much longer than its history a versioned store's changelog stays uncompacted.

@@ -11,8 +11,8 @@ use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use lsm_tree::compaction::Leveled;
 use lsm_tree::compaction::filter::{CompactionFilter, Context, Factory, ItemAccessor, Verdict};
@@ -54,7 +54,9 @@ pub(crate) struct DiskEngine {
     active_bytes: AtomicUsize,
     sealed_bytes: AtomicUsize,
     expired: Arc<ExpiredRanges>,
-    /// The first failure of a flush or compaction.
+    /// Whether rows were ingested since the memtable was last sealed for the maintenance thread.
+    has_ingested: AtomicBool,
+    /// The first damage that was found, or the first failure to write.
     failure: OnceLock<Error>,
     /// Keeps other workers out of the directory until the last user of the tree has finished.
     _lease: Arc<dyn Send + Sync>,
@@ -89,6 +91,7 @@ impl DiskEngine {
             sealed_bytes: 0.into(),
             expired,
             failure: OnceLock::new(),
+            has_ingested: false.into(),
             _lease: lease,
         })
     }
@@ -111,15 +114,18 @@ impl DiskEngine {
         self.tree.disk_space()
     }
 
-    /// Fails if a flush or compaction has failed.
-    pub(crate) fn check(&self) -> Result<(), Error> {
-        self.failure.get().cloned().map_or(Ok(()), Err)
+    /// Returns whether there are ingested files for which no compaction has been requested.
+    pub(crate) fn has_ingested(&self) -> bool {
+        self.has_ingested.load(Relaxed)
     }
 
     /// Sets the rows that were applied so far aside for the next [`flush`](Self::flush).
     pub(crate) fn seal(&self) {
         self.tree.rotate_memtable();
         self.sealed_bytes.fetch_add(self.active_bytes.swap(0, Relaxed), Relaxed);
+        self.has_ingested.store(false, Relaxed);
+        let mut expired = self.expired.lock();
+        expired.sealed = expired.applied.clone();
     }
 
     /// Writes the sealed rows to disk, durably and atomically. Use [`check`](Self::check) for the result.
@@ -127,7 +133,9 @@ impl DiskEngine {
         self.maintain(|| {
             let lock = self.tree.get_flush_lock();
             let sealed_bytes = self.sealed_bytes();
+            let expired = self.expired.lock().sealed.clone();
             self.tree.flush(&lock, LATEST)?;
+            self.expired.lock().flushed = expired;
             self.sealed_bytes.fetch_sub(sealed_bytes, Relaxed);
             Ok(())
         });
@@ -155,6 +163,16 @@ impl DiskEngine {
         self.tree.l0_run_count()
     }
 
+    /// Runs a read. Damage is remembered, so that the engine's owner replaces it even if another thread has found it.
+    fn read<T>(&self, work: impl FnOnce() -> lsm_tree::Result<T>) -> Result<T, Error> {
+        self.check()?;
+        guarded(&self.path, work).inspect_err(|error| {
+            if error.damaged_directory().is_some() {
+                _ = self.failure.set(error.clone());
+            }
+        })
+    }
+
     fn maintain<T>(&self, work: impl FnOnce() -> lsm_tree::Result<T>) -> Option<T> {
         self.check().and_then(|()| guarded(&self.path, work)).map_err(|error| self.failure.set(error)).ok()
     }
@@ -162,11 +180,11 @@ impl DiskEngine {
 
 impl Engine for DiskEngine {
     fn get(&self, key: &Blob) -> Result<Option<Blob>, Error> {
-        guarded(&self.path, || self.tree.get(key, LATEST))
+        self.read(|| self.tree.get(key, LATEST))
     }
 
     fn scan(&self, range: Range<&Blob>, is_reverse: bool, limit: usize) -> Result<Vec<(Blob, Blob)>, Error> {
-        guarded(&self.path, || {
+        self.read(|| {
             let rows = self.tree.range::<&Blob, _>(range, LATEST, None);
             take_from_end(rows.map(Guard::into_inner), is_reverse, limit)
         })
@@ -185,8 +203,32 @@ impl Engine for DiskEngine {
         self.active_bytes.fetch_add(size_bytes, Relaxed);
     }
 
+    /// Writes the rows directly to files, durably and atomically. Like a seal, it must happen between commits.
+    fn ingest(&self, rows: BatchRows<'_>) {
+        self.maintain(|| {
+            // The ingestion would flush the memtables too, but would not free their memory.
+            self.tree.rotate_memtable();
+            self.tree.flush(&self.tree.get_flush_lock(), LATEST)?;
+            self.active_bytes.store(0, Relaxed);
+
+            let mut ingestion = self.tree.ingestion()?;
+            for (key, value) in rows {
+                match value {
+                    Some(value) => ingestion.write(key, value)?,
+                    None => ingestion.write_tombstone(key)?,
+                }
+            }
+            ingestion.finish()
+        });
+        self.has_ingested.store(true, Relaxed);
+    }
+
+    fn check(&self) -> Result<(), Error> {
+        self.failure.get().cloned().map_or(Ok(()), Err)
+    }
+
     fn expire(&self, range: Range<Blob>) {
-        self.expired.0.lock().unwrap_or_else(PoisonError::into_inner).insert(range.start, range.end);
+        self.expired.lock().applied.insert(range.start, range.end);
     }
 }
 
@@ -210,14 +252,27 @@ fn guarded<T>(path: &Path, work: impl FnOnce() -> lsm_tree::Result<T>) -> Result
     Err(Error::local_state(path, cause))
 }
 
-/// The key ranges whose windows have expired, as a map from start to end. Files that lie inside a range are
-/// deleted, and compactions drop the expired rows of the others.
+/// The key ranges of expired windows and of discarded stores. Files that lie inside a range are deleted, and
+/// compactions drop the expired rows of the others.
 #[derive(Default)]
-struct ExpiredRanges(Mutex<BTreeMap<Blob, Blob>>);
+struct ExpiredRanges(Mutex<RangeStages>);
+
+/// Maps from the start of a range to its end. A range takes effect only when its commit has been flushed, because a
+/// crash before that returns to a checkpoint that still needs the rows.
+#[derive(Default)]
+struct RangeStages {
+    applied: BTreeMap<Blob, Blob>,
+    sealed: BTreeMap<Blob, Blob>,
+    flushed: BTreeMap<Blob, Blob>,
+}
 
 impl ExpiredRanges {
+    fn lock(&self) -> MutexGuard<'_, RangeStages> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn ranges(&self) -> BTreeMap<Blob, Blob> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.lock().flushed.clone()
     }
 }
 
@@ -236,6 +291,7 @@ struct ExpiryFilter(BTreeMap<Blob, Blob>);
 impl CompactionFilter for ExpiryFilter {
     fn filter_item(&mut self, item: ItemAccessor<'_>, _: &Context) -> lsm_tree::Result<Verdict> {
         let is_expired = self.0.iter().any(|(start, end)| (start..end).contains(&item.key()));
-        Ok(if is_expired { Verdict::Destroy } else { Verdict::Keep })
+        // Without a tombstone, an older value in a lower level would take the row's place.
+        Ok(if is_expired { Verdict::Remove } else { Verdict::Keep })
     }
 }

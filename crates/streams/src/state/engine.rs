@@ -19,6 +19,16 @@ pub(crate) trait Engine: Send + Sync {
     /// Writes rows, and deletes those without a value.
     fn apply(&self, rows: BatchRows<'_>);
 
+    /// Like [`apply`](Self::apply), but faster for many rows. Their keys must be in strictly ascending order.
+    fn ingest(&self, rows: BatchRows<'_>) {
+        self.apply(rows);
+    }
+
+    /// Fails if the engine has turned out to be damaged, or could not write its files. All reads then fail too.
+    fn check(&self) -> Result<(), Error> {
+        Ok(())
+    }
+
     /// Allows the engine to discard the rows in `range`, which are never read again. A later range with the same
     /// start includes the earlier one.
     fn expire(&self, range: Range<Blob>);

@@ -25,7 +25,7 @@ use super::engine::Blob;
 /// The size limit of a key in the engine, in bytes. It leaves space for a buffer's index below the engine's own
 /// limit of 65,535.
 const KEY_BYTES_MAX: usize = 65_000;
-const PREFIX_BYTES: usize = 2;
+pub(super) const PREFIX_BYTES: usize = 2;
 const TIME_BYTES: usize = 8;
 const SEQUENCE_BYTES: usize = 4;
 const BUFFER_ROW: u8 = 0;
@@ -38,6 +38,11 @@ const TIME_INDEX: u64 = 1 << 63;
 pub(crate) struct StoreKey(pub(super) Blob);
 
 impl StoreKey {
+    /// Returns the bytes by which the rows of a store sort. They leave out the prefix, which can differ between tasks.
+    pub(crate) fn sort_bytes(&self) -> &[u8] {
+        &self.0[PREFIX_BYTES..]
+    }
+
     /// Returns the key's size, which is at least that of its form in the changelog.
     pub(crate) fn size_bytes(&self) -> usize {
         self.0.len()
@@ -66,6 +71,10 @@ impl Keys {
     pub(super) fn new(prefix: u16, kind: StoreKind) -> Self {
         assert!((1..u16::MAX).contains(&prefix), "a store's prefix has a predecessor and a successor");
         Self { prefix, kind }
+    }
+
+    pub(super) fn prefix(&self) -> u16 {
+        self.prefix
     }
 
     /// Returns the engine key for the encoded key of a table, which ends with the window if the store has windows.

@@ -14,6 +14,7 @@ mod disk;
 mod engine;
 mod filters;
 mod keys;
+mod staged;
 mod store;
 mod task_state;
 #[cfg(test)]

@@ -7,11 +7,12 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use super::checkpoint::{ChangelogPosition, Counters};
+use super::checkpoint::{ChangelogPosition, Counters, StoreCheckpoint};
 use super::definition::{StoreDefinition, StoreKind, default_segment_ms};
 use super::engine::{Blob, Engine};
 use super::filters::KeyFilters;
 use super::keys::{KeyError, Keys, StoreKey, concat};
+use super::staged::StagedRows;
 use crate::error::Error;
 use crate::record::{Headers, RecordOrigin};
 
@@ -84,8 +85,14 @@ pub(super) struct Slot {
 pub(crate) struct Store {
     pub(crate) definition: Arc<StoreDefinition>,
     pub(crate) keys: Keys,
-    /// How much of the changelog the engine contains.
+    /// How much of the changelog the store contains.
     pub(crate) position: ChangelogPosition,
+    /// How much of the changelog the engine contains.
+    committed_position: ChangelogPosition,
+    /// The wall-clock time since which the store may have missed updates.
+    pub(crate) current_at_ms: i64,
+    /// During a long restore, the writes go here instead of to the overlay.
+    pub(super) staged: Option<StagedRows>,
     /// In the store of a windowed aggregate or a join, that operator's stream time. It caps the time that expires windows.
     ///
     /// Under at-least-once, a restore may include writes that were never committed. Their records are then processed
@@ -118,6 +125,9 @@ impl Store {
             definition,
             keys,
             position: ChangelogPosition::default(),
+            committed_position: ChangelogPosition::default(),
+            current_at_ms: 0,
+            staged: None,
             counters: Counters::default(),
             committed_counters: Counters::default(),
             index_from: keys.index_start(),
@@ -130,6 +140,44 @@ impl Store {
             flushed_count: 0,
             write_count: 0,
         }
+    }
+
+    /// Continues from the commit that `checkpoint` describes.
+    pub(super) fn resume(&mut self, checkpoint: StoreCheckpoint) {
+        self.position = checkpoint.position.clone();
+        self.committed_position = checkpoint.position;
+        self.current_at_ms = checkpoint.current_at_ms;
+        self.counters = checkpoint.counters;
+        self.committed_counters = checkpoint.counters;
+    }
+
+    /// Describes the last commit.
+    pub(super) fn checkpoint(&self) -> StoreCheckpoint {
+        StoreCheckpoint {
+            fingerprint: self.definition.fingerprint(),
+            prefix: self.keys.prefix(),
+            current_at_ms: self.current_at_ms,
+            position: self.committed_position.clone(),
+            counters: self.committed_counters,
+        }
+    }
+
+    /// Stages the writes of a restore, unless the store is in memory or must read its rows to restore them.
+    pub(crate) fn start_staging(&mut self) {
+        assert!(self.overlay.is_empty(), "staged rows must not overtake earlier writes");
+        let reads_rows = matches!(self.definition.kind, StoreKind::Buffer | StoreKind::Versioned { .. });
+        if !self.definition.is_in_memory && !reads_rows {
+            self.staged.get_or_insert_default();
+        }
+    }
+
+    pub(super) fn staged_bytes(&self) -> usize {
+        self.staged.as_ref().map_or(0, StagedRows::size_bytes)
+    }
+
+    /// Returns for how long the store may have missed updates.
+    pub(crate) fn age_ms(&self, now_ms: i64) -> i64 {
+        now_ms.saturating_sub(self.current_at_ms)
     }
 
     /// Prepares the store for writes. Its counters must describe the rows in its engine.
@@ -182,7 +230,7 @@ impl Store {
     /// Writes or deletes a row.
     pub(crate) fn put(&mut self, key: StoreKey, row: Option<Row>) {
         self.note_window(&key, row.is_some());
-        self.slot(key.0, row);
+        self.write(key.0, row);
     }
 
     /// Writes or deletes a row, and holds the update back in the record cache. `old` is the row's current value.
@@ -281,6 +329,7 @@ impl Store {
         self.engine.apply(&mut overlay.into_iter().map(|(key, slot)| (key, slot.row.map(|row| row.0))));
         self.overlay_bytes = 0;
         self.committed_counters = self.counters;
+        self.committed_position.clone_from(&self.position);
         // A session or sliding window that has just expired may not have closed yet, and must still be emitted.
         let kept_from =
             (self.oldest_start(Visibility::Committed) - i64::from(self.definition.has_time_index)).max(0);
@@ -308,7 +357,7 @@ impl Store {
 
     /// Writes a key that is neither cached nor logged, such as an index entry.
     pub(super) fn put_internal(&mut self, key: Blob, exists: bool) {
-        self.slot(key, exists.then(|| Row(Blob::empty())));
+        self.write(key, exists.then(|| Row(Blob::empty())));
     }
 
     /// Returns the lowest window start that has not expired.
@@ -340,6 +389,13 @@ impl Store {
             && let Some(entry) = self.keys.time_index_of(key)
         {
             self.put_internal(entry, exists);
+        }
+    }
+
+    fn write(&mut self, key: Blob, row: Option<Row>) {
+        match &mut self.staged {
+            Some(staged) => staged.push(&key, row.as_ref().map(Row::bytes)),
+            None => _ = self.slot(key, row),
         }
     }
 

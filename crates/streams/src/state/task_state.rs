@@ -1,10 +1,16 @@
 //! All stores of one task, which commit and roll back together.
+//!
+//! The persistent stores share an engine, in which each has a prefix. A store is discarded by giving up its prefix, whose
+//! rows the engine then drops like expired windows. The other stores are not affected.
+//!
+//! **Invariant:** The checkpoint describes exactly the rows in the engine. Staged rows reach it in the same file as the
+//! checkpoint that includes them.
 
 use std::sync::Arc;
 
 use klamm_client::TopicPartition;
 
-use super::checkpoint::{self, ChangelogPosition, Checkpoint, StoreCheckpoint};
+use super::checkpoint::{self, ChangelogPosition, Checkpoint, PREFIX_MAX, StoreCheckpoint};
 use super::definition::{StoreDefinition, StoreId, StoreKind};
 use super::engine::{Blob, Engine, MemoryEngine};
 use super::store::{Row, Store};
@@ -18,48 +24,62 @@ pub(crate) struct TaskState {
     stores: Vec<(StoreId, Store)>,
     /// The engine of the persistent stores.
     engine: Option<Arc<dyn Engine>>,
-    /// The wall-clock time since which the state may have missed updates, or `None` if it is new.
-    current_at_ms: Option<i64>,
+    /// The highest prefix that any persistent store has had.
+    last_prefix: u16,
+    /// The names of the stores in the engine that [`open`](Self::open) has discarded, because they were changed or removed.
+    pub(crate) discarded_names: Vec<String>,
 }
 
 impl TaskState {
-    /// Opens the stores in `engine`, which is needed only if some of them are persistent.
+    /// Opens the stores in `engine`, which is needed only if some of them are persistent. A store keeps its rows if the
+    /// engine has one with the same name and layout.
     ///
-    /// Returns `None` if the engine holds other stores, or was written by another version of this library.
+    /// Returns `None` if the engine holds only other stores, has no prefixes left, or has an unknown format version.
     pub(crate) fn open(
         definitions: impl Iterator<Item = (StoreId, Arc<StoreDefinition>)>,
         engine: Option<Arc<dyn Engine>>,
     ) -> Result<Option<Self>, Error> {
-        let mut state = Self { engine, ..Self::default() };
-        let mut persistent_count = 0;
+        let stored = engine.as_ref().map_or(Ok(None), |engine| engine.get(&checkpoint::KEY.into()))?;
+        let checkpoint = stored.map_or(Some(Checkpoint::default()), |stored| Checkpoint::decode(&stored));
+        let Some(Checkpoint { last_prefix, stores: mut unclaimed }) = checkpoint else { return Ok(None) };
+        let stored_count = unclaimed.len();
+
+        let mut state = Self { engine, last_prefix, ..Self::default() };
         for (id, definition) in definitions {
-            let mut store = if definition.is_in_memory {
-                Store::new(definition, 1, Arc::new(MemoryEngine::default()))
-            } else {
-                persistent_count += 1;
-                let engine = state.engine.clone().expect("a task with a persistent store has an engine");
-                Store::new(definition, persistent_count, engine)
-            };
-            store.create_filters();
+            let fingerprint = definition.fingerprint();
+            let index = unclaimed.iter().position(|stored| stored.fingerprint == fingerprint);
+            let stored = index.filter(|_| !definition.is_in_memory).map(|index| unclaimed.remove(index));
+            let Some(store) = state.create_store(definition, stored) else { return Ok(None) };
             state.stores.push((id, store));
         }
         assert!(state.stores.is_sorted_by_key(|(id, _)| *id));
-        let Some(engine) = &state.engine else { return Ok(Some(state)) };
-        let Some(stored) = engine.get(&checkpoint::KEY.into())? else { return Ok(Some(state)) };
-        let Some(checkpoint) = Checkpoint::decode(&stored) else { return Ok(None) };
-        let fingerprints = state.persistent().map(|store| store.definition.fingerprint());
-        if !fingerprints.eq(checkpoint.stores.iter().map(|store| store.fingerprint.clone())) {
-            return Ok(None);
+
+        if !unclaimed.is_empty() {
+            // This includes a changed global store, whose input positions must go with it.
+            if unclaimed.len() == stored_count {
+                return Ok(None);
+            }
+            let names =
+                unclaimed.iter().map(|stored| StoreDefinition::name_in(&stored.fingerprint).to_owned());
+            state.discarded_names = names.collect();
+            state.save_checkpoint();
         }
-        state.current_at_ms = Some(checkpoint.current_at_ms);
-        let persistent = state.stores.iter_mut().filter(|(_, store)| !store.definition.is_in_memory);
-        for ((_, store), stored) in persistent.zip(checkpoint.stores) {
-            store.position = stored.position;
-            store.counters = stored.counters;
-            store.committed_counters = stored.counters;
-            store.create_filters();
-        }
+        state.expire_unused_prefixes();
         Ok(Some(state))
+    }
+
+    /// Replaces one store with an empty one. Returns false if the engine has no prefix left for it.
+    pub(crate) fn discard_store(&mut self, id: StoreId) -> bool {
+        let Some(empty) = self.create_store(self.store(id).definition.clone(), None) else { return false };
+        *self.store_mut(id) = empty;
+        self.save_checkpoint();
+        self.expire_unused_prefixes();
+        true
+    }
+
+    /// Fails if an engine has turned out to be unusable.
+    pub(crate) fn check(&self) -> Result<(), Error> {
+        self.stores().try_for_each(|(_, store)| store.engine.check())
     }
 
     /// Returns read-only views of the stores of `states`.
@@ -103,13 +123,17 @@ impl TaskState {
         }
     }
 
+    /// Returns the wall-clock time since which any store may have missed updates.
     pub(crate) fn current_at_ms(&self) -> Option<i64> {
-        self.current_at_ms
+        self.stores().map(|(_, store)| store.current_at_ms).min()
     }
 
-    /// Returns for how long the state may have missed updates.
-    pub(crate) fn age_ms(&self, now_ms: i64) -> i64 {
-        now_ms.saturating_sub(self.current_at_ms.unwrap_or(now_ms))
+    pub(crate) fn is_staging(&self) -> bool {
+        self.stores().any(|(_, store)| store.staged.is_some())
+    }
+
+    pub(crate) fn staged_bytes(&self) -> usize {
+        self.stores().map(|(_, store)| store.staged_bytes()).sum()
     }
 
     pub(crate) fn uncommitted_bytes(&self) -> usize {
@@ -175,24 +199,103 @@ impl TaskState {
     /// Applies the uncommitted writes, which the stores' changelog positions must already cover. The state had
     /// missed no update at `current_at_ms`.
     pub(crate) fn commit(&mut self, current_at_ms: i64) {
-        self.current_at_ms = Some(current_at_ms);
+        self.write_staged();
         for (_, store) in &mut self.stores {
+            store.staged = None;
+            store.current_at_ms = current_at_ms;
             store.commit();
         }
-        let Some(engine) = &self.engine else { return };
-        let stores = self.persistent().map(|store| StoreCheckpoint {
-            fingerprint: store.definition.fingerprint(),
-            position: store.position.clone(),
-            counters: store.committed_counters,
-        });
-        let checkpoint = Checkpoint { current_at_ms, stores: stores.collect() };
-        engine.apply(&mut std::iter::once((checkpoint::KEY.into(), Some(Blob::from(checkpoint.encode())))));
+        self.save_checkpoint();
     }
 
+    /// Applies the restored writes of one store, unless they are staged. The store counts as no more current than before.
+    pub(crate) fn commit_restored(&mut self, id: StoreId) {
+        let store = self.store_mut(id);
+        if store.staged.is_none() {
+            store.commit();
+            self.save_checkpoint();
+        }
+    }
+
+    /// Writes the staged rows to the engine.
+    pub(crate) fn write_staged(&mut self) {
+        let mut batches = Vec::new();
+        for (_, store) in self.stores.iter_mut().filter(|(_, store)| store.staged_bytes() > 0) {
+            batches.extend(store.staged.as_mut().map(|staged| (store.keys.prefix(), std::mem::take(staged))));
+            store.commit();
+        }
+        let Some(engine) = self.engine.as_ref().filter(|_| !batches.is_empty()) else { return };
+
+        batches.sort_by_key(|(prefix, _)| *prefix);
+        let rows = batches.into_iter().flat_map(|(_, staged)| staged.into_sorted());
+        engine.ingest(&mut std::iter::once(self.checkpoint_row()).chain(rows));
+    }
+
+    /// Makes the staged rows of one store readable, and sends its later writes to the overlay.
+    pub(crate) fn stop_staging(&mut self, id: StoreId) {
+        if self.store(id).staged_bytes() > 0 {
+            self.write_staged();
+        }
+        self.store_mut(id).staged = None;
+    }
+
+    /// Discards the uncommitted writes. Staged rows are kept, because their changelog records are committed.
     pub(crate) fn roll_back(&mut self) {
+        self.write_staged();
         for (_, store) in &mut self.stores {
+            store.staged = None;
             store.roll_back();
         }
+    }
+
+    /// Creates a store, which is empty unless it is `stored`. Returns `None` if the engine has no prefix left.
+    fn create_store(
+        &mut self,
+        definition: Arc<StoreDefinition>,
+        stored: Option<StoreCheckpoint>,
+    ) -> Option<Store> {
+        let mut store = if definition.is_in_memory {
+            Store::new(definition, 1, Arc::new(MemoryEngine::default()))
+        } else {
+            let prefix = stored.as_ref().map_or(self.last_prefix + 1, |stored| stored.prefix);
+            if prefix > PREFIX_MAX {
+                return None;
+            }
+            self.last_prefix = self.last_prefix.max(prefix);
+            let engine = self.engine.clone().expect("a task with a persistent store has an engine");
+            Store::new(definition, prefix, engine)
+        };
+
+        if let Some(stored) = stored {
+            store.resume(stored);
+        }
+        store.create_filters();
+        Some(store)
+    }
+
+    /// Lets the engine drop the rows of discarded stores. The checkpoint must no longer list those stores.
+    fn expire_unused_prefixes(&self) {
+        let Some(engine) = &self.engine else { return };
+        let mut used = Vec::from_iter(self.persistent().map(|store| store.keys.prefix()));
+        used.extend([0, self.last_prefix + 1]);
+        used.sort_unstable();
+
+        for pair in used.windows(2).filter(|pair| pair[0] + 1 < pair[1]) {
+            engine.expire((pair[0] + 1).to_be_bytes().into()..pair[1].to_be_bytes().into());
+        }
+    }
+
+    fn save_checkpoint(&self) {
+        if let Some(engine) = &self.engine {
+            engine.apply(&mut std::iter::once(self.checkpoint_row()));
+        }
+    }
+
+    fn checkpoint_row(&self) -> (Blob, Option<Blob>) {
+        let mut stores = Vec::from_iter(self.persistent().map(Store::checkpoint));
+        stores.sort_by_key(|store| store.prefix);
+        let checkpoint = Checkpoint { last_prefix: self.last_prefix, stores };
+        (checkpoint::KEY.into(), Some(checkpoint.encode().into()))
     }
 
     fn persistent(&self) -> impl Iterator<Item = &Store> {

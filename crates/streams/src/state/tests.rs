@@ -19,6 +19,10 @@ enum Operation {
     /// Writes many keys, so that scans need several pages.
     PutMany(u8, Option<u8>),
     PutWindow(Vec<u8>, i64, Option<u8>),
+    /// Restores rows by staging them, while another store commits and the engine flushes. It may crash before they are written.
+    Stage(Vec<(Vec<u8>, Option<u8>)>, bool),
+    DiscardRows,
+    Compact,
     Commit,
     RollBack,
     Flush,
@@ -30,6 +34,8 @@ struct Model {
     rows: BTreeMap<Vec<u8>, u8>,
     windows: BTreeMap<(i64, Vec<u8>), u8>,
     time: i64,
+    /// The changelog offset of `rows`.
+    offset: i64,
 }
 
 fn key() -> impl Strategy<Value = Vec<u8>> {
@@ -42,6 +48,9 @@ fn operation() -> impl Strategy<Value = Operation> {
         4 => (key(), value()).prop_map(|(key, value)| Operation::Put(key, value)),
         2 => (1..5_u8, value()).prop_map(|(step, value)| Operation::PutMany(step, value)),
         4 => (key(), 0..120_i64, value()).prop_map(|(key, start, value)| Operation::PutWindow(key, start, value)),
+        2 => (vec((key(), value()), 1..20), any::<bool>()).prop_map(|(rows, crashes)| Operation::Stage(rows, crashes)),
+        1 => Just(Operation::DiscardRows),
+        1 => Just(Operation::Compact),
         3 => Just(Operation::Commit),
         1 => Just(Operation::RollBack),
         2 => Just(Operation::Flush),
@@ -63,6 +72,13 @@ fn open_disk(path: &Path) -> Arc<DiskEngine> {
     Arc::new(DiskEngine::open(path, &SharedCaches::new(1 << 20), Arc::new(())).unwrap())
 }
 
+fn flush(disk: &DiskEngine) {
+    disk.seal();
+    disk.flush();
+    while disk.compact() {}
+    disk.check().unwrap();
+}
+
 fn scan(store: &Store, mut cursor: Cursor) -> Vec<(Vec<u8>, u8)> {
     let rows = std::iter::from_fn(|| cursor.next(store).unwrap());
     rows.map(|(key, row)| {
@@ -73,6 +89,7 @@ fn scan(store: &Store, mut cursor: Cursor) -> Vec<(Vec<u8>, u8)> {
 
 fn assert_equals_model(state: &TaskState, model: &Model, visibility: Visibility, from: &[u8], until: &[u8]) {
     let store = state.store(ROWS);
+    assert_eq!(store.position.offset, model.offset);
     let all = Vec::from_iter(model.rows.clone());
     assert_eq!(scan(store, Cursor::new(store.keys.key_range(&[], None), false, visibility)), all);
     let part = Vec::from_iter(all.into_iter().rev().filter(|(key, _)| (from..until).contains(&&key[..])));
@@ -124,6 +141,32 @@ proptest! {
                     latest.windows.remove(&(start, key.clone()));
                     latest.windows.extend(value.map(|value| ((start, key), value)));
                 }
+                Operation::Stage(rows, crashes) => {
+                    state.commit(0);
+                    flushed = latest.clone();
+                    state.store_mut(ROWS).start_staging();
+                    rows.into_iter().for_each(|(key, value)| put(&mut state, &mut latest, key, value));
+                    latest.offset += 1;
+                    state.store_mut(ROWS).position.offset += 1;
+                    state.commit_restored(ROWS);
+                    state.commit_restored(WINDOWS);
+                    if crashes && disk.take().inspect(|disk| flush(disk)).is_some() {
+                        drop(state);
+                        state = open_state(disk.insert(open_disk(directory.path())).clone());
+                        latest = flushed.clone();
+                    }
+                    state.roll_back();
+                    committed = latest.clone();
+                    flushed = latest.clone();
+                }
+                Operation::DiscardRows => {
+                    assert!(state.discard_store(ROWS));
+                    for model in [&mut latest, &mut committed] {
+                        model.rows.clear();
+                        model.offset = 0;
+                    }
+                }
+                Operation::Compact => _ = disk.as_ref().map(|disk| disk.compact()),
                 Operation::Commit => {
                     state.commit(0);
                     committed = latest.clone();
@@ -133,10 +176,7 @@ proptest! {
                     latest = committed.clone();
                 }
                 Operation::Flush => if let Some(disk) = &disk {
-                    disk.seal();
-                    disk.flush();
-                    while disk.compact() {}
-                    disk.check().unwrap();
+                    flush(disk);
                     flushed = committed.clone();
                 },
                 Operation::Crash => if disk.take().is_some() {
@@ -166,9 +206,7 @@ fn expired_windows_free_their_disk_space() {
             );
         }
         state.commit(0);
-        disk.seal();
-        disk.flush();
-        while disk.compact() {}
+        flush(&disk);
     }
     let tables = std::fs::read_dir(directory.path().join("tables")).unwrap();
     let size_bytes: u64 = tables.map(|table| table.unwrap().metadata().unwrap().len()).sum();
@@ -188,4 +226,29 @@ fn the_windows_of_a_join_are_found_after_its_store_is_opened_again() {
         assert_eq!(scan(store, store.key_windows(b"k", 0..=99, Visibility::Latest)).len(), count);
         state.commit(0);
     }
+}
+
+#[test]
+fn a_discarded_store_frees_its_disk_space_only_when_no_crash_can_bring_it_back() {
+    let directory = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
+    let disk = open_disk(directory.path());
+    let mut state = open_state(disk.clone());
+    let write_files = |state: &mut TaskState| {
+        for _ in 0..4 {
+            state.commit(0);
+            disk.seal();
+            disk.flush();
+        }
+    };
+    let store = state.store_mut(ROWS);
+    store.put(store.keys.of_table(b"k").unwrap(), Some(Row::new(0, &vec![7; 100_000])));
+    write_files(&mut state);
+
+    assert!(state.discard_store(ROWS));
+    assert!(disk.compact());
+    assert!(disk.disk_bytes() > 100_000);
+
+    write_files(&mut state);
+    assert!(disk.compact());
+    assert!(disk.disk_bytes() < 10_000);
 }

@@ -16,7 +16,7 @@ use klamm_protocol::ordered::CollectOrdered;
 
 use super::interrupt::{Interrupt, is_temporary};
 use super::processing::refresh_progress;
-use super::restore::wipe;
+use super::restore::wipe_if_damaged;
 use super::sender::Sender;
 use super::slot::{Membership, Slot, Worker};
 use super::subscription::deletion;
@@ -27,8 +27,6 @@ use crate::task::Task;
 const UPSTREAM_COMMIT_INTERVAL_MS: u64 = 500;
 /// The pause before the work is repeated. It keeps a failure that persists from filling the log.
 const RETRY_DELAY_MS: u64 = 100;
-/// How often a task's local state is replaced before its damage counts as a fault of the disk.
-const DAMAGE_COUNT_MAX: u32 = 2;
 
 /// The tasks that a commit includes.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -209,17 +207,7 @@ impl Worker {
             self.reset_task(id);
         }
         for (id, slot) in &mut self.slots {
-            if slot
-                .engine
-                .as_ref()
-                .is_some_and(|engine| cause.damaged_directory().is_some_and(|path| path == engine.path()))
-            {
-                slot.damage_count += 1;
-                if slot.damage_count > DAMAGE_COUNT_MAX {
-                    return Err(cause);
-                }
-                wipe(&self.instance, *id, slot, "it is damaged");
-            }
+            wipe_if_damaged(&self.instance, *id, slot, &cause)?;
         }
         self.publish_state();
         self.replace_producer(cause).await
@@ -247,7 +235,7 @@ impl Worker {
     async fn replace_producer(&mut self, mut cause: Error) -> Result<(), Error> {
         let instance = self.instance.clone();
         let now_ms = self.now_ms();
-        let since_ms = *self.timers.failing_since.get_or_insert(now_ms);
+        let mut since_ms = *self.timers.failing_since.get_or_insert(now_ms);
         let limit_ms = instance.settings.task_timeout_ms;
         loop {
             if self.now_ms() - since_ms > limit_ms {
@@ -270,6 +258,11 @@ impl Worker {
                 Some(Ok(sender)) => {
                     self.sender.replace_with(sender);
                     return Ok(());
+                }
+                // A worker that has lost its tasks has nothing to commit, so it waits for the cluster without a limit.
+                Some(Err(error)) if is_temporary(&error) && !self.slots.values().any(Slot::is_active) => {
+                    tracing::warn!(worker = number, "waiting for the cluster: {error}");
+                    since_ms = *self.timers.failing_since.insert(self.now_ms());
                 }
                 Some(Err(error)) if is_temporary(&error) => cause = error.into(),
                 Some(Err(error)) => return Err(error.into()),

@@ -2,6 +2,9 @@
 //!
 //! One reader has all partitions of their topics, outside the group. It commits each poll to the stores' engines, and
 //! the workers read those engines through views. The positions are kept only in the local state.
+//!
+//! If a store is damaged, the reader withdraws the views. The workers then stop their tasks, which releases the store's
+//! directory, and start them again when the store has been restored.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -18,12 +21,12 @@ use super::instance::{Instance, State};
 use super::interrupt::is_temporary;
 use super::lookup::{find_mismatch, look_up};
 use super::maintenance::Storage;
-use super::restore::{open_state, wipe};
+use super::restore::{open_state, wipe, wipe_if_damaged};
 use super::slot::{Changelog, Phase, Slot};
 use crate::error::Error;
 use crate::graph::{Application, Clock, Limits, Output, OutputRecord};
 use crate::record::{Record, TaskId};
-use crate::state::{ChangelogPosition, StoreId, TaskState};
+use crate::state::{ChangelogPosition, Engine, StoreId, TaskState};
 use crate::task::{InputRecord, InputStart, Task};
 
 /// How often the state is written to disk, and the topics are checked for new partitions.
@@ -56,6 +59,8 @@ pub(super) struct GlobalReader {
     stores: BTreeMap<Arc<str>, GlobalStore>,
     /// The partitions that have not been read to their first ends yet, each with the offsets to read.
     restoring: BTreeMap<TopicPartition, Range<i64>>,
+    /// The partitions that the stores have and the consumer does not have yet, with their positions.
+    seeks: Vec<(TopicPartition, i64)>,
 }
 
 impl GlobalReader {
@@ -78,13 +83,21 @@ impl GlobalReader {
         });
         let stores: BTreeMap<Arc<str>, GlobalStore> = stores.collect_ordered();
         let consumer = StreamsConsumer::connect(bootstrap, None, false).await?;
-        Ok(Self { instance, app: Arc::new(app), storage, consumer, stores, restoring: BTreeMap::new() })
+        Ok(Self {
+            instance,
+            app: Arc::new(app),
+            storage,
+            consumer,
+            stores,
+            restoring: BTreeMap::new(),
+            seeks: Vec::new(),
+        })
     }
 
     pub(super) async fn run(mut self, number: usize) {
         let instance = self.instance.clone();
         let _views = ViewsGuard(&instance);
-        if let Some(Err(error)) = instance.unless_stopping(self.read(number)).await {
+        if let Some(Err(error)) = instance.unless_stopping(self.read_and_repair(number)).await {
             instance.fail(error);
         }
         for global in self.stores.values_mut() {
@@ -96,12 +109,35 @@ impl GlobalReader {
         }
     }
 
+    async fn read_and_repair(&mut self, number: usize) -> Result<(), Error> {
+        while let Err(error) = self.read(number).await {
+            let mut is_repairable = false;
+            for (topic, global) in &mut self.stores {
+                if wipe_if_damaged(&self.instance, global.id, &mut global.slot, &error)? {
+                    self.restoring.retain(|partition, _| partition.topic != *topic);
+                    is_repairable = true;
+                }
+            }
+            if !is_repairable {
+                return Err(error);
+            }
+
+            self.instance.global_stores.update(|stores| *stores = None);
+            self.instance.publish_state(number, State::Restoring);
+        }
+        Ok(())
+    }
+
     async fn read(&mut self, number: usize) -> Result<(), Error> {
         let instance = self.instance.clone();
         let mut upkeep_at = 0;
         loop {
             if instance.now().mono_ms >= upkeep_at {
-                self.add_partitions(upkeep_at == 0).await?;
+                self.add_partitions().await?;
+                if self.stores.values().any(|global| global.slot.task().is_none()) {
+                    instance.sleep_ms(IDLE_MS_MAX).await;
+                    continue;
+                }
                 self.checkpoint(0).await?;
                 upkeep_at = instance.now().mono_ms + UPKEEP_INTERVAL_MS;
             }
@@ -134,17 +170,17 @@ impl GlobalReader {
         }
     }
 
-    /// Starts to read the partitions that are not being read yet. The first call also opens the stores.
-    async fn add_partitions(&mut self, is_first: bool) -> Result<(), Error> {
+    /// Starts to read the partitions that are not being read yet. It also opens the stores that are not open.
+    async fn add_partitions(&mut self) -> Result<(), Error> {
         let names = Vec::from_iter(self.stores.keys().cloned());
         let topics = match self.instance.admin.describe_topics(names).await.and_then(|topics| topics.all()) {
-            Err(error) if !is_first && is_temporary(&error) => {
+            Err(error) if is_temporary(&error) => {
                 tracing::warn!("cannot check the topics of the global stores for new partitions: {error}");
                 return Ok(());
             }
             topics => topics?,
         };
-        let mut seeks = Vec::new();
+
         for (topic, global) in &mut self.stores {
             let partitions = topics[&**topic].topic_partitions();
             let known_count = global.slot.task().map_or(0, |task| task.queues().len());
@@ -157,6 +193,7 @@ impl GlobalReader {
                 continue;
             }
             let changelogs = look_up(&self.instance, &wanted).await?;
+            let is_first = global.slot.task().is_none();
             if is_first {
                 global.open(&self.instance, &self.app, self.storage.as_deref(), &changelogs).await?;
             }
@@ -181,13 +218,14 @@ impl GlobalReader {
                 let progress = Progress { position, leader_epoch: None, end: None };
                 let input = InputStart { partition: partition.clone(), source, progress, committed: None };
                 global.slot.task_mut().expect("the store is open").add_input(input);
-                seeks.push((partition, position));
+                self.seeks.push((partition, position));
             }
         }
         let queues = self.stores.values().filter_map(|global| global.slot.task()).flat_map(Task::queues);
         self.consumer.assign(Vec::from_iter(queues.map(|queue| queue.partition.clone())))?;
-        Ok(seeks
-            .into_iter()
+        Ok(self
+            .seeks
+            .drain(..)
             .try_for_each(|(partition, offset)| self.consumer.seek(&partition, Position::Offset(offset)))?)
     }
 
@@ -272,13 +310,13 @@ impl GlobalStore {
         partitions: &[Changelog],
     ) -> Result<(), Error> {
         let state = loop {
-            // A compaction may hold the directory of a state that was just discarded.
+            // A compaction or a task may hold the directory of a state that was just discarded.
             while !open_state(instance, storage, self.id, &mut self.slot, &[])? {
                 instance.sleep_ms(FLUSH_POLL_MS).await;
             }
             let state = self.slot.state.take().expect("the state was just opened");
             self.positions = state.input_positions()?;
-            let age_ms = state.age_ms(instance.now().wall_ms);
+            let age_ms = state.store(self.store).age_ms(instance.now().wall_ms);
             let mut known = self.positions.iter().zip(partitions);
             let has_shrunk =
                 (self.positions.len() > partitions.len()).then_some("its topic has fewer partitions");

@@ -16,6 +16,7 @@ use super::watch::lock;
 use crate::error::Error;
 use crate::graph::NodeId;
 use crate::record::TaskId;
+use crate::state::Engine;
 
 /// How much longer than a session the group may refuse a worker. Java's instances do not leave when they close, so
 /// they remain members until their sessions time out.
@@ -25,6 +26,8 @@ const PREPARE_RETRY_MS: u64 = 1_000;
 impl Worker {
     /// Handles the consumer's events up to and including the next records. Returns whether there were any.
     pub(super) async fn poll_group(&mut self) -> Result<bool, Interrupt> {
+        self.release_damaged_global_stores().await?;
+
         let mut has_events = false;
         loop {
             match self.consumer.try_next() {
@@ -110,7 +113,8 @@ impl Worker {
             }
             Some(Err(Error::Client(error))) if is_temporary(&error) => {
                 tracing::warn!("cannot check the application's topics, and will try again: {error}");
-                instance.unless_stopping(instance.sleep_ms(PREPARE_RETRY_MS)).await;
+                let pause = instance.unless_stopping(instance.sleep_ms(PREPARE_RETRY_MS));
+                self.split().1.serve_during(pause).await;
                 Ok(false)
             }
             Some(Err(error)) => Err(Interrupt::Fatal(error)),
@@ -150,6 +154,9 @@ impl Worker {
                 "tasks assigned"
             );
         }
+        self.instance
+            .worker_tasks
+            .update(|all| all.insert(self.number, roles.keys().copied().collect_ordered()));
         for id in Vec::from_iter(self.slots.keys().copied().filter(|id| !roles.contains_key(id))) {
             self.close_task(id)?;
         }
@@ -178,15 +185,35 @@ impl Worker {
     async fn handle_revoking(&mut self, partitions: &Partitions) -> Result<(), Interrupt> {
         let committed = self.commit().await;
         for id in self.tasks_of(partitions).into_keys() {
-            // The state stays open until the assignment says whether it is still needed. If a topic has shrunk, the
-            // task even keeps some of its partitions.
-            self.reset_task(id);
-            if let Some(slot) = self.slots.get_mut(&id) {
-                slot.role = Role::Standby;
-                slot.partitions.clear();
-            }
+            // If a topic has shrunk, the next assignment gives the task some of its partitions back.
+            self.deactivate_task(id);
         }
         committed
+    }
+
+    /// Stops an active task. Its state stays open until an assignment says whether it is still needed.
+    fn deactivate_task(&mut self, id: TaskId) {
+        self.reset_task(id);
+        if let Some(slot) = self.slots.get_mut(&id) {
+            slot.role = Role::Standby;
+            slot.partitions.clear();
+        }
+    }
+
+    /// Stops the tasks if a global store is damaged. It can be replaced only when no task has a view of it.
+    async fn release_damaged_global_stores(&mut self) -> Result<(), Interrupt> {
+        if self.tasks().next().is_none()
+            || self.instance.usable_global_stores().is_some()
+            || self.instance.is_stopping()
+        {
+            return Ok(());
+        }
+
+        if self.membership == Membership::Assigned {
+            self.commit().await?;
+        }
+        let problem = "a global store is damaged, and the tasks wait until it has been restored";
+        Err(Interrupt::Retry(klamm_client::Error::Invalid(problem.to_owned()).into()))
     }
 
     fn open_task(&mut self, id: TaskId, partitions: Vec<(TopicPartition, NodeId)>) -> Result<(), Interrupt> {
@@ -210,10 +237,16 @@ impl Worker {
 
     fn handle_lost(&mut self) -> Result<(), Interrupt> {
         self.membership = Membership::Outside;
-        for id in Vec::from_iter(self.slots.keys().copied()) {
-            self.close_task(id)?;
+        for id in self.task_ids(Role::Active) {
+            self.deactivate_task(id);
         }
-        let problem = "this worker has missed a rebalance and lost its tasks (see max.poll.interval.ms)";
+        // The worker's timers do not run while it waits for the cluster.
+        if let Some(storage) = &self.storage {
+            self.engines().for_each(|engine| storage.checkpoint(engine));
+        }
+
+        let problem = "this worker has lost its tasks, because it had no contact with the group's coordinator for \
+                       session.timeout.ms, or was busy for max.poll.interval.ms";
         Err(Interrupt::Retry(klamm_client::Error::Invalid(problem.to_owned()).into()))
     }
 

@@ -1,6 +1,6 @@
 //! What the workers of one instance share with each other and with the application.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
@@ -148,6 +148,8 @@ pub(crate) struct Instance {
     pub(super) layout: Arc<Mutex<Layout>>,
     /// The tasks of the instances that have an endpoint, as of the last rebalance.
     pub(super) hosts: Mutex<Vec<Host>>,
+    /// The tasks of each worker as of its last assignment, by the worker's number.
+    pub(crate) worker_tasks: Watch<BTreeMap<usize, BTreeSet<TaskId>>>,
     /// Views of the global stores, while those are restored and open.
     pub(crate) global_stores: Watch<Option<Arc<TaskState>>>,
     pub(super) restore_listener: Option<RestoreListener>,
@@ -182,6 +184,11 @@ impl Instance {
 
     pub(crate) fn locate(&self, task: TaskId) -> KeyLocation {
         locate(&lock(&self.hosts), task)
+    }
+
+    /// Returns the views of the global stores, unless one of them is damaged or being restored.
+    pub(crate) fn usable_global_stores(&self) -> Option<Arc<TaskState>> {
+        self.global_stores.read(Option::clone).filter(|stores| stores.check().is_ok())
     }
 
     /// Tells the application's listener how far a restore of the offsets in `range` has come.

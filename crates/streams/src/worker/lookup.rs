@@ -21,8 +21,9 @@ const DEFAULT_DELETE_RETENTION_MS: i64 = 86_400_000;
 /// The id that brokers before Kafka 2.8 report for every topic.
 const NO_TOPIC_ID: &str = "AAAAAAAAAAAAAAAAAAAAAA";
 
-pub(super) fn is_behind(position: &ChangelogPosition, end_offset: i64) -> bool {
-    position.offset + i64::from(position.is_before_marker) < end_offset
+/// Returns whether a store at `position` may lack a record that precedes `offset`.
+pub(super) fn is_behind(position: &ChangelogPosition, offset: i64) -> bool {
+    position.offset + i64::from(position.is_before_marker) < offset
 }
 
 /// Returns the reason why reading the rest of a changelog would not give the right state. The state at `position` may
@@ -36,8 +37,8 @@ pub(super) fn find_mismatch(
     if position.topic_id.is_empty() {
         None
     } else if ids[0] != ids[1] && !ids.contains(&NO_TOPIC_ID) {
-        Some("a changelog topic was deleted and created again")
-    } else if !(changelog.start_offset..=changelog.end_offset).contains(&position.offset) {
+        Some("its changelog topic was deleted and created again")
+    } else if is_behind(position, changelog.start_offset) || position.offset > changelog.end_offset {
         Some("its offset is no longer in the changelog")
     } else if is_behind(position, changelog.end_offset) && age_ms > changelog.delete_retention_ms {
         Some("it is older than delete.retention.ms, so the changelog may have lost tombstones")

@@ -33,6 +33,7 @@ mod processing;
 mod queries;
 mod report;
 mod restore;
+mod retention;
 mod run;
 mod sender;
 mod slot;

@@ -14,6 +14,7 @@ use super::instance::Instance;
 use super::interrupt::{Interrupt, is_temporary};
 use super::lookup::{find_mismatch, is_behind, look_up};
 use super::maintenance::Storage;
+use super::report::restore_lag;
 use super::slot::{Changelog, Completed, Phase, Restore, Slot, Worker};
 use crate::error::Error;
 use crate::graph::Watermark;
@@ -23,6 +24,11 @@ use crate::task::{InputStart, Task, limit_expiry};
 
 /// How often the progress of a long restore is logged.
 const REPORT_INTERVAL_MS: u64 = 10_000;
+/// The length of a restore from which its rows are sorted and written directly to files. A shorter one would spend more
+/// time on syncing a file than it saves.
+const STAGED_OFFSETS_MIN: i64 = 10_000;
+/// How often a task's local state is replaced before its damage counts as a fault of the disk.
+const DAMAGE_COUNT_MAX: u32 = 2;
 
 impl Worker {
     /// Moves each task that is not running to its next phase if it can, and returns whether any has moved.
@@ -65,8 +71,11 @@ impl Worker {
                 Phase::Restoring
                     if slot.is_active() && !self.restores.values().any(|restore| restore.task == id) =>
                 {
-                    self.start_task(id)?;
-                    has_moved = true;
+                    // The global stores are unavailable while one is being replaced, and when the instance is stopping.
+                    if let Some(global_stores) = self.instance.usable_global_stores() {
+                        self.start_task(id, global_stores)?;
+                        has_moved = true;
+                    }
                 }
                 _ => {}
             }
@@ -104,11 +113,11 @@ impl Worker {
             Ok(Some(_)) => {}
             Ok(None) => return Ok(false),
             Err(klamm_client::Error::Truncated { partition, .. }) => {
-                if let Some(id) = self.restores.get(&partition).map(|restore| restore.task) {
+                if let Some(&Restore { task: id, store, .. }) = self.restores.get(&partition) {
                     self.reset_task(id);
-                    self.slots
-                        .entry(id)
-                        .and_modify(|slot| wipe(&self.instance, id, slot, "its changelog was truncated"));
+                    self.slots.entry(id).and_modify(|slot| {
+                        wipe_store(&self.instance, id, slot, store, "its changelog was truncated")
+                    });
                 }
             }
             // The next lookup finds out what has happened to the changelog.
@@ -192,10 +201,20 @@ impl Worker {
         limit_expiry(app, app.subtopology(id), committed.into_iter(), state);
         let mut restores = Vec::new();
         for Changelog { store, partition, topic_id, start_offset, end_offset, .. } in changelogs {
-            let position = &mut state.store_mut(store).position;
-            if position.topic_id.is_empty() {
-                *position = ChangelogPosition { topic_id, offset: start_offset, is_before_marker: false };
+            let local = state.store_mut(store);
+            if local.position.topic_id.is_empty() {
+                local.current_at_ms = self.instance.now().wall_ms;
             }
+            // Retention may have deleted the marker at the store's position.
+            if local.position.topic_id.is_empty() || local.position.offset < start_offset {
+                local.position =
+                    ChangelogPosition { topic_id, offset: start_offset, is_before_marker: false };
+            }
+            if end_offset - local.position.offset >= STAGED_OFFSETS_MIN {
+                local.start_staging();
+            }
+
+            let position = &local.position;
             // A standby task reads a table's own topic only when it has learned the committed offset.
             let is_needed = if is_active {
                 is_behind(position, end_offset)
@@ -237,7 +256,6 @@ impl Worker {
     }
 
     fn apply_changelog(&mut self, records: &Records) -> Result<(), Error> {
-        let now = self.instance.now();
         let mut records = records.iter().peekable();
         while let Some(partition) = records.peek().map(|record| record.topic_partition()) {
             let restore = &self.restores[partition];
@@ -259,11 +277,18 @@ impl Worker {
                 position.offset = record.offset() + 1;
                 position.is_before_marker = false;
             }
-            // Until the restore has finished, the state is no more current than it was.
-            state.commit(state.current_at_ms().unwrap_or(now.wall_ms));
+
+            let position = state.store(restore.store).position.offset;
+            // The last offset may hold a transaction marker.
+            if restore_lag(self.restore_consumer.as_ref(), (partition, restore), position)
+                .is_some_and(|lag| lag <= 1)
+            {
+                state.stop_staging(restore.store);
+            }
+            state.commit_restored(restore.store);
+
             self.instance.metrics.restored.fetch_add(count, Relaxed);
             // The end is reported only once, when the consumer has reached it.
-            let position = state.store(restore.store).position.offset;
             if Some(position) < restore.end_offset {
                 self.report_restore(partition, restore, position);
             }
@@ -284,10 +309,8 @@ impl Worker {
         self.assign_restores();
     }
 
-    fn start_task(&mut self, id: TaskId) -> Result<(), Interrupt> {
+    fn start_task(&mut self, id: TaskId, global_stores: Arc<TaskState>) -> Result<(), Interrupt> {
         let now = self.instance.now();
-        // The global stores are closed only when the instance is stopping.
-        let Some(global_stores) = self.instance.global_stores.read(Option::clone) else { return Ok(()) };
         let slot = self.slots.get_mut(&id).expect("the task has been restored");
         let inputs = slot.partitions.iter().map(|(partition, source)| {
             let progress = self.consumer.progress(partition)?;
@@ -336,8 +359,8 @@ fn changelog_partitions(instance: &Instance, id: TaskId) -> Vec<(StoreId, TopicP
     logged.map(|(store, _)| (store, partition(store))).collect()
 }
 
-/// Opens a task's state if it is not open, and replaces it if it cannot be brought up to date. Returns false if the
-/// task's directory is still in use.
+/// Opens a task's state if it is not open, and empties the stores that cannot be brought up to date. Returns false if
+/// the task's directory is still in use.
 pub(super) fn open_state(
     instance: &Instance,
     storage: Option<&Storage>,
@@ -349,11 +372,16 @@ pub(super) fn open_state(
     let stores = || app.stores_of(app.subtopology(id));
     loop {
         if let Some(state) = &slot.state {
-            let age_ms = state.age_ms(instance.now().wall_ms);
-            let mismatch = |it: &Changelog| find_mismatch(&state.store(it.store).position, it, age_ms);
-            let Some(reason) = changelogs.iter().find_map(mismatch) else { return Ok(true) };
-            wipe(instance, id, slot, reason);
+            let mismatch = changelogs.iter().find_map(|changelog| {
+                let store = state.store(changelog.store);
+                let reason = find_mismatch(&store.position, changelog, store.age_ms(instance.now().wall_ms))?;
+                Some((changelog.store, reason))
+            });
+            let Some((store, reason)) = mismatch else { return Ok(true) };
+            wipe_store(instance, id, slot, store, reason);
+            continue;
         }
+
         let Some(storage) = storage.filter(|_| stores().any(|(_, store)| !store.is_in_memory)) else {
             slot.state = TaskState::open(stores(), None)?;
             continue;
@@ -370,6 +398,13 @@ pub(super) fn open_state(
             });
         match opened {
             Ok((Some(state), engine)) => {
+                for name in &state.discarded_names {
+                    if stores().any(|(_, store)| store.name == *name) {
+                        report_wipe(instance, id, name, "its definition has changed");
+                    } else {
+                        tracing::info!(task = %id, "deleting the local state of store {name}, which the task no longer has");
+                    }
+                }
                 // The previous run may have ended with compactions left to do.
                 storage.checkpoint(&engine);
                 slot.state = Some(state);
@@ -384,6 +419,42 @@ pub(super) fn open_state(
     }
 }
 
+/// Stops a task and discards its state if `cause` is damage to its files, and returns whether it is.
+pub(super) fn wipe_if_damaged(
+    instance: &Instance,
+    id: TaskId,
+    slot: &mut Slot,
+    cause: &Error,
+) -> Result<bool, Error> {
+    if slot.engine.as_ref().zip(cause.damaged_directory()).is_none_or(|(engine, path)| engine.path() != path)
+    {
+        return Ok(false);
+    }
+
+    slot.damage_count += 1;
+    if slot.damage_count > DAMAGE_COUNT_MAX {
+        return Err(cause.clone());
+    }
+    slot.stop();
+    wipe(instance, id, slot, "it is damaged");
+    Ok(true)
+}
+
+/// Empties one store of a task that is not running.
+fn wipe_store(instance: &Instance, id: TaskId, slot: &mut Slot, store: StoreId, reason: &str) {
+    if slot.state.as_mut().is_some_and(|state| state.discard_store(store)) {
+        report_wipe(instance, id, &instance.app.graph.stores[store].name, reason);
+    } else {
+        wipe(instance, id, slot, reason);
+    }
+}
+
+fn report_wipe(instance: &Instance, id: TaskId, store: &str, reason: &str) {
+    tracing::warn!(task = %id, "discarding the local state of store {store}, because {reason}");
+    instance.metrics.wipes.fetch_add(1, Relaxed);
+}
+
+/// Discards all stores of a task that is not running, with their files.
 pub(super) fn wipe(instance: &Instance, id: TaskId, slot: &mut Slot, reason: &str) {
     tracing::warn!(task = %id, "discarding the local state and restoring it from the changelogs, because {reason}");
     instance.metrics.wipes.fetch_add(1, Relaxed);

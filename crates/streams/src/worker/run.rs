@@ -22,7 +22,7 @@ use super::maintenance::Storage;
 use super::sender::Sender;
 use super::slot::{Completed, Membership, Phase, Timers, Worker};
 use super::watch::{Watch, lock};
-use super::{streams_group, threads, topics};
+use super::{retention, streams_group, threads, topics};
 use crate::config::Settings;
 use crate::error::{Error, panic_message};
 use crate::graph::Graph;
@@ -82,6 +82,7 @@ pub(crate) async fn start(
     }
     let layout = topics::prepare(&app, &settings, &admin, &*runtime, None).await?;
     topics::check_sinks(&app, bootstrap.with_properties(settings.clients.producer.clone())).await?;
+    retention::extend_changelogs(&app, &settings, &admin).await;
     topics::warn_about_unused(&app, &admin).await;
     let first_state = if has_global_stores { State::Restoring } else { State::Rebalancing };
     let states = vec![first_state; settings.worker_count + usize::from(has_global_stores)];
@@ -89,6 +90,7 @@ pub(crate) async fn start(
     let instance = Arc::new(Instance {
         status: Watch::new(Status { workers: states, error: None, announced: None }),
         hosts: Mutex::default(),
+        worker_tasks: Watch::default(),
         global_stores: Watch::new((!has_global_stores).then(Arc::default)),
         restore_listener,
         state_listener: Mutex::new(state_listener),

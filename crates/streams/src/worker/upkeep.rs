@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use klamm_protocol::ordered::CollectOrdered;
 
 use super::interrupt::Interrupt;
+use super::maintenance::Storage;
 use super::slot::{Completed, Membership, Worker};
+use crate::state::{Engine, TaskState};
 
 /// How often local state is written to disk. After a crash, the changelog records since then are read again.
 const CHECKPOINT_INTERVAL_MS: u64 = 60_000;
@@ -13,6 +15,10 @@ const CHECKPOINT_INTERVAL_MS: u64 = 60_000;
 const IDLE_REFRESH_MS: i64 = 3_600_000;
 /// The number of flushed files in an engine at which the worker waits for compactions. Each slows every read.
 const UNMERGED_FILES_MAX: usize = 24;
+/// The number of files that a long restore writes between compactions. Merging more at once copies each row less often.
+const RESTORED_FILES_MAX: usize = 8;
+/// The most staged rows of one task. The worker's other tasks wait while it writes them.
+const STAGED_BYTES_MAX: usize = 32 << 20;
 const FLUSH_POLL_MS: u64 = 2;
 
 impl Worker {
@@ -26,10 +32,11 @@ impl Worker {
                 .max_by_key(|engine| engine.active_bytes())
                 .inspect(|engine| storage.checkpoint(engine));
         }
+        let staged_bytes = self.limit_staged_rows(&storage);
+
         loop {
             self.engines().try_for_each(|engine| engine.check())?;
-            let used_bytes: usize =
-                self.engines().map(|engine| engine.active_bytes() + engine.sealed_bytes()).sum();
+            let used_bytes = self.memtable_bytes() + staged_bytes;
             let is_backed_up = self.engines().any(|engine| engine.unmerged_count() > UNMERGED_FILES_MAX);
             if used_bytes <= limit_bytes && !is_backed_up || self.instance.is_stopping() {
                 return Ok(());
@@ -37,6 +44,40 @@ impl Worker {
             self.split().1.answer_waiting();
             self.instance.sleep_ms(FLUSH_POLL_MS).await;
         }
+    }
+
+    fn memtable_bytes(&self) -> usize {
+        self.engines().map(|engine| engine.active_bytes() + engine.sealed_bytes()).sum()
+    }
+
+    /// Writes the staged rows of restores until the rest fits into the memtables' share of the memory, and returns its size.
+    fn limit_staged_rows(&mut self, storage: &Storage) -> usize {
+        let limit_bytes = self.instance.settings.budget.memtable_bytes;
+        let free_bytes = limit_bytes - self.memtable_bytes().min(limit_bytes / 2);
+        let staged_bytes = loop {
+            let total_bytes: usize = self.stopped_states().map(|state| state.staged_bytes()).sum();
+            match self.stopped_states().max_by_key(|state| state.staged_bytes()) {
+                Some(largest) if total_bytes > free_bytes || largest.staged_bytes() > STAGED_BYTES_MAX => {
+                    largest.write_staged()
+                }
+                _ => break total_bytes,
+            }
+        };
+
+        for slot in self.slots.values() {
+            if let Some(engine) = slot.engine.as_ref().filter(|engine| engine.has_ingested())
+                && (!slot.state().is_some_and(TaskState::is_staging)
+                    || engine.unmerged_count() >= RESTORED_FILES_MAX)
+            {
+                storage.checkpoint(engine);
+            }
+        }
+        staged_bytes
+    }
+
+    /// Returns the open states of the tasks that are not running.
+    fn stopped_states(&mut self) -> impl Iterator<Item = &mut TaskState> {
+        self.slots.values_mut().filter_map(|slot| slot.state.as_mut())
     }
 
     pub(super) fn run_timers(&mut self) -> Result<(), Interrupt> {
@@ -73,9 +114,13 @@ impl Worker {
     fn checkpoint(&mut self) {
         let Some(storage) = self.storage.clone() else { return };
         self.refresh_idle_tasks(IDLE_REFRESH_MS);
+        self.stopped_states().for_each(TaskState::write_staged);
         for (id, slot) in &self.slots {
-            if let Some((engine, state)) =
-                slot.engine.as_ref().filter(|engine| engine.active_bytes() > 0).zip(slot.state())
+            if let Some((engine, state)) = slot
+                .engine
+                .as_ref()
+                .filter(|engine| engine.active_bytes() > 0 || engine.has_ingested())
+                .zip(slot.state())
             {
                 storage.checkpoint(engine);
                 storage.directory.write_offset_sum(*id, state.offset_sum());
