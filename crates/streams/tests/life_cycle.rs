@@ -172,6 +172,8 @@ fn prometheus_metrics_follow_the_tasks_and_outlast_the_cluster() {
     simulate(2, async |cluster| {
         let application = Application::new(&cluster, counting()).with("num.stream.threads=2");
         let instance = application.start().await;
+        // The second worker may join later than the first, and a task that moves starts its counters again.
+        sleep(ms(15_000)).await;
         send_keys(&cluster, 0..10).await;
         until("the reports", async || sum(&instance, "task_process_total", "") == 10.0).await;
         assert_eq!(sum(&instance, "state", r#"state="running""#), 1.0);
