@@ -16,6 +16,7 @@ use crate::exit::{format_error, usage_error};
 use crate::report::{row, to_strings};
 use crate::session::{Consent, Selection, Session, partitions_of, read_text};
 use crate::spec::{self, OffsetSpec};
+use crate::streams::application::warn_that_state_stays;
 use crate::{monitor, offsets_file};
 
 #[derive(Subcommand)]
@@ -125,6 +126,7 @@ pub(crate) async fn run(command: GroupCommand, session: &mut Session) -> Result<
                 "group",
                 groups.iter().filter(|_| !consent.yes).map(|group| row![group]),
             );
+            warn_that_state_stays(&admin, &groups).await;
             if session.confirm(consent, "delete these groups and their offsets")? {
                 session.report.done("deleted", admin.delete_groups(groups).await?);
             }
@@ -147,6 +149,7 @@ pub(crate) async fn run(command: GroupCommand, session: &mut Session) -> Result<
                 "group partitions",
                 groups.iter().filter(|_| !consent.yes).map(|group| row![group, to_strings(&partitions)]),
             );
+            warn_that_state_stays(&admin, &groups).await;
             if !session.confirm(consent, "delete these offsets")? {
                 return Ok(());
             }
@@ -394,6 +397,7 @@ impl Reset {
                 ]
             }),
         );
+        warn_that_state_stays(admin, std::slice::from_ref(group)).await;
         if session.confirm(self.consent, "set these offsets")? {
             let results = if is_share {
                 admin.alter_share_group_offsets(group, new_offsets).await?

@@ -32,6 +32,7 @@ mod schema;
 mod schemas;
 mod session;
 pub mod spec;
+mod streams;
 mod token;
 mod topic;
 mod transaction;
@@ -61,6 +62,9 @@ pub enum Command {
     Topic(WithOptions<topic::TopicCommand>),
     /// List, describe and delete groups, show their lag, and manage their offsets.
     Group(WithOptions<group::GroupCommand>),
+    /// Reset a Kafka Streams or klamm-streams application, so that it processes its input again.
+    #[command(after_help = streams::EXAMPLES)]
+    Streams(WithOptions<streams::StreamsCommand>),
     /// List, print, register, check and delete the schemas in a schema registry.
     #[command(after_help = schema::EXAMPLES)]
     Schema(schema::SchemaCommand),
@@ -107,6 +111,7 @@ impl Command {
             Self::Consume(args) => Session::run(args.options.clone(), args, consume::run),
             Self::Topic(args) => Session::run(args.options, args.command, topic::run),
             Self::Group(args) => Session::run(args.options, args.command, group::run),
+            Self::Streams(args) => Session::run(args.options, args.command, streams::run),
             Self::Schema(args) => Session::run(args.options.clone(), args, schema::run),
             Self::Connector(args) => Session::run(args.options.clone(), args, connector::run),
             Self::Mirror(args) => Session::run(args.options, args.command, mirror::run),

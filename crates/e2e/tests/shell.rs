@@ -29,6 +29,7 @@ const TOOLS: &[(&str, &str)] = &[
     ("log-dirs", "LogDirsCommand"),
     ("leader-election", "LeaderElectionCommand"),
     ("reassign-partitions", "reassign.ReassignPartitionsCommand"),
+    ("streams-application-reset", "StreamsResetter"),
 ];
 pub const AUTHORIZER: &str = "org.apache.kafka.metadata.authorizer.StandardAuthorizer";
 pub const PLAIN: &str = "org.apache.kafka.common.security.plain.PlainLoginModule";

@@ -2,6 +2,7 @@
 //! its output.
 
 mod moving;
+mod reset;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -26,6 +27,11 @@ const SETTINGS: [(&str, &str); 4] = [
     ("offsets.topic.num.partitions", "1"),
     ("transaction.state.log.num.partitions", "1"),
     ("transaction.abort.timed.out.transaction.cleanup.interval.ms", "500"),
+];
+const STREAMS_GROUP_SETTINGS: [(&str, &str); 3] = [
+    ("group.streams.initial.rebalance.delay.ms", "0"),
+    ("group.streams.min.heartbeat.interval.ms", "300"),
+    ("group.streams.heartbeat.interval.ms", "300"),
 ];
 
 #[test]
@@ -180,8 +186,12 @@ struct Wordcount {
 }
 
 impl Wordcount {
-    fn start(mut command: Command, bootstrap: &str, state: &Path) -> Self {
-        command.arg(bootstrap).arg(format!("state.dir={}", state.display())).arg("heartbeat.interval.ms=300");
+    fn start(command: Command, bootstrap: &str, state: &Path) -> Self {
+        Self::start_with(command, bootstrap, state, "heartbeat.interval.ms=300")
+    }
+
+    fn start_with(mut command: Command, bootstrap: &str, state: &Path, property: &str) -> Self {
+        command.arg(bootstrap).arg(format!("state.dir={}", state.display())).arg(property);
         let mut child =
             command.env("NO_COLOR", "1").stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         let output = [Lines::read(child.stdout.take().unwrap()), Lines::read(child.stderr.take().unwrap())];

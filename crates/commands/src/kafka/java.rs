@@ -1,5 +1,5 @@
 //! Reproduces the Java behaviour that is visible in the output of Kafka's tools: the iteration order of a
-//! `HashMap` and the formatting of a `double`.
+//! `HashMap`, the formatting of a `double`, and the parsing of times.
 
 use klamm_client::{Properties, TopicPartition};
 
@@ -48,6 +48,16 @@ pub(super) fn boolean(properties: &Properties, key: &str) -> Option<bool> {
     properties.get(key).map(|value| value.trim().eq_ignore_ascii_case("true"))
 }
 
+/// Parses an ISO 8601 duration, and returns the time that was this long ago.
+pub(super) fn ago_ms(duration: &str) -> Option<i64> {
+    crate::spec::time_ms(duration).ok().filter(|_| duration.starts_with(['P', 'p']))
+}
+
+/// Parses a time in UTC unless it includes a UTC offset. The local time zone is never used.
+pub(super) fn datetime_ms(text: &str) -> Option<i64> {
+    text.parse().or_else(|_| format!("{text}Z").parse()).ok().map(jiff::Timestamp::as_millisecond)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -60,5 +70,12 @@ mod tests {
         );
         assert_eq!(hash("hello"), 99_162_322);
         assert_eq!(hash_order(["apple", "banana", "cherry"], |it| hash(it)), ["banana", "apple", "cherry"]);
+    }
+
+    #[test]
+    fn a_time_without_an_offset_is_utc() {
+        let times = ["1970-01-01T00:00:01.500", "1970-01-01T01:00:01.500+01:00", "1970-01-01"];
+        assert_eq!(times.map(datetime_ms), [Some(1_500), Some(1_500), None]);
+        assert_eq!(["PT1H", "3600"].map(|it| ago_ms(it).is_some()), [true, false]);
     }
 }

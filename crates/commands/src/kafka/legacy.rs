@@ -8,20 +8,23 @@ use super::LocalBroker;
 use crate::exit::usage_error;
 
 /// The tool, the old option and the current one.
-const RENAMED: [(&str, &str, &str); 4] = [
+const RENAMED: [(&str, &str, &str); 5] = [
     ("kafka-console-consumer", "--whitelist", "--include"),
     ("kafka-console-producer", "--broker-list", "--bootstrap-server"),
     ("kafka-consumer-perf-test", "--broker-list", "--bootstrap-server"),
     ("kafka-get-offsets", "--broker-list", "--bootstrap-server"),
+    ("kafka-streams-application-reset", "--bootstrap-servers", "--bootstrap-server"),
 ];
 
 /// Options that Kafka's tool accepted without any effect: the tool, the option and whether it takes a value.
-const WITHOUT_EFFECT: [(&str, &str, bool); 5] = [
+const WITHOUT_EFFECT: [(&str, &str, bool); 7] = [
     ("kafka-configs", "--force", false),
     ("kafka-consumer-perf-test", "--num-fetch-threads", true),
     ("kafka-consumer-perf-test", "--threads", true),
     ("kafka-get-offsets", "--max-wait-ms", true),
     ("kafka-get-offsets", "--offsets", true),
+    ("kafka-streams-application-reset", "--execute", false),
+    ("kafka-streams-application-reset", "--zookeeper", true),
 ];
 
 const MOVED_CLASSES: [(&str, &str); 3] = [

@@ -9,7 +9,7 @@ use crate::exit::print_stderr;
 /// Set for the original tool, in case that is a wrapper which leads back here.
 const FORWARDED: &str = "KLAMM_FORWARDED_TOOL";
 
-pub(super) const ALTERNATIVES: [(&str, &str); 23] = [
+pub(super) const ALTERNATIVES: [(&str, &str); 22] = [
     ("connect-distributed", "use `klamm connect FILE`, or run Kafka's own worker against this cluster"),
     ("connect-mirror-maker", "use `klamm mirror`"),
     ("connect-standalone", "use `klamm connect FILE...`, or run Kafka's own worker against this cluster"),
@@ -30,11 +30,7 @@ pub(super) const ALTERNATIVES: [(&str, &str); 23] = [
     ),
     ("kafka-share-consumer-perf-test", "run it from a Kafka distribution"),
     ("kafka-share-groups", "use `klamm group`"),
-    (
-        "kafka-streams-application-reset",
-        "use `klamm group reset`, and `klamm topic delete` for the internal topics",
-    ),
-    ("kafka-streams-groups", "use `klamm group`"),
+    ("kafka-streams-groups", "use `klamm group` or `klamm streams reset`"),
     ("kafka-verifiable-consumer", "use `klamm consume`, or run it from a Kafka distribution"),
     ("kafka-verifiable-producer", "use `klamm produce`, or run it from a Kafka distribution"),
     (

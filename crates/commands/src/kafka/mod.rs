@@ -35,6 +35,7 @@ mod log_dirs;
 mod metadata_quorum;
 mod producer_perf_test;
 mod reassign_partitions;
+mod streams_application_reset;
 mod topics;
 mod transactions;
 
@@ -74,6 +75,7 @@ const TOOLS: &[Tool] = &[
     metadata_quorum::TOOL,
     producer_perf_test::TOOL,
     reassign_partitions::TOOL,
+    streams_application_reset::TOOL,
     topics::TOOL,
     transactions::TOOL,
 ];
@@ -123,7 +125,10 @@ pub fn create_links(directory: &Path) -> Result<()> {
         paths.into_iter().filter(|path| !path.canonicalize().is_ok_and(|target| target == executable))
     };
 
-    let mut missing: Vec<_> = TOOLS.iter().flat_map(|tool| unlinked(tool.name)).collect();
+    // Earlier releases left Kafka's own reset tool in place, so its presence must not be an error.
+    let optional = streams_application_reset::TOOL.name;
+    let required = TOOLS.iter().filter(|tool| tool.name != optional);
+    let mut missing: Vec<_> = required.flat_map(|tool| unlinked(tool.name)).collect();
     for path in &missing {
         ensure!(
             path.symlink_metadata().is_err(),
@@ -134,7 +139,8 @@ pub fn create_links(directory: &Path) -> Result<()> {
     }
 
     // A user may have replaced only the client tools of a Kafka installation.
-    for name in NODE_SCRIPTS.into_iter().chain(missing::ALTERNATIVES.map(|(name, _)| name)) {
+    for name in NODE_SCRIPTS.into_iter().chain([optional]).chain(missing::ALTERNATIVES.map(|(name, _)| name))
+    {
         match unlinked(name).find(|path| path.symlink_metadata().is_ok()) {
             Some(path) => {
                 print_stderr(format_args!("keeping {}, which is not a link to Klamm", path.display()))
@@ -228,11 +234,13 @@ mod tests {
             2 * (TOOLS.len() + NODE_SCRIPTS.len() + missing::ALTERNATIVES.len())
         );
 
-        let kept = directory.join("kafka-server-start.sh");
-        std::fs::remove_file(&kept).unwrap();
-        std::fs::write(&kept, "Kafka's own").unwrap();
-        create_links(&directory).unwrap();
-        assert!(!kept.is_symlink());
+        for name in ["kafka-server-start.sh", "kafka-streams-application-reset.sh"] {
+            let kept = directory.join(name);
+            std::fs::remove_file(&kept).unwrap();
+            std::fs::write(&kept, "Kafka's own").unwrap();
+            create_links(&directory).unwrap();
+            assert!(!kept.is_symlink());
+        }
 
         let script = directory.join("kafka-topics.sh");
         std::fs::remove_file(&script).unwrap();

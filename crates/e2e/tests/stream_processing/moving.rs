@@ -17,16 +17,11 @@ use rdkafka::message::Message;
 use rdkafka::producer::BaseRecord;
 use rdkafka::topic_partition_list::Offset;
 
-use super::{SETTINGS, TIMEOUT};
+use super::{SETTINGS, STREAMS_GROUP_SETTINGS, TIMEOUT};
 
 const ORDERS_PER_ROUND: usize = 20;
 const CUSTOMER_COUNT: usize = 5;
 const OUTPUTS: [&str; 3] = ["named", "paid", "totals"];
-const STREAMS_GROUP_SETTINGS: [(&str, &str); 3] = [
-    ("group.streams.initial.rebalance.delay.ms", "0"),
-    ("group.streams.min.heartbeat.interval.ms", "300"),
-    ("group.streams.heartbeat.interval.ms", "300"),
-];
 
 #[test]
 #[ignore = "interop: needs Java"]

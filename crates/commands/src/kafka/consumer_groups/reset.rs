@@ -9,7 +9,7 @@ use klamm_protocol::ordered::CollectOrdered;
 
 use crate::exit::{print_stderr, usage_error};
 use crate::kafka::exception::Exception;
-use crate::kafka::java;
+use crate::kafka::java::{self, ago_ms, datetime_ms};
 use crate::kafka::options::Options;
 use crate::kafka::print::Width::{Fit, Fixed};
 use crate::kafka::print::{cells, joined, out, table};
@@ -182,29 +182,8 @@ async fn at_time(admin: &Admin, partitions: Partitions, time_ms: i64) -> Result<
     Ok(plan)
 }
 
-fn ago_ms(duration: &str) -> Option<i64> {
-    spec::time_ms(duration).ok().filter(|_| duration.starts_with(['P', 'p']))
-}
-
-/// Parses a time in UTC unless it includes a UTC offset. The local time zone is never used.
-fn datetime_ms(text: &str) -> Option<i64> {
-    text.parse().or_else(|_| format!("{text}Z").parse()).ok().map(jiff::Timestamp::as_millisecond)
-}
-
 /// Quotes a CSV cell as Jackson does for Kafka. Jackson quotes any long cell without inspecting it.
 fn quoted(cell: &str) -> String {
     let is_plain = cell.len() <= 24 && cell.chars().all(|letter| letter > ',');
     if is_plain { cell.to_owned() } else { format!("\"{}\"", cell.replace('"', "\"\"")) }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_time_without_an_offset_is_utc() {
-        let times = ["1970-01-01T00:00:01.500", "1970-01-01T01:00:01.500+01:00", "1970-01-01"];
-        assert_eq!(times.map(datetime_ms), [Some(1_500), Some(1_500), None]);
-        assert_eq!(["PT1H", "3600"].map(|it| ago_ms(it).is_some()), [true, false]);
-    }
 }
