@@ -31,7 +31,7 @@ impl Processor<i64, i64> for ByHand {
     type Value = i64;
 
     fn init(&mut self, context: &mut Context<'_, '_, i64, i64>) -> Result<(), BoxError> {
-        context.schedule(ms(60_000), Clock::Stream);
+        context.schedule_by_watermark(ms(60_000));
         Ok(())
     }
 
@@ -222,7 +222,7 @@ fn windows_close_during_a_backlog_as_its_slowest_partition_passes_them() {
                 return assert!(instance.metric("late-records-total") > 10);
             }
             let closed_count = counts(&cluster).await.len();
-            assert!((5..=10).contains(&closed_count), "{closed_count}");
+            assert!((1..=10).contains(&closed_count), "{closed_count}");
 
             sleep(ms(18_000)).await;
             assert_eq!(counts(&cluster).await, [6; 20]);
@@ -234,7 +234,7 @@ fn windows_close_during_a_backlog_as_its_slowest_partition_passes_them() {
 #[test]
 fn a_busy_partition_whose_time_stands_still_holds_no_window_open() {
     simulate(2, async |cluster| {
-        let application = Application::new(&cluster, slow_counts());
+        let application = Application::new(&cluster, slow_counts()).with("commit.interval.ms=500");
         let instance = application.start().await;
         instance.running().await.unwrap();
 
@@ -300,7 +300,7 @@ fn a_versioned_table_keeps_its_history_for_a_stream_that_is_behind() {
             &Vec::from_iter((0..30).map(|step| (0, step * MINUTE, step))),
         )
         .await;
-        let application = Application::new(&cluster, topology);
+        let application = Application::new(&cluster, topology).with(EXACTLY_ONCE);
         let instance = application.start().await;
         instance.running().await.unwrap();
         sleep(ms(5_000)).await;
@@ -348,5 +348,84 @@ fn the_commits_that_time_waits_for_leave_the_later_record_cache_alone() {
 
         sleep(ms(30_000)).await;
         assert_eq!(counts(&cluster).await, [10]);
+    });
+}
+
+/// Runs a topology over half an hour of input, which it fetches slowly, and returns the sum of its last results.
+async fn sum_after_backlog(cluster: &Cluster, topology: Topology, extra: &[Event]) -> i64 {
+    let mut events = Vec::from_iter((0..90).map(|step| (i32::from(step % 6 == 0), step * 20_000, 0)));
+    // Each extra record comes at the start of one minute.
+    for (minute, event) in extra.iter().enumerate() {
+        events.insert(4 * minute, *event);
+    }
+    send_events(cluster, first_timestamp(cluster), &events).await;
+    let application = Application::new(cluster, topology).with(EXACTLY_ONCE);
+    let application = application.with("max.partition.fetch.bytes=300 fetch.min.bytes=100000");
+    let _instance = application.start().await;
+    sleep(ms(40_000)).await;
+
+    let records = read(cluster, "out").await;
+    let rows =
+        records.iter().map(|record| (record.get().key().unwrap().to_vec(), record.decode::<i64>().unwrap()));
+    BTreeMap::from_iter(rows).values().sum()
+}
+
+#[test]
+fn windows_are_kept_for_every_stream_and_join_that_uses_their_store() {
+    let cogroup = topology(|b| {
+        let input = b.stream::<i64, i64>("in");
+        let add = |_: &i64, _: &i64, count: i64| count + 1;
+        let direct = input.filter(|_, value| *value == 1).group_by_key();
+        let both = direct.cogroup(add).cogroup(&input.group_by(|_, _| 0_i64), add);
+        both.aggregate_windows(minutes(), || 0).to_stream().to("out");
+    });
+    let join = topology(|b| {
+        let input = b.stream::<i64, i64>("in");
+        let direct = input.filter(|_, value| *value == 1).group_by_key().windowed_by(minutes()).count();
+        let regrouped = input.group_by(|_, _| 0_i64).windowed_by(minutes()).count();
+        direct.join(&regrouped, |one, other| one + other).to_stream().to("out");
+    });
+
+    let partition = klamm_client::partition_of(&0_i64.to_be_bytes(), 2);
+    let direct = Vec::from_iter((0..30).map(|minute| (partition, minute * MINUTE, 1)));
+    for topology in [cogroup, join] {
+        simulate(2, async |cluster| assert_eq!(sum_after_backlog(&cluster, topology, &direct).await, 150));
+    }
+}
+
+#[test]
+fn a_join_of_windowed_tables_finds_the_rows_that_have_expired_since_the_last_commit() {
+    let topology = topology(|b| {
+        let windows = b.stream::<i64, i64>("in").group_by_key().windowed_by(minutes());
+        windows.count().join(&windows.count(), |one, other| one + other).to_stream().to("out");
+    });
+    let mut driver = TestDriver::builder(&topology).commit_manually().build().unwrap();
+    for minute in 0..10 {
+        driver.input("in").at(minute * MINUTE).send(0_i64, 0_i64).unwrap();
+    }
+    driver.commit().unwrap();
+    assert_eq!(driver.values::<i64>("out").unwrap(), [2; 10]);
+}
+
+#[test]
+fn time_waits_after_a_topic_that_the_application_writes_itself() {
+    let topology = topology(|b| {
+        b.stream::<i64, i64>("in").to("between");
+        b.stream::<i64, i64>("between").group_by_key().windowed_by(minutes()).count().to_stream().to("out");
+    });
+    simulate(2, async |cluster| {
+        create_topics(&cluster, &[("between", 1)]).await;
+        assert_eq!(sum_after_backlog(&cluster, topology, &[]).await, 90);
+    });
+}
+
+#[test]
+fn a_timestamp_in_the_future_closes_no_window_that_it_does_not_reach() {
+    let topology = topology(|b| {
+        let valid = b.stream::<i64, i64>("in").repartition().filter(|_, value| *value == 0);
+        valid.group_by_key().windowed_by(minutes()).count().to_stream().to("out");
+    });
+    simulate(2, async |cluster| {
+        assert_eq!(sum_after_backlog(&cluster, topology, &[(0, 100 * MINUTE, 1)]).await, 90)
     });
 }

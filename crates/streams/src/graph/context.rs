@@ -68,8 +68,11 @@ pub(crate) struct NodeTimes {
     pub(crate) observed: i64,
     /// Whether `observed` waits for the tasks before a repartition topic.
     pub(crate) is_held: bool,
-    /// The stream time up to which the node's punctuations may run.
+    /// The stream time up to which the node's schedules by the watermark may run.
     pub(crate) stream_time_max: i64,
+    /// In a sink, the lowest timestamp that was sent since the last commit, and in the last commit that had any.
+    pub(crate) lowest_uncommitted: Option<i64>,
+    pub(crate) lowest_committed: Option<i64>,
     /// The closing time up to which a windowed aggregate has emitted its windows.
     pub(crate) emitted_until: i64,
     /// A number whose meaning depends on the operator, or -1.
@@ -85,6 +88,8 @@ impl NodeTimes {
         observed: NO_TIME,
         is_held: false,
         stream_time_max: i64::MAX,
+        lowest_uncommitted: None,
+        lowest_committed: None,
         emitted_until: NO_TIME,
         counter: -1,
         earliest: 0,
@@ -354,7 +359,7 @@ impl<'a> NodeContext<'a> {
         };
         self.output.send_skippable(record, provenance);
         if let Role::Sink(_) = self.node().role {
-            self.times().highest = self.times().highest.max(self.timestamp);
+            self.note_sent();
         }
         Ok(())
     }

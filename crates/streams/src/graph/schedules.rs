@@ -5,8 +5,7 @@ use super::node::NodeId;
 /// The clock that a schedule follows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Clock {
-    /// The highest timestamp of the task's input records. It stands still while no records arrive. After a
-    /// repartition topic, it waits for the tasks that write to that topic.
+    /// The highest timestamp of the task's input records. It stands still while no records arrive.
     Stream,
     /// The system's clock.
     Wall,
@@ -23,6 +22,8 @@ struct Entry {
     interval_ms: i64,
     /// `None` once the next time would overflow.
     due_at: Option<i64>,
+    /// Whether its time is capped by its node's watermark.
+    follows_watermark: bool,
 }
 
 #[derive(Default)]
@@ -51,6 +52,7 @@ impl Schedules {
             clock,
             interval_ms,
             due_at: next_time(start, interval_ms, after),
+            follows_watermark: false,
         });
         id
     }
@@ -67,23 +69,32 @@ impl Schedules {
         self.entries.iter().filter(|entry| entry.clock == clock).filter_map(|entry| entry.due_at).min()
     }
 
-    pub(crate) fn follows_stream_time(&self, node: NodeId) -> bool {
-        self.entries.iter().any(|entry| entry.node == node && entry.clock == Clock::Stream)
+    /// Makes a schedule by stream time wait for its node's watermark.
+    pub(crate) fn tie_to_watermark(&mut self, id: Schedule) {
+        if let Some(entry) = self.entries.iter_mut().find(|entry| entry.id == id) {
+            entry.follows_watermark = true;
+        }
     }
 
-    /// Returns the earliest schedule that is due at the time of its node, with that time, and moves it past that time.
-    /// Missed times are skipped.
+    pub(crate) fn follows_watermark(&self, node: NodeId) -> bool {
+        self.entries.iter().any(|entry| entry.node == node && entry.follows_watermark)
+    }
+
+    /// Returns the earliest schedule that is due, with its current time, and moves it past that time. Missed times are
+    /// skipped.
     pub(crate) fn take_due(
         &mut self,
         clock: Clock,
-        time_of: impl Fn(NodeId) -> i64,
+        now: i64,
+        watermark_of: impl Fn(NodeId) -> i64,
     ) -> Option<(NodeId, Schedule, i64)> {
-        let is_due = |entry: &&mut Entry| {
-            entry.clock == clock && entry.due_at.is_some_and(|at| at <= time_of(entry.node))
-        };
+        let time_of =
+            |entry: &Entry| if entry.follows_watermark { now.min(watermark_of(entry.node)) } else { now };
+        let is_due =
+            |entry: &&mut Entry| entry.clock == clock && entry.due_at.is_some_and(|at| at <= time_of(entry));
         let entry = self.entries.iter_mut().filter(is_due).min_by_key(|entry| entry.due_at)?;
 
-        let time = time_of(entry.node);
+        let time = time_of(entry);
         entry.due_at = next_time(entry.due_at?, entry.interval_ms, time);
         Some((entry.node, entry.id, time))
     }

@@ -40,6 +40,15 @@ impl NodeContext<'_> {
         }
     }
 
+    /// Notes that the current node, which is a sink, has sent its record.
+    pub(super) fn note_sent(&mut self) {
+        let timestamp = self.timestamp;
+        let times = self.times();
+        times.highest = times.highest.max(timestamp);
+        times.lowest_uncommitted =
+            Some(times.lowest_uncommitted.map_or(timestamp, |lowest| lowest.min(timestamp)));
+    }
+
     /// With `klamm.repartition.time=strict`, returns the time of the task that has sent the current record through a
     /// repartition topic, if the record was behind that time.
     pub(crate) fn sender_time(&self) -> Option<i64> {

@@ -29,7 +29,7 @@ pub(crate) enum RepartitionTime {
 pub(crate) enum WatermarkKind {
     /// The time by which an operator closes its windows.
     Operator,
-    /// The task's stream time, as it runs a node's punctuations and expires the rows of its stores.
+    /// The task's stream time, as it runs a node's schedules by the watermark and expires the rows of its stores.
     StreamTime,
     /// The time up to which a task has written to this repartition topic. Only the tasks after the topic use it.
     Sink(TopicId),
@@ -47,13 +47,12 @@ pub(crate) enum Gate {
 #[derive(Debug)]
 pub(crate) struct Watermark {
     pub(crate) node: NodeId,
-    pub(crate) subtopology: u32,
     pub(crate) kind: WatermarkKind,
     /// The name under which it is committed.
     pub(crate) name: String,
     /// The source nodes of its own task whose records reach the node.
     pub(crate) sources: Vec<NodeId>,
-    /// The repartition topics among those sources. Only a sink's watermark can have none, and then never waits.
+    /// The topics among those that the application writes. Only a sink's watermark can have none, and then never waits.
     pub(crate) inputs: Vec<(TopicId, NodeId)>,
     /// The gates before those topics, in the order in which records pass them.
     pub(crate) gates: Vec<Gate>,
@@ -61,7 +60,7 @@ pub(crate) struct Watermark {
     pub(crate) earlier: Vec<WatermarkId>,
     /// The nodes before it in its own task that have a record cache.
     pub(crate) caches: Vec<NodeId>,
-    /// The stores whose rows expire by this time, unless it is an operator's.
+    /// The stores whose rows must not expire ahead of this stream time.
     pub(crate) stores: Vec<StoreId>,
     /// Whether records reach the node with the timestamps that they have in the topics. A processor can change them.
     pub(crate) keeps_timestamps: bool,
@@ -73,10 +72,10 @@ pub(crate) struct Watermark {
 pub(super) fn plan(graph: &Graph) -> Vec<Watermark> {
     let mut wanted = Vec::new();
     let mut feeding = BTreeSet::new();
-    for id in (0..graph.nodes.len()).rev() {
+    let is_global = |id: &NodeId| graph.subtopologies[graph.subtopology_containing(*id) as usize].is_global;
+    for id in (0..graph.nodes.len()).rev().filter(|id| !is_global(id)) {
         let node = &graph.nodes[id];
-        let uses_stream_time =
-            node.processor_factory.is_some() || !self_expiring_stores(graph, node).is_empty();
+        let uses_stream_time = node.processor_factory.is_some() || !stores_to_keep(graph, id).is_empty();
         let kinds = [
             uses_stream_time.then_some(WatermarkKind::StreamTime),
             (node.time_name.is_some() && !node.only_limits_rate).then_some(WatermarkKind::Operator),
@@ -115,16 +114,24 @@ fn describe(graph: &Graph, id: NodeId, kind: WatermarkKind, planned: &[Watermark
         gates.extend(watermarks_at(other).into_iter().map(Gate::Watermark));
     }
 
-    let sinks = upstream.iter().filter(|other| repartition_sink(graph, &graph.nodes[**other]).is_some());
-    let has_single_path = sinks.chain([&id]).all(|end| sources_in(graph, &ancestors(graph, *end)).len() == 1);
+    let sinks = upstream.iter().filter(|other| matches!(graph.nodes[**other].role, Role::Sink(_)));
+    let has_single_input = |end: &NodeId| {
+        let nodes = ancestors(graph, *end);
+        let writers = own_inputs(graph, &nodes).into_iter().flat_map(|input| writers(graph, input));
+        sources_in(graph, &nodes).len() == 1 && writers.count() <= 1
+    };
+    let has_single_path = sinks.chain([&id]).all(has_single_input);
+
     let before = || local.iter().copied().filter(|other| *other != id);
     let is_cached = |other: &NodeId| {
-        graph.nodes[*other].own_store.is_some_and(|(store, _)| graph.stores[store].is_cached)
+        graph.nodes[*other]
+            .own_store
+            .is_some_and(|(store, _)| graph.stores[store].is_cached && !node.expiring_stores.contains(&store))
     };
 
     Watermark {
         node: id,
-        subtopology: graph.subtopology_containing(id),
+
         kind,
         name: match kind {
             WatermarkKind::Operator => format!("operator/{}", node.time_name.as_deref().unwrap_or_default()),
@@ -132,15 +139,11 @@ fn describe(graph: &Graph, id: NodeId, kind: WatermarkKind, planned: &[Watermark
             WatermarkKind::Sink(topic) => format!("sink/{}", graph.topics[topic].name),
         },
         sources: sources_in(graph, &local),
-        inputs: repartition_sources(graph, &local),
+        inputs: own_inputs(graph, &local),
         gates,
         earlier: local.iter().flat_map(watermarks_at).collect(),
         caches: before().filter(is_cached).collect(),
-        stores: if kind == WatermarkKind::StreamTime {
-            self_expiring_stores(graph, node)
-        } else {
-            Vec::new()
-        },
+        stores: if kind == WatermarkKind::StreamTime { stores_to_keep(graph, id) } else { Vec::new() },
         keeps_timestamps: before().all(|other| graph.nodes[other].processor_factory.is_none()),
         has_single_path,
     }
@@ -162,15 +165,15 @@ fn ancestors(graph: &Graph, id: NodeId) -> BTreeSet<NodeId> {
     found
 }
 
-/// Returns the nodes whose records reach `local` through one or more repartition topics.
+/// Returns the nodes whose records reach `local` through one or more topics.
 fn upstream_nodes(graph: &Graph, local: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-    let mut pending = repartition_sources(graph, local);
+    let mut pending = own_inputs(graph, local);
     let mut found = BTreeSet::new();
-    while let Some((topic, source)) = pending.pop() {
-        for sink in (0..source).filter(|sink| repartition_sink(graph, &graph.nodes[*sink]) == Some(topic)) {
+    while let Some(input) = pending.pop() {
+        for sink in writers(graph, input) {
             if !found.contains(&sink) {
                 let nodes = ancestors(graph, sink);
-                pending.extend(repartition_sources(graph, &nodes));
+                pending.extend(own_inputs(graph, &nodes));
                 found.extend(nodes);
             }
         }
@@ -182,25 +185,32 @@ fn sources_in(graph: &Graph, nodes: &BTreeSet<NodeId>) -> Vec<NodeId> {
     nodes.iter().copied().filter(|id| graph.nodes[*id].source().is_some()).collect()
 }
 
-fn repartition_sources(graph: &Graph, nodes: &BTreeSet<NodeId>) -> Vec<(TopicId, NodeId)> {
-    let topics = nodes.iter().filter_map(|id| Some((*graph.nodes[*id].source()?.topics.first()?, *id)));
-    topics.filter(|(topic, _)| is_repartition(graph, *topic)).collect()
+/// Returns the topics that `nodes` read and that earlier nodes write, each with its source node.
+fn own_inputs(graph: &Graph, nodes: &BTreeSet<NodeId>) -> Vec<(TopicId, NodeId)> {
+    let sources = nodes.iter().filter_map(|id| Some((graph.nodes[*id].source()?, *id)));
+    let inputs = sources.flat_map(|(source, id)| source.topics.iter().map(move |topic| (*topic, id)));
+    inputs.filter(|input| writers(graph, *input).next().is_some()).collect()
+}
+
+/// Returns the sinks of a topic that precede its source node. A later one may close a loop, which nothing can wait for.
+fn writers(graph: &Graph, (topic, source): (TopicId, NodeId)) -> impl Iterator<Item = NodeId> {
+    (0..source)
+        .filter(move |id| matches!(graph.nodes[*id].role, Role::Sink(Some(written)) if written == topic))
 }
 
 fn repartition_sink(graph: &Graph, node: &Node) -> Option<TopicId> {
     let Role::Sink(topic) = node.role else { return None };
-    topic.filter(|topic| is_repartition(graph, *topic))
+    topic.filter(|topic| matches!(graph.topics[*topic].kind, TopicKind::Repartition(_)))
 }
 
-fn is_repartition(graph: &Graph, topic: TopicId) -> bool {
-    matches!(graph.topics[topic].kind, TopicKind::Repartition(_))
-}
-
-/// Returns the stores of a node whose rows expire, but not by the time of any operator.
-fn self_expiring_stores(graph: &Graph, node: &Node) -> Vec<StoreId> {
-    let expires_itself = |store: &StoreId| {
-        graph.stores[*store].kind.retention_ms().is_some()
-            && !graph.nodes.iter().any(|other| other.expiring_stores.contains(store))
+/// Returns the stores of a node whose rows can expire by another time than that of the node's own operator.
+fn stores_to_keep(graph: &Graph, id: NodeId) -> Vec<StoreId> {
+    let is_kept = |store: &StoreId| {
+        let owners = Vec::from_iter(
+            (0..graph.nodes.len()).filter(|other| graph.nodes[*other].expiring_stores.contains(store)),
+        );
+        // The time of a stream join is that of its last node.
+        graph.stores[*store].kind.retention_ms().is_some() && !matches!(owners[..], [owner] if owner >= id)
     };
-    node.stores.iter().copied().filter(expires_itself).collect()
+    graph.nodes[id].stores.iter().copied().filter(is_kept).collect()
 }

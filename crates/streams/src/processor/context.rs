@@ -84,11 +84,22 @@ impl<'c, 't, K: Payload, V: Payload> Context<'c, 't, K, V> {
     pub fn schedule_from(&mut self, start: i64, interval: Duration, clock: Clock) -> Schedule {
         // The calls up to the current stream time were made before the last commit, so a restart does not repeat them.
         let after = match clock {
-            Clock::Stream if self.cx.origin.is_some() => self.cx.stream_time,
-            Clock::Stream => self.cx.stream_time.min(self.cx.times().stream_time_max),
+            Clock::Stream => self.cx.stream_time,
             Clock::Wall => self.cx.wall_ms,
         };
         self.cx.task.schedules.add(self.cx.node_id, clock, millis(interval).max(1), start.max(0), after)
+    }
+
+    /// Like [`schedule`](Self::schedule) by stream time, but after a repartition topic, a call waits until the tasks
+    /// before that topic have caught up with its time. Use it to close windows of your own.
+    ///
+    /// Later records may have been processed before the call, so emit only what belongs before its `time`.
+    pub fn schedule_by_watermark(&mut self, interval: Duration) -> Schedule {
+        let after = self.cx.stream_time.min(self.cx.times().stream_time_max);
+        let schedules = &mut self.cx.task.schedules;
+        let schedule = schedules.add(self.cx.node_id, Clock::Stream, millis(interval).max(1), 0, after);
+        schedules.tie_to_watermark(schedule);
+        schedule
     }
 
     /// Ends a schedule.

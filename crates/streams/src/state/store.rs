@@ -98,6 +98,10 @@ pub(crate) struct Store {
     /// Under at-least-once, a restore may include writes that were never committed. Their records are then processed
     /// again, and so are earlier ones whose windows those writes would have expired.
     pub(crate) time_max: i64,
+    /// Another cap for that time, while records that need the store may still be in a repartition topic.
+    pub(crate) watermark: i64,
+    /// The lowest window start that had not expired at the last commit.
+    committed_oldest_start: i64,
     /// The first segment that has not been handed to the engine for deletion.
     expired_until: i64,
     pub(super) counters: Counters,
@@ -121,6 +125,8 @@ impl Store {
         let keys = Keys::new(prefix, definition.kind);
         Self {
             time_max: i64::MAX,
+            watermark: i64::MAX,
+            committed_oldest_start: 0,
             expired_until: 0,
             definition,
             keys,
@@ -300,7 +306,7 @@ impl Store {
 
     /// Returns the time by which the store's rows expire.
     pub(crate) fn time(&self) -> i64 {
-        self.counters.time.min(self.time_max)
+        self.counters.time.min(self.time_max).min(self.watermark)
     }
 
     /// Returns the retained part of a range of window starts.
@@ -330,9 +336,9 @@ impl Store {
         self.overlay_bytes = 0;
         self.committed_counters = self.counters;
         self.committed_position.clone_from(&self.position);
+        self.committed_oldest_start = self.oldest_start(Visibility::Committed);
         // A session or sliding window that has just expired may not have closed yet, and must still be emitted.
-        let kept_from =
-            (self.oldest_start(Visibility::Committed) - i64::from(self.definition.has_time_index)).max(0);
+        let kept_from = (self.committed_oldest_start - i64::from(self.definition.has_time_index)).max(0);
         let expired = self.keys.segment_of(kept_from);
         if expired > self.expired_until {
             self.expired_until = expired;
@@ -365,7 +371,15 @@ impl Store {
         let Some(retention_ms) = self.definition.kind.retention_ms() else { return 0 };
         let counters =
             if visibility == Visibility::Committed { &self.committed_counters } else { &self.counters };
-        (counters.time.min(self.time_max).saturating_sub(retention_ms) + 1).max(0)
+        let time = counters.time.min(self.time_max).min(self.watermark);
+        let oldest_start = (time.saturating_sub(retention_ms) + 1).max(0);
+
+        // A record cache can hold an update back until the next commit, and a join then still needs the other table's row.
+        if visibility == Visibility::Forwarded {
+            oldest_start.min(self.committed_oldest_start)
+        } else {
+            oldest_start
+        }
     }
 
     /// Returns whether a null value neither advances the store's time nor counts as expired. As in Java, this holds for

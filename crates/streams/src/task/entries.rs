@@ -122,6 +122,10 @@ pub(crate) fn limit_expiry(
             *limit = times[node].observed.max(*limit);
         }
     }
+    for (store, limit) in std::mem::take(&mut limits) {
+        state.store_mut(store).time_max = limit;
+    }
+
     for (id, watermark) in app.watermarks.iter().enumerate() {
         let released = watermarks.get(&id).map_or(stream_time, |times| times.released);
         for store in watermark.stores.iter().filter(|store| subtopology.stores.contains(store)) {
@@ -131,7 +135,7 @@ pub(crate) fn limit_expiry(
     }
 
     for (store, limit) in limits {
-        state.store_mut(store).time_max = limit;
+        state.store_mut(store).watermark = limit;
     }
 }
 

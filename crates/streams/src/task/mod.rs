@@ -62,6 +62,7 @@ pub(crate) struct Task {
     quiet: Option<QuietPeriod>,
     /// The watermarks that wait for other tasks.
     held: BTreeMap<WatermarkId, Held>,
+    is_upstream: bool,
     /// Whether the task has stopped taking records because it had no room for further calls.
     is_held_back: bool,
     failed_input: Option<FailedInput>,
@@ -107,6 +108,7 @@ impl Task {
             idle_since_ms: None,
             quiet: None,
             held: BTreeMap::new(),
+            is_upstream: false,
             is_held_back: false,
             failed_input: None,
             processed_count: 0,
@@ -309,10 +311,8 @@ impl Task {
 
     fn take_due(&mut self, clock: Clock, now: Now) -> Option<(NodeId, Schedule, i64)> {
         let TaskData { schedules, stream_time, times, .. } = &mut self.data;
-        schedules.take_due(clock, |node| match clock {
-            Clock::Wall => now.wall_ms,
-            Clock::Stream => times[node].stream_time_max.min(*stream_time),
-        })
+        let time = if clock == Clock::Wall { now.wall_ms } else { *stream_time };
+        schedules.take_due(clock, time, |node| times[node].stream_time_max)
     }
 
     /// Returns the time on the monotonic clock at which the task has work even if no record arrives.

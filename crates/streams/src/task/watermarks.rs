@@ -1,6 +1,6 @@
 //! Holds a task's times back until the tasks before its repartition topics have caught up with them.
 //!
-//! Records are processed at once in any case. Only the closing of windows, the expiry of rows and the punctuations wait.
+//! Records are processed at once in any case. Only the closing of windows, the expiry of rows and some punctuations wait.
 //!
 //! **Invariant:** A watermark does not overtake an earlier one of its task that is still waiting.
 
@@ -65,6 +65,7 @@ impl Task {
             if watermark.kind != WatermarkKind::StreamTime {
                 times.highest = times.highest.max(committed.map_or(-1, |times| times.highest));
                 times.is_held = is_held;
+                times.lowest_committed = committed.map(|times| times.released).filter(|time| *time >= 0);
             } else if is_held {
                 times.stream_time_max = released;
             }
@@ -82,6 +83,14 @@ impl Task {
             }
         }
         self.limit_own_expiry();
+
+        let closing = app
+            .watermarks
+            .iter()
+            .filter(|watermark| watermark.kind == WatermarkKind::Operator && waits(watermark));
+        let mut gates = closing.flat_map(|watermark| &watermark.gates);
+        self.is_upstream =
+            gates.any(|gate| matches!(gate, Gate::Source(source) if self.subtopology.nodes.contains(source)));
     }
 
     /// Returns whether the task needs surveys, because one of its watermarks is behind its highest timestamp.
@@ -89,13 +98,9 @@ impl Task {
         self.held.iter().any(|(id, held)| held.target < self.highest(*id))
     }
 
-    /// Returns whether other tasks wait for this task's commits.
+    /// Returns whether windows wait for this task's commits.
     pub(crate) fn is_upstream(&self) -> bool {
-        let subtopology = self.data.id.subtopology;
-        let mut watermarks = self.app.watermarks.iter();
-        watermarks.any(|watermark| {
-            watermark.subtopology == subtopology && matches!(watermark.kind, WatermarkKind::Sink(_))
-        })
+        self.is_upstream
     }
 
     /// Returns by how much time the furthest behind of the task's watermarks trails its highest timestamp.
@@ -133,8 +138,11 @@ impl Task {
             let watermark = &self.app.watermarks[id];
             let held = self.held.get_mut(&id).expect("the watermark was just listed");
             let inputs = || {
-                watermark.inputs.iter().filter_map(|(topic, source)| {
-                    Some((*topic, self.queues.iter().find(|queue| queue.source == *source)?))
+                watermark.inputs.iter().filter_map(|(topic, _)| {
+                    Some((
+                        *topic,
+                        self.queues.iter().find(|queue| queue.partition.topic == self.app.topics[*topic])?,
+                    ))
                 })
             };
 
@@ -231,8 +239,11 @@ impl Task {
     }
 
     pub(super) fn note_committed_watermarks(&mut self) {
-        for id in Vec::from_iter(self.held.keys().copied()) {
+        for id in self.watermark_ids() {
             let times = self.times_of(id);
+            let sent = &mut self.data.times[self.app.watermarks[id].node];
+            sent.lowest_committed = sent.lowest_uncommitted.take().or(sent.lowest_committed);
+
             self.held
                 .entry(id)
                 .and_modify(|held| held.was_committed_waiting = times.released < times.highest);
@@ -247,14 +258,23 @@ impl Task {
 
     fn times_of(&self, id: WatermarkId) -> CommittedTimes {
         let highest = self.highest(id);
-        CommittedTimes { released: self.held.get(&id).map_or(highest, |held| held.released), highest }
+        let mut released = self.held.get(&id).map_or(highest, |held| held.released);
+
+        // A single timestamp in the future must not close the windows of all partitions after a sink.
+        let watermark = &self.app.watermarks[id];
+        if let WatermarkKind::Sink(_) = watermark.kind {
+            let sent = &self.data.times[watermark.node];
+            released =
+                sent.lowest_committed.into_iter().chain(sent.lowest_uncommitted).fold(released, i64::min);
+        }
+        CommittedTimes { released, highest }
     }
 
     /// Returns the time that a watermark would have if it did not wait, or -1 if nothing depends on it.
     fn highest(&self, id: WatermarkId) -> i64 {
         let watermark = &self.app.watermarks[id];
         let is_used =
-            || !watermark.stores.is_empty() || self.data.schedules.follows_stream_time(watermark.node);
+            || !watermark.stores.is_empty() || self.data.schedules.follows_watermark(watermark.node);
         match watermark.kind {
             WatermarkKind::StreamTime if is_used() => self.data.stream_time,
             WatermarkKind::StreamTime => -1,
@@ -262,13 +282,13 @@ impl Task {
         }
     }
 
-    /// Keeps the rows of versioned stores and of processors' stores until the watermarks of all users have passed them.
+    /// Keeps the rows of each store until the watermarks of all users have passed them.
     fn limit_own_expiry(&mut self) {
         for id in self.watermark_ids() {
             for store in &self.app.watermarks[id].stores {
                 let users =
                     self.held.iter().filter(|(user, _)| self.app.watermarks[**user].stores.contains(store));
-                self.data.state.store_mut(*store).time_max =
+                self.data.state.store_mut(*store).watermark =
                     users.map(|(_, held)| held.released).min().unwrap_or(i64::MAX);
             }
         }

@@ -30,9 +30,9 @@ impl Worker {
         }
     }
 
-    /// Waits for all calls, and does the work that was waiting for them.
-    pub(super) async fn finish_calls(&mut self) -> Result<(), Interrupt> {
-        while self.tasks().any(Task::has_backlog) {
+    /// Waits for all calls of the tasks that `is_awaited` selects, and does the work that was waiting for them.
+    pub(super) async fn finish_calls(&mut self, is_awaited: impl Fn(&Task) -> bool) -> Result<(), Interrupt> {
+        while self.tasks().any(|task| task.has_backlog() && is_awaited(task)) {
             self.exchange_calls();
             let mut has_resumed = false;
             for task in self.slots.values_mut().filter_map(Slot::task_mut) {

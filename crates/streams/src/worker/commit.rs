@@ -25,6 +25,8 @@ use crate::task::Task;
 
 /// How often the tasks that a watermark waits for are committed under at-least-once. Windows close about this much later.
 const UPSTREAM_COMMIT_INTERVAL_MS: u64 = 500;
+/// The interval is at least this many times as long as the last such commit has waited for calls and caches.
+const UPSTREAM_PAUSE_FACTOR: u64 = 10;
 /// The pause before the work is repeated. It keeps a failure that persists from filling the log.
 const RETRY_DELAY_MS: u64 = 100;
 
@@ -78,7 +80,13 @@ impl Worker {
         if self.tasks().any(Task::needs_commit) {
             self.drain().await?;
         }
+
+        let started_ms = self.now_ms();
         self.finish_work(scope).await?;
+        let pause_ms =
+            if scope == Scope::Upstream { UPSTREAM_PAUSE_FACTOR * (self.now_ms() - started_ms) } else { 0 };
+        self.timers.upstream_commit_at = self.now_ms() + pause_ms.max(UPSTREAM_COMMIT_INTERVAL_MS);
+
         let mut offsets = Offsets::new();
         let mut committing = Vec::new();
         for id in Vec::from_iter(self.slots.keys().copied()) {
@@ -92,7 +100,6 @@ impl Worker {
             }
         }
         self.may_need_commit = scope != Scope::All;
-        self.timers.upstream_commit_at = self.now_ms() + UPSTREAM_COMMIT_INTERVAL_MS;
         if committing.is_empty() {
             return Ok(());
         }
@@ -171,7 +178,7 @@ impl Worker {
     /// Waits for the calls and flushes the caches. Each can cause more of the other, in a later stage.
     async fn finish_work(&mut self, scope: Scope) -> Result<(), Interrupt> {
         loop {
-            self.finish_calls().await?;
+            self.finish_calls(|task| scope.includes(task)).await?;
             for id in Vec::from_iter(self.slots.keys().copied()) {
                 let task = self.slots.get_mut(&id).and_then(Slot::task_mut);
                 if let Some(task) = task.filter(|task| scope.includes(task)) {
@@ -179,7 +186,7 @@ impl Worker {
                     self.drain().await?;
                 }
             }
-            if !self.tasks().any(Task::has_backlog) {
+            if !self.tasks().any(|task| task.has_backlog() && scope.includes(task)) {
                 return Ok(());
             }
         }
