@@ -127,9 +127,23 @@ impl<'a, T: Decode<'a>> Decode<'a> for Option<T> {
     }
 }
 
-/// A wrapper that encodes or decodes a key or value as JSON, using serde.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// A wrapper that encodes or decodes a key or value as JSON, using serde. It dereferences to the value.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Json<T>(pub T);
+
+impl<T> std::ops::Deref for Json<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.0
+    }
+}
+
+impl<T> std::ops::DerefMut for Json<T> {
+    fn deref_mut(&mut self) -> &mut T {
+        &mut self.0
+    }
+}
 
 impl<T: serde::Serialize> Encode for Json<T> {
     fn encode<'a>(&'a self, scratch: &'a mut Vec<u8>) -> Result<Option<&'a [u8]>, EncodingError> {

@@ -12,6 +12,24 @@ struct Order {
 }
 
 #[test]
+fn the_fields_of_json_can_be_read_and_set() {
+    let topology = topology(|b| {
+        let orders = b.stream::<String, Json<Order>>("in").filter(|_, order| order.placed_at > 0);
+        let latest = orders.group_by_key().aggregate(Json::<Order>::default, |_, order, mut latest| {
+            latest.placed_at = latest.placed_at.max(order.placed_at);
+            latest
+        });
+        latest.map_values(|order| order.placed_at).to_stream().to("out");
+    });
+    let mut driver = TestDriver::new(&topology).unwrap();
+
+    for placed_at in [0, 7, 3] {
+        driver.input("in").send("k", Json(Order { placed_at })).unwrap();
+    }
+    assert_eq!(driver.values::<i64>("out").unwrap(), [7, 7]);
+}
+
+#[test]
 fn a_tuple_can_be_an_aggregate_and_a_key() {
     let topology = topology(|b| {
         let grouped = b.stream::<String, f64>("in").group_by(|key, _| (key.clone(), None::<i64>, true));
@@ -34,10 +52,10 @@ fn a_tuple_can_be_an_aggregate_and_a_key() {
 fn a_timestamp_extractor_needs_no_type_arguments() {
     let topology = topology(|b| {
         b.stream::<String, Json<Order>>("stream")
-            .timestamps(|order, _| Some(order.value.0.placed_at))
+            .timestamps(|order, _| Some(order.value.placed_at))
             .to("out");
         let table =
-            b.table::<String, Json<Order>>("table").timestamps(|order, _| Some(order.value.0.placed_at));
+            b.table::<String, Json<Order>>("table").timestamps(|order, _| Some(order.value.placed_at));
         table.to_stream().to("out");
     });
     let mut driver = TestDriver::new(&topology).unwrap();

@@ -29,7 +29,7 @@ pub(super) type Extractor<K, V> = Box<dyn Fn(&Record<K, V>, Option<i64>) -> Opti
 ///
 /// let builder = StreamsBuilder::new();
 /// let source = Source::<String, Json<Reading>>::topic("readings")
-///     .timestamps(|record, _| Some(record.value.0.measured_at));
+///     .timestamps(|record, _| Some(record.value.measured_at));
 /// builder.stream(source).to("readings-by-event-time");
 /// ```
 #[must_use]
