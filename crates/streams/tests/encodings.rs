@@ -150,3 +150,19 @@ fn registered_types_are_sorted_and_checked_too() {
     assert_eq!(avro_key(), avro_key());
     assert!(encode((), Registered(Numbers::<false>(numbers()))).is_err());
 }
+
+#[test]
+fn json_numbers_survive_a_store() {
+    let topology = topology(|b| _ = b.table::<i32, f64>("in").map_values(Json).stored("rows"));
+    let mut driver = TestDriver::new(&topology).unwrap();
+    let number_of = |key: i32| f64::from(key).sqrt() / 7.0;
+    for key in 0..1_000 {
+        driver.input("in").send(key, number_of(key)).unwrap();
+    }
+
+    let rows = driver.rows::<i32, Json<f64>>("rows").unwrap();
+    assert_eq!(
+        rows.iter().filter(|(key, number)| number.0.to_bits() == number_of(*key).to_bits()).count(),
+        1_000
+    );
+}
