@@ -19,7 +19,7 @@ pub enum Role {
     Active,
     /// Keeps a copy of the state.
     Standby,
-    /// Restores the state in order to take over the task. Klamm's assignor never assigns this role.
+    /// Restores the state in order to take over the task.
     Warmup,
 }
 

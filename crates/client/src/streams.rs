@@ -10,14 +10,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use klamm_protocol::messages::streams_group_heartbeat::{StreamsGroupHeartbeatRequest, TaskOffset};
+use klamm_protocol::messages::streams_group_heartbeat::StreamsGroupHeartbeatRequest;
 
 use crate::bootstrap::Bootstrap;
 use crate::config::{ConfigValues, Properties, Role};
 use crate::consumer::Consumer;
 use crate::consumer::task::Shared;
 pub use crate::core::consumer::custom_assignor::CustomAssignor;
-pub use crate::core::consumer::member::streams::{TaskAssignment, TaskSet};
+pub use crate::core::consumer::member::streams::{TaskAssignment, TaskOffsets, TaskSet};
 use crate::core::consumer::positions::{EARLIEST, LATEST};
 use crate::core::consumer::state::Event;
 pub use crate::core::producer::receipt::Refusal;
@@ -164,8 +164,8 @@ impl StreamsConsumer {
         self.change(|core, _| core.release_tasks(assignment));
     }
 
-    /// Tells the coordinator of a streams group how much state of each task this member has.
-    pub fn set_task_offsets(&self, offsets: Vec<TaskOffset>) {
+    /// Sets the offsets that the following heartbeats report to the coordinator of a streams group.
+    pub fn set_task_offsets(&self, offsets: TaskOffsets) {
         self.change(|core, _| core.set_task_offsets(offsets));
     }
 
@@ -204,7 +204,7 @@ impl StreamsConsumer {
         self.0.0.with_core(|core| core.is_waiting_to_join())
     }
 
-    /// Joins the group with `user_data`. Offsets cannot be committed until the next `Assigned` or `Revoking` event.
+    /// Joins the group with `user_data`. Only transactions can commit until the next `Assigned` or `Revoking` event.
     pub fn join(&self, user_data: Bytes) {
         self.change(|core, _| core.join(user_data));
     }
@@ -225,10 +225,10 @@ impl StreamsConsumer {
         self.change(|core, _| core.request_rejoin());
     }
 
-    /// Returns the user data that the assignor attached to the last assignment.
+    /// Ends a [`join`](Self::join) after its `Assigned` event, and returns the user data of the assignment.
     #[must_use]
-    pub fn assignment_user_data(&self) -> Bytes {
-        self.0.0.with_core(|core| core.assignment_user_data())
+    pub fn accept_assignment(&self) -> Bytes {
+        self.0.0.with_core(|core| core.accept_assignment())
     }
 
     /// Returns the progress in a partition, or `None` if it is not assigned or its position is not known yet.
@@ -389,6 +389,7 @@ impl Transactions {
     pub async fn commit(&self, consumer: &StreamsConsumer, offsets: &Offsets) -> Result<(), Error> {
         let request = consumer.0.0.with_core(|core| {
             core.check_member()?;
+            core.check_generation()?;
             core.transaction_commit_request(offsets)
         })?;
         self.0.wait(&self.0.update(|transactions| transactions.end(Some(request)))).await

@@ -169,6 +169,46 @@ fn the_first_assignment_is_delayed_and_prefers_members_with_local_state() {
     assert_eq!(send_summary(world, heartbeat("a", 3)), "4 [0, 1] []");
 }
 
+/// Adds the offset and the end offset of each of these tasks to a heartbeat.
+fn reporting(request: Request, tasks: &[(i32, std::ops::Range<i64>)]) -> Request {
+    let entry = |partition, offset| TaskOffset { subtopology_id: "0".into(), partition, offset };
+    Request {
+        task_offsets: Some(tasks.iter().map(|(partition, left)| entry(*partition, left.start)).collect()),
+        task_end_offsets: Some(tasks.iter().map(|(partition, left)| entry(*partition, left.end)).collect()),
+        ..request
+    }
+}
+
+/// The owner reports nothing about its running tasks, as in Java.
+#[test]
+fn a_task_moves_when_its_warm_up_has_caught_up_even_across_a_load() {
+    let world = &mut world();
+    send_ok(world, reporting(join("a"), &[]));
+    assert_eq!(send_ok(world, reporting(join("b"), &[])).warmup_tasks.unwrap()[0].partitions, [1]);
+    assert_eq!(send_summary(world, heartbeat("a", 2)), "3");
+
+    world.crash();
+    for left in [0..i64::MAX, 0..50_000, 45_000..60_000, 65_000..70_000] {
+        assert_eq!(state(world), "Stable");
+        world.advance(1_000);
+        send_ok(world, reporting(heartbeat("b", 3), &[(1, left)]));
+    }
+    assert_eq!(send_summary(world, heartbeat("a", 3)), "3 [0] []");
+    send_ok(world, reporting(owning("a", 3, &[0], &[]), &[(1, 99_000..99_000)]));
+
+    world.advance(1_000);
+    assert_eq!(send_summary(world, reporting(heartbeat("b", 4), &[(1, 70_000..99_000)])), "4 [1] []");
+}
+
+#[test]
+fn a_task_moves_at_once_if_the_group_allows_no_warm_ups() {
+    let world = &mut world();
+    world.set_group_config("streams.num.warmup.replicas", "0");
+    send_ok(world, reporting(join("a"), &[]));
+    send_ok(world, reporting(join("b"), &[]));
+    assert_eq!(send_summary(world, heartbeat("a", 2)), "2 [0] []");
+}
+
 #[test]
 fn group_settings_apply_from_the_next_heartbeat() {
     let world = &mut pair();

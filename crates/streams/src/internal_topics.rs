@@ -33,13 +33,22 @@ pub(crate) fn partition_counts(
 
 /// Returns a hash of the topics that each subtopology uses. Instances with equal hashes can exchange tasks.
 pub(crate) fn topology_hash(app: &Application) -> u64 {
+    hash_topics(app, true)
+}
+
+/// Like [`topology_hash`], but without the changelogs.
+pub(crate) fn sources_hash(app: &Application) -> u64 {
+    hash_topics(app, false)
+}
+
+fn hash_topics(app: &Application, with_changelogs: bool) -> u64 {
     let mut text = String::new();
     for (id, subtopology) in app.graph.partitioned_subtopologies() {
         let sources = subtopology.sources.iter().map(|(topic, _)| &app.topics[*topic]);
         let changelogs = logged_stores(app, subtopology).map(|store| &app.changelogs[store]);
         // A global store has a number too, and so moves the numbers of the tasks after it.
         text.extend(std::iter::repeat_n(';', id as usize - text.matches(';').count()));
-        let mut names: Vec<&Arc<str>> = sources.chain(changelogs).collect();
+        let mut names: Vec<&Arc<str>> = sources.chain(changelogs.filter(|_| with_changelogs)).collect();
         names.sort_unstable();
         text.extend(names.into_iter().flat_map(|name| [&**name, ","]).chain([";"]));
     }

@@ -1,6 +1,7 @@
 //! The integration tests of klamm-streams.
 #![allow(clippy::disallowed_methods, reason = "tokio's clock is also the simulation's clock")]
 
+mod assignment;
 mod backlogs;
 mod calls;
 mod cluster;

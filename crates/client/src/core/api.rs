@@ -143,7 +143,15 @@ client_requests! {
         }
     };
     consumer_group_heartbeat::ConsumerGroupHeartbeatRequest, "4.0", |it| it.error_code;
-    streams_group_heartbeat::StreamsGroupHeartbeatRequest, "4.2", |it| it.error_code;
+    streams_group_heartbeat::StreamsGroupHeartbeatRequest, "4.2", |it| it.error_code => {
+        fn downgrade(&mut self, version: i16) {
+            // Brokers before Kafka 4.4 have only version 0, and reject a heartbeat that has these fields.
+            if version < 1 {
+                self.task_offsets = None;
+                self.task_end_offsets = None;
+            }
+        }
+    };
     share_group_heartbeat::ShareGroupHeartbeatRequest, "4.2", |it| it.error_code;
     share_fetch::ShareFetchRequest, "4.2" => {
         /// Version 1, from the preview in Kafka 4.1, supports neither a strict record limit nor lock renewal.

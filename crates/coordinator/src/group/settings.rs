@@ -83,11 +83,13 @@ pub struct StreamsGroupSettings {
     pub initial_rebalance_delay_ms: i32,
     /// `group.streams.num.standby.replicas`.
     pub standby_count: usize,
+    /// `group.streams.num.warmup.replicas`.
+    pub warm_ups_max: usize,
     /// `group.streams.rack.aware.assignment.tags`.
     pub rack_tags: Vec<String>,
     /// `group.streams.task.offset.interval.ms`, which is sent to the members.
     pub task_offset_interval_ms: i32,
-    /// `group.streams.acceptable.recovery.lag`, in offsets, which is sent to the members.
+    /// `group.streams.acceptable.recovery.lag`, in offsets.
     pub acceptable_recovery_lag: i64,
 }
 
@@ -211,6 +213,7 @@ impl From<&ConfigLayers> for GroupSettings {
                 max_size: count("group.streams.max.size"),
                 initial_rebalance_delay_ms: int("group.streams.initial.rebalance.delay.ms"),
                 standby_count: count("group.streams.num.standby.replicas"),
+                warm_ups_max: count("group.streams.num.warmup.replicas"),
                 rack_tags: list("group.streams.rack.aware.assignment.tags"),
                 task_offset_interval_ms: int("group.streams.task.offset.interval.ms"),
                 acceptable_recovery_lag: long("group.streams.acceptable.recovery.lag"),

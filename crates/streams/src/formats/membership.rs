@@ -11,8 +11,8 @@ use super::primitives::{Reader, put_count, put_text};
 use crate::location::{Endpoint, Host};
 use crate::record::TaskId;
 
-/// Version 2 adds standby tasks and endpoints.
-const VERSION: u8 = 2;
+/// Version 2 adds standby tasks and endpoints. Version 3 adds end offsets, takeovers and releases.
+const VERSION: u8 = 3;
 
 /// What a member tells the leader when it joins.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -36,6 +36,23 @@ pub(crate) struct Details {
     pub(crate) warm_ups: BTreeSet<TaskId>,
     pub(crate) endpoint: Option<Endpoint>,
     pub(crate) tags: BTreeMap<String, String>,
+    /// What a member of version 2 does not send.
+    pub(crate) readiness: Option<Readiness>,
+}
+
+/// Which tasks a member can run, and how soon.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Readiness {
+    /// Where a task's changelogs ended when its state was at its offset sum, if the member knows that.
+    pub(crate) end_offset_sums: BTreeMap<TaskId, i64>,
+    /// The takeovers of the last assignment that the member has not finished.
+    pub(crate) takeovers: BTreeSet<TaskId>,
+    /// A hash of the source topics of each subtopology. Members that agree on it can share the tasks.
+    pub(crate) sources_hash: u64,
+    /// The subtopologies that have no changelogs.
+    pub(crate) stateless: Vec<u32>,
+    /// When the member first joined, on its wall clock.
+    pub(crate) started_at_ms: i64,
 }
 
 /// What the leader tells a member in addition to its partitions.
@@ -44,6 +61,7 @@ pub(crate) struct Assignment {
     /// The layout hash that the member joined with. A static member that restarts may receive its previous assignment,
     /// and recognizes by this that it was computed for another topology or other partitions.
     pub(crate) member_layout_hash: u64,
+    /// The member's own topology hash if it can share the tasks with the leader, or else the leader's.
     pub(crate) leader_topology_hash: u64,
     /// Whether the member must start another rebalance, because the leader has left some tasks unassigned.
     pub(crate) must_rejoin: bool,
@@ -51,20 +69,27 @@ pub(crate) struct Assignment {
     /// The standby tasks for which the member starts a rebalance when it has caught up.
     pub(crate) warm_ups: BTreeSet<TaskId>,
     pub(crate) hosts: Vec<Host>,
+    /// The tasks that the member has, or will get in the next rebalance, because its copies have caught up.
+    pub(crate) takeovers: BTreeSet<TaskId>,
 }
 
 impl Subscription {
+    pub(crate) fn readiness(&self) -> Option<&Readiness> {
+        self.details.as_ref()?.readiness.as_ref()
+    }
+
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut out = vec![if self.details.is_some() { VERSION } else { 1 }];
+        let version = match &self.details {
+            None => 1,
+            Some(Details { readiness: None, .. }) => 2,
+            Some(_) => VERSION,
+        };
+        let mut out = vec![version];
         put_text(&mut out, &self.process_id);
         out.extend(self.topology_hash.to_be_bytes());
         out.extend(self.layout_hash.to_be_bytes());
         put_tasks(&mut out, &self.tasks);
-        put_count(&mut out, self.offset_sums.len());
-        for (task, sum) in &self.offset_sums {
-            put_task(&mut out, *task);
-            out.extend(sum.to_be_bytes());
-        }
+        put_sums(&mut out, &self.offset_sums);
         if let Some(details) = &self.details {
             put_tasks(&mut out, &details.standbys);
             put_tasks(&mut out, &details.warm_ups);
@@ -75,6 +100,9 @@ impl Subscription {
                 .iter()
                 .flat_map(|(name, value)| [name, value])
                 .for_each(|text| put_text(&mut out, text));
+        }
+        if let Some(readiness) = self.readiness() {
+            readiness.write(&mut out);
         }
         out
     }
@@ -87,10 +115,7 @@ impl Subscription {
             topology_hash: u64::from_be_bytes(reader.array()?),
             layout_hash: u64::from_be_bytes(reader.array()?),
             tasks: read_tasks(&mut reader)?,
-            offset_sums: reader
-                .list(|reader| Some((read_task(reader)?, reader.i64()?)))?
-                .into_iter()
-                .collect_ordered(),
+            offset_sums: read_sums(&mut reader)?,
             details: None,
         };
         if version >= 2 {
@@ -101,9 +126,31 @@ impl Subscription {
                 warm_ups: read_tasks(&mut reader)?,
                 endpoint: Endpoint::parse(reader.text()?),
                 tags: reader.list(read_tag)?.into_iter().collect_ordered(),
+                readiness: if version >= 3 { Some(Readiness::read(&mut reader)?) } else { None },
             });
         }
         Some(subscription)
+    }
+}
+
+impl Readiness {
+    fn write(&self, out: &mut Vec<u8>) {
+        put_sums(out, &self.end_offset_sums);
+        put_tasks(out, &self.takeovers);
+        out.extend(self.sources_hash.to_be_bytes());
+        put_count(out, self.stateless.len());
+        out.extend(self.stateless.iter().flat_map(|subtopology| subtopology.to_be_bytes()));
+        out.extend(self.started_at_ms.to_be_bytes());
+    }
+
+    fn read(reader: &mut Reader<'_>) -> Option<Self> {
+        Some(Self {
+            end_offset_sums: read_sums(reader)?,
+            takeovers: read_tasks(reader)?,
+            sources_hash: u64::from_be_bytes(reader.array()?),
+            stateless: reader.list(|reader| reader.array().map(u32::from_be_bytes))?,
+            started_at_ms: reader.i64()?,
+        })
     }
 }
 
@@ -121,6 +168,7 @@ impl Assignment {
             put_tasks(&mut out, &host.active);
             put_tasks(&mut out, &host.standbys);
         }
+        put_tasks(&mut out, &self.takeovers);
         out
     }
 
@@ -141,8 +189,23 @@ impl Assignment {
                 Some(Host { endpoint, active: read_tasks(reader)?, standbys: read_tasks(reader)? })
             })?;
         }
+        if version >= 3 {
+            assignment.takeovers = read_tasks(&mut reader)?;
+        }
         Some(assignment)
     }
+}
+
+fn put_sums(out: &mut Vec<u8>, sums: &BTreeMap<TaskId, i64>) {
+    put_count(out, sums.len());
+    for (task, sum) in sums {
+        put_task(out, *task);
+        out.extend(sum.to_be_bytes());
+    }
+}
+
+fn read_sums(reader: &mut Reader<'_>) -> Option<BTreeMap<TaskId, i64>> {
+    Some(reader.list(|reader| Some((read_task(reader)?, reader.i64()?)))?.into_iter().collect_ordered())
 }
 
 fn put_tasks(out: &mut Vec<u8>, tasks: &BTreeSet<TaskId>) {
@@ -168,7 +231,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn version_1_is_still_read_and_later_versions_only_append_to_it() {
+    fn earlier_versions_are_still_read_and_later_ones_only_append_to_them() {
         let task = TaskId { subtopology: 1, partition: 2 };
         let subscription = Subscription {
             process_id: "p".into(),
@@ -183,10 +246,21 @@ mod tests {
         assert_eq!(Subscription::decode(bytes).as_ref(), Some(&subscription));
         let details =
             Details { warm_ups: [task].into(), endpoint: Endpoint::parse("a:1"), ..Details::default() };
-        let subscription = Subscription { details: Some(details), ..subscription };
+        let subscription = Subscription { details: Some(details.clone()), ..subscription };
+        let bytes =
+            [b"\x02", &bytes[1..], b"\0\0\0\0\0\0\0\x01\0\0\0\x01\0\0\0\x02\0\0\0\x03a:1\0\0\0\0"].concat();
+        assert_eq!(Subscription::decode(&bytes).as_ref(), Some(&subscription));
+        let readiness = Some(Readiness {
+            end_offset_sums: [(task, 11)].into(),
+            takeovers: [task].into(),
+            sources_hash: 5,
+            stateless: vec![4],
+            started_at_ms: 3,
+        });
+        let subscription = Subscription { details: Some(Details { readiness, ..details }), ..subscription };
         let encoded = subscription.encode();
         assert!(encoded[1..].starts_with(&bytes[1..]));
-        assert_eq!(Subscription::decode(&[b"\x03", &encoded[1..], b"more"].concat()), Some(subscription));
+        assert_eq!(Subscription::decode(&[b"\x04", &encoded[1..], b"more"].concat()), Some(subscription));
 
         let assignment = Assignment {
             member_layout_hash: 7,
@@ -197,8 +271,11 @@ mod tests {
         let bytes = b"\x01\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\x08\x01";
         assert_eq!(Assignment::decode(bytes).as_ref(), Some(&assignment));
         let assignment = Assignment { standbys: [task].into(), ..assignment };
+        let bytes = [b"\x02", &bytes[1..], b"\0\0\0\x01\0\0\0\x01\0\0\0\x02\0\0\0\0\0\0\0\0"].concat();
+        assert_eq!(Assignment::decode(&bytes).as_ref(), Some(&assignment));
+        let assignment = Assignment { takeovers: [task].into(), ..assignment };
         let encoded = assignment.encode();
         assert!(encoded[1..].starts_with(&bytes[1..]));
-        assert_eq!(Assignment::decode(&[b"\x03", &encoded[1..], b"more"].concat()), Some(assignment));
+        assert_eq!(Assignment::decode(&[b"\x04", &encoded[1..], b"more"].concat()), Some(assignment));
     }
 }

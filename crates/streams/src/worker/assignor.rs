@@ -3,9 +3,9 @@
 //! It uses the same sticky algorithm as the broker does for streams groups. Rebalances are cooperative: a task that
 //! moves is first only taken from its owner. The owner commits and closes it, and then starts a second rebalance.
 //!
-//! A task with state moves only to a member that has nearly all of that state. Until then it stays where it is, and
-//! the member restores it as a warm-up task. A member's lag is how far its offsets are behind the highest that any
-//! member reports, so the leader needs no requests of its own.
+//! Each member measures the lag of its own open tasks, so the leader needs no requests of its own.
+//!
+//! Releases of an application share the tasks if their subtopologies read the same topics, even if their stores differ.
 //!
 //! **Invariant:** No member receives an active task that another member has active.
 
@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use klamm_assignment::assignor::{self, MemberSpec};
+use klamm_assignment::assignor::{self, MemberSpec, Settings, StateReport};
 use klamm_assignment::task::{Role, Task, Tasks};
 use klamm_client::Partitions;
 use klamm_client::streams::CustomAssignor;
@@ -58,11 +58,12 @@ impl CustomAssignor for Assignor {
             let partitions = share.tasks.iter().flat_map(|task| layout.partitions_of(*task));
             let assignment = Assignment {
                 member_layout_hash: member.layout_hash,
-                leader_topology_hash: leader_hash,
+                leader_topology_hash: if share.is_eligible { member.topology_hash } else { leader_hash },
                 must_rejoin: share.must_rejoin || has_grown,
                 standbys: share.standbys.clone(),
                 warm_ups: share.warm_ups.clone(),
                 hosts: hosts.clone(),
+                takeovers: share.takeovers.clone(),
             };
             (partitions.collect_ordered(), assignment.encode().into())
         });
@@ -76,6 +77,9 @@ struct Share {
     tasks: BTreeSet<TaskId>,
     standbys: BTreeSet<TaskId>,
     warm_ups: BTreeSet<TaskId>,
+    takeovers: BTreeSet<TaskId>,
+    /// Whether a task id means the same partitions to the member as to the leader.
+    is_eligible: bool,
     /// Whether the member has an active task that it must give up.
     must_rejoin: bool,
 }
@@ -102,13 +106,13 @@ fn assign_tasks(
     tasks: &BTreeMap<TaskId, bool>,
     settings: &GroupSettings,
 ) -> Vec<Share> {
+    let compatible = compatible_topologies(members, leader_hash);
     let (eligible, others): (Vec<_>, Vec<_>) =
-        members.iter().enumerate().partition(|(_, member)| member.topology_hash == leader_hash);
+        members.iter().enumerate().partition(|(_, member)| compatible.contains(&member.topology_hash));
     // A task id of another topology may stand for any partitions, so no task may start until all those are closed.
     let has_foreign_tasks = others.iter().any(|(_, member)| !member.tasks.is_empty());
     let subscriptions: Vec<&Subscription> = eligible.iter().map(|(_, member)| *member).collect();
-    let mut targets = targets(&subscriptions, tasks, settings);
-    keep_tasks_with_their_state(&subscriptions, tasks, settings, &mut targets);
+    let targets = targets(&subscriptions, tasks, settings);
 
     let mut owner_counts = BTreeMap::<TaskId, usize>::new();
     for task in subscriptions.iter().flat_map(|member| &member.tasks) {
@@ -131,91 +135,100 @@ fn assign_tasks(
     shares
 }
 
-/// Moves each task whose target member is too far behind back to the member that has its state, and adds warm-ups.
-fn keep_tasks_with_their_state(
-    members: &[&Subscription],
-    tasks: &BTreeMap<TaskId, bool>,
-    settings: &GroupSettings,
-    shares: &mut [Share],
-) {
-    // For each task, the member that runs it, or else the one with the most state.
-    let mut holders = BTreeMap::<TaskId, (bool, i64, usize)>::new();
-    for (index, member) in members.iter().enumerate() {
-        for (task, sum) in &member.offset_sums {
-            let claim = (member.tasks.contains(task), *sum, index);
-            holders.entry(*task).and_modify(|best| *best = claim.max(*best)).or_insert(claim);
-        }
-    }
-    let mut moves = Vec::new();
-    for (target, member) in members.iter().enumerate() {
-        // A member of version 1 cannot warm up.
-        let Some(details) = &member.details else { continue };
-        for task in shares[target].tasks.iter().filter(|task| tasks[task] && !member.tasks.contains(task)) {
-            let Some(&(_, highest, holder)) = holders.get(task) else { continue };
-            let lag = highest.saturating_sub(member.offset_sums.get(task).copied().unwrap_or(0));
-            // The workers of one instance share its disk.
-            if lag > settings.acceptable_lag && members[holder].process_id != member.process_id {
-                moves.push((!details.warm_ups.contains(task), lag, *task, target, holder));
-            }
-        }
-    }
-    // The warm-ups that have begun go on, and those that are nearly done come next.
-    moves.sort_unstable();
-    let mut warm_up_count = 0;
-    for (_, _, task, target, holder) in moves {
-        shares[target].tasks.remove(&task);
-        let mut replaces_standby = false;
-        for (member, share) in members.iter().zip(&mut *shares) {
-            replaces_standby |=
-                member.process_id == members[holder].process_id && share.standbys.remove(&task);
-        }
-        shares[holder].tasks.insert(task);
-        // A warm-up that takes the place of a standby costs nothing extra.
-        if replaces_standby || warm_up_count < settings.warm_ups_max {
-            warm_up_count += usize::from(!replaces_standby);
-            shares[target].warm_ups.insert(task);
-        }
-    }
+/// Returns the hashes of the topologies whose subtopologies read the same topics as the leader's.
+fn compatible_topologies(members: &[Subscription], leader_hash: u64) -> BTreeSet<u64> {
+    let known =
+        members.iter().filter_map(|member| Some((member.topology_hash, member.readiness()?.sources_hash)));
+    let sources: BTreeMap<u64, u64> = known.collect_ordered();
+    let compatible = sources.keys().filter(|hash| sources.get(hash) == sources.get(&leader_hash));
+    compatible.copied().chain([leader_hash]).collect_ordered()
 }
 
-/// Returns the tasks that each member should have in the end.
-fn targets(
-    members: &[&Subscription],
-    tasks: &BTreeMap<TaskId, bool>,
-    settings: &GroupSettings,
-) -> Vec<Share> {
-    // The sticky assignor sorts subtopologies as text, which leading zeros make agree with their numbers.
-    let to_task =
-        |id: &TaskId| Task { subtopology: format!("{:010}", id.subtopology).into(), partition: id.partition };
-    let ids: BTreeMap<Task, TaskId> = tasks.keys().map(|id| (to_task(id), *id)).collect_ordered();
-    let claims = members.iter().map(|member| {
-        let copies =
-            member.details.iter().flat_map(|details| details.standbys.iter().chain(&details.warm_ups));
-        let open = member.tasks.iter().map(|id| (to_task(id), Role::Active));
-        let open: Tasks = open.chain(copies.map(|id| (to_task(id), Role::Standby))).collect_ordered();
-        let sums: BTreeMap<Task, i64> =
-            member.offset_sums.iter().map(|(id, sum)| (to_task(id), *sum)).collect_ordered();
-        (open, sums)
-    });
-    let claims: Vec<_> = claims.collect();
-    let specs = members.iter().zip(&claims).map(|(member, (open, sums))| {
+/// Returns for each topology hash when its oldest member started, which is the order in which they were released.
+fn release_times(members: &[&Subscription]) -> BTreeMap<u64, i64> {
+    let mut times = BTreeMap::new();
+    for member in members {
+        let started_at_ms = member.readiness().map_or(0, |readiness| readiness.started_at_ms);
+        let earliest = times.entry(member.topology_hash).or_insert(started_at_ms);
+        *earliest = started_at_ms.min(*earliest);
+    }
+    times
+}
+
+/// Returns the tasks that each member should have once their owners have released them.
+fn targets(members: &[&Subscription], tasks: &BTreeMap<TaskId, bool>, group: &GroupSettings) -> Vec<Share> {
+    let owned: BTreeSet<TaskId> = members.iter().flat_map(|member| &member.tasks).copied().collect_ordered();
+    let claims = Vec::from_iter(members.iter().map(|member| (roles(member, &owned), report(member))));
+    let release_times = release_times(members);
+    let specs = Vec::from_iter(members.iter().zip(&claims).map(|(member, (roles, report))| {
         let tag = |name: &String| member.details.as_ref()?.tags.get(name).map(String::as_str);
         MemberSpec {
             process_id: &member.process_id,
-            tags: settings.spread_tags.iter().map(tag).collect(),
-            previous: Some(open),
-            task_offsets: Some(sums),
+            tags: group.spread_tags.iter().map(tag).collect(),
+            previous: Some(roles),
+            report,
+            is_report_outdated: false,
+            can_warm_up: member.details.is_some(),
+            release: release_times[&member.topology_hash],
+        }
+    }));
+
+    // A member cannot warm up a task that has no changelogs in its own release.
+    let stateless =
+        members.iter().filter_map(|member| member.readiness()).flat_map(|readiness| &readiness.stateless);
+    let stateless: BTreeSet<u32> = stateless.copied().collect_ordered();
+    let wanted =
+        tasks.iter().map(|(id, has_state)| (to_task(id), *has_state && !stateless.contains(&id.subtopology)));
+    let settings = Settings {
+        standby_count: group.standby_count,
+        warm_ups_max: group.warm_ups_max,
+        acceptable_lag: group.acceptable_lag,
+    };
+    let targets = assignor::assign(&specs, &wanted.collect_ordered(), settings);
+
+    let ids: BTreeMap<Task, TaskId> = tasks.keys().map(|id| (to_task(id), *id)).collect_ordered();
+    let shares = specs.iter().zip(targets).map(|(spec, target)| {
+        let with_role = |wanted: Role| {
+            target.iter().filter(|(_, role)| *role == wanted).map(|(task, _)| ids[task]).collect_ordered()
+        };
+        Share {
+            tasks: with_role(Role::Active),
+            standbys: with_role(Role::Standby),
+            warm_ups: with_role(Role::Warmup),
+            takeovers: spec.takeovers(&target, settings).iter().map(|task| ids[task]).collect_ordered(),
+            is_eligible: true,
+            must_rejoin: false,
         }
     });
-    let standby_counts =
-        ids.iter().map(|(task, id)| (task.clone(), if tasks[id] { settings.standby_count } else { 0 }));
-    let assigned = assignor::assign(&specs.collect::<Vec<_>>(), &standby_counts.collect_ordered());
-    let to_share = |assigned: Tasks| {
-        let with_role =
-            |wanted: Role| assigned.iter().filter(|it| it.1 == wanted).map(|it| ids[&it.0]).collect_ordered();
-        Share { tasks: with_role(Role::Active), standbys: with_role(Role::Standby), ..Share::default() }
-    };
-    assigned.into_iter().map(to_share).collect()
+    shares.collect()
+}
+
+/// Returns a member's tasks. One that was released for the member to take it over counts as active already.
+fn roles(member: &Subscription, owned: &BTreeSet<TaskId>) -> Tasks {
+    let mut roles = BTreeMap::new();
+    if let Some(details) = &member.details {
+        roles.extend(details.standbys.iter().map(|id| (to_task(id), Role::Standby)));
+        roles.extend(details.warm_ups.iter().map(|id| (to_task(id), Role::Warmup)));
+    }
+    let released = member.readiness().into_iter().flat_map(|readiness| readiness.takeovers.difference(owned));
+    roles.extend(member.tasks.iter().chain(released).map(|id| (to_task(id), Role::Active)));
+    roles.into_iter().collect_ordered()
+}
+
+fn report(member: &Subscription) -> StateReport {
+    let by_task =
+        |sums: &BTreeMap<TaskId, i64>| sums.iter().map(|(id, sum)| (to_task(id), *sum)).collect_ordered();
+    let mut report = StateReport { offsets: by_task(&member.offset_sums), ..StateReport::default() };
+    if let Some(readiness) = member.readiness() {
+        report.end_offsets = by_task(&readiness.end_offset_sums);
+        report.takeovers = readiness.takeovers.iter().map(to_task).collect_ordered();
+    }
+    report
+}
+
+/// The sticky assignor sorts subtopologies as text, which leading zeros make agree with their numbers.
+fn to_task(id: &TaskId) -> Task {
+    Task { subtopology: format!("{:010}", id.subtopology).into(), partition: id.partition }
 }
 
 #[cfg(test)]

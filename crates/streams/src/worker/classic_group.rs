@@ -6,17 +6,23 @@ use klamm_protocol::ordered::CollectOrdered;
 use super::interrupt::Interrupt;
 use super::slot::{Membership, Worker};
 use super::watch::lock;
-use crate::formats::membership::{Assignment, Details, Subscription};
-use crate::internal_topics::topology_hash;
+use crate::formats::membership::{Assignment, Details, Readiness, Subscription};
+use crate::internal_topics::{sources_hash, topology_hash};
+use crate::record::TaskId;
 
 /// The least time from an assignment to the rebalance that a warm-up task asks for. It limits the rebalances if the
 /// task falls behind again each time.
 const HANDOVER_DELAY_MS: u64 = 3_000;
+/// How long transactions pause for a rebalance. One that takes longer is usually waiting for the session of a dead
+/// member to expire. They then resume, at the risk that the end of the rebalance aborts one of them.
+const REBALANCE_PAUSE_MS: u64 = 5_000;
 
 impl Worker {
     pub(super) async fn join(&mut self) -> Result<(), Interrupt> {
         self.commit().await?;
-        self.membership = Membership::Joining { had_assignment: self.membership == Membership::Assigned };
+        self.handovers.resume_at_ms = None;
+        let had_assignment = self.membership == Membership::Assigned;
+        self.membership = Membership::Joining { had_assignment };
         self.publish_state();
         if !self.refresh_layout().await? {
             return Ok(());
@@ -28,26 +34,49 @@ impl Worker {
         let wishes = format!("{:?} {} {:?}", group.endpoint, group.standby_count, group.tags);
         let seed = xxhash_rust::xxh3::xxh3_64_with_seed(wishes.as_bytes(), topology_hash);
         self.joined_layout_hash = lock(&instance.layout).hash(seed);
+
+        let sums = self.measure_state();
+        let is_unfinished = |id: &TaskId| self.slots.get(id).is_some_and(|slot| slot.task().is_none());
+        let stateless = instance.app.graph.partitioned_subtopologies().filter(|(_, subtopology)| {
+            !instance.app.stores_of(subtopology).any(|(_, store)| store.has_changelog)
+        });
+        let readiness = Readiness {
+            end_offset_sums: sums.end_offsets,
+            takeovers: self
+                .handovers
+                .takeovers
+                .iter()
+                .copied()
+                .filter(is_unfinished)
+                .filter(|_| had_assignment)
+                .collect_ordered(),
+            sources_hash: sources_hash(&instance.app),
+            stateless: stateless.map(|(id, _)| id).collect(),
+            started_at_ms: *self.handovers.started_at_ms.get_or_insert(instance.now().wall_ms),
+        };
         let subscription = Subscription {
             process_id: instance.process_id.clone(),
             topology_hash,
             layout_hash: self.joined_layout_hash,
             tasks: self.task_ids(Role::Active),
-            offset_sums: self.offset_sums(),
+            offset_sums: sums.offsets,
             details: Some(Details {
                 standbys: self.task_ids(Role::Standby),
                 warm_ups: self.task_ids(Role::Warmup),
                 endpoint: group.endpoint.clone(),
                 tags: group.tags.clone(),
+                readiness: Some(readiness),
             }),
         };
         self.consumer.join(subscription.encode().into());
+        self.handovers.resume_at_ms =
+            instance.settings.is_exactly_once.then(|| self.now_ms() + REBALANCE_PAUSE_MS);
         Ok(())
     }
 
     pub(super) fn handle_classic_assignment(&mut self) -> Result<(), Interrupt> {
         // The coordinator may give a static member that has restarted its previous assignment, without a rebalance.
-        let assignment = Assignment::decode(&self.consumer.assignment_user_data());
+        let assignment = Assignment::decode(&self.consumer.accept_assignment());
         let Some(assignment) = assignment.filter(|it| it.member_layout_hash == self.joined_layout_hash)
         else {
             self.consumer.request_rejoin();
@@ -60,12 +89,14 @@ impl Worker {
             self.consumer.request_rejoin();
         }
         if assignment.leader_topology_hash != topology_hash(&self.instance.app) {
+            self.membership = Membership::Outside;
             tracing::warn!(
                 "this instance gets no tasks, because its topology uses other topics than that of the group's leader; \
                  it will get some when all instances run the same topology"
             );
         }
         *lock(&self.instance.hosts) = assignment.hosts;
+        self.handovers.takeovers = assignment.takeovers;
         self.timers.handover_at = Some(self.now_ms() + HANDOVER_DELAY_MS);
         let standbys = assignment.standbys.into_iter().map(|id| (id, Role::Standby));
         self.apply_assignment(

@@ -46,7 +46,7 @@ impl Scope {
 
 impl Worker {
     pub(super) fn is_commit_due(&self) -> bool {
-        self.membership == Membership::Assigned
+        self.can_commit()
             && self.may_need_commit
             && (self.now_ms() >= self.timers.commit_at
                 || self.sender.needs_commit()
@@ -72,8 +72,8 @@ impl Worker {
     }
 
     async fn commit_tasks(&mut self, scope: Scope) -> Result<(), Interrupt> {
-        // Under exactly-once, nothing is processed during a rebalance, and the generation may be outdated.
-        if self.instance.settings.is_exactly_once && self.membership != Membership::Assigned {
+        // Under exactly-once, nothing is processed while it could not be committed.
+        if self.instance.settings.is_exactly_once && !self.can_commit() {
             return Ok(());
         }
         // This checks the session, so that a worker that was suspended does not flush its outdated caches.
@@ -202,6 +202,7 @@ impl Worker {
     pub(super) async fn recover(&mut self, cause: Error) -> Result<(), Error> {
         tracing::warn!(worker = self.number, "repeating the work since the last commit: {cause}");
         self.instance.metrics.failed_commits.fetch_add(1, Relaxed);
+        self.handovers.resume_at_ms = None;
         self.sender.discard().await;
         if self.timers.failing_since.is_none() {
             // A task with damaged state is restored first, which may take longer than the timeout.

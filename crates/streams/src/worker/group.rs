@@ -36,8 +36,8 @@ impl Worker {
                     return Ok(true);
                 }
                 Ok(Some(Event::Revoking(partitions))) => self.handle_revoking(&partitions).await?,
-                Ok(Some(Event::Assigned(_))) if self.instance.settings.group.is_streams_group => {
-                    self.handle_streams_assignment().await?
+                Ok(Some(Event::Assigned(added))) if self.instance.settings.group.is_streams_group => {
+                    self.handle_streams_assignment(&added).await?
                 }
                 Ok(Some(Event::Assigned(added))) => {
                     let committed = self.commit_before_adding(&added).await;
@@ -176,7 +176,7 @@ impl Worker {
     }
 
     /// Commits if a running task gains a partition. It starts again, and would repeat its work during the rebalance.
-    async fn commit_before_adding(&mut self, added: &Partitions) -> Result<(), Interrupt> {
+    pub(super) async fn commit_before_adding(&mut self, added: &Partitions) -> Result<(), Interrupt> {
         let is_running =
             self.tasks_of(added).keys().any(|id| self.slots.get(id).and_then(Slot::task).is_some());
         if is_running { self.commit().await } else { Ok(()) }

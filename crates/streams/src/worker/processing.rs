@@ -149,11 +149,11 @@ impl Worker {
         Ok(())
     }
 
-    /// Returns whether tasks may run. While the worker is joining it cannot commit, so it must not open a transaction,
+    /// Returns whether tasks may run. While the worker cannot commit, it must not open a transaction,
     /// which a slow rebalance would outlast, or exceed its memory.
     pub(super) fn may_process(&self) -> bool {
         let settings = &self.instance.settings;
-        self.membership == Membership::Assigned
+        self.can_commit()
             || !settings.is_exactly_once && self.uncommitted_bytes() < settings.budget.overlay_bytes
     }
 
@@ -184,8 +184,7 @@ impl Worker {
     fn run_burst(&mut self, id: TaskId) -> Result<Pause, Interrupt> {
         let settings = &self.instance.settings;
         let started = self.instance.now();
-        let commit_at =
-            if self.membership == Membership::Assigned { self.timers.commit_at } else { u64::MAX };
+        let commit_at = if self.can_commit() { self.timers.commit_at } else { u64::MAX };
         let end_ms = commit_at.min(started.mono_ms + BURST_MS_MAX);
         let others =
             || self.slots.iter().filter(|(other, _)| **other != id).filter_map(|(_, slot)| slot.task());

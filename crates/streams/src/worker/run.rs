@@ -229,6 +229,7 @@ impl Worker {
             processed_count: 0,
             last_run: None,
             joined_layout_hash: 0,
+            handovers: Default::default(),
             input_buffer: Default::default(),
             may_need_commit: false,
             purged_offsets: BTreeMap::new(),
@@ -320,7 +321,7 @@ impl Worker {
             return Ok(());
         }
         let now = self.instance.now();
-        let can_commit = self.membership == Membership::Assigned;
+        let can_commit = self.can_commit();
         let is_opening = self.slots.values().any(|slot| matches!(slot.phase, Phase::Opening(_)));
         let wake_at = [
             Some(now.mono_ms + if is_opening { LEASE_POLL_MS } else { IDLE_MS_MAX }),

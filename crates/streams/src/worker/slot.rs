@@ -49,6 +49,7 @@ pub(super) struct Worker {
     pub(super) last_run: Option<TaskId>,
     /// The hash of the layout with which the worker has last joined.
     pub(super) joined_layout_hash: u64,
+    pub(super) handovers: Handovers,
     /// The buffer into which input records are copied, so that a queue does not keep whole fetch responses alive.
     pub(super) input_buffer: BytesMut,
     /// Whether a position may have moved or a task may have written since the last commit.
@@ -62,13 +63,36 @@ pub(super) struct Worker {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Membership {
-    /// The worker has not joined yet, has lost its tasks, or is in a streams group that assigns none yet.
+    /// The worker has not joined yet, has lost its tasks, or is in a group that cannot assign it any yet.
     Outside,
-    /// The worker is waiting for an assignment, and cannot commit.
+    /// The worker is waiting for an assignment.
     Joining {
         had_assignment: bool,
     },
     Assigned,
+}
+
+/// What a worker remembers in order to take tasks over and to get through rebalances.
+#[derive(Default)]
+pub(super) struct Handovers {
+    /// For each warm-up task, the recent moment at which it was closest to the ends of its changelogs.
+    pub(super) closest: BTreeMap<TaskId, StateProgress>,
+    /// The takeovers in the last assignment of a classic group.
+    pub(super) takeovers: BTreeSet<TaskId>,
+    /// When the worker first joined a classic group, on the wall clock.
+    pub(super) started_at_ms: Option<i64>,
+    /// When the offsets for the heartbeats of a streams group are next collected, on the monotonic clock.
+    pub(super) report_at_ms: u64,
+    /// When transactions resume if the current rebalance has not ended, on the monotonic clock.
+    pub(super) resume_at_ms: Option<u64>,
+}
+
+/// How far a task's state was at one moment.
+#[derive(Clone, Copy)]
+pub(super) struct StateProgress {
+    pub(super) offset_sum: i64,
+    pub(super) lag: i64,
+    pub(super) at_ms: u64,
 }
 
 /// Times on the monotonic clock, in milliseconds.
@@ -215,6 +239,17 @@ impl Slot {
 impl Worker {
     pub(super) fn tasks(&self) -> impl Iterator<Item = &Task> {
         self.slots.values().filter_map(Slot::task)
+    }
+
+    /// Returns whether the group would accept a commit. During a rebalance, that holds only for transactions.
+    pub(super) fn can_commit(&self) -> bool {
+        match self.membership {
+            Membership::Assigned => true,
+            Membership::Joining { had_assignment: true } => {
+                self.handovers.resume_at_ms.is_some_and(|at| self.now_ms() >= at)
+            }
+            _ => false,
+        }
     }
 
     pub(super) fn task_ids(&self, role: Role) -> BTreeSet<TaskId> {

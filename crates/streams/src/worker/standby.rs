@@ -1,8 +1,9 @@
-//! Keeps the stores of standby and warm-up tasks up to date.
+//! Keeps the stores of standby and warm-up tasks up to date, and measures how far behind they are.
 //!
 //! Such a task follows its changelogs with the restore consumer. It also needs the group's committed offsets, which
 //! say how far it may read a table's own topic, and up to which time its windows may expire.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use klamm_assignment::task::Role;
@@ -10,23 +11,38 @@ use klamm_client::{Offsets, TopicPartition};
 
 use super::interrupt::Interrupt;
 use super::report::restore_lag;
-use super::slot::{Completed, Membership, Phase, Restore, Slot, Worker};
+use super::slot::{Completed, Membership, Phase, Restore, Slot, StateProgress, Worker};
 use super::watch::lock;
 use crate::record::TaskId;
 use crate::task::limit_expiry;
 
 const REFRESH_INTERVAL_MS: u64 = 5_000;
+/// For how long a warm-up task reports the least lag that it has reached. A changelog grows by a burst with each
+/// commit, so even a task that keeps pace is often behind.
+const CLOSEST_AGE_MS_MAX: u64 = 10_000;
+
+/// The sums of changelog offsets that a worker reports to the assignor.
+pub(super) struct OffsetSums {
+    pub(super) offsets: BTreeMap<TaskId, i64>,
+    pub(super) end_offsets: BTreeMap<TaskId, i64>,
+}
 
 impl Worker {
     pub(super) fn tend_standbys(&mut self) {
         if self.slots.values().all(Slot::is_active) {
+            self.group_offsets.clear();
+            self.handovers.closest.clear();
             return;
         }
         let now_ms = self.now_ms();
         self.note_standby_progress();
+        self.note_closest_progress();
+
+        // The leader of an earlier release compares offsets that were read at different times, which needs a reserve.
+        let lag_max = self.instance.settings.group.acceptable_lag / 2;
         if self.timers.handover_at.is_some_and(|at| now_ms >= at)
             && self.membership == Membership::Assigned
-            && let Some(id) = self.task_ids(Role::Warmup).into_iter().find(|id| self.has_caught_up(*id))
+            && let Some((id, _)) = self.handovers.closest.iter().find(|(_, closest)| closest.lag <= lag_max)
         {
             tracing::info!(task = %id, "the warm-up task has caught up, so this instance asks to take it over");
             self.timers.handover_at = None;
@@ -44,6 +60,23 @@ impl Worker {
                 Completed::GroupOffsets(offsets.ok())
             }));
         }
+    }
+
+    /// Returns how much of each task's state this instance has, and where the changelogs of this worker's tasks end.
+    pub(super) fn measure_state(&self) -> OffsetSums {
+        let mut sums = OffsetSums { offsets: self.offset_sums(), end_offsets: BTreeMap::new() };
+        for (id, slot) in
+            self.slots.iter().filter(|(id, _)| !self.instance.app.subtopology(**id).stores.is_empty())
+        {
+            // A task that was left out would count as running.
+            let offset_sum = sums.offsets.entry(*id).or_insert(0);
+            let closest = self.handovers.closest.get(id).filter(|_| slot.role == Role::Warmup);
+            if let Some(progress) = closest.copied().or_else(|| self.progress_of(*id)) {
+                *offset_sum = progress.offset_sum;
+                sums.end_offsets.insert(*id, progress.offset_sum.saturating_add(progress.lag));
+            }
+        }
+        sums
     }
 
     pub(super) fn handle_group_offsets(&mut self, offsets: Option<Offsets>) -> Result<(), Interrupt> {
@@ -102,29 +135,44 @@ impl Worker {
         }
     }
 
-    /// Returns whether a task is so close to the ends of its changelogs that the leader will hand it over.
-    fn has_caught_up(&self, id: TaskId) -> bool {
-        let slot = &self.slots[&id];
-        let Some(state) = slot.state().filter(|_| is_following(slot)) else { return false };
-        let lags =
-            state.stores().filter(|(_, store)| store.definition.has_changelog).map(|(store_id, store)| {
-                let changelog = TopicPartition {
-                    topic: self.instance.app.changelogs[store_id].clone(),
-                    partition: id.partition,
-                };
-                match self.restores.get_key_value(&changelog) {
-                    Some(restore) => {
-                        restore_lag(self.restore_consumer.as_ref(), restore, store.position.offset)
-                    }
-                    None => {
-                        Some((self.group_offsets.get(&changelog)?.offset - store.position.offset).max(0)
-                            as u64)
-                    }
-                }
+    fn note_closest_progress(&mut self) {
+        let previous = std::mem::take(&mut self.handovers.closest);
+        for id in self.task_ids(Role::Warmup) {
+            let Some(current) = self.progress_of(id) else { continue };
+            let closer = previous.get(&id).filter(|earlier| {
+                earlier.lag < current.lag && current.at_ms - earlier.at_ms <= CLOSEST_AGE_MS_MAX
             });
-        // The task goes on running until the rebalance, so half of the limit is kept in reserve.
-        lags.sum::<Option<u64>>()
-            .is_some_and(|lag| lag <= self.instance.settings.group.acceptable_lag as u64 / 2)
+            self.handovers.closest.insert(id, *closer.unwrap_or(&current));
+        }
+    }
+
+    /// Returns how far a task's state is, or `None` if the end of one of its changelogs is not known.
+    fn progress_of(&self, id: TaskId) -> Option<StateProgress> {
+        let slot = &self.slots[&id];
+        let state = slot.state().filter(|_| matches!(slot.phase, Phase::Restoring | Phase::Running(_)))?;
+        // Standby tasks fetch nothing while an active task is restoring, so their ends are outdated.
+        if !slot.is_active() && self.restores.values().any(|restore| self.slots[&restore.task].is_active()) {
+            return None;
+        }
+
+        let mut lag = 0_i64;
+        for (store_id, store) in state.stores().filter(|(_, store)| store.definition.has_changelog) {
+            let changelog = TopicPartition {
+                topic: self.instance.app.changelogs[store_id].clone(),
+                partition: id.partition,
+            };
+            let offset = store.position.offset;
+            lag = lag.saturating_add(match self.restores.get_key_value(&changelog) {
+                Some(restore) => restore_lag(self.restore_consumer.as_ref(), restore, offset)? as i64,
+                None if slot.is_active() => 0,
+                None if self.group_offsets.is_empty() => return None,
+                None => self
+                    .group_offsets
+                    .get(&changelog)
+                    .map_or(0, |committed| (committed.offset - offset).max(0)),
+            });
+        }
+        Some(StateProgress { offset_sum: state.total_offset_sum(), lag, at_ms: self.now_ms() })
     }
 }
 

@@ -3,14 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use klamm_assignment::task::Role;
-use klamm_client::streams::TaskSet;
+use klamm_client::Partitions;
+use klamm_client::streams::{TaskOffsets, TaskSet};
 use klamm_protocol::messages::streams_group_heartbeat as wire;
 use klamm_protocol::messages::streams_group_records::{Subtopology, TopicInfo};
 use klamm_protocol::ordered::CollectOrdered;
 
 use super::instance::Instance;
 use super::interrupt::Interrupt;
-use super::slot::{Membership, Worker};
+use super::slot::{Membership, Slot, Worker};
 use super::watch::lock;
 use crate::error::Error;
 use crate::internal_topics::describe;
@@ -21,6 +22,11 @@ const MISSING_SOURCE_TOPICS: i8 = 1;
 const MISSING_INTERNAL_TOPICS: i8 = 3;
 const SHUTDOWN_APPLICATION: i8 = 4;
 const ASSIGNMENT_DELAYED: i8 = 5;
+
+/// How often the offsets for the heartbeats are collected. That reads a file for each task.
+const REPORT_INTERVAL_MS: u64 = 5_000;
+/// The same while a task is warming up or restoring, when the offsets may change the assignment.
+const BUSY_REPORT_INTERVAL_MS: u64 = 500;
 
 /// Returns what a worker tells the coordinator when it joins.
 pub(super) fn identity(instance: &Instance) -> wire::StreamsGroupHeartbeatRequest {
@@ -41,13 +47,19 @@ pub(super) fn identity(instance: &Instance) -> wire::StreamsGroupHeartbeatReques
 }
 
 impl Worker {
-    pub(super) async fn handle_streams_assignment(&mut self) -> Result<(), Interrupt> {
+    pub(super) async fn handle_streams_assignment(&mut self, added: &Partitions) -> Result<(), Interrupt> {
+        let committed = self.commit_before_adding(added).await;
+        let accepted = self.accept_task_assignment(committed.is_ok()).await;
+        accepted.and(committed)
+    }
+
+    async fn accept_task_assignment(&mut self, may_commit: bool) -> Result<(), Interrupt> {
         let assignment = self.consumer.task_assignment();
         let [_, standbys, warm_ups] = assignment.tasks.each_ref().map(task_ids);
         let copies = standbys.map(|id| (id, Role::Standby)).chain(warm_ups.map(|id| (id, Role::Warmup)));
         self.apply_assignment(copies.collect_ordered())?;
-        self.consumer.release_tasks(&assignment);
         self.report_task_offsets();
+        self.consumer.release_tasks(&assignment);
         *lock(&self.instance.hosts) = self.hosts(&assignment.endpoints);
 
         let has_status = |codes: &[i8]| assignment.statuses.iter().any(|(code, _)| codes.contains(code));
@@ -57,7 +69,9 @@ impl Worker {
         for (code, detail) in &assignment.statuses {
             match *code {
                 SHUTDOWN_APPLICATION => {
-                    self.commit().await?;
+                    if may_commit {
+                        self.commit().await?;
+                    }
                     return Err(Interrupt::Fatal(Error::ShutdownRequested(detail.to_string())));
                 }
                 ASSIGNMENT_DELAYED => {}
@@ -71,18 +85,23 @@ impl Worker {
         Ok(())
     }
 
-    /// Tells the coordinator how much state this instance has of the tasks that it does not run.
-    pub(super) fn report_task_offsets(&self) {
-        let sums = self
-            .offset_sums()
-            .into_iter()
-            .filter(|(id, _)| self.slots.get(id).is_none_or(|it| it.task().is_none()));
-        let offsets = sums.map(|(id, offset)| wire::TaskOffset {
+    /// Tells the coordinator how much of each task's state this instance has.
+    pub(super) fn report_task_offsets(&mut self) {
+        let to_wire = |(id, offset): (TaskId, i64)| wire::TaskOffset {
             subtopology_id: id.subtopology.to_string().into(),
             partition: id.partition,
             offset,
+        };
+        let sums = self.measure_state();
+        self.consumer.set_task_offsets(TaskOffsets {
+            offsets: sums.offsets.into_iter().map(to_wire).collect(),
+            end_offsets: sums.end_offsets.into_iter().map(to_wire).collect(),
         });
-        self.consumer.set_task_offsets(offsets.collect());
+
+        let is_waiting = |slot: &Slot| slot.role != Role::Standby && slot.task().is_none();
+        let interval_ms =
+            if self.slots.values().any(is_waiting) { BUSY_REPORT_INTERVAL_MS } else { REPORT_INTERVAL_MS };
+        self.handovers.report_at_ms = self.now_ms() + interval_ms;
     }
 
     /// Converts the coordinator's list, in which an instance may have one entry for each worker.

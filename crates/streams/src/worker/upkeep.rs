@@ -85,11 +85,11 @@ impl Worker {
         if now_ms >= self.timers.checkpoint_at {
             self.timers.checkpoint_at = now_ms + CHECKPOINT_INTERVAL_MS;
             self.checkpoint();
-            if self.instance.settings.group.is_streams_group {
-                self.report_task_offsets();
-            }
         }
         self.tend_standbys();
+        if self.instance.settings.group.is_streams_group && now_ms >= self.handovers.report_at_ms {
+            self.report_task_offsets();
+        }
         self.log_restores();
         if now_ms >= self.timers.purge_at && !self.timers.is_purging {
             self.timers.purge_at = now_ms.saturating_add(self.instance.settings.purge_interval_ms);

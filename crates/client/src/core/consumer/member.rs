@@ -97,7 +97,7 @@ pub(crate) struct Member {
     consumer: consumer::State,
     pub(crate) streams: streams::State,
     /// In a streams group, how much state of each task the application has.
-    pub(crate) task_offsets: Vec<streams_group_heartbeat::TaskOffset>,
+    pub(crate) task_offsets: streams::TaskOffsets,
 }
 
 /// How many times the member tries to leave its group. This is enough to find a coordinator that has moved;
@@ -133,7 +133,7 @@ impl Member {
             classic: classic::State::default(),
             consumer: consumer::State::default(),
             streams: streams::State::default(),
-            task_offsets: Vec::new(),
+            task_offsets: streams::TaskOffsets::default(),
         }
     }
 

@@ -25,6 +25,7 @@ pub(super) fn for_group(cx: &GroupCtx<'_>, id: &Arc<str>) -> StreamsGroupSetting
         initial_rebalance_delay_ms: group_override(cx, id, "streams.initial.rebalance.delay.ms")
             .unwrap_or(broker.initial_rebalance_delay_ms),
         standby_count: group_override(cx, id, "streams.num.standby.replicas").unwrap_or(broker.standby_count),
+        warm_ups_max: group_override(cx, id, "streams.num.warmup.replicas").unwrap_or(broker.warm_ups_max),
         rack_tags: tags.unwrap_or_else(|| broker.rack_tags.clone()),
         task_offset_interval_ms: group_override(cx, id, "streams.task.offset.interval.ms")
             .unwrap_or(broker.task_offset_interval_ms),

@@ -106,8 +106,8 @@ fn describe_member(
             .user_endpoint
             .map(|endpoint| Endpoint { host: endpoint.host, port: endpoint.port }),
         client_tags: profile.client_tags.iter().map(|tag| key_value(&tag.key, &tag.value)).collect(),
-        task_offsets: restored.map(|restored| offsets(&restored.offsets)).unwrap_or_default(),
-        task_end_offsets: restored.map(|restored| offsets(&restored.end_offsets)).unwrap_or_default(),
+        task_offsets: restored.map(|restored| offsets(&restored.report.offsets)).unwrap_or_default(),
+        task_end_offsets: restored.map(|restored| offsets(&restored.report.end_offsets)).unwrap_or_default(),
         assignment: assignment(&member.current.assigned),
         target_assignment: target.map(assignment).unwrap_or_default(),
         is_classic: false,

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use klamm_assignment::assignor::StateReport;
 use klamm_protocol::messages::streams_group_records::StreamsGroupMemberMetadataValue;
 use klamm_protocol::time::MonoMs;
 
@@ -72,8 +73,10 @@ pub(in crate::group) struct SoftState {
     pub(super) creation_failure: Option<(String, MonoMs)>,
     /// The endpoint epoch for the members as currently applied, or `None` if it must be recomputed.
     pub(super) endpoint_epoch: Option<i32>,
-    /// The reported task offsets, by member id.
+    /// The reported task offsets of each member that has sent a heartbeat, by member id.
     pub(super) task_offsets: BTreeMap<Arc<str>, TaskOffsets>,
+    /// When the target assignment was last compared with the reported offsets.
+    pub(super) reviewed_at: Option<MonoMs>,
 }
 
 /// The topology's layout for one version of the cluster's topics.
@@ -88,8 +91,11 @@ pub(super) struct CachedLayout {
 /// offsets.
 #[derive(Debug, Default)]
 pub(super) struct TaskOffsets {
-    pub offsets: BTreeMap<Task, i64>,
-    pub end_offsets: BTreeMap<Task, i64>,
+    pub report: StateReport,
+    /// When the member last sent its offsets.
+    pub reported_at: Option<MonoMs>,
+    /// Whether the member sends end offsets. Without them, a warm-up task would never be seen to catch up.
+    pub has_end_offsets: bool,
 }
 
 impl Default for StreamsGroup {

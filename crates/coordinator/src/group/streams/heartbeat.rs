@@ -157,9 +157,7 @@ impl<'a> HeartbeatContext<'a, '_> {
         if self.request.shutdown_application {
             self.soft.shutdown_by.get_or_insert_with(|| member_id.clone());
         }
-        if self.request.task_offsets.is_some() || self.request.task_end_offsets.is_some() {
-            self.soft.task_offsets.entry(member_id.clone()).or_default().update(self.request, layout);
-        }
+        self.soft.task_offsets.entry(member_id.clone()).or_default().update(self.request, layout, cx.mono);
     }
 
     /// Writes the member's metadata. Returns the member, and whether it changed in a way that affects the
@@ -204,7 +202,8 @@ impl<'a> HeartbeatContext<'a, '_> {
             validated_topology_epoch,
             configs: configs::assignment_configs(configs),
         };
-        if !have_members_changed && inputs == group.inputs {
+        if !have_members_changed && inputs == group.inputs && !self.context.review(&self.sender.id, self.soft)
+        {
             return group.epoch;
         }
         self.out.write(records::epoch(id, group.epoch + 1, &inputs));

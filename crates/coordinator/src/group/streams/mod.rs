@@ -8,7 +8,7 @@
 //! This module deliberately does not:
 //! - authorize requests;
 //! - create topics (it returns them to the handler, which knows the member's permissions);
-//! - warm up tasks before moving them, or update a group's topology. Kafka 4.4 does neither.
+//! - update a group's topology, which Kafka 4.4 does not do either.
 //!
 //! Invariants: a task is active on at most one member, and no two members of the same process have the same
 //! task.

@@ -11,6 +11,7 @@ use klamm_protocol::messages::streams_group_heartbeat::{
 };
 use klamm_protocol::messages::streams_group_records::{Endpoint, KeyValue};
 use klamm_protocol::ordered::CollectOrdered;
+use klamm_protocol::time::MonoMs;
 use klamm_protocol::wire::WireStr;
 
 use super::super::Client;
@@ -292,16 +293,22 @@ pub(super) fn sorted_tags<'a>(tags: impl Iterator<Item = (&'a WireStr, &'a WireS
 impl TaskOffsets {
     /// Stores the offsets that the request reports. Offsets of unknown tasks are dropped, because nothing
     /// else limits how much a member can store here.
-    pub fn update(&mut self, request: &Request, layout: &Layout) {
+    pub fn update(&mut self, request: &Request, layout: &Layout, now: MonoMs) {
+        self.has_end_offsets |= request.task_end_offsets.is_some();
+        if request.task_offsets.is_some() {
+            self.reported_at = Some(now);
+        }
+
         let read = |reported: &TaskOffset| {
             let count = *layout.task_counts.get(&*reported.subtopology_id)?;
             let task =
                 Task { subtopology: Arc::from(&*reported.subtopology_id), partition: reported.partition };
             (0..count).contains(&reported.partition).then_some((task, reported.offset))
         };
-        for (stored, sent) in
-            [(&mut self.offsets, &request.task_offsets), (&mut self.end_offsets, &request.task_end_offsets)]
-        {
+        for (stored, sent) in [
+            (&mut self.report.offsets, &request.task_offsets),
+            (&mut self.report.end_offsets, &request.task_end_offsets),
+        ] {
             if let Some(sent) = sent {
                 *stored = sent.iter().filter_map(read).collect_ordered();
             }

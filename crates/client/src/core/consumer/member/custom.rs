@@ -18,6 +18,9 @@ pub(crate) struct State {
     pub(crate) subscription_data: Option<Bytes>,
     /// The user data of the last assignment.
     pub(crate) assignment_data: Bytes,
+    /// The last generation in which a transaction may commit, until the application has applied the next assignment.
+    #[cfg(feature = "streams")]
+    pub(crate) generation_max: Option<i32>,
 }
 
 impl State {

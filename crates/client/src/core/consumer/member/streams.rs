@@ -34,6 +34,15 @@ pub struct TaskAssignment {
     pub endpoints: Vec<EndpointToPartitions>,
 }
 
+/// How much of each task's state a member has. Both lists hold sums over a task's changelogs.
+#[derive(Clone, Debug, Default)]
+pub struct TaskOffsets {
+    /// How far the state reaches.
+    pub offsets: Vec<TaskOffset>,
+    /// Where the changelogs end, if that is known.
+    pub end_offsets: Vec<TaskOffset>,
+}
+
 #[derive(Default)]
 pub(crate) struct State {
     pub(crate) assignment: TaskAssignment,
@@ -70,9 +79,7 @@ impl Member {
         }
         let [active_tasks, standby_tasks, warmup_tasks] =
             self.streams.claimed.each_ref().map(|it| Some(to_wire(it)));
-        let task_offsets: Option<Vec<TaskOffset>> = Some(self.task_offsets.clone());
-        let state =
-            Heartbeat { active_tasks, standby_tasks, warmup_tasks, task_offsets, ..Default::default() };
+        let state = Heartbeat { active_tasks, standby_tasks, warmup_tasks, ..Default::default() };
         let is_unchanged = self.streams.sent.as_ref() == Some(&state);
         if is_unchanged && !timer.is_due(self.last_heartbeat_at.plus_ms(self.consumer.interval_ms)) {
             return None;
@@ -80,9 +87,11 @@ impl Member {
         self.streams.sent = Some(state.clone());
         let mut request = Heartbeat { endpoint_information_epoch: self.streams.endpoint_epoch, ..minimal };
         // The tasks are sent even if they have not changed. The coordinator then notices a lost response.
-        let Heartbeat { active_tasks, standby_tasks, warmup_tasks, task_offsets, .. } = state;
+        let Heartbeat { active_tasks, standby_tasks, warmup_tasks, .. } = state;
         request = Heartbeat { active_tasks, standby_tasks, warmup_tasks, ..request };
-        request.task_offsets = task_offsets.filter(|_| !is_unchanged);
+        // So are the offsets, because a coordinator keeps them only in memory.
+        request.task_offsets = Some(self.task_offsets.offsets.clone());
+        request.task_end_offsets = Some(self.task_offsets.end_offsets.clone());
         if self.generation <= 0 {
             let identity = self.settings.streams_identity.as_deref()?;
             request.topology.clone_from(&identity.topology);

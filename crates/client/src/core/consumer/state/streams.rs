@@ -1,12 +1,11 @@
 //! The operations that a stream processor needs because it tracks the offsets to commit by itself.
 
 use bytes::Bytes;
-use klamm_protocol::messages::streams_group_heartbeat::TaskOffset;
 use klamm_protocol::time::MonoMs;
 
 use super::{Core, partitions_lost_error};
 use crate::core::consumer::chunk::OffsetAndEpoch;
-use crate::core::consumer::member::streams::TaskAssignment;
+use crate::core::consumer::member::streams::{TaskAssignment, TaskOffsets};
 use crate::core::consumer::positions::Stage;
 use crate::core::timing::Timer;
 use crate::error::Error;
@@ -24,6 +23,7 @@ impl Core {
     pub(crate) fn join(&mut self, user_data: Bytes) {
         if self.is_waiting_to_join() {
             self.member.custom.subscription_data = Some(user_data);
+            self.member.custom.generation_max = Some(self.member.generation.saturating_add(1));
         }
     }
 
@@ -47,8 +47,18 @@ impl Core {
         self.member.request_rejoin();
     }
 
-    pub(crate) fn assignment_user_data(&self) -> Bytes {
+    pub(crate) fn accept_assignment(&mut self) -> Bytes {
+        self.member.custom.generation_max = None;
         self.member.custom.assignment_data.clone()
+    }
+
+    /// Fails if a generation has passed during the join, in which another member may have had this one's partitions.
+    ///
+    /// The generation that directly follows an assignment is safe, because a cooperative assignor gives nobody a
+    /// partition that its owner has claimed.
+    pub(crate) fn check_generation(&self) -> Result<(), Error> {
+        let has_skipped = self.member.custom.generation_max.is_some_and(|max| self.member.generation > max);
+        if has_skipped { Err(partitions_lost_error()) } else { Ok(()) }
     }
 
     pub(crate) fn task_assignment(&self) -> TaskAssignment {
@@ -59,7 +69,7 @@ impl Core {
         self.member.release_tasks(assignment);
     }
 
-    pub(crate) fn set_task_offsets(&mut self, offsets: Vec<TaskOffset>) {
+    pub(crate) fn set_task_offsets(&mut self, offsets: TaskOffsets) {
         self.member.task_offsets = offsets;
     }
 
