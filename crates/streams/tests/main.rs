@@ -17,6 +17,7 @@ mod models;
 mod natural_code;
 mod patterns;
 mod quiet;
+mod recreated;
 #[cfg(feature = "schema-registry")]
 mod registry;
 mod scaling;

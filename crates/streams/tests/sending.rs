@@ -401,3 +401,22 @@ fn a_dynamic_sink_creates_its_own_topics_but_no_changelog() {
         assert!(!cluster.admin().list_topics().await.unwrap().contains_key("app-counts-changelog"));
     });
 }
+
+#[test]
+fn a_refused_row_does_not_exclude_larger_rows_that_compress_better() {
+    simulate(1, async |cluster| {
+        let topology = topology(|b| _ = b.table::<String, String>("in").stored("rows"));
+        let application = Application::new(&cluster, topology)
+            .with(EXACTLY_ONCE)
+            .with("production.exception.handler=continue topic.max.message.bytes=2000 compression.type=lz4");
+        let instance = application.start().await;
+        for row in [("large", large()), ("fits", "x".repeat(20_000)), ("half", large()[..5_000].to_owned())] {
+            send(&cluster, "in", [row]).await;
+            sleep(ms(5_000)).await;
+        }
+
+        let rows = read(&cluster, "app-rows-changelog").await;
+        assert_eq!(Vec::from_iter(rows.iter().map(|row| text(row.get().key()))), ["fits"]);
+        assert_eq!(instance.metric("failed-commit-total"), 1);
+    });
+}

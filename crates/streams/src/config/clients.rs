@@ -5,6 +5,7 @@
 
 use klamm_client::Properties;
 use klamm_client::streams::{check_properties, select_properties};
+use klamm_protocol::records::Codec;
 
 use super::budget::Budget;
 use super::group::TAG_PREFIX;
@@ -51,7 +52,7 @@ pub(crate) struct Clients {
     pub(crate) instance_id: Option<String>,
     pub(crate) client_id: Option<String>,
     pub(crate) record_bytes_max: usize,
-    pub(crate) is_compressing: bool,
+    pub(crate) codec: Codec,
     pub(crate) transaction_timeout_ms: u64,
     pub(crate) session_timeout_ms: u64,
     pub(crate) api_timeout_ms: u64,
@@ -104,8 +105,9 @@ impl Clients {
         let request_bytes_max = Reader(&producer).count(request_key, 1 << 20)?;
         let buffer_bytes = Reader(&producer)
             .count("buffer.memory", (2 * request_bytes_max).max(budget.client_bytes as u64))?;
-        let codec =
-            Reader(&producer).text(Reader(&producer).first_set(["compression.type", "compression.codec"]))?;
+        let codec = Reader(&producer)
+            .text(Reader(&producer).first_set(["compression.type", "compression.codec"]))?
+            .unwrap_or_default();
         let fixed = |properties: Properties| {
             properties.set("enable.auto.commit", false).set("allow.auto.create.topics", false)
         };
@@ -114,7 +116,10 @@ impl Clients {
             instance_id: Reader(&consumer).text("group.instance.id")?,
             client_id: Reader(&common).text("client.id")?,
             record_bytes_max: request_bytes_max.min(buffer_bytes) as usize,
-            is_compressing: codec.is_some_and(|codec| codec != "none"),
+            codec: Codec::ALL
+                .into_iter()
+                .find(|known| known.name().eq_ignore_ascii_case(codec.trim()))
+                .unwrap_or_default(),
             transaction_timeout_ms: Reader(&producer).count("transaction.timeout.ms", 0)?,
             session_timeout_ms: Reader(&consumer).count("session.timeout.ms", 45_000)?,
             api_timeout_ms: Reader(&common).count("default.api.timeout.ms", 60_000)?,

@@ -1,5 +1,7 @@
 //! The records that a task writes.
 
+use klamm_protocol::records::{Codec, Scratch, compress};
+
 use super::node::{NodeId, TopicId};
 use crate::record::{Headers, RecordOrigin, SourceRecord, TaskId};
 use crate::state::StoreId;
@@ -88,11 +90,19 @@ pub(crate) struct TopicLimits {
     /// How far a timestamp may be behind the clock.
     pub(crate) before_ms_max: i64,
     pub(crate) record_bytes_max: usize,
+    /// A larger record is still accepted if the producer's codec shrinks it to this size.
+    pub(crate) compressed_bytes_max: usize,
+    pub(crate) codec: Codec,
 }
 
 impl TopicLimits {
-    pub(crate) const NONE: Self =
-        Self { after_ms_max: i64::MAX, before_ms_max: i64::MAX, record_bytes_max: usize::MAX };
+    pub(crate) const NONE: Self = Self {
+        after_ms_max: i64::MAX,
+        before_ms_max: i64::MAX,
+        record_bytes_max: usize::MAX,
+        compressed_bytes_max: usize::MAX,
+        codec: Codec::None,
+    };
 
     pub(super) fn check_time(&self, topic: &str, timestamp: i64, now_ms: i64) -> Result<(), OverLimit> {
         let (side, limit_ms) =
@@ -106,8 +116,35 @@ impl TopicLimits {
         )))
     }
 
-    pub(super) fn check_size(&self, topic: &str, size_bytes: usize) -> Result<(), OverLimit> {
-        if size_bytes <= self.record_bytes_max {
+    /// Lowers the size limits so that they exclude a record that a broker has refused.
+    pub(crate) fn exclude(&mut self, record: OutputRecord<'_>) {
+        let size_bytes = record.size_bytes();
+        if self.record_bytes_max == usize::MAX {
+            self.record_bytes_max = self.compressed_bytes_max;
+        }
+        self.record_bytes_max = self.record_bytes_max.min(size_bytes - 1);
+        self.compressed_bytes_max =
+            self.compressed_bytes_max.min(self.compressed_bytes(size_bytes, record.value) - 1);
+    }
+
+    /// Returns what is left of a record's `size_bytes` when its value is compressed.
+    fn compressed_bytes(&self, size_bytes: usize, value: Option<&[u8]>) -> usize {
+        let Some(value) = value.filter(|_| self.codec != Codec::None) else { return size_bytes };
+        let mut compressed = Vec::new();
+        compress(self.codec, self.codec.level_default(), value, &mut compressed, &mut Scratch::new());
+        size_bytes - value.len() + compressed.len()
+    }
+
+    /// Fails if a record is too large. `size_bytes` includes its `value`.
+    pub(super) fn check_size(
+        &self,
+        topic: &str,
+        size_bytes: usize,
+        value: Option<&[u8]>,
+    ) -> Result<(), OverLimit> {
+        if size_bytes <= self.record_bytes_max
+            || self.compressed_bytes(size_bytes, value) <= self.compressed_bytes_max
+        {
             return Ok(());
         }
         Err(OverLimit(format!("{topic} does not accept a record of {size_bytes} bytes (max.message.bytes)")))

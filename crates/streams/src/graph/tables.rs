@@ -128,7 +128,7 @@ impl<'a> NodeContext<'a> {
             return self.write_version(id, key, value, self.timestamp, headers).map(drop);
         }
         self.check_logged_time(id, self.timestamp)?;
-        self.check_logged_size(id, key.size_bytes() + value.map_or(0, <[u8]>::len) + headers.size_bytes())?;
+        self.check_logged_size(id, value, key.size_bytes() + headers.size_bytes())?;
         if value.is_some() || !self.store(id).ignores_nulls() {
             self.count_if_expired(id, &key);
         }
@@ -179,19 +179,24 @@ impl<'a> NodeContext<'a> {
         key: &StoreKey,
         value: Option<&[u8]>,
     ) -> Result<(), BoxError> {
-        self.check_logged_size(id, key.size_bytes() + value.map_or(0, <[u8]>::len) + VERSION_HEADER_BYTES)
+        self.check_logged_size(id, value, key.size_bytes() + VERSION_HEADER_BYTES)
     }
 
-    fn check_logged_size(&mut self, id: StoreId, content_bytes: usize) -> Result<(), BoxError> {
+    fn check_logged_size(
+        &mut self,
+        id: StoreId,
+        value: Option<&[u8]>,
+        other_bytes: usize,
+    ) -> Result<(), BoxError> {
         self.task.has_written = true;
         self.task.store_counts.entry(id).or_default().writes += 1;
         if !self.store(id).definition.writes_changelog() {
             return Ok(());
         }
         let topic = &self.app.changelogs[id];
-        let size_bytes = OutputRecord::size_bytes_with(content_bytes);
+        let size_bytes = OutputRecord::size_bytes_with(value.map_or(0, <[u8]>::len) + other_bytes);
         self.check_size(topic, size_bytes)?;
-        Ok(self.output.changelog_limits(id).check_size(topic, size_bytes)?)
+        Ok(self.output.changelog_limits(id).check_size(topic, size_bytes, value)?)
     }
 
     /// Fails if a store's changelog would refuse a time as too far in the future. An operator calls this before it

@@ -19,7 +19,7 @@ use super::processing::refresh_progress;
 use super::restore::wipe_if_damaged;
 use super::sender::Sender;
 use super::slot::{Membership, Slot, Worker};
-use super::subscription::deletion;
+use super::subscription::{DELETION_CHECK_MS, deletion};
 use crate::error::Error;
 use crate::task::Task;
 
@@ -103,7 +103,7 @@ impl Worker {
         if committing.is_empty() {
             return Ok(());
         }
-        let deletion = deletion(&self.instance, &offsets);
+        let deletion = deletion(&self.instance, &mut offsets.keys(), DELETION_CHECK_MS);
         let ((sender, consumer), queries) = self.split();
         tokio::select! {
             biased;

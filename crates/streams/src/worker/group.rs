@@ -11,6 +11,7 @@ use klamm_protocol::ordered::CollectOrdered;
 
 use super::interrupt::{Interrupt, is_temporary};
 use super::slot::{Membership, Slot, Worker};
+use super::subscription::deletion;
 use super::topics;
 use super::watch::lock;
 use crate::error::Error;
@@ -67,9 +68,8 @@ impl Worker {
             let position = || self.consumer.progress(partition).map(|progress| progress.position);
             _ = self.consumer.pause(partition);
             if let Some(safe_offset) = queue.map(|queue| queue.safe_offset()).or_else(position) {
-                // A matching topic may have been created again, which only its committed offset reflects.
-                let is_committed = queue.is_some_and(|queue| queue.committed_offset() == Some(safe_offset));
-                let needs_bound = !(is_committed && self.instance.app.is_matched(&partition.topic));
+                // The topic may have been created again, which only its committed offset reflects.
+                let needs_bound = queue.is_none_or(|queue| queue.committed_offset() != Some(safe_offset));
                 _ = self.consumer.reload_position(partition, needs_bound.then_some(safe_offset));
             }
         }
@@ -183,7 +183,15 @@ impl Worker {
     }
 
     async fn handle_revoking(&mut self, partitions: &Partitions) -> Result<(), Interrupt> {
-        let committed = self.commit().await;
+        // A deletion may be the reason. Unlike this consumer, the next owner could not tell that an offset is outdated.
+        let deletion = deletion(&self.instance, &mut partitions.iter(), 0);
+        let is_exactly_once = self.instance.settings.is_exactly_once;
+        let committed = tokio::select! {
+            biased;
+            committed = self.commit() => committed,
+            error = deletion, if is_exactly_once => Err(Interrupt::Retry(error)),
+        };
+
         for id in self.tasks_of(partitions).into_keys() {
             // If a topic has shrunk, the next assignment gives the task some of its partitions back.
             self.deactivate_task(id);

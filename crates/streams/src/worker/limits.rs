@@ -16,6 +16,7 @@ use klamm_client::admin::{ConfigEntry, ConfigKind, ConfigResource};
 use klamm_client::runtime::BoxFuture;
 use klamm_client::streams::Session;
 use klamm_protocol::error_code::ErrorCode as Code;
+use klamm_protocol::records::Codec;
 use tokio::sync::oneshot;
 
 use super::instance::Instance;
@@ -64,7 +65,8 @@ pub(super) struct BrokerLimits {
 
 impl BrokerLimits {
     pub(super) async fn load(instance: Arc<Instance>, session: &Session) -> Self {
-        let unknown = Topic { configured: TopicLimits::NONE, effective: TopicLimits::NONE };
+        let none = TopicLimits { codec: instance.settings.clients.codec, ..TopicLimits::NONE };
+        let unknown = Topic { configured: none, effective: none };
         let topics = vec![unknown; names(&instance.app).count()];
         let mut limits = Self { instance, topics, refresh_at_ms: 0, refresh: None };
 
@@ -128,8 +130,7 @@ impl BrokerLimits {
                 *limit_ms = (ahead_ms.abs() - MARGIN_MS).min(*limit_ms);
             }
             Some(Code::MessageTooLarge | Code::RecordListTooLarge) => {
-                limits.record_bytes_max =
-                    limits.record_bytes_max.min(OutputRecord::of("", record).size_bytes() - 1);
+                limits.exclude(OutputRecord::of("", record));
             }
             _ => return false,
         }
@@ -154,7 +155,7 @@ impl BrokerLimits {
 
         for (topic, name) in self.topics.iter_mut().zip(names(app)) {
             let Some(configs) = configs_of(ConfigKind::Topic, name) else { continue };
-            let configured = topic_limits(configs, settings.clients.is_compressing);
+            let configured = topic_limits(configs, settings.clients.codec);
             if configured != topic.configured {
                 *topic = Topic { configured, effective: configured };
             }
@@ -189,17 +190,21 @@ async fn describe(admin: Admin, resources: Vec<ConfigResource>) -> Described {
     described
 }
 
-fn topic_limits(configs: &Configs, is_compressing: bool) -> TopicLimits {
+fn topic_limits(configs: &Configs, codec: Codec) -> TopicLimits {
     let checks_time = value::<String>(configs, TIMESTAMP_TYPE).is_none_or(|kind| kind != "LogAppendTime");
     let limit_ms = |key| {
         let own = value(configs, key).filter(|limit_ms| *limit_ms < i64::MAX);
         own.or_else(|| value(configs, DIFFERENCE)).filter(|_| checks_time).unwrap_or(i64::MAX)
     };
+
+    let bytes_max = value(configs, MESSAGE_BYTES).unwrap_or(usize::MAX);
     TopicLimits {
         after_ms_max: limit_ms(AFTER),
         before_ms_max: limit_ms(BEFORE),
-        // The setting applies to compressed bytes, so a larger row may fit.
-        record_bytes_max: value(configs, MESSAGE_BYTES).filter(|_| !is_compressing).unwrap_or(usize::MAX),
+        // The setting applies to compressed bytes, which are only worth measuring once a row has been refused.
+        record_bytes_max: if codec == Codec::None { bytes_max } else { usize::MAX },
+        compressed_bytes_max: bytes_max,
+        codec,
     }
 }
 

@@ -29,6 +29,7 @@ mod limits;
 mod lookup;
 mod maintenance;
 mod matches;
+mod missing;
 mod processing;
 mod queries;
 mod report;

@@ -28,6 +28,7 @@ use super::instance::Instance;
 use super::interrupt::Interrupt;
 use super::ledger::{Cause, Ledger, Refusal};
 use super::limits::BrokerLimits;
+use super::missing::MissingTopics;
 use super::threads::block_on;
 use super::watch::lock;
 use crate::error::Error;
@@ -39,8 +40,6 @@ use crate::state::StoreId;
 /// The size of the backlog at which a worker's thread stops in the middle of a record to send it. One record can cause
 /// any amount of output, for example by closing a window.
 const BACKLOG_BYTES_MAX: usize = 1 << 20;
-/// How long records for a missing topic are skipped before the topic is looked up again.
-const MISSING_TOPIC_MS: u64 = 30_000;
 
 pub(super) struct Sender {
     instance: Arc<Instance>,
@@ -63,9 +62,7 @@ pub(super) struct Sender {
     spilled_at_ms: Option<u64>,
     /// The partition counts that were looked up since the last commit.
     partition_counts: BTreeMap<String, i32>,
-    /// The topics that were found missing, each with the error and the time until which it is reused. Finding out
-    /// takes seconds.
-    missing_topics: BTreeMap<String, (klamm_client::Error, u64)>,
+    missing_topics: MissingTopics,
     /// The failure after which nothing may be sent or committed.
     failure: Option<Interrupt>,
 }
@@ -134,7 +131,7 @@ impl Sender {
             backlog: VecDeque::new(),
             backlog_bytes: 0,
             partition_counts: BTreeMap::new(),
-            missing_topics: BTreeMap::new(),
+            missing_topics: MissingTopics::default(),
             failure: None,
             instance,
         })
@@ -285,10 +282,8 @@ impl Sender {
 
     /// Passes one record of the backlog to the producer, or to the handler if the producer cannot take it.
     async fn hand_over(&mut self, owned: OwnedRecord) -> Result<(), Interrupt> {
-        let now_ms = self.instance.now().mono_ms;
-        self.missing_topics.retain(|_, (_, until_ms)| *until_ms > now_ms);
-        let enqueued = match self.missing_topics.get(&owned.topic) {
-            Some((error, _)) => Err(error.clone()),
+        let enqueued = match self.missing_topics.error_of(&self.instance, &owned.topic).await {
+            Some(error) => Err(error),
             None if self.instance.app.is_chosen_dynamically(&owned.topic) => {
                 self.create_and_enqueue(&owned).await
             }
@@ -304,7 +299,7 @@ impl Sender {
 
         let OwnedRecord { topic, record, cause, .. } = owned;
         if is_missing(&error) && cause.is_some() && !self.instance.app.is_internal(&topic) {
-            self.missing_topics.entry(topic.clone()).or_insert((error.clone(), now_ms + MISSING_TOPIC_MS));
+            self.missing_topics.add(topic.clone(), error.clone(), self.instance.now().mono_ms);
         } else if error.class() != Class::Caller {
             return Err(error.into());
         }

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use klamm_client::{ErrorCode, Offsets};
+use klamm_client::{ErrorCode, TopicPartition};
 use klamm_protocol::ordered::CollectOrdered;
 
 use super::instance::Instance;
@@ -16,7 +16,7 @@ use super::watch::lock;
 use crate::error::Error;
 
 /// How long a commit may take before its topics are checked, and the time between such checks.
-const DELETION_CHECK_MS: u64 = 1_000;
+pub(super) const DELETION_CHECK_MS: u64 = 1_000;
 
 impl Worker {
     /// Subscribes to the source topics of the instance's layout.
@@ -67,22 +67,31 @@ impl Worker {
     }
 }
 
-/// Returns a future that completes if a topic in `offsets` was matched by a pattern and has been deleted.
+/// Returns a future that completes if an input topic of `partitions` has been deleted. It first looks after `delay_ms`.
 ///
-/// The commit of those offsets cannot succeed, and the clients would retry it until it has timed out.
-pub(super) fn deletion(instance: &Arc<Instance>, offsets: &Offsets) -> impl Future<Output = Error> + use<> {
+/// The clients would retry the commit of its offsets until that has timed out, which must not hold up a pattern's other
+/// topics. A transaction would also commit them for a new topic of that name, whose first records would then be skipped.
+pub(super) fn deletion(
+    instance: &Arc<Instance>,
+    partitions: &mut dyn Iterator<Item = &TopicPartition>,
+    mut delay_ms: u64,
+) -> impl Future<Output = Error> + use<> {
     let instance = instance.clone();
-    let topics = offsets.keys().map(|partition| &partition.topic);
-    let matched: BTreeSet<Arc<str>> =
-        topics.filter(|topic| instance.app.is_matched(topic)).cloned().collect_ordered();
+    let Instance { app, settings, .. } = &*instance;
+    let is_watched =
+        |topic: &&Arc<str>| app.is_matched(topic) || settings.is_exactly_once && !app.is_internal(topic);
+    let watched: BTreeSet<Arc<str>> =
+        partitions.map(|partition| &partition.topic).filter(is_watched).cloned().collect_ordered();
+
     async move {
-        if matched.is_empty() {
+        if watched.is_empty() {
             return std::future::pending().await;
         }
 
         loop {
-            instance.sleep_ms(DELETION_CHECK_MS).await;
-            let Ok(topics) = instance.admin.describe_topics(&matched).await else { continue };
+            instance.sleep_ms(delay_ms).await;
+            delay_ms = DELETION_CHECK_MS;
+            let Ok(topics) = instance.admin.describe_topics(&watched).await else { continue };
             let mut errors = topics.into_iter().filter_map(|(_, topic)| topic.err());
             if let Some(error) =
                 errors.find(|error| error.code() == Some(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION))
