@@ -276,7 +276,7 @@ class Benchmark:
             last = process.wait_for("restored")
             expect(f"the restored rows of {job.name}", int(last.line.split()[1]), rows)
             if 3 in self.options.rows:
-                row = Row(3, f"restore of {rows:,} rows of 200 bytes, s", 0.8)
+                row = Row(3, f"restore of {rows:,} rows of 200 bytes, s", 0.6)
                 note = f"{last.cpu_s - first.cpu_s:.1f} s of CPU"
                 self.record(row, job.side, last.wall_s - first.wall_s, note)
             if 4 in self.options.rows:
