@@ -3,12 +3,12 @@
 //! The seed selects the group protocol, the guarantee and the number of workers. `KLAMM_STREAMS_SEEDS=0..100` runs
 //! other seeds.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use klamm_client::{Producer, Record};
-use klamm_streams::{State, TaskId, TaskStatus};
+use klamm_streams::{State, TaskId, TaskStatus, Topology};
 use klamm_testing::Cluster;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -265,6 +265,68 @@ fn transactions_go_on_while_a_rebalance_waits_for_a_dead_member() {
     }
 }
 
+/// The survivor's transactions are open when the rebalance ends, and it must give up tasks.
+#[test]
+fn a_long_rebalance_neither_repeats_nor_loses_output() {
+    for seed in seeds(2) {
+        log_if_requested();
+        Cluster::builder().simulate(seed, async |cluster| {
+            create_topics(&cluster, &[("in", TASK_COUNT as i32), ("out", 1)]).await;
+            let (stop_input, stopped) = oneshot::channel();
+            let input = tokio::spawn(write_input(Producer::connect(&cluster).await.unwrap(), stopped));
+            let interval_ms = [2_000, 100][seed as usize % 2];
+            let properties =
+                format!("{EXACTLY_ONCE} session.timeout.ms=20000 commit.interval.ms={interval_ms}");
+            let applications = [(); 4].map(|()| Application::new(&cluster, counting()).with(&properties));
+            let mut instances = vec![applications[0].start().await, applications[1].start().await];
+            await_balance(&instances).await;
+
+            instances[1] = applications[2].start().await;
+            instances.push(applications[3].start().await);
+            sleep(ms(10_000 + (cluster.runtime().random() % 10_000) as u64)).await;
+            // The longer pause makes the survivor miss a generation.
+            instances[0].freeze(ms([0, 45_000, 8_000][seed as usize % 3]));
+            sleep(ms(50_000)).await;
+            await_balance(&instances).await;
+
+            stop_input.send(()).unwrap();
+            let count = input.await.unwrap() as usize;
+            sleep(ms(20_000)).await;
+            let output = read(&cluster, "out").await;
+            let keys = BTreeSet::from_iter(output.iter().map(|record| record.get().key()));
+            assert_eq!([output.len(), keys.len()], [count * TASK_COUNT; 2]);
+        });
+    }
+}
+
+fn with_added_store() -> Topology {
+    topology(|b| {
+        let input = b.stream::<String, String>("in");
+        input.group_by_key().count().stored("counts");
+        input.to_table().stored("latest");
+    })
+}
+
+#[test]
+fn a_task_returns_to_the_previous_release_only_if_no_newer_instance_is_left() {
+    simulate(TASK_COUNT as i32, async |cluster| {
+        let applications = [counting(), with_added_store(), with_added_store()]
+            .map(|topology| Application::new(&cluster, topology).with("num.standby.replicas=1"));
+        let mut instances = Vec::new();
+        for application in &applications {
+            instances.push(application.start().await);
+            send_keys(&cluster, 0..50).await;
+            await_balance(&instances).await;
+        }
+
+        for expected in [&[2, 4][..], &[6]] {
+            drop(instances.pop());
+            sleep(ms(60_000)).await;
+            assert_eq!(counts(&instances, TaskStatus::Running).await, expected);
+        }
+    });
+}
+
 #[test]
 fn a_release_that_adds_a_store_shares_the_tasks_with_the_previous_one() {
     Scenario::run(0, 0, async |scenario| {
@@ -272,11 +334,7 @@ fn a_release_that_adds_a_store_shares_the_tasks_with_the_previous_one() {
         let mut instances = scenario.start_all(&applications).await;
         for (index, application) in applications.iter_mut().enumerate().rev() {
             instances.remove(index).close().await.unwrap();
-            application.topology = topology(|b| {
-                let input = b.stream::<String, String>("in");
-                input.group_by_key().count().stored("counts");
-                input.to_table().stored("latest");
-            });
+            application.topology = with_added_store();
             instances.insert(index, application.start().await);
             await_balance(&instances).await;
         }

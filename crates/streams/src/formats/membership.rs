@@ -53,6 +53,8 @@ pub(crate) struct Readiness {
     pub(crate) stateless: Vec<u32>,
     /// When the member first joined, on its wall clock.
     pub(crate) started_at_ms: i64,
+    /// The upgraded tasks of the last assignment.
+    pub(crate) upgraded: BTreeSet<TaskId>,
 }
 
 /// What the leader tells a member in addition to its partitions.
@@ -71,6 +73,8 @@ pub(crate) struct Assignment {
     pub(crate) hosts: Vec<Host>,
     /// The tasks that the member has, or will get in the next rebalance, because its copies have caught up.
     pub(crate) takeovers: BTreeSet<TaskId>,
+    /// The tasks that belong to a later release than the member's.
+    pub(crate) upgraded: BTreeSet<TaskId>,
 }
 
 impl Subscription {
@@ -141,6 +145,7 @@ impl Readiness {
         put_count(out, self.stateless.len());
         out.extend(self.stateless.iter().flat_map(|subtopology| subtopology.to_be_bytes()));
         out.extend(self.started_at_ms.to_be_bytes());
+        put_tasks(out, &self.upgraded);
     }
 
     fn read(reader: &mut Reader<'_>) -> Option<Self> {
@@ -150,6 +155,7 @@ impl Readiness {
             sources_hash: u64::from_be_bytes(reader.array()?),
             stateless: reader.list(|reader| reader.array().map(u32::from_be_bytes))?,
             started_at_ms: reader.i64()?,
+            upgraded: read_tasks(reader)?,
         })
     }
 }
@@ -169,6 +175,7 @@ impl Assignment {
             put_tasks(&mut out, &host.standbys);
         }
         put_tasks(&mut out, &self.takeovers);
+        put_tasks(&mut out, &self.upgraded);
         out
     }
 
@@ -191,6 +198,7 @@ impl Assignment {
         }
         if version >= 3 {
             assignment.takeovers = read_tasks(&mut reader)?;
+            assignment.upgraded = read_tasks(&mut reader)?;
         }
         Some(assignment)
     }
@@ -256,6 +264,7 @@ mod tests {
             sources_hash: 5,
             stateless: vec![4],
             started_at_ms: 3,
+            upgraded: [task].into(),
         });
         let subscription = Subscription { details: Some(Details { readiness, ..details }), ..subscription };
         let encoded = subscription.encode();
@@ -273,7 +282,7 @@ mod tests {
         let assignment = Assignment { standbys: [task].into(), ..assignment };
         let bytes = [b"\x02", &bytes[1..], b"\0\0\0\x01\0\0\0\x01\0\0\0\x02\0\0\0\0\0\0\0\0"].concat();
         assert_eq!(Assignment::decode(&bytes).as_ref(), Some(&assignment));
-        let assignment = Assignment { takeovers: [task].into(), ..assignment };
+        let assignment = Assignment { takeovers: [task].into(), upgraded: [task].into(), ..assignment };
         let encoded = assignment.encode();
         assert!(encoded[1..].starts_with(&bytes[1..]));
         assert_eq!(Assignment::decode(&[b"\x04", &encoded[1..], b"more"].concat()), Some(assignment));

@@ -6,9 +6,11 @@
 //! Each member measures the lag of its own open tasks, so the leader needs no requests of its own.
 //!
 //! Releases of an application share the tasks if their subtopologies read the same topics, even if their stores differ.
+//! A task does not return to an earlier release while the group has a member of a later one.
 //!
 //! **Invariant:** No member receives an active task that another member has active.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
@@ -64,6 +66,7 @@ impl CustomAssignor for Assignor {
                 warm_ups: share.warm_ups.clone(),
                 hosts: hosts.clone(),
                 takeovers: share.takeovers.clone(),
+                upgraded: share.upgraded.clone(),
             };
             (partitions.collect_ordered(), assignment.encode().into())
         });
@@ -78,6 +81,7 @@ struct Share {
     standbys: BTreeSet<TaskId>,
     warm_ups: BTreeSet<TaskId>,
     takeovers: BTreeSet<TaskId>,
+    upgraded: BTreeSet<TaskId>,
     /// Whether a task id means the same partitions to the member as to the leader.
     is_eligible: bool,
     /// Whether the member has an active task that it must give up.
@@ -158,8 +162,16 @@ fn release_times(members: &[&Subscription]) -> BTreeMap<u64, i64> {
 /// Returns the tasks that each member should have once their owners have released them.
 fn targets(members: &[&Subscription], tasks: &BTreeMap<TaskId, bool>, group: &GroupSettings) -> Vec<Share> {
     let owned: BTreeSet<TaskId> = members.iter().flat_map(|member| &member.tasks).copied().collect_ordered();
-    let claims = Vec::from_iter(members.iter().map(|member| (roles(member, &owned), report(member))));
+    let mut claims = Vec::from_iter(members.iter().map(|member| (roles(member, &owned), report(member))));
     let release_times = release_times(members);
+    if release_times.len() > 1 {
+        tracing::warn!(
+            "the instances run versions of the application that have different stores; a store misses the records \
+             that an instance without it processes"
+        );
+        adopt_upgraded_tasks(members, &release_times, &mut claims);
+    }
+
     let specs = Vec::from_iter(members.iter().zip(&claims).map(|(member, (roles, report))| {
         let tag = |name: &String| member.details.as_ref()?.tags.get(name).map(String::as_str);
         MemberSpec {
@@ -187,7 +199,9 @@ fn targets(members: &[&Subscription], tasks: &BTreeMap<TaskId, bool>, group: &Gr
     let targets = assignor::assign(&specs, &wanted.collect_ordered(), settings);
 
     let ids: BTreeMap<Task, TaskId> = tasks.keys().map(|id| (to_task(id), *id)).collect_ordered();
-    let shares = specs.iter().zip(targets).map(|(spec, target)| {
+    let shares = specs.iter().zip(&targets).map(|(spec, target)| {
+        let later = specs.iter().zip(&targets).filter(|(other, _)| other.release > spec.release);
+        let upgraded = later.flat_map(|(_, tasks)| tasks).filter(|(_, role)| *role == Role::Active);
         let with_role = |wanted: Role| {
             target.iter().filter(|(_, role)| *role == wanted).map(|(task, _)| ids[task]).collect_ordered()
         };
@@ -195,12 +209,47 @@ fn targets(members: &[&Subscription], tasks: &BTreeMap<TaskId, bool>, group: &Gr
             tasks: with_role(Role::Active),
             standbys: with_role(Role::Standby),
             warm_ups: with_role(Role::Warmup),
-            takeovers: spec.takeovers(&target, settings).iter().map(|task| ids[task]).collect_ordered(),
+            takeovers: spec.takeovers(target, settings).iter().map(|task| ids[task]).collect_ordered(),
+            upgraded: upgraded.map(|(task, _)| ids[task]).collect_ordered(),
             is_eligible: true,
             must_rejoin: false,
         }
     });
     shares.collect()
+}
+
+/// Finds an owner in a later release for each upgraded task that has lost its own. The sticky assignor then keeps the
+/// task away from the earlier releases, even if they have more of its state.
+fn adopt_upgraded_tasks(
+    members: &[&Subscription],
+    release_times: &BTreeMap<u64, i64>,
+    claims: &mut [(Tasks, StateReport)],
+) {
+    let release = |member: &Subscription| release_times[&member.topology_hash];
+    let mut outgrown_releases = BTreeMap::new();
+    for member in members {
+        for id in member.readiness().into_iter().flat_map(|readiness| &readiness.upgraded) {
+            let outgrown = outgrown_releases.entry(id).or_insert(i64::MIN);
+            *outgrown = release(member).max(*outgrown);
+        }
+    }
+
+    for (id, outgrown) in outgrown_releases {
+        let active = (to_task(id), Role::Active);
+        if claims.iter().any(|(roles, _)| roles.contains(&active)) {
+            continue;
+        }
+
+        let candidates = members.iter().zip(&mut *claims).filter(|(member, _)| release(member) > outgrown);
+        let best =
+            candidates.max_by_key(|(member, (roles, _))| (member.offset_sums.get(id), Reverse(roles.len())));
+        if let Some((_, (roles, report))) = best {
+            // An owner that reports no offset would count as running.
+            report.offsets.entry(to_task(id)).or_insert(0);
+            roles.retain(|(task, _)| *task != active.0);
+            roles.insert(active);
+        }
+    }
 }
 
 /// Returns a member's tasks. One that was released for the member to take it over counts as active already.

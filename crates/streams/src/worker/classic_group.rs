@@ -53,6 +53,7 @@ impl Worker {
             sources_hash: sources_hash(&instance.app),
             stateless: stateless.map(|(id, _)| id).collect(),
             started_at_ms: *self.handovers.started_at_ms.get_or_insert(instance.now().wall_ms),
+            upgraded: self.handovers.upgraded.clone(),
         };
         let subscription = Subscription {
             process_id: instance.process_id.clone(),
@@ -97,10 +98,23 @@ impl Worker {
         }
         *lock(&self.instance.hosts) = assignment.hosts;
         self.handovers.takeovers = assignment.takeovers;
+        self.warn_about_downgrades();
+        self.handovers.upgraded = assignment.upgraded;
         self.timers.handover_at = Some(self.now_ms() + HANDOVER_DELAY_MS);
         let standbys = assignment.standbys.into_iter().map(|id| (id, Role::Standby));
         self.apply_assignment(
             standbys.chain(assignment.warm_ups.into_iter().map(|id| (id, Role::Warmup))).collect_ordered(),
         )
+    }
+
+    fn warn_about_downgrades(&self) {
+        let active = self.tasks_of(&self.consumer.assignment());
+        for id in active.keys().filter(|id| self.handovers.upgraded.contains(id)) {
+            tracing::warn!(
+                task = %id,
+                "this instance takes the task back from a later version of the application, which has left the group; \
+                 the stores that only that version has will miss the records that this instance processes"
+            );
+        }
     }
 }

@@ -79,6 +79,8 @@ pub(super) struct Handovers {
     pub(super) closest: BTreeMap<TaskId, StateProgress>,
     /// The takeovers in the last assignment of a classic group.
     pub(super) takeovers: BTreeSet<TaskId>,
+    /// The tasks that this assignment has given to a later release of the application.
+    pub(super) upgraded: BTreeSet<TaskId>,
     /// When the worker first joined a classic group, on the wall clock.
     pub(super) started_at_ms: Option<i64>,
     /// When the offsets for the heartbeats of a streams group are next collected, on the monotonic clock.
