@@ -188,6 +188,7 @@ fn a_task_moves_when_its_warm_up_has_caught_up_even_across_a_load() {
     assert_eq!(send_summary(world, heartbeat("a", 2)), "3");
 
     world.crash();
+    send_ok(world, heartbeat("a", 3));
     for left in [0..i64::MAX, 0..50_000, 45_000..60_000, 65_000..70_000] {
         assert_eq!(state(world), "Stable");
         world.advance(1_000);
@@ -198,6 +199,22 @@ fn a_task_moves_when_its_warm_up_has_caught_up_even_across_a_load() {
 
     world.advance(1_000);
     assert_eq!(send_summary(world, reporting(heartbeat("b", 4), &[(1, 70_000..99_000)])), "4 [1] []");
+}
+
+#[test]
+fn a_load_moves_no_task_to_a_member_that_is_waiting_for_its_turn_to_warm_up() {
+    let world = &mut world();
+    world.set_group_config("streams.num.warmup.replicas", "1");
+    world.create_topic("wide", 3);
+    world.create_topic("wide-log", 3);
+    for id in ["a", "b", "c"] {
+        send_ok(world, reporting(join_with(id, &["wide +wide-log"]), &[]));
+    }
+    assert_eq!(send_summary(world, heartbeat("a", 2)), "4");
+
+    world.crash();
+    send_ok(world, reporting(heartbeat("b", 3), &[]));
+    assert_eq!(send_summary(world, heartbeat("a", 4)), "4");
 }
 
 #[test]

@@ -90,6 +90,11 @@ impl<'a> AssignmentContext<'a, '_> {
         }
         soft.reviewed_at = Some(self.cx.mono);
 
+        // After a load, a member that has sent no heartbeat yet would seem unable to warm up, and get its tasks at once.
+        if self.members().any(|(id, ..)| !soft.task_offsets.contains_key(id)) {
+            return false;
+        }
+
         let specs = Vec::from_iter(self.members().map(|member| self.spec(member, soft)));
         let targets = assignor::assign(&specs, &self.tasks(), self.settings());
         specs.iter().zip(&targets).any(|(spec, target)| {
