@@ -9,6 +9,7 @@ use std::cell::Cell;
 use std::fmt::Display;
 
 use serde::ser::{self, Serialize, Serializer};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// Data that is nested deeper than this is read back. serde_json writes any depth but reads only 127 levels, and an
 /// enum variant can take two of them.
@@ -20,8 +21,8 @@ pub(crate) struct Findings {
     is_key: bool,
     non_finite_count: Cell<usize>,
     is_deep: Cell<bool>,
-    /// Whether a key has a `#[serde(flatten)]` map. serde hides the type of such a map, so it cannot be sorted.
-    has_flattened_map: Cell<bool>,
+    /// A hash of the order of a key's `#[serde(flatten)]` maps. serde hides their types, so they cannot be sorted.
+    flattened_order: Cell<Option<u64>>,
 }
 
 impl Findings {
@@ -36,19 +37,19 @@ impl Findings {
 
     /// Returns whether the data must be read back and passed to [`verify`](Self::verify).
     pub(crate) fn has_doubts(&self) -> bool {
-        self.non_finite_count.get() > 0 || self.is_deep.get() || self.has_flattened_map.get()
+        self.non_finite_count.get() > 0 || self.is_deep.get() || self.flattened_order.get().is_some()
     }
 
     /// Compares the watched data with the result of reading it back.
-    pub(crate) fn verify<T: Serialize>(&self, data: &T, read: Result<T, impl Display>) -> Result<(), String> {
+    pub(crate) fn verify<T: Serialize>(&self, read: Result<T, impl Display>) -> Result<(), String> {
         let again = Self::new(self.is_key);
-        let text = read.map(|read| serde_json::to_vec(&again.watch(&read)).ok());
+        let read = read.map(|read| _ = serde_json::to_writer(std::io::sink(), &again.watch(&read)));
         if again.non_finite_count < self.non_finite_count {
             return Err("the data contains infinity or NaN, which its format cannot represent".to_owned());
         }
 
-        let text = text.map_err(|error| format!("the data could not be read back: {error}"))?;
-        if self.has_flattened_map.get() && text != serde_json::to_vec(&again.watch(data)).ok() {
+        read.map_err(|error| format!("the data could not be read back: {error}"))?;
+        if again.flattened_order != self.flattened_order {
             return Err("the key has a flattened map whose order varies; use a BTreeMap".to_owned());
         }
         Ok(())
@@ -86,11 +87,24 @@ impl<'a> Place<'a> {
 }
 
 /// Only the name of its type tells a `HashSet` from a `Vec` in serde. A collection whose hasher has a fixed seed is
-/// left alone, because existing keys have its order.
+/// left alone, because existing keys have its order. An unknown hasher counts as such.
 fn has_random_order(type_name: &str) -> bool {
     let (path, arguments) = type_name.split_once('<').unwrap_or_default();
-    (path.ends_with("::HashMap") || path.ends_with("::HashSet"))
-        && !(arguments.contains("BuildHasher") || arguments.contains("FixedState"))
+    let hasher_index = match path.rsplit(':').next() {
+        Some("HashSet") => 1,
+        Some("HashMap") => 2,
+        _ => return false,
+    };
+
+    let mut depth = 0;
+    let mut arguments = arguments.split(|character: char| {
+        depth += i32::from(matches!(character, '<' | '(')) - i32::from(matches!(character, '>' | ')'));
+        character == ',' && depth == 0
+    });
+    // The name omits a default hasher. That of hashbrown is called `DefaultHashBuilder`.
+    arguments
+        .nth(hasher_index)
+        .is_none_or(|hasher| hasher.contains("Random") || hasher.contains("DefaultHashBuilder"))
 }
 
 /// Orders integers by value, strings by their bytes, and anything else by its JSON. Stored keys depend on this order.
@@ -285,7 +299,11 @@ impl<S: ser::SerializeMap> ser::SerializeMap for CheckedMap<'_, S> {
     fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), S::Error> {
         // The name of a field is a `str`, so any other type comes from a map.
         if self.is_flattened_key && type_name::<T>() != type_name::<str>() {
-            self.place.findings.has_flattened_map.set(true);
+            let name = serde_json::to_vec(key).unwrap_or_default();
+            self.place
+                .findings
+                .flattened_order
+                .update(|order| Some(xxh3_64_with_seed(&name, order.unwrap_or(0))));
         }
         self.inner.serialize_key(&self.place.wrap(key))
     }

@@ -41,7 +41,7 @@ impl<T: Clone + Send + 'static> Payload for T {}
 /// -1 for null, and then its bytes.
 ///
 /// `Json` and `Registered` sort each `HashMap` and `HashSet` in a key. They refuse infinity and NaN if these cannot be
-/// read back, as in JSON.
+/// read back, as in JSON, except in a value for an output topic.
 ///
 /// # Examples
 ///
@@ -301,7 +301,7 @@ impl<T: serde::Serialize + serde::de::DeserializeOwned + Payload> Data for Json<
         serde_json::to_writer(&mut *out, &findings.watch(&self.0))?;
 
         if findings.has_doubts() && context.is_read_back {
-            findings.verify(&self.0, serde_json::from_slice(&out[start..]))?;
+            findings.verify(serde_json::from_slice::<T>(&out[start..]))?;
         }
         Ok(())
     }

@@ -90,7 +90,7 @@ impl<T: HasSchema> Data for Registered<T> {
         if findings.has_doubts() && context.is_read_back {
             match Self::decode(&bytes, &DataContext { headers: None, ..*context }) {
                 Err(error) if error.is::<Unavailable>() => return Err(error),
-                read => findings.verify(&self.0, read.map(|read| read.0))?,
+                read => findings.verify(read.map(|read| read.0))?,
             }
         }
         out.extend(bytes);

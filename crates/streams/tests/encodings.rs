@@ -1,12 +1,13 @@
 //! Tests that serde types keep their meaning in topics and stores.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::hash::{BuildHasherDefault, DefaultHasher};
+use std::hash::{BuildHasherDefault, DefaultHasher, RandomState};
 
 use klamm_streams::testing::TestDriver;
 use klamm_streams::*;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use xxhash_rust::xxh3::Xxh3Builder;
 
 use crate::support::topology;
 
@@ -65,11 +66,38 @@ fn everything_with_a_fixed_order_has_the_bytes_of_serde_json() {
         vec![Shape::Point, Shape::Circle(0.1), Shape::Line(u128::MAX, None), host],
         BTreeMap::from([(9, vec![3, 1]), (10, vec![])]),
         labels::<HashMap<_, _, BuildHasherDefault<DefaultHasher>>>(),
+        labels::<HashMap<_, _, Xxh3Builder>>(),
         Flattened { zone: 'z', labels: labels::<BTreeMap<_, _>>() },
         json!({"b": [1.5, null], "a": {}}),
     );
     let expected = serde_json::to_string(&data).ok();
     assert_eq!(encode(Json(data.clone()), Json(data)).unwrap(), (expected.clone(), expected));
+}
+
+#[test]
+fn only_the_hasher_of_the_map_itself_decides_whether_it_is_sorted() {
+    type Fixed = HashSet<(i64, i64), BuildHasherDefault<DefaultHasher>>;
+    let entries = || (0..16).map(|number| (number, Fixed::default()));
+    let key = Json(HashMap::<_, _, RandomState>::from_iter(entries()));
+    assert_eq!(encode(key, ()).unwrap().0, serde_json::to_string(&BTreeMap::from_iter(entries())).ok());
+}
+
+#[test]
+fn nan_is_null_in_an_output_topic_but_refused_in_a_repartition_topic() {
+    for is_repartitioned in [false, true] {
+        let topology = topology(|b| {
+            let means = b.stream::<String, f64>("in").map_values(Json);
+            if is_repartitioned { means.repartition() } else { means }.to("out");
+        });
+        let mut driver = TestDriver::new(&topology).unwrap();
+        let sent = driver.input("in").send("k", f64::NAN);
+        if is_repartitioned {
+            assert!(sent.unwrap_err().to_string().contains("NaN"));
+        } else {
+            sent.unwrap();
+            assert_eq!(driver.values::<String>("out").unwrap(), ["null"]);
+        }
+    }
 }
 
 #[test]
