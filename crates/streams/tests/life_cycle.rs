@@ -108,7 +108,7 @@ impl Processor<String, String> for Logging {
         Err("no record is welcome".into())
     }
 
-    fn close(&mut self) -> Result<(), BoxError> {
+    fn on_task_end(&mut self) -> Result<(), BoxError> {
         self.1.lock().unwrap().push(self.0.to_owned());
         if self.0 == "a" { Err("still in use".into()) } else { Ok(()) }
     }

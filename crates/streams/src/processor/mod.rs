@@ -107,7 +107,9 @@ pub trait Processor<K, V>: Send + 'static {
     /// # Errors
     ///
     /// An error is logged, and [`TestDriver::close`](crate::testing::TestDriver::close) returns it.
-    fn close(&mut self) -> Result<(), BoxError> {
+    // Under Java's name, this method would take the calls that are meant for a processor's own `close(&self)`.
+    #[doc(alias = "close")]
+    fn on_task_end(&mut self) -> Result<(), BoxError> {
         Ok(())
     }
 }
@@ -138,6 +140,6 @@ impl<K: Payload, V: Payload, P: Processor<K, V>> ProcessorInstance for Erased<K,
     }
 
     fn close(&mut self) -> Result<(), BoxError> {
-        if self.is_initialized { self.processor.close() } else { Ok(()) }
+        if self.is_initialized { self.processor.on_task_end() } else { Ok(()) }
     }
 }

@@ -312,7 +312,7 @@ impl TestDriver {
         self.start_tasks()
     }
 
-    /// Commits, and [closes](crate::Processor::close) the processors. A crash and dropping the driver do neither.
+    /// Commits, and [closes](crate::Processor::on_task_end) the processors. A crash and dropping the driver do neither.
     ///
     /// # Errors
     ///
