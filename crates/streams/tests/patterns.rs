@@ -1,7 +1,8 @@
 //! Sources that select their topics by a pattern.
 
+use klamm_client::{Producer, Record};
 use klamm_streams::testing::TestDriver;
-use klamm_streams::{Error, Source, Stored, Stream, StreamsBuilder, Topology, TopologyError};
+use klamm_streams::{Error, Source, Stored, Stream, StreamsBuilder, TimeWindows, Topology, TopologyError};
 use klamm_testing::Cluster;
 
 use crate::support::*;
@@ -88,15 +89,15 @@ fn the_driver_reads_matching_topics_from_their_first_record_on() {
 }
 
 #[test]
-fn internal_topics_and_dead_letters_never_match() {
+fn internal_topics_dead_letters_and_late_records_never_match() {
     simulate(2, async |cluster| {
-        for topic in ["dead", "app-former-changelog", "app-input"] {
+        for topic in ["dead", "late", "app-former-changelog", "app-input"] {
             create_with_ten(&cluster, topic, 1).await;
         }
         let application = Application::new(&cluster, count_values(".*"))
             .with(QUICK)
             .with(EXACTLY_ONCE)
-            .with("errors.dead.letter.queue.topic.name=dead");
+            .with("errors.dead.letter.queue.topic.name=dead klamm.late.records.topic=late");
         let instance = application.start().await;
         sleep(ms(15_000)).await;
         await_count(&instance, "x", 10).await;
@@ -220,5 +221,37 @@ fn a_topic_that_does_not_fit_stops_the_instance() {
         let joined = topology(|b| _ = matching(b, "t-.*").join(&b.table::<String, String>("in"), |_, _| ()));
         let error = error_after(joined, "t-1").await;
         assert!(matches!(error, Error::NotCopartitioned(_)), "{error}");
+    });
+}
+
+#[test]
+fn regrouped_windows_wait_for_all_partitions_of_a_wider_topic() {
+    simulate(1, async |cluster| {
+        let topology = topology(|b| {
+            let grouped = matching(b, "in|t-.*").group_by(|_, value| value.clone());
+            grouped.windowed_by(TimeWindows::of(ms(1_000))).emit_on_close().count().to_stream().to("out");
+        });
+        let application = Application::new(&cluster, topology).with(QUICK);
+        let instance = application.start().await;
+        instance.running().await.unwrap();
+
+        let producer = Producer::connect(&cluster).await.unwrap();
+        let start_ms = cluster.runtime().wall().0;
+        for (topic, seconds) in [("t-1", 0..20), ("t-2", 20..40)] {
+            instance.freeze(ms(2_000));
+            create_topics(&cluster, &[(topic, 3)]).await;
+            for second in seconds.clone() {
+                for partition in 0..3 {
+                    let record = Record::to(topic).partition(partition).key("k").value("x");
+                    producer.enqueue(record.timestamp(start_ms + 1_000 * second)).await.unwrap();
+                }
+            }
+            sleep(ms(15_000)).await;
+
+            let output = read(&cluster, "out").await;
+            let counts = Vec::from_iter(output.iter().map(|record| record.decode::<i64>().unwrap()));
+            assert_eq!(counts, vec![3; seconds.end as usize - 1]);
+            delete(&cluster, topic).await;
+        }
     });
 }

@@ -61,7 +61,7 @@ impl<K, V> Source<K, V> {
     ///
     /// Topics may be created and deleted while the application runs. A new one is found within 30 seconds, or within
     /// `metadata.max.age.ms` if you set that, and is read from its beginning. The application's internal topics and
-    /// its dead-letter topic never match.
+    /// those for its dead letters and late records never match.
     ///
     /// No other source may read a matching topic. If the topics can have different numbers of partitions, call
     /// [`repartition`](crate::Stream::repartition) before any operator that has a store. Tables, global stores and

@@ -100,8 +100,8 @@ impl Application {
         let mut matching = self.graph.patterns.iter().filter(|(_, pattern)| pattern.matches(topic));
         let Some((id, _)) = matching.next() else { return Ok(None) };
 
-        let is_dead_letter_topic = self.failures.dead_letter_topic.as_deref() == Some(topic);
-        if self.is_internal(topic) || self.looks_internal(topic) || is_dead_letter_topic {
+        let side_outputs = [self.failures.dead_letter_topic.as_deref(), self.late.topic.as_deref()];
+        if self.is_internal(topic) || self.looks_internal(topic) || side_outputs.contains(&Some(topic)) {
             return Ok(None);
         }
         match matching.next() {

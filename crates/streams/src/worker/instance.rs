@@ -175,8 +175,11 @@ impl Instance {
 
     /// Returns whether records can reach a watermark's node in another order than one task has read them in.
     pub(super) fn can_be_disordered(&self, watermark: &Watermark) -> bool {
+        let graph = &self.app.graph;
         let has_several_tasks = |gate: &Gate| match gate {
-            Gate::Source(node) => self.task_count(self.app.graph.subtopology_containing(*node) as usize) != 1,
+            // A wider topic may match while the task is running.
+            Gate::Source(node) if graph.nodes[*node].source().is_some_and(|source| source.is_pattern) => true,
+            Gate::Source(node) => self.task_count(graph.subtopology_containing(*node) as usize) != 1,
             Gate::Watermark(_) => false,
         };
         !watermark.has_single_path || watermark.gates.iter().any(has_several_tasks)
