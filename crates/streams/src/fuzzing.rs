@@ -6,7 +6,7 @@ use crate::formats::commit_metadata::CommitMetadata;
 use crate::formats::joins::{self, DelayedKey, Side, UnmatchedKey};
 use crate::formats::membership::{Assignment, Subscription};
 use crate::formats::{foreign_key, regrouped};
-use crate::state::Checkpoint;
+use crate::state::{Checkpoint, Lineage};
 
 /// Decodes `bytes` in every format, and returns how many formats accept them.
 ///
@@ -23,6 +23,7 @@ pub fn decode_all_formats(bytes: &[u8]) -> usize {
         Subscription::decode(bytes).map(|it| assert_eq!(Subscription::decode(&it.encode()), Some(it))),
         Assignment::decode(bytes).map(|it| assert_eq!(Assignment::decode(&it.encode()), Some(it))),
         Checkpoint::decode(bytes).map(|it| assert_eq!(Checkpoint::decode(&it.encode()), Some(it))),
+        Lineage::decode(bytes).map(|row| assert_eq!(Lineage::decode(&row.encode()), Some(row))),
         Buffered::decode(bytes).map(|it| assert_eq!(Buffered::decode(&it.encode()), Some(it))),
         foreign_key::Subscription::decode(bytes).map(|it| assert_eq!(it.encode(), bytes)),
         foreign_key::Response::decode(bytes).map(|it| assert_eq!(it.encode(), bytes)),

@@ -20,6 +20,7 @@ mod quiet;
 mod recreated;
 #[cfg(feature = "schema-registry")]
 mod registry;
+mod reset;
 mod scaling;
 mod sending;
 mod simulation;

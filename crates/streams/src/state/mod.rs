@@ -14,6 +14,7 @@ mod disk;
 mod engine;
 mod filters;
 mod keys;
+mod lineage;
 mod staged;
 mod store;
 mod task_state;
@@ -27,6 +28,7 @@ pub(crate) use self::definition::{JoinRows, StoreDefinition, StoreId, StoreKind}
 pub(crate) use self::disk::{DiskEngine, SharedCaches};
 pub(crate) use self::engine::{Engine, MemoryEngine};
 pub(crate) use self::keys::StoreKey;
+pub(crate) use self::lineage::Lineage;
 pub(crate) use self::store::{PendingUpdate, Row, Store, UpdateContext, Visibility};
 pub(crate) use self::task_state::TaskState;
 pub(crate) use self::versioned::Placement;

@@ -9,10 +9,12 @@
 use std::sync::Arc;
 
 use klamm_client::TopicPartition;
+use klamm_protocol::ordered::CollectOrdered;
 
 use super::checkpoint::{self, ChangelogPosition, Checkpoint, PREFIX_MAX, StoreCheckpoint};
 use super::definition::{StoreDefinition, StoreId, StoreKind};
 use super::engine::{Blob, Engine, MemoryEngine};
+use super::lineage::{self, Lineage};
 use super::store::{Row, Store};
 use crate::error::Error;
 use crate::formats::buffered::{Buffered, VERSION_HEADER};
@@ -28,6 +30,8 @@ pub(crate) struct TaskState {
     last_prefix: u16,
     /// The names of the stores in the engine that [`open`](Self::open) has discarded, because they were changed or removed.
     pub(crate) discarded_names: Vec<String>,
+    /// The lineage in the engine, if a store needs one.
+    lineage: Option<Lineage>,
 }
 
 impl TaskState {
@@ -63,6 +67,9 @@ impl TaskState {
                 unclaimed.iter().map(|stored| StoreDefinition::name_in(&stored.fingerprint).to_owned());
             state.discarded_names = names.collect();
             state.save_checkpoint();
+        }
+        if let Some(engine) = state.engine.as_ref().filter(|_| state.needs_lineage()) {
+            state.lineage = engine.get(&lineage::KEY.into())?.and_then(|stored| Lineage::decode(&stored));
         }
         state.expire_unused_prefixes();
         Ok(Some(state))
@@ -120,6 +127,29 @@ impl TaskState {
             let row =
                 (checkpoint::INPUTS_KEY.into(), Some(Blob::from(checkpoint::encode_positions(positions))));
             engine.apply(&mut std::iter::once(row));
+        }
+    }
+
+    pub(crate) fn lineage(&self) -> Option<&Lineage> {
+        self.lineage.as_ref()
+    }
+
+    /// Returns whether a persistent store has no changelog of its own, which would show a reset.
+    pub(crate) fn needs_lineage(&self) -> bool {
+        self.persistent().any(|store| !store.definition.writes_changelog())
+    }
+
+    pub(crate) fn save_lineage(&mut self, lineage: Lineage) {
+        if let Some(engine) = self.engine.as_ref().filter(|_| self.lineage.as_ref() != Some(&lineage)) {
+            engine.apply(&mut std::iter::once((lineage::KEY.into(), Some(Blob::from(lineage.encode())))));
+            self.lineage = Some(lineage);
+        }
+    }
+
+    /// Records the input offsets of a commit, if nothing else would show a reset.
+    pub(crate) fn save_offsets(&mut self, offsets: impl Iterator<Item = (String, i64)>) {
+        if self.lineage.as_ref().is_some_and(|lineage| lineage.topic_ids.is_empty()) {
+            self.save_lineage(Lineage { offsets: offsets.collect_ordered(), ..Lineage::default() });
         }
     }
 

@@ -33,6 +33,7 @@ mod missing;
 mod processing;
 mod queries;
 mod report;
+mod reset;
 mod restore;
 mod retention;
 mod run;

@@ -15,6 +15,7 @@ use super::interrupt::{Interrupt, is_temporary};
 use super::lookup::{find_mismatch, is_behind, look_up};
 use super::maintenance::Storage;
 use super::report::restore_lag;
+use super::reset::find_outdated;
 use super::slot::{Changelog, Completed, Phase, Restore, Slot, Worker};
 use crate::error::Error;
 use crate::graph::Watermark;
@@ -63,7 +64,9 @@ impl Worker {
                                 committed.min(changelog.end_offset).max(changelog.start_offset);
                         }
                     }
-                    if open_state(&self.instance, self.storage.as_deref(), id, slot, &changelogs)? {
+                    if open_state(&self.instance, self.storage.as_deref(), id, slot, &changelogs)?
+                        && self.follow_reset(id)
+                    {
                         self.begin_restore(id, changelogs)?;
                         has_moved = true;
                     }
@@ -188,6 +191,21 @@ impl Worker {
             };
             changed.expect("the partition was just assigned");
         }
+    }
+
+    /// Empties the stores that a reset has outdated. Returns false if the task's state must be opened again.
+    fn follow_reset(&mut self, id: TaskId) -> bool {
+        let slot = self.slots.get_mut(&id).expect("the task is being opened");
+        let Some((stores, lineage)) = find_outdated(&self.instance, &self.consumer, slot) else {
+            return true;
+        };
+        for store in stores {
+            wipe_store(&self.instance, id, slot, store, "the application was reset");
+        }
+
+        let Some(state) = &mut slot.state else { return false };
+        state.save_lineage(lineage);
+        true
     }
 
     fn begin_restore(&mut self, id: TaskId, changelogs: Vec<Changelog>) -> Result<(), Interrupt> {

@@ -40,7 +40,7 @@ pub(super) struct Layout {
     /// The matches that have appeared since the instance started.
     pub(super) new_topics: BTreeSet<Arc<str>>,
     /// The id of each internal topic.
-    internal_ids: BTreeMap<String, String>,
+    pub(super) internal_ids: BTreeMap<String, String>,
 }
 
 #[derive(Clone, Debug)]
