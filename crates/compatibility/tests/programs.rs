@@ -135,6 +135,8 @@ assert_send! {
     Streams::close(any()),
     Streams::run_until(any(), async {}),
     Streams::running(any()),
+    Streams::shutdown(any()),
+    Streams::shutdown_on(any(), klamm_streams::shutdown_signal()),
     Streams::stopped(any()),
     Streams::task_metrics(any()),
     StreamsConnector::start(any()),
