@@ -25,12 +25,13 @@ pub(super) struct Ledger {
     released_bytes: u64,
 }
 
-/// The node that sent a record, and the number of the input that led to it.
+/// The node that sent a record, and the number and the offset of the input that led to it.
 #[derive(Clone, Copy)]
 pub(super) struct Cause {
     pub(super) task: TaskId,
     pub(super) node: NodeId,
     input: Option<u64>,
+    offset: i64,
 }
 
 /// A record that was not written. A changelog record and a dead letter have no cause.
@@ -43,6 +44,7 @@ pub(super) struct Refusal {
 /// The place of a key or value in the ledger's bytes, or `None` for null.
 type Span = Option<Range<u64>>;
 
+/// One input record, or a run of records of one partition whose content is not kept.
 struct Input {
     origin: RecordOrigin,
     content: Option<Record<Span, Span>>,
@@ -63,10 +65,13 @@ impl Ledger {
     /// Notes the cause of the next record. Consecutive records of one input share its copy.
     pub(super) fn note(&mut self, provenance: Provenance<'_>) -> Cause {
         let Provenance { task, node, origin, source } = provenance;
-        let Some(origin) = origin else { return Cause { task, node, input: None } };
+        let Some(origin) = origin else { return Cause { task, node, input: None, offset: -1 } };
 
-        if self.inputs.back().is_none_or(|last| last.origin.offset != origin.offset || last.origin != *origin)
-        {
+        let covers_input = |last: &Input| {
+            (last.origin.offset == origin.offset || source.is_none() && last.content.is_none())
+                && last.origin.partition == origin.partition
+        };
+        if !self.inputs.back().is_some_and(covers_input) {
             self.header_bytes += source.map_or(0, |source| source.headers.size_bytes());
             let content = source.map(|source| Record {
                 key: source.key.as_deref().map(|key| self.copy(key)),
@@ -76,7 +81,12 @@ impl Ledger {
             });
             self.inputs.push_back(Input { origin: origin.clone(), content });
         }
-        Cause { task, node, input: Some(self.released_count + self.inputs.len() as u64 - 1) }
+        Cause {
+            task,
+            node,
+            input: Some(self.released_count + self.inputs.len() as u64 - 1),
+            offset: origin.offset,
+        }
     }
 
     pub(super) fn push(&mut self, delivery: Delivery, cause: Option<Cause>) {
@@ -115,7 +125,7 @@ impl Ledger {
             timestamp: content.timestamp,
             headers: content.headers.clone(),
         });
-        (Some(input.origin.clone()), source)
+        (Some(RecordOrigin { offset: cause.offset, ..input.origin.clone() }), source)
     }
 
     /// Forgets all inputs if no record is waiting for a broker. The caller must not hold a cause.
