@@ -76,6 +76,6 @@ mod tests {
     fn a_time_without_an_offset_is_utc() {
         let times = ["1970-01-01T00:00:01.500", "1970-01-01T01:00:01.500+01:00", "1970-01-01"];
         assert_eq!(times.map(datetime_ms), [Some(1_500), Some(1_500), None]);
-        assert_eq!(["PT1H", "3600"].map(|it| ago_ms(it).is_some()), [true, false]);
+        assert_eq!(["PT1H", "3600"].map(|text| ago_ms(text).is_some()), [true, false]);
     }
 }

@@ -1,9 +1,10 @@
+# shellcheck shell=sh
 # Resets the application `shop` beside `shop-v2`. Both consist only of their topics and offsets.
-tool() { kafka-streams-application-reset.sh --bootstrap-server $B --application-id shop "$@"; }
+tool() { kafka-streams-application-reset.sh --bootstrap-server "$B" --application-id shop "$@"; }
 snapshot() { klamm topic list; klamm group export shop; }
 deploy() {
-  klamm topic create --if-not-exists $1-by-user-changelog $1-by-user-repartition
-  klamm group reset $1 --topic orders --topic users --topic $1-by-user-repartition --to end -y
+  klamm topic create --if-not-exists "$1-by-user-changelog" "$1-by-user-repartition"
+  klamm group reset "$1" --topic orders --topic users --topic "$1-by-user-repartition" --to end -y
 }
 klamm topic create orders users shop-output
 seq 4 | klamm produce orders
@@ -43,20 +44,20 @@ snapshot | diff before -
 # A reset that fails halfway is finished by the same command, and shifts the offsets once.
 klamm acl add --allow User:ANONYMOUS --operation alter --cluster # Delete on the cluster would cover all topics.
 klamm acl add --allow User:ANONYMOUS --operation read --topic shop-by-user-repartition
-shifted='--input-topics orders --shift-by -3 --internal-topics shop-by-user-changelog,shop-by-user-repartition'
-gives 1 'TopicAuthorizationException: the reset is incomplete' tool $shifted
+shifted() { tool --input-topics orders --shift-by -3 --internal-topics shop-by-user-changelog,shop-by-user-repartition; }
+gives 1 'TopicAuthorizationException: the reset is incomplete' shifted
 klamm acl add --allow User:ANONYMOUS --operation all --topic shop-by-user-repartition
-says 'Deleting specified internal topics' tool $shifted
+says 'Deleting specified internal topics' shifted
 says '^orders,0,7|users,0,3|$' klamm group export shop
 
 # The repartition topic outlives the changelog whose owner it shows.
 deploy shop
 klamm acl add --allow User:ANONYMOUS --operation read --topic shop-by-user-changelog
-timed="--to @$time_ms --input-topic users=beginning --keep-topic $theirs -y"
-gives 1 'the reset is incomplete' klamm streams reset shop $timed
+timed() { klamm streams reset shop --to "@$time_ms" --input-topic users=beginning --keep-topic "$theirs" -y "$@"; }
+gives 1 'the reset is incomplete' timed
 klamm acl add --allow User:ANONYMOUS --operation all --topic shop-by-user-changelog
-says 'deleted shop-by-user-changelog|deleted shop-by-user-repartition|reset shop|' klamm streams reset shop $timed
-says '"done":\["shop"\]' klamm streams reset shop $timed --output json
+says 'deleted shop-by-user-changelog|deleted shop-by-user-repartition|reset shop|' timed
+says '"done":\["shop"\]' timed --output json
 says '^orders,0,4|users,0,0|$' klamm group export shop
 says 'shop-output.*shop-v2-by-user-changelog.*shop-v2-by-user-repartition' klamm topic list
 
@@ -64,7 +65,7 @@ says 'shop-output.*shop-v2-by-user-changelog.*shop-v2-by-user-repartition' klamm
 says 'reset shop-v2' klamm streams reset shop-v2 --input-topic orders --delete-topic $theirs -y
 
 # The options of Kafka 2 work, and an ordinary group gets no warning.
-says 'Offset: 10' kafka-streams-application-reset --zookeeper 127.0.0.1:1 --bootstrap-servers $B --execute \
+says 'Offset: 10' kafka-streams-application-reset --zookeeper 127.0.0.1:1 --bootstrap-servers "$B" --execute \
   --application-id shop --input-topics orders --to-latest
 says '^deleted shop|$' klamm group delete shop -y
 
