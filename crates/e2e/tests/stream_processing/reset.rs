@@ -11,11 +11,13 @@ use super::{SETTINGS, STREAMS_GROUP_SETTINGS, TIMEOUT, Text, WORDCOUNT, Wordcoun
 use crate::shell::AUTHORIZER;
 
 #[test]
+#[ignore = "interop: needs bash"]
 fn words_count_once_after_the_reset_of_a_classic_group() {
     count_again("classic");
 }
 
 #[test]
+#[ignore = "interop: needs bash"]
 fn words_count_once_after_the_reset_of_a_streams_group() {
     count_again("streams");
 }
@@ -59,6 +61,7 @@ fn count_again(protocol: &str) {
 }
 
 #[test]
+#[ignore = "interop: needs bash"]
 fn a_reset_deletes_only_its_own_topics_and_can_be_repeated() {
     Cluster::start().sh(include_str!("reset.sh"));
 }
