@@ -318,7 +318,7 @@ impl Session {
         self.consumer.with_core(|core| core.set_group_session_ms(timeout_ms));
     }
 
-    /// Makes a producer fail instead of sending or retrying a batch after this session has ended.
+    /// Makes a producer fail instead of sending or retrying a batch once the member has lost its partitions.
     pub fn guard(self, producer: ProducerBuilder) -> ProducerBuilder {
         producer.guard(Box::new(move || self.check()))
     }

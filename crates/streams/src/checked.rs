@@ -45,7 +45,10 @@ impl Findings {
         let again = Self::new(self.is_key);
         let read = read.map(|read| _ = serde_json::to_writer(std::io::sink(), &again.watch(&read)));
         if again.non_finite_count < self.non_finite_count {
-            return Err("the data contains infinity or NaN, which its format cannot represent".to_owned());
+            return Err(
+                "the data contains infinity or NaN, which its format cannot represent; use an Option"
+                    .to_owned(),
+            );
         }
 
         read.map_err(|error| format!("the data could not be read back: {error}"))?;

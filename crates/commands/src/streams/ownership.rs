@@ -52,7 +52,7 @@ pub(super) fn possible_owners(topic: &str) -> impl Iterator<Item = &str> {
     prefixes.filter(|id| !id.is_empty() && internal_name(id, topic).is_some())
 }
 
-/// Returns the ids that `id` begins with, and that have an internal topic which no longer id explains. These are
+/// Returns the ids that `id` begins with, and that have an internal topic that cannot belong to a longer id. These are
 /// applications, even if their groups have expired.
 pub(super) fn shorter_ids<'i, 't>(
     id: &'i str,
@@ -84,7 +84,7 @@ pub(super) fn owner(id: &str, topic: &str, groups: &BTreeMap<String, GroupTopics
         (true, None) => Owner::This,
         (true, Some(_)) => Owner::Unknown,
         (false, Some(other)) => Owner::Other(other.to_owned()),
-        // Without a hyphen in the name, no longer id fits. A changelog that the group reads may be its input.
+        // A longer id needs a hyphen in the name. A changelog that the group reads may be its input.
         (false, None) if !name.contains('-') && !has_rival && !is_read => Owner::This,
         (false, None) if group.is_some_and(|group| group.internal.is_some()) => Owner::NotThis,
         (false, None) => Owner::Unknown,

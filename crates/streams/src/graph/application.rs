@@ -100,8 +100,7 @@ impl Application {
         let mut matching = self.graph.patterns.iter().filter(|(_, pattern)| pattern.matches(topic));
         let Some((id, _)) = matching.next() else { return Ok(None) };
 
-        let side_outputs = [self.failures.dead_letter_topic.as_deref(), self.late.topic.as_deref()];
-        if self.is_internal(topic) || self.looks_internal(topic) || side_outputs.contains(&Some(topic)) {
+        if self.is_internal(topic) || self.looks_internal(topic) || self.is_side_output(topic) {
             return Ok(None);
         }
         match matching.next() {
@@ -122,8 +121,12 @@ impl Application {
 
     /// Returns whether only `to_dynamic` can have chosen an output topic, so that it was not checked at the start.
     pub(crate) fn is_chosen_dynamically(&self, name: &str) -> bool {
-        self.topics.iter().chain(&self.changelogs).all(|known| **known != *name)
-            && self.failures.dead_letter_topic.as_deref() != Some(name)
+        self.topics.iter().chain(&self.changelogs).all(|known| **known != *name) && !self.is_side_output(name)
+    }
+
+    /// Returns whether a topic receives the dead letters or the late records.
+    fn is_side_output(&self, name: &str) -> bool {
+        [self.failures.dead_letter_topic.as_deref(), self.late.topic.as_deref()].contains(&Some(name))
     }
 
     /// Writes a record of a store's changelog to that store.

@@ -183,11 +183,8 @@ impl Task {
                 WatermarkKind::StreamTime if !watermark.stores.is_empty() && self.has_backlog() => {
                     return None;
                 }
-                // A processor's first punctuation must not have a time that no record has had.
-                WatermarkKind::StreamTime if held.released < 0 => {
-                    return (goal == held.target).then_some((*id, goal));
-                }
-                WatermarkKind::StreamTime => true,
+                // Steps from the beginning of time would run punctuations long before the first record.
+                WatermarkKind::StreamTime => held.released >= 0,
                 WatermarkKind::Sink(_) => false,
             };
             let step_ms = (goal.saturating_sub(held.released) / STEP_DIVISOR).max(STEP_MS_MIN);
