@@ -6,7 +6,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use crate::support::{append, create, plain_batch, reopen_unclean, segment_path, small_config};
-use klamm_log::disk::{Disk, DiskOperation, Fault, MemoryDisk};
+use klamm_log::disk::{Disk, DiskOperation, Fault, MemoryDisk, OpenMode};
 use klamm_log::{CommitJournal, JournalRound, Log, LogConfig};
 use klamm_protocol::ids::{Offset, PartitionIndex, TopicId, Uuid};
 
@@ -49,6 +49,24 @@ fn data_recovered_after_a_failed_flush_survives_the_next_reboot() {
         let (log, report) = reopen_unclean(&disk.after_power_cut(seed), config(), Offset(1));
         assert_eq!((log_end_offset(&log), report.corruptions), (100, vec![]), "seed {seed}");
     }
+}
+
+#[test]
+fn append_after_a_truncation_whose_flush_failed_survives_the_next_reboot() {
+    let disk = MemoryDisk::new();
+    let mut log = flushed_log(&disk);
+    let flushed_bytes = log.view().limits().end.position;
+    append(&mut log, &[plain_batch(&[2])]);
+    drop(log);
+    let file = disk.open(&segment_path(0, ".log"), OpenMode::Write).unwrap();
+    file.set_len(flushed_bytes.into()).unwrap();
+    disk.inject(Fault::Sync(ErrorKind::Other));
+    assert!(file.sync_data().is_err());
+
+    let (mut log, _) = reopen_unclean(&disk, config(), Offset(1));
+    append(&mut log, &[plain_batch(&[3])]);
+    log.flush().unwrap();
+    assert_eq!(log_end_offset(&reopen_unclean(&disk.after_power_cut(0), config(), Offset(1)).0), 2);
 }
 
 #[test]

@@ -63,5 +63,15 @@ pub(crate) fn rewrite_unflushed(file: &dyn DiskFile, start: u32, len_bytes: u64)
         file.evict_clean_pages(window, size_bytes)?;
         write_all_at(file, &buffer[..count], window)?;
     }
-    if has_rewritten { file.sync_data() } else { Ok(()) }
+    if has_rewritten {
+        return file.sync_data();
+    }
+
+    // A page can be affected although no data in it is, if a truncation removed the data whose flush failed. The
+    // next append would go to that page.
+    let last_window = start - start % FIRST_ALIGN_BYTES;
+    if last_window < len_bytes {
+        file.evict_clean_pages(last_window, len_bytes - last_window)?;
+    }
+    Ok(())
 }
