@@ -231,6 +231,18 @@ impl FileRegion {
         self.handle.residency(self.position, u64::from(self.len_bytes))
     }
 
+    /// Returns whether the start of the region is in the page cache, but not all of the rest.
+    ///
+    /// Unlike [`Residency::Cold`], this is never true on a file system that reports none of its cached pages, such as
+    /// overlayfs.
+    #[must_use]
+    pub fn is_partly_cached(&self) -> bool {
+        const PAGE_BYTES_MIN: u64 = 4096;
+        self.position % PAGE_BYTES_MIN + u64::from(self.len_bytes) > PAGE_BYTES_MIN
+            && self.residency() == Residency::Cold
+            && self.handle.residency(self.position, 1) == Residency::Hot
+    }
+
     /// Returns whether this process wrote or verified the entire region, and no reader has found it cold
     /// since.
     #[must_use]

@@ -33,7 +33,7 @@ pub const COPY_BYTES_MAX: u32 = 16 * 1024;
 /// The most cached but unverified data per request that is verified on the calling thread. Verifying 1 MiB
 /// takes about as long as sending it (0.1 ms).
 const INLINE_CHECK_BYTES_MAX: u64 = 1024 * 1024;
-/// A region this close to the end of the log was written recently and is assumed to be in the page cache.
+/// A region this close to the end of the log is assumed to be in the page cache, unless the kernel shows otherwise.
 const RECENT_BYTES: u64 = 8 * 1024 * 1024;
 
 /// The most files that one request holds open by itself, while the process has too many open to keep more.
@@ -568,7 +568,8 @@ fn is_ready(
     });
     let is_checked = region.is_checked() && !checks_always;
     if is_recent && is_checked {
-        return true;
+        // The first header was just read without blocking, but a quiet log's later pages may have been evicted.
+        return !region.is_partly_cached();
     }
 
     let len = u64::from(region.len_bytes);
@@ -610,7 +611,7 @@ mod tests {
     use arc_swap::ArcSwap;
     use klamm_cluster::config::Durability;
     use klamm_host::RealHost;
-    use klamm_log::disk::MemoryDisk;
+    use klamm_log::disk::{Disk, MemoryDisk, OpenMode};
 
     use super::*;
     use crate::partition::registry::{LocalReplica, Topic};
@@ -674,6 +675,20 @@ mod tests {
             served.extend(with_records);
         }
         assert_eq!(served.len(), 80);
+    }
+
+    #[test]
+    fn partly_evicted_end_of_a_quiet_log_is_read_from_disk() {
+        let disk = MemoryDisk::new();
+        let (index, requested) = topic_with_records(&disk, 1);
+        let partition = find(&index, &requested[0].0, LIMITS).unwrap();
+        (0..150).for_each(|_| _ = append_one(&RealHost::new(), &partition, &Arc::default()));
+        assert!(read_all(&index, &requested, LIMITS).from_disk.is_empty());
+
+        let path = partition.view.load().1[0].file().path().to_owned();
+        disk.evict(&path);
+        disk.open(&path, OpenMode::Read).unwrap().read_at(&mut [0; 8192], 0).unwrap();
+        assert_eq!(read_all(&index, &requested, LIMITS).from_disk.len(), 1);
     }
 
     /// This matters because a follower adopts the log limits in the response.
