@@ -353,3 +353,41 @@ fn a_target_that_fails_at_any_directory_sync_of_a_move_does_not_take_the_records
     }
     assert!(undone_count > 0);
 }
+
+#[test]
+fn the_copy_of_a_failed_move_is_told_apart_from_that_of_the_next() {
+    let configs = ["log.dirs=/a,/b,/c", "metadata.log.dir=/m"].map(str::to_owned);
+    let move_until = |cut_after: Option<u64>| {
+        let disk = Arc::new(MemoryDisk::default());
+        let (steps, _) = sim::run_on(1, disk.clone(), async |host| {
+            let running = start_with(&host, &configs).await.expect("starts");
+            let mut client = Client::connect(&host, &running);
+            client.create_topic("t", 1).await;
+            assert!(produce(&mut client, "a").await);
+
+            let leftover = Path::new("/b/t-0");
+            let metadata = disk.read_file(Path::new("/a/t-0/partition.metadata"), 1_024).unwrap();
+            disk.create_dir_all(leftover).unwrap();
+            for (name, bytes) in
+                [("partition.metadata", &*metadata), ("00000000000000000000.log", &[]), ("klamm-copy", &[])]
+            {
+                disk.write_file_atomically(&leftover.join(name), bytes).unwrap();
+            }
+            disk.sync_dir(Path::new("/b")).unwrap();
+
+            let steps_before = disk.steps_done();
+            cut_after.inspect(|steps| disk.cut_power_after(*steps));
+            request_move(&mut client, 0, "/c").await;
+            wait_ms(&host, 200).await;
+            disk.steps_done() - steps_before
+        });
+        (disk, steps)
+    };
+
+    for cut in 0..move_until(None).1 {
+        sim::run_on(2, Arc::new(move_until(Some(cut)).0.after_power_cut(cut)), async |host| {
+            let running = start_with(&host, &configs).await.expect("starts");
+            assert_eq!(all_values(&mut Client::connect(&host, &running)).await, ["a"], "cut at {cut}");
+        });
+    }
+}

@@ -29,8 +29,8 @@ use crate::partition::compaction::store_first_copy;
 
 /// A marker file in a partition directory that is a copy. The source is authoritative as long as it exists.
 const COPY_MARKER: &str = "klamm-copy";
-/// A marker file in a partition directory that is authoritative even though its source may still exist on a
-/// failed disk. The file contains the number of times this has happened; an empty file means once.
+/// A marker file in a partition directory that is authoritative even though its source or an earlier copy may still exist
+/// on a failed disk. The file contains the number of times this has happened; an empty file means once.
 const MOVED_MARKER: &str = "klamm-moved-here";
 const MARKER_BYTES_MAX: u64 = 20;
 
@@ -231,7 +231,7 @@ impl LogDirs {
 
         target.checkpoint_moved_partition(partition)?;
         self.remove_copy_marker(&old)?;
-        let stale_source_count = self.precedence(&old)?.stale_source_count;
+        let stale_source_count = self.outrank_leftovers(from, &live)?;
         self.mark_copy(&target.directory.path().join(&future.name), stale_source_count)?;
 
         if let Err(error) = target.rename(&future.name, &live) {
@@ -281,6 +281,19 @@ impl LogDirs {
         let kept = MoveSource { partition: partition.clone(), marked: marked.clone(), stale_source_count };
         *self.move_source() = Some(kept);
         Ok(Some(marked))
+    }
+
+    /// Makes the partition `live` in the directory `from` take precedence over any copy that a failed move has left behind,
+    /// and returns the count in its marker. After a crash, that copy and the next would otherwise look the same.
+    fn outrank_leftovers(&self, from: usize, live: &str) -> Result<u32, LogError> {
+        let path = |dir_index: usize| self.dirs[dir_index].directory.path().join(live);
+        let mut others = (0..self.dirs.len()).filter(|dir_index| *dir_index != from);
+        let mut count = self.precedence(&path(from))?.stale_source_count;
+        if self.may_hide_partitions() || others.any(|other| self.disk.exists(&path(other)).unwrap_or(true)) {
+            count += 1;
+            self.write_marker(&path(from), MOVED_MARKER, &count.to_string())?;
+        }
+        Ok(count)
     }
 
     /// Takes the source of this partition's move. It can be restored only as long as the copy has never been open.
