@@ -3,9 +3,11 @@
 //! The follower does not depend on which controller committed the records. Changes that accumulate while it
 //! is busy are applied in one step.
 
+use std::sync::Arc;
+
 use klamm_cluster::image::MetadataImage;
 use klamm_protocol::ids::Offset;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 
 use super::applier::Applier;
 use super::observed::ObservedCluster;
@@ -16,6 +18,8 @@ use klamm_host::Host;
 pub(crate) struct FollowerHandle {
     /// All records below this offset have been applied.
     applied_offset: watch::Receiver<Offset>,
+    /// Wakes the waiters in order. A watch channel does so at random, which would keep a simulation from repeating.
+    applied: Arc<Notify>,
     reopen_requests: mpsc::Sender<oneshot::Sender<()>>,
 }
 
@@ -31,19 +35,27 @@ impl FollowerHandle {
 
     /// Waits until this broker has applied all records below `offset`.
     pub(super) async fn wait_for_offset(&self, offset: Offset) -> Result<(), FollowerStopped> {
-        let mut applied_offset = self.applied_offset.clone();
-        applied_offset
-            .wait_for(|applied_offset| *applied_offset >= offset)
-            .await
-            .map(drop)
-            .map_err(|_| FollowerStopped)
+        self.wait_unless_stopped(|| self.applied_offset() >= offset).await
     }
 
     /// Waits until `condition` is true. It is checked whenever more metadata has been applied.
     pub(crate) async fn wait_for(&self, condition: impl Fn() -> bool) {
-        if self.applied_offset.clone().wait_for(|_| condition()).await.is_err() {
+        if self.wait_unless_stopped(condition).await.is_err() {
             // The metadata log has failed, which ends the process.
             std::future::pending::<()>().await;
+        }
+    }
+
+    async fn wait_unless_stopped(&self, condition: impl Fn() -> bool) -> Result<(), FollowerStopped> {
+        loop {
+            let applied = self.applied.notified();
+            if condition() {
+                return Ok(());
+            }
+            tokio::select! { biased;
+                () = applied => {}
+                () = self.reopen_requests.closed() => return Err(FollowerStopped),
+            }
         }
     }
 
@@ -75,6 +87,8 @@ pub(crate) fn spawn_follower<H: Host>(
     // Pick up any change that arrived while the partitions were being opened.
     observed.mark_changed();
 
+    let applied = Arc::new(Notify::new());
+    let handle = FollowerHandle { applied_offset, applied: applied.clone(), reopen_requests };
     host.spawn("metadata follower", async move {
         loop {
             let reopen_request = tokio::select! { biased;
@@ -94,10 +108,11 @@ pub(crate) fn spawn_follower<H: Host>(
 
             applier.apply(&image).await;
             applied_sender.send_replace(image.next_offset());
+            applied.notify_waiters();
             if let Some(reply_to) = reopen_request {
                 let _ = reply_to.send(());
             }
         }
     });
-    FollowerHandle { applied_offset, reopen_requests }
+    handle
 }
