@@ -17,6 +17,7 @@ mod peers;
 mod remote;
 mod replication;
 mod request;
+mod schedule;
 mod security;
 mod share;
 #[cfg(test)]

@@ -31,6 +31,8 @@ pub const KLAMM_IGNORES_CASE: &str = "klamm.ignores.case";
 pub const KLAMM_STORE_OWNERSHIP: &str = "klamm.store.ownership";
 /// A marker that is never finalized. A broker that advertises it keeps mirrored topics read-only.
 pub const KLAMM_MIRROR_LINKS: &str = "klamm.mirror.links";
+/// A marker that is never finalized. A node that advertises it supports retry backoff and scheduled records.
+pub const KLAMM_DELAYED_DELIVERY: &str = "klamm.delayed.delivery";
 
 /// The finalized level of [`METADATA_VERSION`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -16,4 +16,5 @@ mod invariants;
 mod outages;
 mod principals;
 mod reassignment;
+mod schedules;
 mod transcripts;

@@ -14,6 +14,7 @@ pub mod group;
 mod re2;
 pub mod record;
 mod runs;
+pub mod schedule;
 pub mod share_partition;
 pub mod share_state;
 pub mod transaction;

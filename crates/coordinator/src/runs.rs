@@ -39,6 +39,10 @@ impl<T: Copy + PartialEq> Runs<T> {
         self.start..self.end()
     }
 
+    pub(crate) fn run_count(&self) -> usize {
+        self.runs.len()
+    }
+
     pub(crate) fn iter(&self) -> impl Iterator<Item = (Range<Offset>, T)> {
         self.within(self.covered())
     }
@@ -50,6 +54,12 @@ impl<T: Copy + PartialEq> Runs<T> {
             let part = self.run_start(index).max(offsets.start)..end.min(offsets.end);
             (!part.is_empty()).then_some((part, value))
         })
+    }
+
+    /// Returns the whole runs that overlap `offsets`.
+    pub(crate) fn overlapping(&self, offsets: Range<Offset>) -> impl Iterator<Item = (Range<Offset>, T)> {
+        let runs = self.within(self.run_start(self.run_index(offsets.start))..self.end());
+        runs.take_while(move |(run, _)| run.start < offsets.end)
     }
 
     /// Extends the covered range to `end`, giving the new offsets `value`.

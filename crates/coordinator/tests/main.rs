@@ -22,6 +22,7 @@ mod driver;
 mod migration;
 mod migration_simulation;
 mod rejected_appends;
+mod schedule;
 mod share_groups;
 mod share_groups_simulation;
 mod share_model;

@@ -5,13 +5,14 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
+use klamm_cluster::config::RetryBackoff;
 use klamm_coordinator::share_partition::*;
 use klamm_coordinator::share_state::DeliveryProgress;
 use klamm_protocol::ids::Offset;
 use klamm_protocol::time::MonoMs;
 use proptest::prelude::*;
 
-use crate::share_partition::{ACCEPT, GAP, REJECT, RELEASE, RENEW, RULES, checked, offsets};
+use crate::share_partition::{ACCEPT, GAP, REJECT, RELEASE, RENEW, RULES, at, checked, offsets};
 use crate::share_state::Store;
 
 const MEMBERS: [&str; 2] = ["a", "b"];
@@ -62,8 +63,11 @@ struct Cell {
     lock: Option<(usize, u64)>,
     next: Option<i8>,
     is_in_write: bool,
-    /// The delivery count and state that the share coordinator has stored.
-    stored: Option<(u8, i8)>,
+    /// The backoff that the staged change calls for, and from the start of its write, the end of that wait.
+    next_wait: Option<u64>,
+    waits_until: Option<u64>,
+    /// The delivery count, state and wait that the share coordinator has stored.
+    stored: Option<(u8, i8, Option<u64>)>,
 }
 
 fn is_terminal(state: i8) -> bool {
@@ -86,6 +90,8 @@ impl Cell {
             RELEASE | REJECT if rules.has_dead_letters => ARCHIVING,
             _ => ARCHIVED,
         });
+        let has_failed = self.next == Some(AVAILABLE) && self.lock.is_some_and(|(_, deadline)| deadline > 0);
+        self.next_wait = Some(rules.retry_backoff.delay_ms(self.count)).filter(|ms| has_failed && *ms > 0);
     }
 }
 
@@ -121,8 +127,25 @@ impl Harness {
     }
 
     fn first_free(&self) -> Option<usize> {
-        let after_window = Some(self.cells.len()).filter(|end| *end < self.start() + WINDOW);
-        self.cells.iter().position(Cell::is_free).or(after_window)
+        if self.has_backoff() {
+            return (self.in_flight_count() < WINDOW).then(|| self.first_ready());
+        }
+        Some(self.first_ready()).filter(|first| *first < self.cells.len().max(self.start() + WINDOW))
+    }
+
+    fn first_ready(&self) -> usize {
+        self.cells
+            .iter()
+            .position(|cell| cell.is_free() && cell.waits_until.is_none())
+            .unwrap_or(self.cells.len())
+    }
+
+    fn has_backoff(&self) -> bool {
+        self.partition.rules.retry_backoff.is_enabled()
+    }
+
+    fn in_flight_count(&self) -> usize {
+        self.cells.iter().filter(|cell| cell.lock.is_some() || cell.state == ARCHIVING).count()
     }
 
     fn cells(&mut self, range: Range<usize>) -> &mut [Cell] {
@@ -164,12 +187,12 @@ impl Harness {
         let lock = Some((member, self.now_ms + RULES.lock_duration_ms));
         for Acquired { offsets, delivery_count } in acquired {
             for offset in indexes(&offsets) {
-                assert_eq!(
-                    offset,
-                    self.first_free().unwrap_or(self.cells.len()),
-                    "only free offsets are acquired, and in order"
-                );
-                assert!(offset < self.cells.len().max(self.start() + WINDOW + slack));
+                assert_eq!(offset, self.first_ready(), "only free offsets are acquired, and in order");
+                if self.has_backoff() {
+                    assert!(self.in_flight_count() < WINDOW + slack);
+                } else {
+                    assert!(offset < self.cells.len().max(self.start() + WINDOW + slack));
+                }
                 let cell = &mut self.cells(offset..offset + 1)[0];
                 cell.count += 1;
                 cell.lock = lock;
@@ -204,8 +227,11 @@ impl Harness {
     }
 
     fn begin_write(&mut self) {
-        self.in_flight = self.partition.begin_write();
-        self.cells.iter_mut().for_each(|cell| cell.is_in_write = cell.next.is_some());
+        self.in_flight = self.partition.begin_write(at(self.now_ms));
+        for cell in &mut self.cells {
+            cell.is_in_write = cell.next.is_some();
+            cell.next_wait = cell.next_wait.map(|ms| (self.now_ms + ms).next_multiple_of(100));
+        }
         assert_eq!(self.in_flight.is_some(), self.cells.iter().any(|cell| cell.is_in_write));
         let Some(written) = &self.in_flight else { return };
         let is_done = |cell: &&Cell| is_terminal(cell.next.unwrap_or(cell.state));
@@ -228,7 +254,7 @@ impl Harness {
     }
 
     fn end_write(&mut self, written: DeliveryProgress, is_stored: bool, has_succeeded: bool) {
-        assert_eq!(self.partition.begin_write(), None, "only one write may be in flight");
+        assert_eq!(self.partition.begin_write(at(self.now_ms)), None, "only one write may be in flight");
         if is_stored {
             self.stored_start = self.stored_start.max(written.start_offset.0 as usize);
             self.store.write(written);
@@ -240,9 +266,12 @@ impl Harness {
         }
         for cell in self.cells.iter_mut().filter(|cell| cell.is_in_write) {
             cell.is_in_write = false;
-            cell.stored = cell.stored.max(cell.next.filter(|_| is_stored).map(|next| (cell.count, next)));
+            let wait = cell.next_wait.take();
+            cell.stored =
+                cell.stored.max(cell.next.filter(|_| is_stored).map(|next| (cell.count, next, wait)));
             if has_succeeded {
                 (cell.state, cell.lock) = (cell.next.take().unwrap(), None);
+                cell.waits_until = wait;
             } else if cell.lock.is_some() {
                 cell.next = None;
             }
@@ -261,17 +290,21 @@ impl Harness {
     }
 
     fn reload(&mut self) {
-        self.partition = SharePartition::load(self.partition.rules, &self.store.read());
+        self.partition = SharePartition::load(self.partition.rules, &self.store.read(), at(self.now_ms));
         self.in_flight = None;
         while self.cells.pop_if(|cell| cell.stored.is_none()).is_some() {}
         for (offset, cell) in self.cells.iter_mut().enumerate() {
-            let (count, state) =
-                if offset < self.stored_start { (0, ARCHIVED) } else { cell.stored.unwrap_or_default() };
+            let (count, state, wait) = if offset < self.stored_start {
+                (0, ARCHIVED, None)
+            } else {
+                cell.stored.unwrap_or_default()
+            };
             assert!(
                 cell.state == AVAILABLE || state != AVAILABLE,
                 "offset {offset} was complete but is available again"
             );
-            *cell = Cell { state, count, stored: cell.stored, ..Cell::default() };
+            let waits_until = wait.filter(|end| *end > self.now_ms);
+            *cell = Cell { state, count, waits_until, stored: cell.stored, ..Cell::default() };
         }
     }
 
@@ -282,11 +315,16 @@ impl Harness {
             Step::Advance(ms) => {
                 self.now_ms += ms;
                 self.partition.expire(MonoMs(self.now_ms));
+                for cell in &mut self.cells {
+                    cell.waits_until.take_if(|end| *end <= self.now_ms);
+                }
             }
             Step::Close(member) => {
                 self.partition.release_all(MEMBERS[member]);
                 let locks = self.cells.iter_mut().filter_map(|cell| cell.lock.as_mut());
-                for (_, deadline) in locks.filter(|(holder, _)| *holder == member) {
+                for (_, deadline) in
+                    locks.filter(|(holder, deadline)| *holder == member && *deadline > self.now_ms)
+                {
                     *deadline = 0;
                 }
             }
@@ -315,7 +353,10 @@ impl Harness {
         assert_eq!(indexes(&self.partition.window()), self.start()..self.cells.len());
         let count = |is: fn(&&Cell) -> bool| window.iter().filter(is).count() as i64;
         let expected = StateCounts {
-            available: count(|cell| cell.state == AVAILABLE && cell.lock.is_none()),
+            available: count(|cell| {
+                cell.state == AVAILABLE && cell.lock.is_none() && cell.waits_until.is_none()
+            }),
+            waiting: count(|cell| cell.waits_until.is_some()),
             acquired: count(|cell| cell.lock.is_some()),
             archiving: count(|cell| cell.state == ARCHIVING),
             complete: count(|cell| is_terminal(cell.state)),
@@ -323,7 +364,11 @@ impl Harness {
         assert_eq!(self.partition.state_counts(), expected);
         assert_eq!(self.partition.offsets_to_read(1).map(|wanted| indexes(&wanted).start), self.first_free());
         let deadlines = window.iter().filter_map(|cell| Some(cell.lock?.1)).filter(|at| *at > self.now_ms);
-        assert_eq!(self.partition.next_deadline(), deadlines.min().map(MonoMs));
+        let next_retry = self.partition.next_retry();
+        assert_eq!(self.partition.next_deadline(), deadlines.map(MonoMs).chain(next_retry).min());
+        assert!(
+            window.iter().filter_map(|cell| cell.waits_until).all(|end| next_retry.unwrap() <= MonoMs(end))
+        );
         assert_eq!(
             self.partition.is_idle(),
             window.iter().all(|cell| cell.is_free() || is_terminal(cell.state))
@@ -336,10 +381,12 @@ proptest! {
     fn share_partition_matches_a_model_with_one_state_per_offset(
         delivery_count_limit in 2..6u8,
         has_dead_letters: bool,
+        backoff in prop::sample::select(vec!["", "50", "0,250,100"]),
         steps in prop::collection::vec(step(), 0..200),
     ) {
-        let rules = DeliveryRules { delivery_count_limit, has_dead_letters, record_locks_max: WINDOW as i64, ..RULES };
-        let partition = SharePartition::load(rules, &DeliveryProgress::starting_at(Offset(0)));
+        let retry_backoff = RetryBackoff::parse(backoff).unwrap();
+        let rules = DeliveryRules { delivery_count_limit, has_dead_letters, retry_backoff, record_locks_max: WINDOW as i64, ..RULES };
+        let partition = SharePartition::load(rules, &DeliveryProgress::starting_at(Offset(0)), at(0));
         let mut harness = Harness { partition, store: Store::new(), in_flight: None, cells: Vec::new(), stored_start: 0, now_ms: 0 };
         for step in steps {
             harness.apply(step);

@@ -3,12 +3,13 @@
 
 use std::ops::Range;
 
+use klamm_cluster::config::RetryBackoff;
 use klamm_coordinator::share_partition::*;
 use klamm_coordinator::share_state::{DeliveryProgress, StateBatch};
 use klamm_protocol::ids::Offset;
-use klamm_protocol::time::MonoMs;
+use klamm_protocol::time::{MonoMs, WallMs};
 
-use crate::share_state::{ACKNOWLEDGED, ARCHIVED, ARCHIVING, AVAILABLE, batch, progress};
+use crate::share_state::{ACKNOWLEDGED, ARCHIVED, ARCHIVING, AVAILABLE, Store, batch, progress};
 
 pub const RULES: DeliveryRules = DeliveryRules {
     lock_duration_ms: 100,
@@ -17,6 +18,7 @@ pub const RULES: DeliveryRules = DeliveryRules {
     may_renew: true,
     reads_committed: false,
     has_dead_letters: false,
+    retry_backoff: RetryBackoff::NONE,
 };
 pub const GAP: i8 = 0;
 pub const ACCEPT: i8 = 1;
@@ -39,6 +41,11 @@ pub fn checked(
     Acknowledgements::check(batches.collect(), is_renewal)
 }
 
+/// Returns an instant on two clocks that are a million milliseconds apart.
+pub fn at(ms: u64) -> Now {
+    Now { mono: MonoMs(ms), wall: WallMs(1_000_000).plus_ms(ms) }
+}
+
 pub fn offsets(range: Range<i64>) -> Range<Offset> {
     Offset(range.start)..Offset(range.end)
 }
@@ -51,7 +58,7 @@ struct Queue {
 
 impl Queue {
     fn new(batches: &[StateBatch]) -> Self {
-        Self { partition: SharePartition::load(RULES, &progress(0, 0, batches)), now: MonoMs(0) }
+        Self { partition: SharePartition::load(RULES, &progress(0, 0, batches), at(0)), now: MonoMs(0) }
     }
 
     fn acquire_with(&mut self, member: &str, limits: AcquireLimits) -> Vec<(Range<i64>, u8)> {
@@ -76,7 +83,7 @@ impl Queue {
     }
 
     fn write(&mut self) -> DeliveryProgress {
-        let written = self.partition.begin_write().expect("there are changes to write");
+        let written = self.partition.begin_write(at(self.now.0)).expect("there are changes to write");
         self.partition.write_succeeded();
         written
     }
@@ -98,7 +105,7 @@ fn a_full_window_only_redelivers_until_its_new_start_is_written() {
     assert_eq!(queue.write(), progress(0, 1, &[batch(1..2, ACKNOWLEDGED, 1), batch(2..3, AVAILABLE, 1)]));
     assert_eq!(queue.acquire("b", 99), [(2..3, 2)]);
     queue.acknowledge("a", &[(0, 0, &[ACCEPT])]).unwrap();
-    assert_eq!(queue.partition.begin_write(), Some(progress(2, 0, &[])));
+    assert_eq!(queue.partition.begin_write(at(0)), Some(progress(2, 0, &[])));
     assert_eq!(queue.acquire("b", 99), []);
     queue.partition.write_succeeded();
     assert_eq!(queue.acquire("b", 99), [(40..42, 1)]);
@@ -145,7 +152,7 @@ fn a_poison_record_is_archived_without_its_neighbours() {
         for (offsets, _) in taken {
             let _ = queue.acknowledge("a", &[(offsets.start, offsets.end - 1, &[ACCEPT])]);
         }
-        queue.partition.begin_write().unwrap();
+        queue.partition.begin_write(at(0)).unwrap();
         archived.extend(queue.partition.write_succeeded().archived);
     }
     assert_eq!(archived, [(ArchiveReason::DeliveryCountExceeded, 1)]);
@@ -179,7 +186,7 @@ fn acknowledgements_are_all_or_nothing() {
     let mut queue = Queue::new(&[batch(0..2, ACKNOWLEDGED, 1), batch(5..6, ACKNOWLEDGED, 1)]);
     assert_eq!([queue.acquire("a", 2), queue.acquire("b", 1)], [[(2..4, 1)], [(4..5, 1)]]);
     queue.acknowledge("a", &[(3, 3, &[ACCEPT])]).unwrap();
-    queue.partition.begin_write();
+    queue.partition.begin_write(at(0));
     // The offsets are, in order: a duplicate, part of a write, held by another member, and complete.
     for offset in 2..6 {
         assert_eq!(
@@ -204,7 +211,7 @@ fn a_failed_write_returns_records_unless_their_lock_has_expired() {
     queue.acquire("a", 2);
     for now in [99, 100] {
         assert_eq!(queue.acknowledge("a", &[(0, 1, &[ACCEPT])]), Ok(true));
-        queue.partition.begin_write();
+        queue.partition.begin_write(at(0));
         assert_eq!(queue.partition.expire(MonoMs(now)), 0);
         queue.partition.write_failed();
     }
@@ -281,4 +288,71 @@ fn a_huge_batch_is_split_so_that_its_state_fits_a_snapshot() {
     let log = [LogBatch { offsets: offsets(0..100_000), skip_reason: None }];
     let acquired = Queue::new(&[]).partition.acquire(MonoMs(0), &"a".into(), limits, Offset(0), &log);
     assert_eq!(acquired, [Acquired { offsets: offsets(0..20_040), delivery_count: 1 }]);
+}
+
+fn queue_with_backoff() -> Queue {
+    let mut queue = Queue::new(&[]);
+    queue.partition.rules.retry_backoff = RetryBackoff::parse("1000").unwrap();
+    queue.partition.rules.record_locks_max = 2_000;
+    queue
+}
+
+#[test]
+fn a_stored_wait_is_capped_at_the_configured_delay() {
+    let waiting = StateBatch { retry_at: Some(WallMs(i64::MAX)), ..batch(0..1, AVAILABLE, 1) };
+    for (rules, end) in [(queue_with_backoff().partition.rules, Some(MonoMs(1_000))), (RULES, None)] {
+        let stored = progress(0, 0, std::slice::from_ref(&waiting));
+        assert_eq!(SharePartition::load(rules, &stored, at(0)).next_retry(), end);
+    }
+}
+
+#[test]
+fn finished_records_behind_a_waiting_one_take_little_room() {
+    let mut queue = queue_with_backoff();
+    let mut store = Store::new();
+    queue.acquire("a", 1);
+    queue.acknowledge("a", &[(0, 0, &[RELEASE])]).unwrap();
+    store.write(queue.write());
+
+    for first in (1..30_000).step_by(600) {
+        assert_eq!(queue.acquire("a", 600), [(first..first + 600, 1)]);
+        queue.acknowledge("a", &[(first, first + 599, &[ACCEPT, GAP].repeat(300))]).unwrap();
+        store.write(queue.write());
+    }
+    let stored = store.read();
+    assert!(stored.batches.len() <= 1_000);
+    let counts = SharePartition::load(queue.partition.rules, &stored, at(0)).state_counts();
+    assert_eq!(counts, StateCounts { waiting: 1, complete: 30_000, ..StateCounts::default() });
+}
+
+#[test]
+fn too_many_separate_retries_hold_back_new_records_until_they_are_finished() {
+    let mut queue = queue_with_backoff();
+    while let [(offsets, 1)] = &queue.acquire("a", 2_000)[..] {
+        queue
+            .acknowledge("a", &[(offsets.start, offsets.end - 1, &[RELEASE, ACCEPT].repeat(1_000))])
+            .unwrap();
+        queue.write();
+        assert!(offsets.end <= 12_000);
+    }
+    assert_eq!(queue.partition.state_counts().waiting, 6_000);
+
+    queue.partition.expire(MonoMs(1_000));
+    while queue.partition.window().start < Offset(13_000) {
+        for (offsets, _) in queue.acquire("a", 2_000) {
+            queue.acknowledge("a", &[(offsets.start, offsets.end - 1, &[ACCEPT])]).unwrap();
+        }
+        queue.write();
+    }
+}
+
+#[test]
+fn a_retry_that_retention_deletes_is_reported() {
+    let mut queue = queue_with_backoff();
+    queue.acquire("a", 2);
+    queue.acknowledge("a", &[(0, 1, &[RELEASE])]).unwrap();
+    queue.write();
+    queue.partition.archive_below_log_start(Offset(5));
+    queue.partition.begin_write(at(0));
+    assert_eq!(queue.partition.write_succeeded().lost_retries, 2);
 }

@@ -38,7 +38,12 @@ fn key(partition: i32) -> ShareKey {
 }
 
 pub fn batch(offsets: Range<i64>, delivery_state: i8, delivery_count: i16) -> StateBatch {
-    StateBatch { offsets: Offset(offsets.start)..Offset(offsets.end), delivery_state, delivery_count }
+    StateBatch {
+        offsets: Offset(offsets.start)..Offset(offsets.end),
+        delivery_state,
+        delivery_count,
+        retry_at: None,
+    }
 }
 
 pub fn progress(start: i64, delivery_complete_count: i32, batches: &[StateBatch]) -> DeliveryProgress {

@@ -16,6 +16,7 @@ pub mod mirror_link;
 pub mod murmur;
 pub mod otlp;
 pub mod records;
+pub mod schedule;
 pub mod time;
 pub mod topics;
 pub mod varint;

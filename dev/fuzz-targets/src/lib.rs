@@ -14,6 +14,7 @@ pub mod recovery;
 pub mod registry;
 pub mod request;
 pub mod response;
+pub mod schedule;
 pub mod schema;
 pub mod security;
 pub mod streams;
@@ -33,10 +34,11 @@ pub struct Target {
 }
 
 /// Every target.
-pub const TARGETS: [Target; 15] = [
+pub const TARGETS: [Target; 16] = [
     Target { name: "client", run: client::run, generated_seeds: client::seeds },
     Target { name: "connect", run: connect::run, generated_seeds: connect::seeds },
     Target { name: "exporter", run: exporter::run, generated_seeds: exporter::seeds },
+    Target { name: "schedule", run: schedule::run, generated_seeds: schedule::seeds },
     Target { name: "declaration", run: declaration::run, generated_seeds: declaration::seeds },
     Target { name: "backup", run: backup::run, generated_seeds: backup::seeds },
     Target { name: "record_batch", run: record_batch::run, generated_seeds: Vec::new },

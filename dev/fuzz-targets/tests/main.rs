@@ -30,6 +30,7 @@ fuzz_tests! {
     client: 5_000,
     connect: 20_000,
     exporter: 1_000,
+    schedule: 1_000,
     declaration: 1_000,
     backup: 1_000,
     record_batch: 20_000,

@@ -9,6 +9,7 @@ pub(crate) mod membership;
 pub(crate) mod own_writes;
 pub(crate) mod producer_ids;
 pub(crate) mod remote_storage;
+pub(crate) mod schedules;
 pub(crate) mod share_partitions;
 pub(crate) mod throttles;
 
@@ -29,6 +30,7 @@ use crate::broker::fetch_sessions::FetchSessions;
 use crate::broker::membership::Membership;
 use crate::broker::producer_ids::ProducerIds;
 use crate::broker::remote_storage::RemoteStorage;
+use crate::broker::schedules::Schedules;
 use crate::broker::share_partitions::SharePartitionManager;
 use crate::broker::throttles::ReplicationBudgets;
 use crate::config::BrokerConfig;
@@ -92,6 +94,7 @@ pub struct Broker<H: Host> {
     pub(crate) producer_ids: ProducerIds,
     pub(crate) fetch_sessions: FetchSessions,
     pub(crate) share_partitions: Arc<SharePartitionManager>,
+    pub(crate) schedules: Schedules,
     pub(crate) read_buffers: Arc<ReadBuffers>,
     pub(crate) memory: Arc<MemoryBudget>,
     pub(crate) response_memory: Arc<FairBudget>,
@@ -155,6 +158,7 @@ impl<H: Host> Broker<H> {
         self.activity.render(&mut out);
         self.render_conditions(&mut out);
         self.share_partitions.render(&mut out);
+        self.schedules.render(&mut out, self.host.wall());
         self.security.render(&mut out, self.host.wall());
 
         out.family("denials", "counter", "Authorization checks that were denied");

@@ -1,17 +1,20 @@
-//! Creates topics and writes records on the broker's own behalf, whichever broker leads the partition.
+//! Creates topics, and writes and deletes records, on the broker's own behalf.
+
+use std::sync::Arc;
 
 use bytes::Bytes;
 use klamm_cluster::controller::{ApiError, CreateTopics, NewTopic, requests};
 use klamm_host::{Host, Pool};
-use klamm_log::AppendOrigin;
+use klamm_log::{AppendOrigin, LogError};
 use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::error_code::ErrorCode;
-use klamm_protocol::ids::{NodeId, PartitionIndex};
+use klamm_protocol::ids::{NodeId, Offset, PartitionIndex};
 use klamm_protocol::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
-use klamm_protocol::records::{Scratch, validate_produce};
+use klamm_protocol::records::{Scratch, ValidatedBatch, validate_produce};
 use klamm_protocol::wire::Records;
-use klamm_storage::partition::AppendFailure;
 use klamm_storage::partition::registry::{PartitionUnavailable, Topic};
+use klamm_storage::partition::{AppendFailure, Partition};
+use klamm_storage::retention::delete_delay_ms;
 
 use super::Broker;
 use crate::request::append_error_code;
@@ -48,42 +51,61 @@ impl<H: Host> Broker<H> {
         }
     }
 
-    /// Writes a batch like a producer with `acks=all`.
+    /// Writes a batch like a producer with `acks=all`, and returns its base offset.
     pub(crate) async fn write_batch(
         &self,
         leader: NodeId,
         topic: &Topic,
         index: PartitionIndex,
         batch: Bytes,
-    ) -> Result<(), ErrorCode> {
-        if leader == self.config.node_id {
-            append(self, topic, index, batch).await
-        } else {
-            produce(self, leader, topic, index, batch).await
+    ) -> Result<Offset, ErrorCode> {
+        if leader != self.config.node_id {
+            return produce(self, leader, topic, index, batch).await;
+        }
+
+        let partition = topic.partition(index).map_err(PartitionUnavailable::error_code)?;
+        let rules = topic.produce_rules(self.host.wall(), *ApiKey::Produce.versions().end());
+        // The topic's configuration may require compression.
+        let validate = move || validate_produce(&batch, &rules, &mut Scratch::new());
+        let batch = self.host.offload(Pool::Cpu, validate).await.map_err(|reject| reject.error_code())?;
+        self.append(&partition, batch).await
+    }
+
+    /// Like [`Self::write_batch`], for a partition that this broker leads.
+    pub(crate) async fn append(
+        &self,
+        partition: &Arc<Partition>,
+        batch: ValidatedBatch,
+    ) -> Result<Offset, ErrorCode> {
+        if !partition.has_enough_in_sync() {
+            return Err(ErrorCode::NotEnoughReplicas);
+        }
+        let deadline = self.host.mono().plus_ms(TIMEOUT_MS.into());
+        match partition.append_one(&self.host, batch, AppendOrigin::Client, true, deadline).await {
+            Ok(appended) => Ok(appended.base_offset),
+            Err(AppendFailure::Refused(error)) => Err(append_error_code(&error)),
+            Err(AppendFailure::Closed | AppendFailure::TimedOut | AppendFailure::Overtaking) => {
+                Err(ErrorCode::NotLeaderOrFollower)
+            }
         }
     }
-}
 
-async fn append<H: Host>(
-    broker: &Broker<H>,
-    topic: &Topic,
-    index: PartitionIndex,
-    batch: Bytes,
-) -> Result<(), ErrorCode> {
-    let partition = topic.partition(index).map_err(PartitionUnavailable::error_code)?;
-    if !partition.has_enough_in_sync() {
-        return Err(ErrorCode::NotEnoughReplicas);
-    }
-    let rules = topic.produce_rules(broker.host.wall(), *ApiKey::Produce.versions().end());
-    // The topic's configuration may require compression.
-    let validate = move || validate_produce(&batch, &rules, &mut Scratch::new());
-    let batch = broker.host.offload(Pool::Cpu, validate).await.map_err(|reject| reject.error_code())?;
-    let deadline = broker.host.mono().plus_ms(TIMEOUT_MS.into());
-    match partition.append_one(&broker.host, batch, AppendOrigin::Client, true, deadline).await {
-        Ok(_) => Ok(()),
-        Err(AppendFailure::Refused(error)) => Err(append_error_code(&error)),
-        Err(AppendFailure::Closed | AppendFailure::TimedOut | AppendFailure::Overtaking) => {
-            Err(ErrorCode::NotLeaderOrFollower)
+    /// Deletes the records below `to`. If the deletion is lost in a crash, it is only repeated.
+    pub(crate) async fn delete_records(&self, log: &Arc<Partition>, to: Offset) {
+        let delay_ms =
+            self.topics.load().by_id(log.topic_id).map_or(0, |topic| delete_delay_ms(&topic.config.load()));
+        let partition = log.clone();
+        let removals = self.removals.clone();
+        let now = self.host.wall();
+        let deletion = log.with_log_offloaded(&self.host, move |log| {
+            let removal =
+                partition.dir().reserve.with_space(LogError::is_full, || log.delete_records(to, now))?;
+            removals.push(partition, removal, delay_ms);
+            Ok::<_, LogError>(())
+        });
+        if let Some(Err(error)) = deletion.await {
+            log.dir().record_error(&error);
+            tracing::warn!(topic = %log.topic, partition = %log.index, %error, "failed to delete records that the broker no longer needs");
         }
     }
 }
@@ -94,7 +116,7 @@ async fn produce<H: Host>(
     topic: &Topic,
     index: PartitionIndex,
     batch: Bytes,
-) -> Result<(), ErrorCode> {
+) -> Result<Offset, ErrorCode> {
     let partition =
         PartitionProduceData { index: index.0, records: Some(Records::Inline(batch)), ..Default::default() };
     let topic = TopicProduceData {
@@ -110,5 +132,6 @@ async fn produce<H: Host>(
     };
     let response = broker.brokers.produce(&broker.image.load_full(), leader, &request).await?;
     let result = response.responses.first().and_then(|topic| topic.partition_responses.first());
-    ErrorCode::check(result.ok_or(ErrorCode::UnknownServerError)?.error_code)
+    let result = result.ok_or(ErrorCode::UnknownServerError)?;
+    ErrorCode::check(result.error_code).map(|()| Offset(result.base_offset))
 }

@@ -116,8 +116,7 @@ async fn delete<H: Host>(
 
     let config = topic.config.load_full();
     let is_allowed = if request.mirror_epoch == NO_MIRROR_EPOCH {
-        config.mirror_link.as_ref().is_none_or(|link| link.state == LinkState::Promoted)
-            && (config.cleanup_policy.delete || !config.cleanup_policy.compact)
+        !config.is_read_only_copy() && (config.cleanup_policy.delete || !config.cleanup_policy.compact)
     } else {
         accepts_mirror(&config, request.mirror_epoch)
     };

@@ -132,7 +132,8 @@ fn partition_response(
     high_watermark: Option<Offset>,
 ) -> Partition {
     match state {
-        Ok(ShareState { leader_epoch, progress, .. }) => Partition {
+        Ok(ShareState { leader_epoch, progress, waiting_count, .. }) => Partition {
+            waiting_count,
             partition_index,
             start_offset: progress.start_offset.0,
             leader_epoch: leader_epoch.0,

@@ -21,6 +21,7 @@ use klamm_protocol::messages::list_offsets::{
     ListOffsetsPartition, ListOffsetsPartitionResponse, ListOffsetsRequest, ListOffsetsResponse,
     ListOffsetsTopicResponse,
 };
+use klamm_protocol::schedule::TOPIC_SUFFIX;
 use klamm_protocol::wire::WireStr;
 
 use super::context::RequestContext;
@@ -85,7 +86,8 @@ pub(super) async fn handle<H: Host>(
     };
 
     if !has_lookup && uncommitted.is_empty() {
-        return build_response(&cx.broker.topics.load(), &request, cx.version, &mut Vec::new());
+        let response = build_response(&cx.broker.topics.load(), &request, cx.version, &mut Vec::new());
+        return with_scheduled_counts(&cx.broker, response);
     }
 
     let host = &cx.broker.host;
@@ -108,6 +110,26 @@ pub(super) async fn handle<H: Host>(
     };
     let (mut response, searches) = host.offload(Pool::ColdRead, build).await;
     Box::pin(search_tiered(&cx.broker, searches, timeout_ms, version, &mut response)).await;
+    with_scheduled_counts(&cx.broker, response)
+}
+
+/// Adds Klamm's tagged fields for the partitions of schedule topics.
+fn with_scheduled_counts<H: Host>(
+    broker: &Broker<H>,
+    mut response: ListOffsetsResponse,
+) -> ListOffsetsResponse {
+    for topic in response.topics.iter_mut().filter(|topic| topic.name.ends_with(TOPIC_SUFFIX)) {
+        let Some(id) = broker.topics.load().by_name(&topic.name).map(|topic| topic.id) else { continue };
+        for entry in &mut topic.partitions {
+            if let Some(live) =
+                broker.schedules.partitions().get(&(id, PartitionIndex(entry.partition_index)))
+            {
+                let status = live.status();
+                entry.scheduled_count = status.pending_count.map_or(-1, u64::cast_signed);
+                entry.next_due_ms = status.next_due.map_or(-1, |due| due.0);
+            }
+        }
+    }
     response
 }
 

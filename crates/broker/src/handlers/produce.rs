@@ -34,6 +34,7 @@
 mod collection;
 mod growth;
 mod mirrored;
+mod scheduled;
 mod transactional;
 
 use std::cell::RefCell;

@@ -77,6 +77,7 @@ handlers! {
                 delivery_complete_count: data.delivery_complete_count,
                 batches: data.state_batches.iter().map(Into::into).collect(),
             },
+            waiting_count: 0,
         }),
         |_| {};
     delete::{DeleteShareGroupStateRequest, DeleteStateResult}:
@@ -88,7 +89,8 @@ handlers! {
             state_epoch: state.state_epoch,
             leader_epoch: state.leader_epoch.0,
             start_offset: state.progress.start_offset.0,
-            delivery_complete_count: state.progress.delivery_complete_count
+            delivery_complete_count: state.progress.delivery_complete_count,
+            waiting_count: state.waiting_count
         };
 }
 

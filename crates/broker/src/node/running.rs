@@ -196,6 +196,7 @@ impl<H: Host> Broker<H> {
             producer_ids: ProducerIds::new(identity),
             read_buffers: Arc::default(),
             share_partitions: Arc::default(),
+            schedules: Default::default(),
             fetch_sessions: FetchSessions::new(to_usize(config.max_incremental_fetch_session_cache_slots)),
             memory: MemoryBudget::new(config.request_memory_bytes()),
             response_memory: FairBudget::new(config.response_memory_bytes()),
@@ -258,6 +259,7 @@ impl<H: Host> Broker<H> {
         self.host.spawn("warnings", warnings::run(self.clone(), stopped.clone()));
 
         self.host.spawn("transactions", transactions::effects::run(self.clone(), stopped.clone()));
+        self.host.spawn("schedules", crate::schedule::tasks::run(self.clone(), stopped.clone()));
         self.host.spawn("share groups", share::effects::run(self.clone(), stopped.clone()));
     }
 

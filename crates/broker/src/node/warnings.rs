@@ -1,4 +1,5 @@
-//! Logs the conditions that no single event reports: a wrong clock, and limits that clients are using up.
+//! Logs the conditions that no single event reports: a wrong clock, limits that clients are using up, and scheduled records
+//! that are held up.
 
 use std::sync::Arc;
 
@@ -21,7 +22,11 @@ pub(super) async fn run<H: Host>(broker: Arc<Broker<H>>, mut stop: watch::Receiv
             () = broker.host.sleep_until(broker.host.mono().plus_ms(CHECK_INTERVAL_MS)) => {}
         }
 
-        let conditions: Vec<_> = broker.limit_conditions().chain(broker.clock_condition()).collect();
+        let conditions: Vec<_> = broker
+            .limit_conditions()
+            .chain(broker.clock_condition())
+            .chain(broker.schedule_conditions())
+            .collect();
         let kinds: Vec<_> = conditions.iter().map(|condition| condition.kind).collect();
         if kinds != logged_kinds || broker.host.mono() >= repeat_at {
             conditions.iter().for_each(|condition| tracing::warn!("{}", condition.message));

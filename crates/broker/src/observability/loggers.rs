@@ -67,6 +67,7 @@ const LOGGERS: &[Logger] = loggers![
     "klamm_broker::partition": ["klamm_storage::partition"],
     "klamm_broker::remote": ["klamm_broker::remote"],
     "klamm_broker::replication": ["klamm_broker::replication", "klamm_broker::peers::brokers"],
+    "klamm_broker::schedule": ["klamm_broker::schedule"],
     "klamm_broker::security": ["klamm_broker::security"],
     "klamm_broker::share": ["klamm_broker::share"],
     "klamm_broker::transactions": ["klamm_broker::transactions"],

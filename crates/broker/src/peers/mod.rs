@@ -7,4 +7,5 @@ pub(crate) mod brokers;
 pub(crate) mod connection;
 pub(crate) mod log_dirs;
 mod pool;
+pub(crate) mod reads;
 pub(crate) mod transactions;

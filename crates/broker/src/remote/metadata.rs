@@ -11,9 +11,7 @@ use klamm_archive::epoch_entries;
 use klamm_cluster::controller::NewTopic;
 use klamm_host::{Host, Pool};
 use klamm_protocol::error_code::ErrorCode;
-use klamm_protocol::ids::{LeaderEpoch, NodeId, Offset, PartitionIndex, TopicId};
-use klamm_protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
-use klamm_protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
+use klamm_protocol::ids::Offset;
 use klamm_protocol::records::{BatchBuilder, BatchRewriter, ScannedEntry, check_crc, scan_batches};
 use klamm_protocol::time::MonoMs;
 use klamm_protocol::topics::REMOTE_LOG_METADATA_TOPIC;
@@ -29,6 +27,7 @@ use super::context::Remote;
 use super::error::RemoteError;
 use crate::broker::own_writes::new_topic;
 use crate::broker::remote_storage::{MetadataPartition, MetadataState};
+use crate::peers::reads::{EARLIEST, LATEST, Source};
 
 /// The size of one read. Its records are applied under a lock that fetches need.
 const READ_BYTES: u32 = 256 << 10;
@@ -36,18 +35,6 @@ const READ_BYTES: u32 = 256 << 10;
 const DECOMPRESSED_BYTES_MAX: usize = 16 << 20;
 /// An event has at most about 1 KiB, so these fit into the default `max.message.bytes`.
 const EVENTS_PER_BATCH_MAX: usize = 128;
-/// The special timestamps of ListOffsets.
-const LATEST: i64 = -1;
-const EARLIEST: i64 = -2;
-
-/// A partition of the metadata topic, and its current leader.
-#[derive(Clone, Copy)]
-pub(super) struct Source {
-    topic: TopicId,
-    index: PartitionIndex,
-    pub(super) leader: NodeId,
-    leader_epoch: LeaderEpoch,
-}
 
 impl<H: Host> Remote<H> {
     /// Combines a catalog with the current state of the log.
@@ -289,19 +276,7 @@ impl<H: Host> Remote<H> {
             let limits = partition.view.limits();
             return Ok(if timestamp == LATEST { limits.high_watermark.offset } else { limits.log_start });
         }
-        let partition = ListOffsetsPartition {
-            partition_index: source.index.0,
-            current_leader_epoch: source.leader_epoch.0,
-            timestamp,
-        };
-        let topics =
-            vec![ListOffsetsTopic { name: REMOTE_LOG_METADATA_TOPIC.into(), partitions: vec![partition] }];
-        let request = ListOffsetsRequest { replica_id: -1, topics, ..Default::default() };
-        let response =
-            self.broker.brokers.send(&self.broker.image.load_full(), source.leader, &request, 0).await?;
-        let result = response.topics.first().and_then(|topic| topic.partitions.first());
-        let result = result.ok_or(ErrorCode::UnknownServerError)?;
-        ErrorCode::check(result.error_code).map(|()| Offset(result.offset))
+        self.broker.brokers.list_offset(&self.broker.image.load_full(), source, timestamp).await
     }
 
     async fn read_batches(&self, source: Source, from: Offset) -> Result<Bytes, ErrorCode> {
@@ -321,28 +296,7 @@ impl<H: Host> Remote<H> {
                 .ok_or(ErrorCode::KafkaStorageError);
         }
 
-        let partition = FetchPartition {
-            partition: source.index.0,
-            current_leader_epoch: source.leader_epoch.0,
-            fetch_offset: from.0,
-            partition_max_bytes: READ_BYTES.cast_signed(),
-            ..Default::default()
-        };
-        let topics = vec![FetchTopic {
-            topic: REMOTE_LOG_METADATA_TOPIC.into(),
-            topic_id: source.topic.0,
-            partitions: vec![partition],
-        }];
-        let request = FetchRequest { topics, ..Default::default() };
-
-        let response =
-            self.broker.brokers.fetch(&self.broker.image.load_full(), source.leader, &request).await?;
-        ErrorCode::check(response.error_code)?;
-        // A throttled response has no partitions.
-        let result = response.responses.first().and_then(|topic| topic.partitions.first());
-        let result = result.ok_or(ErrorCode::ThrottlingQuotaExceeded)?;
-        ErrorCode::check(result.error_code)?;
-        Ok(result.records.as_ref().and_then(|records| records.as_inline().cloned()).unwrap_or_default())
+        self.broker.brokers.read_batches(&self.broker.image.load_full(), source, from, READ_BYTES).await
     }
 }
 

@@ -13,11 +13,9 @@ use klamm_log::ReadError;
 use klamm_protocol::ids::Offset;
 use klamm_protocol::records::{BatchBuilder, BatchHeader, BatchRewriter, Record};
 use klamm_protocol::time::WallMs;
+use klamm_storage::partition::registry::DECOMPRESSED_BYTES_MAX;
 
 use crate::broker::share_partitions::partition::LiveSharePartition;
-
-/// The maximum decompressed size of one batch, which is the same limit as on produce.
-const DECOMPRESSED_BYTES_MAX: usize = 256 * 1024 * 1024;
 
 /// The result of [`PendingDeadLetters::into_batch`].
 pub(super) struct DeadLetterBatch {

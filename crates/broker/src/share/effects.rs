@@ -10,11 +10,8 @@ use klamm_coordinator::group::share::ShareStateOutcome;
 use klamm_coordinator::group::{GroupEffect, requests};
 use klamm_coordinator::share_state::{self, Operation, ShareKey};
 use klamm_host::Host;
-use klamm_log::LogError;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{Offset, PartitionIndex};
-use klamm_storage::partition::Partition;
-use klamm_storage::retention::delete_delay_ms;
 use klamm_util::ordered::CollectOrdered;
 use tokio::sync::watch;
 
@@ -105,29 +102,9 @@ async fn prune<H: Host>(broker: &Broker<H>) {
                 if end > limits.durable.offset {
                     planned.entry(key).or_insert((to, end));
                 } else if to > limits.log_start {
-                    delete_records(broker, log, to).await;
+                    broker.delete_records(log, to).await;
                 }
             }
         }
-    }
-}
-
-/// Deletes the records below `to`. If the deletion is lost in a crash, the next startup only replays a little
-/// more.
-async fn delete_records<H: Host>(broker: &Broker<H>, log: &Arc<Partition>, to: Offset) {
-    let delay_ms =
-        broker.topics.load().by_id(log.topic_id).map_or(0, |topic| delete_delay_ms(&topic.config.load()));
-    let partition = log.clone();
-    let removals = broker.removals.clone();
-    let now = broker.host.wall();
-    let deletion = log.with_log_offloaded(&broker.host, move |log| {
-        let removal =
-            partition.dir().reserve.with_space(LogError::is_full, || log.delete_records(to, now))?;
-        removals.push(partition, removal, delay_ms);
-        Ok::<_, LogError>(())
-    });
-    if let Some(Err(error)) = deletion.await {
-        log.dir().record_error(&error);
-        tracing::warn!(topic = %log.topic, partition = %log.index, %error, "failed to delete old share group state");
     }
 }

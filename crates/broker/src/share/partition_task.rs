@@ -8,7 +8,7 @@
 
 use std::sync::Arc;
 
-use klamm_coordinator::share_partition::{OffsetReset, ShareConfig, SharePartition};
+use klamm_coordinator::share_partition::{Now, OffsetReset, ShareConfig, SharePartition, WriteSummary};
 use klamm_coordinator::share_state::{DeliveryProgress, Operation, ShareState};
 use klamm_host::{Host, Pool};
 use klamm_protocol::error_code::ErrorCode;
@@ -114,7 +114,11 @@ impl<H: Host> SharePartitionTask<H> {
             self.execute(Operation::Initialize { state_epoch, start_offset: progress.start_offset }).await?;
         }
 
-        live.set_loaded(SharePartition::load(lookup::delivery_rules(broker, &live.key.group), &progress));
+        live.set_loaded(SharePartition::load(
+            lookup::delivery_rules(broker, &live.key.group),
+            &progress,
+            self.now(),
+        ));
         Ok(StoredState {
             state_epoch,
             start_offset: progress.start_offset,
@@ -156,7 +160,7 @@ impl<H: Host> SharePartitionTask<H> {
     async fn write_changes(&self, stored: &mut StoredState) {
         let Self { broker, live, .. } = self;
         let rules = lookup::delivery_rules(broker, &live.key.group);
-        let Some((progress, waiters)) = live.begin_write(rules) else { return };
+        let Some((progress, waiters)) = live.begin_write(rules, self.now()) else { return };
 
         let start_offset = progress.start_offset;
         stored.start_offset_max = stored.start_offset_max.max(start_offset);
@@ -167,6 +171,7 @@ impl<H: Host> SharePartitionTask<H> {
                     stored.start_offset = start_offset;
                     broker.share_partitions.metrics.record_write(&finished);
                     dead_letters::warn_if_disabled(broker, live, &rules, &finished);
+                    self.warn_about_retries(&finished);
                 }
                 // The partition has been closed, and its next owner may have read the state before this
                 // write.
@@ -237,7 +242,8 @@ impl<H: Host> SharePartitionTask<H> {
     }
 
     async fn write(&self, state_epoch: i32, progress: DeliveryProgress) -> Result<(), ErrorCode> {
-        let state = ShareState { state_epoch, leader_epoch: self.live.leader_epoch, progress };
+        let state =
+            ShareState { state_epoch, leader_epoch: self.live.leader_epoch, progress, waiting_count: 0 };
         self.execute(Operation::Write(state)).await.map(drop)
     }
 
@@ -260,6 +266,28 @@ impl<H: Host> SharePartitionTask<H> {
                 }
             }
         })
+    }
+
+    fn warn_about_retries(&self, finished: &WriteSummary) {
+        if finished.lost_retries > 0 {
+            self.warn(
+                &format_args!(
+                    "{} failed records were deleted before their next attempt",
+                    finished.lost_retries
+                ),
+                "a share group has lost records; keep the topic's records for longer than the retry backoff",
+            );
+        }
+        if finished.is_fragmented {
+            self.warn(
+                &"too many separate records are waiting for a retry",
+                "a share group gets no new records until earlier ones are finished",
+            );
+        }
+    }
+
+    fn now(&self) -> Now {
+        Now { mono: self.broker.host.mono(), wall: self.broker.host.wall() }
     }
 
     fn warn(&self, error: &dyn std::fmt::Display, message: &str) {

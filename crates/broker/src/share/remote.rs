@@ -150,5 +150,6 @@ exchange! {
                 delivery_complete_count: result.delivery_complete_count,
                 ..DeliveryProgress::starting_at(Offset(result.start_offset))
             },
+            waiting_count: result.waiting_count,
         };
 }

@@ -21,6 +21,8 @@ mod operations;
 mod quotas_and_sessions;
 mod read_replicas;
 mod replicas;
+mod schedule_histories;
+mod schedules;
 mod share_histories;
 mod sick_nodes;
 mod throttles;

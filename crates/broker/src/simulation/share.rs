@@ -26,6 +26,7 @@ pub(super) use message;
 mod administration;
 mod dead_letters;
 mod delivery;
+mod retries;
 mod sessions;
 
 use klamm_protocol::ids::Uuid;

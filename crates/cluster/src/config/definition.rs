@@ -114,6 +114,8 @@ pub enum Check {
     BootstrapServers,
     /// `earliest`, `latest` or `by_duration:` and an ISO-8601 duration.
     OffsetReset,
+    /// A list of delays. Its type is a string, because a list would lose repeated items.
+    RetryBackoff,
 }
 
 /// How a broker config can be changed.
@@ -237,6 +239,7 @@ impl Definition {
             Check::QuorumVoters => Some("a list of id@host:port".to_owned()),
             Check::BootstrapServers => Some("a list of host:port".to_owned()),
             Check::OffsetReset => Some("earliest, latest, by_duration:<ISO-8601 duration>".to_owned()),
+            Check::RetryBackoff => Some(super::retry_backoff::ALLOWED.to_owned()),
             Check::NonEmpty => Some("not empty".to_owned()),
             _ => match self.config_type {
                 ConfigType::Boolean => Some("true, false".to_owned()),
@@ -467,6 +470,7 @@ fn parse_check(word: &'static str) -> Option<Check> {
         "throttled-replicas" => Check::ThrottledReplicas,
         "quorum-voters" => Check::QuorumVoters,
         "bootstrap-servers" => Check::BootstrapServers,
+        "retry-backoff" => Check::RetryBackoff,
         "offset-reset" => Check::OffsetReset,
         _ => return None,
     })

@@ -389,9 +389,8 @@ mod tests {
         // Skip keys that are specific to Klamm or have a different default in Klamm, because they cannot
         // match Kafka's response.
         let differs_in_klamm = |name: &str| {
-            broker_definitions()
-                .get(name)
-                .is_some_and(|key| key.kafka_default.is_some() || key.visibility == Visibility::Klamm)
+            name.starts_with("klamm.")
+                || broker_definitions().get(name).is_some_and(|key| key.kafka_default.is_some())
         };
         let actual: Vec<_> = responses
             .iter()

@@ -17,6 +17,7 @@ mod dynamic;
 mod error;
 mod group_bounds;
 mod layers;
+mod retry_backoff;
 mod scope;
 mod subscription;
 mod topic;
@@ -45,6 +46,7 @@ pub use self::{
     error::ConfigError,
     group_bounds::validate_group_bounds,
     layers::ConfigLayers,
+    retry_backoff::{RETRY_BACKOFF_SETTING, RetryBackoff},
     scope::ConfigScope,
     subscription::Subscription,
     topic::{

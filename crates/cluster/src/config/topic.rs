@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use klamm_protocol::ids::{NodeId, PartitionIndex};
-use klamm_protocol::mirror_link::{LINK_SETTING, MirrorLink};
+use klamm_protocol::mirror_link::{LINK_SETTING, LinkState, MirrorLink};
+use klamm_protocol::records::BATCH_HEADER_BYTES;
+use klamm_protocol::schedule;
 use klamm_protocol::topics::RESTORE_FROM_SETTING;
 
 use super::{
@@ -172,6 +174,12 @@ pub struct TopicConfig {
     pub remote_restore_from: Option<String>,
     /// `klamm.mirror.link`.
     pub mirror_link: Option<MirrorLink>,
+    /// `klamm.schedule.enable`.
+    pub schedule_enable: bool,
+    /// `klamm.schedule.max.delay.ms`.
+    pub schedule_delay_ms_max: i64,
+    /// `klamm.schedule.topic`.
+    pub is_schedule_topic: bool,
 }
 
 impl TopicConfig {
@@ -253,11 +261,30 @@ impl TopicConfig {
             remote_copy_delay_ms_max: lookup.long("klamm.remote.copy.max.delay.ms").try_into().ok(),
             remote_restore_from: overrides.get(RESTORE_FROM_SETTING).cloned(),
             mirror_link: overrides.get(LINK_SETTING).and_then(|text| MirrorLink::parse(text)),
+            schedule_enable: lookup.flag(schedule::ENABLE_SETTING),
+            schedule_delay_ms_max: lookup.long(schedule::DELAY_MAX_SETTING),
+            is_schedule_topic: lookup.flag(schedule::MARKER_SETTING),
         }
     }
 }
 
 impl TopicConfig {
+    /// Returns whether only a mirror or a restore may write to the topic.
+    pub fn is_read_only_copy(&self) -> bool {
+        self.mirror_link.as_ref().is_some_and(|link| link.state != LinkState::Promoted)
+    }
+
+    /// Returns how many bytes of uncompressed records the topic is sure to accept in one batch.
+    pub fn accepted_payload_bytes(&self) -> usize {
+        let batch_bytes = usize::try_from(self.max_message_bytes.min(self.segment_bytes)).unwrap_or(0);
+        // Compression adds a little to data that does not shrink.
+        let framing_bytes = match self.compression_type {
+            CompressionType::Producer | CompressionType::Uncompressed => 0,
+            _ => batch_bytes / 256 + 64,
+        };
+        batch_bytes.saturating_sub(BATCH_HEADER_BYTES + framing_bytes)
+    }
+
     /// Returns the maximum age of a segment's first record before the segment rolls. A compacted topic also
     /// rolls after `max.compaction.lag.ms`, because the active segment is never compacted (KIP-354).
     pub fn max_segment_ms(&self) -> i64 {

@@ -12,6 +12,7 @@ use klamm_util::duration::{Fractions, parse_iso_ms};
 use super::{
     definition::{Check, ConfigType, Definition},
     error::ConfigError,
+    retry_backoff::{self, RetryBackoff},
     topic_patterns::TopicPatterns,
 };
 
@@ -182,6 +183,9 @@ fn check(definition: &Definition, value: &ConfigValue) -> Result<(), ConfigError
         }
         (Check::BootstrapServers, ConfigValue::List(items)) if !items.iter().all(|item| is_address(item)) => {
             Err(ConfigError::Malformed { name, form: "{host}:{port}" })
+        }
+        (Check::RetryBackoff, ConfigValue::String(text)) if RetryBackoff::parse(text).is_none() => {
+            fail(format!("Value must be {}, such as 1000,10000,60000", retry_backoff::ALLOWED))
         }
         (Check::OffsetReset, ConfigValue::String(text)) if !is_offset_reset(text) => fail(format!(
             "Invalid value `{text}` for configuration {name}. The value must be either 'earliest', 'latest' or \

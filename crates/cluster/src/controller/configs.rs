@@ -13,7 +13,7 @@ use klamm_protocol::mirror_link::{LINK_SETTING, MIRROR_SETTINGS};
 use klamm_protocol::topics::{REMOTE_LOG_METADATA_RETENTION, REMOTE_LOG_METADATA_TOPIC};
 use klamm_util::ordered::CollectOrdered;
 
-use super::decision::Decision;
+use super::decision::{Decision, DecisionContext};
 use super::names::check_topic_name;
 use super::{AlterConfigs, ApiError, Controller, ControllerReply};
 use crate::config::{
@@ -25,7 +25,7 @@ use crate::image::{ConfigResource, ConfigResourceType};
 use crate::record::MetadataRecord;
 
 /// Config values by name, in the form that [`crate::config`] expects.
-type Values = BTreeMap<String, String>;
+pub(super) type Values = BTreeMap<String, String>;
 
 /// The maximum length of a string in Kafka's formats.
 const STRING_BYTES_MAX: usize = i16::MAX as usize;
@@ -33,12 +33,20 @@ const STRING_BYTES_MAX: usize = i16::MAX as usize;
 pub(super) const MIN_INSYNC_REPLICAS: &str = "min.insync.replicas";
 
 impl Controller {
-    pub(super) fn incremental_alter_configs(&self, command: AlterConfigs<Vec<ConfigChange>>) -> Decision {
-        self.alter_each(command, |_, changes| changes)
+    pub(super) fn incremental_alter_configs(
+        &self,
+        cx: &mut DecisionContext<'_>,
+        command: AlterConfigs<Vec<ConfigChange>>,
+    ) -> Decision {
+        self.alter_each(cx, command, |_, changes| changes)
     }
 
-    pub(super) fn alter_configs(&self, command: AlterConfigs<Vec<(String, Option<String>)>>) -> Decision {
-        self.alter_each(command, |stored, new_values| {
+    pub(super) fn alter_configs(
+        &self,
+        cx: &mut DecisionContext<'_>,
+        command: AlterConfigs<Vec<(String, Option<String>)>>,
+    ) -> Decision {
+        self.alter_each(cx, command, |stored, new_values| {
             let kept: BTreeSet<&str> =
                 new_values.iter().map(|(name, _)| name.as_str()).chain(MIRROR_SETTINGS).collect_ordered();
             let dropped = stored.keys().filter(|name| !kept.contains(name.as_str()));
@@ -56,6 +64,7 @@ impl Controller {
 
     fn alter_each<C>(
         &self,
+        cx: &mut DecisionContext<'_>,
         command: AlterConfigs<C>,
         to_changes: impl Fn(&Values, C) -> Vec<ConfigChange>,
     ) -> Decision {
@@ -66,7 +75,7 @@ impl Controller {
             let result = if seen.insert(resource.clone()) {
                 let stored = self.stored_configs(&resource);
                 let changes = to_changes(&stored, requested);
-                self.alter_one(&resource, stored, &changes)
+                self.alter_one(cx, &resource, stored, &changes)
             } else {
                 Err(ApiError::new(ErrorCode::InvalidRequest, "Each resource must appear at most once."))
             };
@@ -78,6 +87,7 @@ impl Controller {
 
     fn alter_one(
         &self,
+        cx: &mut DecisionContext<'_>,
         resource: &ConfigResource,
         mut values: Values,
         changes: &[ConfigChange],
@@ -101,7 +111,14 @@ impl Controller {
         self.validate_configs(resource, scope, &values)?;
         validate_tiering_change(&self.stored_configs(resource), &values)
             .map_err(|error| to_api_error(scope, &error))?;
-        Ok(self.config_records(resource, &written))
+
+        let mut records = self.config_records(resource, &written);
+        if let Some(topic) =
+            self.image().topic_by_name(&resource.name).filter(|_| scope == ConfigScope::Topic)
+        {
+            records.extend(self.follow_target_settings(cx, topic, &values, &written)?);
+        }
+        Ok(records)
     }
 
     /// Validates the complete configuration that a resource would have after a change.
@@ -111,7 +128,9 @@ impl Controller {
         scope: ConfigScope,
         values: &Values,
     ) -> Result<(), ApiError> {
+        self.check_delays_supported(resource, values)?;
         if scope == ConfigScope::Topic {
+            self.check_schedule_settings(&resource.name, values)?;
             self.check_known_to_voters(resource, values)?;
             self.check_mirror_link(resource, values.get(LINK_SETTING))?;
 
@@ -237,7 +256,7 @@ impl Controller {
         }
     }
 
-    fn config_records(
+    pub(super) fn config_records(
         &self,
         resource: &ConfigResource,
         written: &BTreeMap<String, Option<String>>,
@@ -266,7 +285,7 @@ impl Controller {
         config_record(&ConfigResource::broker_default(), MIN_INSYNC_REPLICAS, Some(min_isr))
     }
 
-    fn stored_configs(&self, resource: &ConfigResource) -> Values {
+    pub(super) fn stored_configs(&self, resource: &ConfigResource) -> Values {
         let values = self.image().config(resource).into_iter().flatten();
         values.map(|(name, value)| (name.to_string(), value.to_string())).collect_ordered()
     }

@@ -31,6 +31,7 @@ mod quotas;
 mod reassignment;
 mod registration;
 pub mod requests;
+mod schedules;
 mod scram;
 mod tokens;
 mod topics;
@@ -196,8 +197,10 @@ impl Controller {
             ControllerCommand::CreateTopics(command) => self.create_topics(cx, command),
             ControllerCommand::DeleteTopics(topics) => self.delete_topics(topics),
             ControllerCommand::CreatePartitions(command) => self.create_partitions(command),
-            ControllerCommand::IncrementalAlterConfigs(command) => self.incremental_alter_configs(command),
-            ControllerCommand::AlterConfigs(command) => self.alter_configs(command),
+            ControllerCommand::IncrementalAlterConfigs(command) => {
+                self.incremental_alter_configs(cx, command)
+            }
+            ControllerCommand::AlterConfigs(command) => self.alter_configs(cx, command),
             ControllerCommand::AllocateProducerIds(broker) => self.allocate_producer_ids(broker),
         }
     }

@@ -73,6 +73,8 @@ impl Controller {
             return Err(ApiError::new(ErrorCode::InvalidPartitions, message));
         }
 
+        self.check_schedule_growth(request)?;
+
         let additional = requested_count - count;
         if let Some(assignments) = &request.assignments
             && assignments.len() != additional
@@ -89,8 +91,19 @@ impl Controller {
         }
 
         let replicas = self.additional_replicas(topic, request, additional)?;
-        let mut records = Vec::with_capacity(additional);
-        for (index, replicas) in (count..).zip(replicas) {
+        let mut records = self.partition_records(topic, replicas.clone())?;
+        records.extend(self.grow_schedule_topic(&topic.name, requested_count, &replicas)?);
+        Ok(records)
+    }
+
+    /// Returns the records that add partitions with these replicas to `topic`.
+    pub(super) fn partition_records(
+        &self,
+        topic: &TopicImage,
+        replicas: Vec<Vec<NodeId>>,
+    ) -> Result<Vec<MetadataRecord>, ApiError> {
+        let mut records = Vec::with_capacity(replicas.len());
+        for (index, replicas) in (topic.partitions.len()..).zip(replicas) {
             let partition = new_partition(self.image(), index, replicas)?;
             records.push(partition_record(topic.id.0, index as i32, &partition).into());
         }

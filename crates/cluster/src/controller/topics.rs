@@ -17,7 +17,7 @@ use super::{
 };
 use crate::config::ConfigScope;
 use crate::features::KLAMM_IGNORES_CASE;
-use crate::image::{ConfigResource, ConfigResourceType};
+use crate::image::{ConfigResource, ConfigResourceType, TopicImage};
 use crate::record::MetadataRecord;
 use crate::snapshot::partition_record;
 
@@ -40,7 +40,7 @@ impl Controller {
                     let message = "Excessively large number of partitions per request.";
                     return Err(ApiError::new(ErrorCode::PolicyViolation, message));
                 }
-                self.create_topic(cx, topic)
+                self.create_topic(cx, &mut names, topic)
             });
             match result {
                 Ok((created, created_records)) => {
@@ -59,10 +59,23 @@ impl Controller {
     fn create_topic(
         &self,
         cx: &mut DecisionContext<'_>,
+        names: &mut NameValidator<'_>,
         topic: &NewTopic,
     ) -> Result<(CreatedTopic, Vec<MetadataRecord>), ApiError> {
         let configs = self.new_topic_configs(topic)?;
         let replicas = self.replicas(cx, topic)?;
+        let (created, mut records) = self.topic_records(cx, &topic.name, configs, &replicas)?;
+        records.extend(self.provide_schedule_topic(cx, names, &topic.name, &created.configs, &replicas)?);
+        Ok((created, records))
+    }
+
+    pub(super) fn topic_records(
+        &self,
+        cx: &mut DecisionContext<'_>,
+        topic: &str,
+        configs: BTreeMap<String, String>,
+        replicas: &[Vec<NodeId>],
+    ) -> Result<(CreatedTopic, Vec<MetadataRecord>), ApiError> {
         let id = self.new_topic_id(cx);
         let created = CreatedTopic {
             id,
@@ -71,23 +84,23 @@ impl Controller {
             configs,
         };
 
-        let mut records = vec![TopicRecord { name: topic.name.clone().into(), topic_id: id.0 }.into()];
+        let mut records = vec![TopicRecord { name: topic.to_owned().into(), topic_id: id.0 }.into()];
         records.extend(created.configs.iter().map(|(name, value)| {
             MetadataRecord::from(ConfigRecord {
                 resource_type: ConfigResourceType::Topic.code(),
-                resource_name: topic.name.clone().into(),
+                resource_name: topic.to_owned().into(),
                 name: name.clone().into(),
                 value: Some(value.clone().into()),
             })
         }));
-        for (index, replicas) in replicas.into_iter().enumerate() {
+        for (index, replicas) in replicas.iter().cloned().enumerate() {
             let partition = new_partition(self.image(), index, replicas)?;
             records.push(partition_record(id.0, index as i32, &partition).into());
         }
         Ok((created, records))
     }
 
-    fn new_topic_configs(&self, topic: &NewTopic) -> Result<BTreeMap<String, String>, ApiError> {
+    pub(super) fn new_topic_configs(&self, topic: &NewTopic) -> Result<BTreeMap<String, String>, ApiError> {
         let nulls: Vec<&str> = topic
             .configs
             .iter()
@@ -203,6 +216,9 @@ impl Controller {
                 TopicRef::Id(id) => self.image().topic(*id).ok_or(ErrorCode::UnknownTopicId),
             };
 
+            let stays = |topic: &TopicImage| {
+                !is_requested(TopicRef::Id(topic.id)) && !is_requested(TopicRef::Name(topic.name.to_string()))
+            };
             let rejection = match (topic, &lookup) {
                 (TopicRef::Name(_), _) if repeated.contains(topic) => Some("Duplicate topic name."),
                 (TopicRef::Id(_), _) if repeated.contains(topic) => Some("Duplicate topic id."),
@@ -218,6 +234,10 @@ impl Controller {
                           `klamm remote check` shows no segments.",
                     )
                 }
+                (_, Ok(existing)) if self.active_target_of(&existing.name).is_some_and(stays) => Some(
+                    "This topic holds the scheduled records of another. To discard them, first set \
+                     klamm.schedule.enable=false on that topic.",
+                ),
                 // The entry for the topic's name reports the error.
                 (TopicRef::Id(_), Ok(existing))
                     if is_requested(TopicRef::Name(existing.name.to_string())) =>
@@ -243,7 +263,7 @@ impl Controller {
 }
 
 /// Validates new topic names against each other and against existing topics.
-struct NameValidator<'a> {
+pub(super) struct NameValidator<'a> {
     controller: &'a Controller,
     duplicate_names: BTreeSet<&'a str>,
     /// The names of existing topics by collision key, built on first use.
@@ -253,12 +273,12 @@ struct NameValidator<'a> {
 }
 
 impl<'a> NameValidator<'a> {
-    fn new(controller: &'a Controller, topics: &'a [NewTopic]) -> Self {
+    pub(super) fn new(controller: &'a Controller, topics: &'a [NewTopic]) -> Self {
         let duplicate_names = duplicates(topics.iter().map(|topic| topic.name.as_str()));
         Self { controller, duplicate_names, colliding: None, created: Vec::new() }
     }
 
-    fn check(&mut self, topic: &NewTopic) -> Result<(), ApiError> {
+    pub(super) fn check(&mut self, topic: &NewTopic) -> Result<(), ApiError> {
         let name = topic.name.as_str();
         if self.duplicate_names.contains(name) {
             return Err(ApiError::new(ErrorCode::InvalidRequest, "Duplicate topic name."));
@@ -304,7 +324,7 @@ impl<'a> NameValidator<'a> {
         Err(ApiError::new(ErrorCode::InvalidTopicException, message))
     }
 
-    fn mark_taken(&mut self, name: &str) {
+    pub(super) fn mark_taken(&mut self, name: &str) {
         self.created.push(name.to_owned());
         if may_collide(name) {
             self.colliding().insert(collision_key(name), name.to_owned());

@@ -129,7 +129,7 @@ impl SharePartition {
             match kind {
                 GAP => self.stage(offsets, State::Acquired, Change::Archive(ArchiveReason::Gap)),
                 ACCEPT => self.stage(offsets, State::Acquired, Change::Accept),
-                RELEASE => self.stage(offsets, State::Acquired, Change::Release),
+                RELEASE => self.stage(offsets, State::Acquired, Change::Retry),
                 REJECT => self.stage(offsets, State::Acquired, Change::Archive(ArchiveReason::Rejected)),
                 _ => self.window.change(offsets, |offsets, delivery| {
                     self.locks.detach(delivery.lock, range_len(&offsets));

@@ -7,12 +7,9 @@ use std::sync::Arc;
 use klamm_protocol::ids::Offset;
 use klamm_protocol::time::MonoMs;
 
+use super::retries::Allowance;
 use super::{ArchiveReason, Delivery, SharePartition, State};
 use crate::runs::range_len;
-
-/// The number of offsets by which a batch that is acquired whole may exceed a full window. A snapshot takes
-/// up to 20 bytes per offset and must fit in one batch of `__share_group_state`.
-const BEYOND_WINDOW_MAX: i64 = 20_000;
 
 /// The limits on how many records a member acquires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,12 +46,10 @@ impl SharePartition {
     /// contain them yet. Returns `None` while the window is full and has no available records.
     #[must_use]
     pub fn offsets_to_read(&self, records_max: i64) -> Option<Range<Offset>> {
-        let inside = self
-            .window
-            .iter()
-            .filter(|(_, delivery)| delivery.is_settled_in(State::Available))
-            .map(|(offsets, _)| offsets);
-        let after = Some(self.window.end()..self.window_limit()).filter(|offsets| !offsets.is_empty());
+        let allowance = Some(self.allowance()).filter(|allowance| allowance.records_max > 0)?;
+        let records_max = records_max.min(allowance.records_max);
+        let inside = self.window.iter().filter_map(|run| allowance.ready_part(run));
+        let after = Some(self.window.end()..allowance.window_limit).filter(|offsets| !offsets.is_empty());
         let mut available = inside.chain(after).peekable();
 
         let start = available.peek()?.start;
@@ -86,10 +81,12 @@ impl SharePartition {
         from: Offset,
         batches: &[LogBatch],
     ) -> Vec<Acquired> {
-        let mut selection = Selection { limits, remaining: limits.records_max, acquired: Vec::new() };
+        let allowance = self.allowance();
+        let remaining = limits.records_max.min(allowance.records_max);
+        let mut selection = Selection { limits, allowance, remaining, acquired: Vec::new() };
         let mut next = from;
         for batch in batches {
-            if selection.remaining <= 0 || next >= self.window.end().max(self.window_limit()) {
+            if selection.remaining <= 0 || next >= self.window.end().max(allowance.window_limit) {
                 break;
             }
 
@@ -115,9 +112,14 @@ impl SharePartition {
 
     /// Adds the records that the member gets from one batch to the selection.
     fn select_from_batch(&mut self, batch: Range<Offset>, selection: &mut Selection) {
-        for (offsets, delivery) in
-            self.window.within(batch.clone()).filter(|(_, delivery)| delivery.is_settled_in(State::Available))
-        {
+        let Allowance { window_limit, excess_max, .. } = selection.allowance;
+        for (run, delivery) in self.window.overlapping(batch.clone()) {
+            let Some(ready) = selection.allowance.ready_part((run, delivery)) else { continue };
+            let offsets = ready.start.max(batch.start)..ready.end.min(batch.end);
+            if offsets.is_empty() {
+                continue;
+            }
+
             if self.is_suspect(delivery) {
                 match selection.acquired.last() {
                     None => selection.limit_to(self.suspect_batch_size(offsets.start, delivery)),
@@ -128,16 +130,12 @@ impl SharePartition {
             }
             selection.take(offsets, delivery);
         }
-        if self.window.end() < self.window_limit() {
-            let beyond = if selection.limits.is_strict { 0 } else { BEYOND_WINDOW_MAX };
-            let end = batch.end.min(Offset(self.window_limit().0.saturating_add(beyond)));
+        if self.window.end() < window_limit {
+            let beyond = if selection.limits.is_strict { 0 } else { excess_max };
+            let end = batch.end.min(Offset(window_limit.0.saturating_add(beyond)));
             let taken_to = selection.take(self.window.end()..end, Delivery::default());
             self.window.extend_to(taken_to, Delivery::default());
         }
-    }
-
-    fn window_limit(&self) -> Offset {
-        Offset(self.window.start().0.saturating_add(self.rules.record_locks_max))
     }
 
     fn suspect_threshold(&self) -> u8 {
@@ -171,6 +169,8 @@ impl Acquired {
 /// The records selected for a member so far.
 struct Selection {
     limits: AcquireLimits,
+    /// Its `records_max` decreases as records are selected.
+    allowance: Allowance,
     remaining: i64,
     acquired: Vec<Acquired>,
 }
@@ -184,12 +184,14 @@ impl Selection {
     /// Selects as much of `offsets` as the limits allow, and returns the end of the selected range.
     fn take(&mut self, mut offsets: Range<Offset>, available: Delivery) -> Offset {
         let AcquireLimits { is_strict, batch_size, .. } = self.limits;
-        let count = range_len(&offsets).min(if is_strict { self.remaining } else { i64::MAX });
+        let allowed = self.allowance.records_max.saturating_add(self.allowance.excess_max);
+        let count = range_len(&offsets).min(if is_strict { self.remaining } else { allowed });
         if count <= 0 {
             return offsets.start;
         }
         offsets.end = offsets.start.plus(count);
         self.remaining -= count;
+        self.allowance.records_max -= count;
         match self.acquired.last_mut().filter(|last| last.is_continued_by(&offsets, available)) {
             Some(last) if is_strict || range_len(&last.offsets) < batch_size => {
                 last.offsets.end = offsets.end

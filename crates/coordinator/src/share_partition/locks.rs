@@ -22,6 +22,7 @@ struct Lock {
     member: Arc<str>,
     /// `None` once the lock has expired or was released.
     deadline: Option<MonoMs>,
+    has_expired: bool,
     offset_count: i64,
 }
 
@@ -30,8 +31,15 @@ impl Locks {
         loop {
             self.last_id = self.last_id.wrapping_add(1);
             if let Some(id) = LockId::new(self.last_id).filter(|id| !self.by_id.contains_key(id)) {
-                self.by_id
-                    .insert(id, Lock { member: member.clone(), deadline: Some(deadline), offset_count });
+                self.by_id.insert(
+                    id,
+                    Lock {
+                        member: member.clone(),
+                        deadline: Some(deadline),
+                        has_expired: false,
+                        offset_count,
+                    },
+                );
                 return id;
             }
         }
@@ -53,14 +61,26 @@ impl Locks {
         lock.deadline.map(|_| &*lock.member)
     }
 
-    /// Ends the locks for which `should_end` returns `true`, given their member and deadline. Returns whether
-    /// any lock ended.
-    pub(super) fn end(&mut self, should_end: impl Fn(&str, MonoMs) -> bool) -> bool {
+    pub(super) fn has_expired(&self, id: Option<LockId>) -> bool {
+        id.and_then(|id| self.by_id.get(&id)).is_some_and(|lock| lock.has_expired)
+    }
+
+    /// Ends the locks whose deadline has passed. Returns whether there were any.
+    pub(super) fn expire(&mut self, now: MonoMs) -> bool {
         let mut any_ended = false;
-        for Lock { member, deadline, .. } in self.by_id.values_mut() {
-            any_ended |= deadline.take_if(|deadline| should_end(member, *deadline)).is_some();
+        for lock in self.by_id.values_mut() {
+            if lock.deadline.take_if(|deadline| *deadline <= now).is_some() {
+                lock.has_expired = true;
+                any_ended = true;
+            }
         }
         any_ended
+    }
+
+    /// Ends the locks of `member`. Returns whether there were any.
+    pub(super) fn release(&mut self, member: &str) -> bool {
+        let held = self.by_id.values_mut().filter(|lock| *lock.member == *member);
+        held.filter_map(|lock| lock.deadline.take()).count() > 0
     }
 
     pub(super) fn is_empty(&self) -> bool {

@@ -11,6 +11,8 @@
 //! | acquired | available, or treated as rejected at the delivery limit | release, lock expiry or session close |
 //! | acquired | archived, via archiving if dead letters are enabled | reject |
 //!
+//! With retry backoff, a record that was released or whose lock expired first has to wait; see `retries`.
+//!
 //! Only the first transition takes effect immediately. Every other change is staged, included in the next
 //! state write (see `write`), and takes effect when that write succeeds. This module deliberately does not
 //! read the log, perform writes or read a clock.
@@ -24,11 +26,13 @@
 mod acknowledge;
 mod acquire;
 mod locks;
+mod retries;
 mod settings;
 mod write;
 
 use std::ops::Range;
 
+use klamm_cluster::config::RetryBackoff;
 use klamm_protocol::ids::Offset;
 use klamm_protocol::time::MonoMs;
 
@@ -37,6 +41,8 @@ use crate::share_state::DeliveryProgress;
 pub use acknowledge::{AcknowledgeError, Acknowledgement, Acknowledgements};
 pub use acquire::{AcquireLimits, Acquired, LogBatch};
 use locks::{LockId, Locks};
+pub use retries::Now;
+use retries::Waits;
 pub use settings::{DeliveryRules, OffsetReset, ShareConfig};
 pub use write::WriteSummary;
 
@@ -69,8 +75,10 @@ pub struct DeadLetters {
 /// The number of offsets in each state within the window.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StateCounts {
-    /// Offsets that are waiting to be redelivered.
+    /// Offsets that are ready to be redelivered.
     pub available: i64,
+    /// Offsets whose retry backoff has not ended.
+    pub waiting: i64,
     /// Offsets that a member has acquired.
     pub acquired: i64,
     /// Offsets that are being copied to the dead-letter topic.
@@ -86,9 +94,11 @@ pub struct SharePartition {
     pub rules: DeliveryRules,
     window: Runs<Delivery>,
     locks: Locks,
+    waits: Waits,
     /// Whether there is a staged change that is not part of a write yet.
     has_changes: bool,
-    is_writing: bool,
+    /// When the write in flight began, and the backoff that it stores.
+    write: Option<(Now, RetryBackoff)>,
     dead_letters: Vec<DeadLetters>,
 }
 
@@ -107,7 +117,10 @@ enum State {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Change {
     Accept,
+    /// The member's session has closed, which says nothing about the record.
     Release,
+    /// The attempt has failed, so the retry backoff applies.
+    Retry,
     Archive(ArchiveReason),
     /// The copy to the dead-letter topic has succeeded or was abandoned.
     Copied,
@@ -119,7 +132,7 @@ struct Delivery {
     state: State,
     /// The delivery count. It fits in a byte because the delivery limit is at most 25.
     count: u8,
-    /// The acquisition lock, while the offset is acquired.
+    /// The acquisition lock of an acquired offset, or the wait of an available one.
     lock: Option<LockId>,
     change: Option<Change>,
     /// The state that the in-flight write stores as the result of `change`.
@@ -140,6 +153,19 @@ impl Delivery {
     fn is_settled_in(self, state: State) -> bool {
         self.state == state && self.change.is_none()
     }
+
+    fn is_waiting(self) -> bool {
+        self.state == State::Available && self.lock.is_some()
+    }
+
+    /// Returns an offset without a staged change. All finished offsets are equal, so that they form one run.
+    fn settled(state: State, count: u8, wait: Option<LockId>) -> Self {
+        if state.is_terminal() {
+            Self { state: State::Acknowledged, ..Self::default() }
+        } else {
+            Self { state, count, lock: wait, ..Self::default() }
+        }
+    }
 }
 
 impl SharePartition {
@@ -148,7 +174,8 @@ impl SharePartition {
     /// Offsets between the persisted batches were in flight when the previous leader stopped, so they are
     /// available.
     #[must_use]
-    pub fn load(rules: DeliveryRules, progress: &DeliveryProgress) -> Self {
+    pub fn load(rules: DeliveryRules, progress: &DeliveryProgress, now: Now) -> Self {
+        let mut waits = Waits::default();
         let mut window = Runs::new(progress.start_offset);
         for batch in &progress.batches {
             let durable_states = [State::Acknowledged, State::Archiving, State::Archived];
@@ -157,8 +184,16 @@ impl SharePartition {
                 .find(|state| *state as i8 == batch.delivery_state)
                 .unwrap_or_default();
             let count = u8::try_from(batch.delivery_count.max(0)).unwrap_or(u8::MAX);
+
+            // The previous leader's clock may have been wrong, so no wait is longer than the configured one.
+            let stored_end = batch.retry_at.filter(|end| state == State::Available && *end > now.wall);
+            let left_ms = stored_end.map_or(0, |end| end.0.abs_diff(now.wall.0));
+            let wait = now
+                .after(left_ms.min(rules.retry_backoff.delay_ms(count)))
+                .map(|end| waits.ending_at(end).id);
+
             window.extend_to(batch.offsets.end, Delivery::default());
-            window.change(batch.offsets.clone(), |_, _| Delivery { state, count, ..Delivery::default() });
+            window.change(batch.offsets.clone(), |_, _| Delivery::settled(state, count, wait));
         }
 
         // Queue these even if dead letters have since been disabled, or the start offset would never move
@@ -178,7 +213,8 @@ impl SharePartition {
             window,
             locks: Locks::default(),
             has_changes: false,
-            is_writing: false,
+            write: None,
+            waits,
             dead_letters,
         };
         loaded.window.raise_start(loaded.start_once_written());
@@ -197,6 +233,7 @@ impl SharePartition {
         let mut state_counts = StateCounts::default();
         for (offsets, delivery) in self.window.iter() {
             let count = match delivery.state {
+                State::Available if delivery.is_waiting() => &mut state_counts.waiting,
                 State::Available => &mut state_counts.available,
                 State::Acquired => &mut state_counts.acquired,
                 State::Archiving => &mut state_counts.archiving,
@@ -218,12 +255,13 @@ impl SharePartition {
     /// Returns the time at which [`SharePartition::expire`] must be called next.
     #[must_use]
     pub fn next_deadline(&self) -> Option<MonoMs> {
-        self.locks.next_deadline()
+        self.locks.next_deadline().into_iter().chain(self.next_retry()).min()
     }
 
-    /// Expires the locks whose deadline has passed, and returns the number of records released.
+    /// Ends the waits and locks whose time has passed, and returns the number of records released.
     pub fn expire(&mut self, now: MonoMs) -> i64 {
-        if self.locks.end(|_, deadline| deadline <= now) { self.release_unlocked() } else { 0 }
+        self.end_waits(now);
+        if self.locks.expire(now) { self.release_unlocked() } else { 0 }
     }
 
     /// Releases all records of `member`, whose session has closed.
@@ -231,7 +269,7 @@ impl SharePartition {
     /// The deliveries still count towards the limit. Otherwise, a consumer that crashes on a record would
     /// receive it forever.
     pub fn release_all(&mut self, member: &str) {
-        if self.locks.end(|holder, _| holder == member) {
+        if self.locks.release(member) {
             self.release_unlocked();
         }
     }
@@ -264,11 +302,18 @@ impl SharePartition {
     pub fn assert_invariants(&self) {
         let mut unreferenced_locks = self.locks.clone();
         for (offsets, delivery) in self.window.iter() {
-            assert_eq!(delivery.lock.is_some(), delivery.state == State::Acquired, "{delivery:?}");
-            unreferenced_locks.detach(delivery.lock, range_len(&offsets));
+            if delivery.is_waiting() {
+                assert!(
+                    delivery.lock.is_some_and(|id| self.waits.contains(id)),
+                    "{delivery:?} would wait forever"
+                );
+            } else {
+                assert_eq!(delivery.lock.is_some(), delivery.state == State::Acquired, "{delivery:?}");
+                unreferenced_locks.detach(delivery.lock, range_len(&offsets));
+            }
 
             if delivery.written_as.is_some() {
-                assert!(self.is_writing && delivery.change.is_some(), "no write includes {delivery:?}");
+                assert!(self.write.is_some() && delivery.change.is_some(), "no write includes {delivery:?}");
             } else if delivery.change.is_some() {
                 assert!(self.has_changes, "no write would include {delivery:?}");
             }
@@ -299,7 +344,8 @@ impl SharePartition {
         let mut count = 0;
         self.window.change(self.window.covered(), |offsets, mut delivery| {
             if delivery.is_settled_in(State::Acquired) && self.locks.holder(delivery.lock).is_none() {
-                delivery.change = Some(Change::Release);
+                let has_expired = self.locks.has_expired(delivery.lock);
+                delivery.change = Some(if has_expired { Change::Retry } else { Change::Release });
                 count += range_len(&offsets);
             }
             delivery

@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use klamm_cluster::config::{ConfigLayers, clamped_group_override, duration_ms};
+use klamm_cluster::config::{
+    ConfigLayers, RETRY_BACKOFF_SETTING, RetryBackoff, clamped_group_override, duration_ms,
+};
 use klamm_cluster::features::SHARE_VERSION;
 use klamm_cluster::image::{ConfigResource, ConfigResourceType, ConfigValues, MetadataImage};
 
@@ -24,6 +26,8 @@ pub struct DeliveryRules {
     pub reads_committed: bool,
     /// Whether the group has a dead-letter topic and `share.version` supports it.
     pub has_dead_letters: bool,
+    /// `klamm.share.retry.backoff.ms`.
+    pub retry_backoff: RetryBackoff,
 }
 
 /// `share.auto.offset.reset`.
@@ -71,6 +75,10 @@ impl<'a> ShareConfig<'a> {
             reads_committed: self.is_set_to("share.isolation.level", "read_committed"),
             has_dead_letters: self.dead_letter_topic().is_some()
                 && self.image.feature_level(SHARE_VERSION) >= DEAD_LETTERS_LEVEL,
+            retry_backoff: self
+                .text(RETRY_BACKOFF_SETTING)
+                .and_then(RetryBackoff::parse)
+                .unwrap_or(RetryBackoff::NONE),
         }
     }
 

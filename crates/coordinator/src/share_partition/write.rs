@@ -1,9 +1,10 @@
 //! Persists staged changes and applies them afterwards. All changes staged since the last write go into one
 //! write.
 
+use klamm_cluster::config::RetryBackoff;
 use klamm_protocol::ids::Offset;
 
-use super::{ArchiveReason, Change, DeadLetters, Delivery, DeliveryRules, SharePartition, State};
+use super::{ArchiveReason, Change, DeadLetters, Delivery, DeliveryRules, Now, SharePartition, State};
 use crate::runs::range_len;
 use crate::share_state::{DeliveryProgress, StateBatch};
 
@@ -14,6 +15,10 @@ pub struct WriteSummary {
     pub acknowledged: i64,
     /// The reason and offset count of each run that became archived or archiving.
     pub archived: Vec<(ArchiveReason, i64)>,
+    /// The number of failed records that retention deleted before their next attempt.
+    pub lost_retries: i64,
+    /// Whether so many separate records are unfinished that new ones are held back.
+    pub is_fragmented: bool,
 }
 
 impl SharePartition {
@@ -26,11 +31,11 @@ impl SharePartition {
     /// Starts a write and returns the state to persist, or `None` if there are no changes or a write is in
     /// flight. The caller must then call [`SharePartition::write_succeeded`] or
     /// [`SharePartition::write_failed`].
-    pub fn begin_write(&mut self) -> Option<DeliveryProgress> {
-        if self.is_writing || !self.has_changes {
+    pub fn begin_write(&mut self, now: Now) -> Option<DeliveryProgress> {
+        if self.write.is_some() || !self.has_changes {
             return None;
         }
-        self.is_writing = true;
+        self.write = Some((now, self.rules.retry_backoff));
         self.has_changes = false;
         self.window.change(self.window.covered(), |_, delivery| Delivery {
             written_as: delivery.next_state(&self.rules),
@@ -45,10 +50,12 @@ impl SharePartition {
                 complete_count += range_len(&offsets);
             }
             if let Some(state) = delivery.written_as {
+                let wait_end = delivery.wait_end(now, &self.rules.retry_backoff);
                 batches.push(StateBatch {
                     offsets,
                     delivery_state: state as i8,
                     delivery_count: delivery.count.into(),
+                    retry_at: wait_end.map(|end| self.waits.ending_at(end).stored_end),
                 });
             }
         }
@@ -58,24 +65,32 @@ impl SharePartition {
 
     /// Applies the changes of the completed write and advances the start offset.
     pub fn write_succeeded(&mut self) -> WriteSummary {
-        self.is_writing = false;
+        let (began_at, backoff) = self.write.take().expect("a write is in flight");
         let mut summary = WriteSummary::default();
         self.window.change(self.window.covered(), |offsets, delivery| {
             let Some(state) = delivery.written_as else { return delivery };
             let count = range_len(&offsets);
-            self.locks.detach(delivery.lock, count);
+            if delivery.state == State::Acquired {
+                self.locks.detach(delivery.lock, count);
+            }
+
             if state == State::Acknowledged {
                 summary.acknowledged += count;
             } else if let Some(reason) = delivery.archive_reason() {
                 summary.archived.push((reason, count));
+                if reason == ArchiveReason::LogStart && delivery.count > 0 {
+                    summary.lost_retries += count;
+                }
                 if state == State::Archiving {
                     self.dead_letters.push(DeadLetters { offsets, delivery_count: delivery.count, reason });
                 }
             }
-            Delivery { state, count: delivery.count, ..Delivery::default() }
+
+            let wait = delivery.wait_end(began_at, &backoff).map(|end| self.waits.ending_at(end).id);
+            Delivery::settled(state, delivery.count, wait)
         });
         self.window.raise_start(self.start_once_written());
-        summary
+        WriteSummary { is_fragmented: self.is_fragmented(), ..summary }
     }
 
     /// Handles a failed write.
@@ -84,7 +99,7 @@ impl SharePartition {
     /// Those releases and all other changes wait for the next write, so no record uses up a second delivery
     /// attempt while writes are failing.
     pub fn write_failed(&mut self) {
-        self.is_writing = false;
+        self.write = None;
         self.window.change(self.window.covered(), |_, mut delivery| {
             if delivery.written_as.take().is_some() && delivery.state == State::Acquired {
                 delivery.change = None;
@@ -105,23 +120,31 @@ impl Delivery {
     fn next_state(self, rules: &DeliveryRules) -> Option<State> {
         Some(match self.change? {
             Change::Accept => State::Acknowledged,
-            Change::Release if self.count < rules.delivery_count_limit => State::Available,
-            Change::Release | Change::Archive(ArchiveReason::Rejected) if rules.has_dead_letters => {
+            Change::Release | Change::Retry if self.count < rules.delivery_count_limit => State::Available,
+            Change::Release | Change::Retry | Change::Archive(ArchiveReason::Rejected)
+                if rules.has_dead_letters =>
+            {
                 State::Archiving
             }
-            Change::Release | Change::Archive(_) | Change::Copied => State::Archived,
+            Change::Release | Change::Retry | Change::Archive(_) | Change::Copied => State::Archived,
         })
     }
 
     /// Returns the reason why the in-flight write archives this offset, if it does.
     fn archive_reason(self) -> Option<ArchiveReason> {
         match self.change? {
-            Change::Release if self.written_as != Some(State::Available) => {
+            Change::Release | Change::Retry if self.written_as != Some(State::Available) => {
                 Some(ArchiveReason::DeliveryCountExceeded)
             }
             Change::Archive(reason) => Some(reason),
-            Change::Accept | Change::Release | Change::Copied => None,
+            Change::Accept | Change::Release | Change::Retry | Change::Copied => None,
         }
+    }
+
+    /// Returns how long the offset has to wait as a result of the write that began at `began_at`.
+    fn wait_end(self, began_at: Now, backoff: &RetryBackoff) -> Option<Now> {
+        let is_retried = self.change == Some(Change::Retry) && self.written_as == Some(State::Available);
+        is_retried.then(|| began_at.after(backoff.delay_ms(self.count)))?
     }
 
     fn is_terminal_once_written(self) -> bool {

@@ -248,7 +248,12 @@ impl ShareCoordinator {
                 out.write(stored.record(cx, key, stored.head.leader_epoch, written.progress));
             }
             (Operation::Delete, Some(_)) => out.write(ShareRecord::Snapshot(key, None)),
-            (Operation::Summarize, Some(stored)) => return Ok(stored.summary()),
+            (Operation::Summarize, Some(stored)) => {
+                return Ok(ShareState {
+                    waiting_count: stored.batches.waiting_count(cx.wall),
+                    ..stored.summary()
+                });
+            }
             (_, None) => {}
         }
         Ok(ShareState::default())
@@ -308,7 +313,7 @@ impl StoredState {
             delivery_complete_count,
             ..DeliveryProgress::starting_at(Offset(start_offset))
         };
-        ShareState { state_epoch, leader_epoch: LeaderEpoch(leader_epoch), progress }
+        ShareState { state_epoch, leader_epoch: LeaderEpoch(leader_epoch), progress, waiting_count: 0 }
     }
 
     /// Returns whether the last record is a snapshot that only repeats earlier records. Kafka also detects

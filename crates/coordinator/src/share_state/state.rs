@@ -5,14 +5,19 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use klamm_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, TopicId, Uuid};
+use klamm_protocol::time::WallMs;
 
-use crate::runs::Runs;
+use crate::runs::{Runs, range_len};
 
 /// The start offset of a share partition that has never been fetched from. `share.auto.offset.reset`
 /// determines the actual start.
 pub const NO_START: Offset = Offset(-1);
 /// The delivery complete count when it is unknown.
 pub const UNKNOWN_COUNT: i32 = -1;
+/// The delivery states that are final: acknowledged and archived.
+const FINAL_STATES: [i8; 2] = [2, 4];
+/// The number of batches up to which a snapshot keeps the details of finished records, as Kafka's does.
+const DETAILED_BATCHES_MAX: usize = 1_000;
 
 /// Identifies a share partition. Its text form is the key that is used to find its coordinator.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -52,6 +57,8 @@ pub struct StateBatch {
     pub delivery_state: i8,
     /// The number of times that the records were delivered.
     pub delivery_count: i16,
+    /// The time before which available records must not be delivered again. Kafka ignores this tagged field.
+    pub retry_at: Option<WallMs>,
 }
 
 /// Implements conversions for the two records and two messages that each have their own state batch struct.
@@ -63,6 +70,7 @@ macro_rules! state_batches {
                     offsets: Offset(batch.first_offset)..Offset(batch.last_offset.saturating_add(1)),
                     delivery_state: batch.delivery_state,
                     delivery_count: batch.delivery_count,
+                    retry_at: (batch.retry_at_ms > 0).then_some(WallMs(batch.retry_at_ms)),
                 }
             }
         }
@@ -74,6 +82,7 @@ macro_rules! state_batches {
                     last_offset: batch.offsets.end.0.saturating_sub(1),
                     delivery_state: batch.delivery_state,
                     delivery_count: batch.delivery_count,
+                    retry_at_ms: batch.retry_at.map_or(0, |time| time.0),
                     ..Default::default()
                 }
             }
@@ -124,6 +133,8 @@ pub struct ShareState {
     pub leader_epoch: LeaderEpoch,
     /// The group's delivery progress.
     pub progress: DeliveryProgress,
+    /// The number of records that are waiting for a retry. Only a summary has it.
+    pub waiting_count: i64,
 }
 
 impl Default for ShareState {
@@ -132,29 +143,61 @@ impl Default for ShareState {
             state_epoch: 0,
             leader_epoch: LeaderEpoch(0),
             progress: DeliveryProgress::starting_at(NO_START),
+            waiting_count: 0,
         }
     }
 }
 
-/// Merged state batches, stored as `(delivery count, state)`. Where batches overlap, the higher delivery
-/// count wins, and then the higher state.
+/// Merged state batches. Where batches overlap, the greater [`Value`] wins.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct MergedBatches(Runs<Option<(i16, i8)>>);
+pub(super) struct MergedBatches(Runs<Option<Value>>);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Value {
+    delivery_count: i16,
+    delivery_state: i8,
+    retry_at: Option<WallMs>,
+}
 
 impl MergedBatches {
     pub(super) fn merge(&mut self, start: Offset, batches: impl IntoIterator<Item = StateBatch>) {
         self.0.raise_start(start);
-        for StateBatch { offsets, delivery_state, delivery_count } in batches {
+        for StateBatch { offsets, delivery_state, delivery_count, retry_at } in batches {
             self.0.extend_to(offsets.end, None);
-            self.0.change(offsets, |_, value| value.max(Some((delivery_count, delivery_state))));
+            self.0.change(offsets, |_, value| {
+                value.max(Some(Value { delivery_count, delivery_state, retry_at }))
+            });
         }
     }
 
+    /// Returns the batches. If there are many, finished neighbours are joined, because any number of them can follow a
+    /// record that waits for a retry.
     pub(super) fn batches<B: From<StateBatch>>(&self) -> Vec<B> {
-        let batch = |(offsets, value): (_, Option<_>)| {
-            let (delivery_count, delivery_state) = value?;
-            Some(StateBatch { offsets, delivery_state, delivery_count }.into())
-        };
-        self.0.iter().filter_map(batch).collect()
+        let mut batches = Vec::from_iter(self.0.iter().filter_map(|(offsets, value)| {
+            let Value { delivery_count, delivery_state, retry_at } = value?;
+            Some(StateBatch { offsets, delivery_state, delivery_count, retry_at })
+        }));
+
+        if batches.len() > DETAILED_BATCHES_MAX {
+            batches.dedup_by(|next, joined| {
+                let are_final =
+                    [&*next, joined].iter().all(|batch| FINAL_STATES.contains(&batch.delivery_state));
+                let is_joined = are_final && joined.offsets.end == next.offsets.start;
+                if is_joined {
+                    // With the highest values, a write that arrives late cannot bring a record back.
+                    joined.offsets.end = next.offsets.end;
+                    joined.delivery_count = joined.delivery_count.max(next.delivery_count);
+                    joined.delivery_state = joined.delivery_state.max(next.delivery_state);
+                }
+                is_joined
+            });
+        }
+        batches.into_iter().map(B::from).collect()
+    }
+
+    pub(super) fn waiting_count(&self, now: WallMs) -> i64 {
+        let waiting =
+            self.0.iter().filter(|(_, value)| value.is_some_and(|value| value.retry_at > Some(now)));
+        waiting.map(|(offsets, _)| range_len(&offsets)).sum()
     }
 }

@@ -132,6 +132,8 @@ pub struct DescribeShareGroupOffsetsResponsePartition {
     pub error_code: i16,
     /// Every version.
     pub error_message: Option<WireStr>,
+    /// Every version, tag 10000.
+    pub waiting_count: i64,
 }
 
 impl Default for DescribeShareGroupOffsetsResponsePartition {
@@ -143,6 +145,7 @@ impl Default for DescribeShareGroupOffsetsResponsePartition {
             lag: -1,
             error_code: 0,
             error_message: None,
+            waiting_count: 0,
         }
     }
 }
@@ -151,15 +154,22 @@ impl Structure for DescribeShareGroupOffsetsResponsePartition {
     const SIZE_MIN: usize = 20;
 
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
-        let this = Self {
+        let mut this = Self {
             partition_index: d.i32()?,
             start_offset: d.i64()?,
             leader_epoch: d.i32()?,
             lag: if version >= 1 { d.i64()? } else { -1 },
             error_code: d.i16()?,
             error_message: d.nullable_string(true)?,
+            waiting_count: 0,
         };
-        d.no_tagged_fields()?;
+        d.tagged_fields(|d, tag| {
+            match tag {
+                10000 => this.waiting_count = d.i64()?,
+                _ => return Ok(false),
+            }
+            Ok(true)
+        })?;
         Ok(this)
     }
 
@@ -172,7 +182,11 @@ impl Structure for DescribeShareGroupOffsetsResponsePartition {
         }
         s.error_code(self.error_code);
         s.nullable_message(self.error_message.as_ref(), true)?;
-        s.tag_count([]);
+        let present = [self.waiting_count != 0];
+        s.tag_count(present);
+        if present[0] {
+            s.tagged(10000, &self.waiting_count, version)?;
+        }
         Ok(())
     }
 }

@@ -187,11 +187,23 @@ pub struct ListOffsetsPartitionResponse {
     pub offset: i64,
     /// Versions 4+, default -1.
     pub leader_epoch: i32,
+    /// Versions 6+, tag 10000, default -1, ignorable.
+    pub scheduled_count: i64,
+    /// Versions 6+, tag 10001, default -1, ignorable.
+    pub next_due_ms: i64,
 }
 
 impl Default for ListOffsetsPartitionResponse {
     fn default() -> Self {
-        Self { partition_index: 0, error_code: 0, timestamp: -1, offset: -1, leader_epoch: -1 }
+        Self {
+            partition_index: 0,
+            error_code: 0,
+            timestamp: -1,
+            offset: -1,
+            leader_epoch: -1,
+            scheduled_count: -1,
+            next_due_ms: -1,
+        }
     }
 }
 
@@ -200,15 +212,24 @@ impl Structure for ListOffsetsPartitionResponse {
 
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 6;
-        let this = Self {
+        let mut this = Self {
             partition_index: d.i32()?,
             error_code: d.i16()?,
             timestamp: d.i64()?,
             offset: d.i64()?,
             leader_epoch: if version >= 4 { d.i32()? } else { -1 },
+            scheduled_count: -1,
+            next_due_ms: -1,
         };
         if flexible {
-            d.no_tagged_fields()?;
+            d.tagged_fields(|d, tag| {
+                match tag {
+                    10000 => this.scheduled_count = d.i64()?,
+                    10001 => this.next_due_ms = d.i64()?,
+                    _ => return Ok(false),
+                }
+                Ok(true)
+            })?;
         }
         Ok(this)
     }
@@ -225,7 +246,14 @@ impl Structure for ListOffsetsPartitionResponse {
             EncodeError::unless_default(self.leader_epoch != -1, "LeaderEpoch", version)?;
         }
         if flexible {
-            s.tag_count([]);
+            let present = [self.scheduled_count != -1, self.next_due_ms != -1];
+            s.tag_count(present);
+            if present[0] {
+                s.tagged(10000, &self.scheduled_count, version)?;
+            }
+            if present[1] {
+                s.tagged(10001, &self.next_due_ms, version)?;
+            }
         }
         Ok(())
     }

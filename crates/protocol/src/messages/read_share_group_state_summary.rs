@@ -128,6 +128,8 @@ pub struct PartitionResult {
     pub start_offset: i64,
     /// Versions 1+, default -1, ignorable.
     pub delivery_complete_count: i32,
+    /// Every version, tag 10000.
+    pub waiting_count: i64,
 }
 
 impl Default for PartitionResult {
@@ -140,6 +142,7 @@ impl Default for PartitionResult {
             leader_epoch: 0,
             start_offset: 0,
             delivery_complete_count: -1,
+            waiting_count: 0,
         }
     }
 }
@@ -148,7 +151,7 @@ impl Structure for PartitionResult {
     const SIZE_MIN: usize = 24;
 
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
-        let this = Self {
+        let mut this = Self {
             partition: d.i32()?,
             error_code: d.i16()?,
             error_message: d.nullable_string(true)?,
@@ -156,8 +159,15 @@ impl Structure for PartitionResult {
             leader_epoch: d.i32()?,
             start_offset: d.i64()?,
             delivery_complete_count: if version >= 1 { d.i32()? } else { -1 },
+            waiting_count: 0,
         };
-        d.no_tagged_fields()?;
+        d.tagged_fields(|d, tag| {
+            match tag {
+                10000 => this.waiting_count = d.i64()?,
+                _ => return Ok(false),
+            }
+            Ok(true)
+        })?;
         Ok(this)
     }
 
@@ -171,7 +181,11 @@ impl Structure for PartitionResult {
         if version >= 1 {
             s.i32(self.delivery_complete_count);
         }
-        s.tag_count([]);
+        let present = [self.waiting_count != 0];
+        s.tag_count(present);
+        if present[0] {
+            s.tagged(10000, &self.waiting_count, version)?;
+        }
         Ok(())
     }
 }

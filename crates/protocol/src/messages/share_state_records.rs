@@ -133,28 +133,41 @@ pub struct ShareSnapshotValueStateBatch {
     pub delivery_state: i8,
     /// Every version.
     pub delivery_count: i16,
+    /// Every version, tag 10000.
+    pub retry_at_ms: i64,
 }
 
 impl Structure for ShareSnapshotValueStateBatch {
     const SIZE_MIN: usize = 20;
 
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
-        let this = Self {
+        let mut this = Self {
             first_offset: d.i64()?,
             last_offset: d.i64()?,
             delivery_state: d.i8()?,
             delivery_count: d.i16()?,
+            retry_at_ms: 0,
         };
-        d.no_tagged_fields()?;
+        d.tagged_fields(|d, tag| {
+            match tag {
+                10000 => this.retry_at_ms = d.i64()?,
+                _ => return Ok(false),
+            }
+            Ok(true)
+        })?;
         Ok(this)
     }
 
-    fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
+    fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i64(self.first_offset);
         s.i64(self.last_offset);
         s.i8(self.delivery_state);
         s.i16(self.delivery_count);
-        s.tag_count([]);
+        let present = [self.retry_at_ms != 0];
+        s.tag_count(present);
+        if present[0] {
+            s.tagged(10000, &self.retry_at_ms, version)?;
+        }
         Ok(())
     }
 }
@@ -272,28 +285,41 @@ pub struct ShareUpdateValueStateBatch {
     pub delivery_state: i8,
     /// Every version.
     pub delivery_count: i16,
+    /// Every version, tag 10000.
+    pub retry_at_ms: i64,
 }
 
 impl Structure for ShareUpdateValueStateBatch {
     const SIZE_MIN: usize = 20;
 
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
-        let this = Self {
+        let mut this = Self {
             first_offset: d.i64()?,
             last_offset: d.i64()?,
             delivery_state: d.i8()?,
             delivery_count: d.i16()?,
+            retry_at_ms: 0,
         };
-        d.no_tagged_fields()?;
+        d.tagged_fields(|d, tag| {
+            match tag {
+                10000 => this.retry_at_ms = d.i64()?,
+                _ => return Ok(false),
+            }
+            Ok(true)
+        })?;
         Ok(this)
     }
 
-    fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
+    fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i64(self.first_offset);
         s.i64(self.last_offset);
         s.i8(self.delivery_state);
         s.i16(self.delivery_count);
-        s.tag_count([]);
+        let present = [self.retry_at_ms != 0];
+        s.tag_count(present);
+        if present[0] {
+            s.tagged(10000, &self.retry_at_ms, version)?;
+        }
         Ok(())
     }
 }

@@ -82,6 +82,34 @@ pub struct RecordIter<'a> {
     is_done: bool,
 }
 
+impl<'a> Record<'a> {
+    /// Parses one record without its batch. Its offset and timestamp are then relative to the batch's.
+    ///
+    /// # Errors
+    /// Fails if `bytes` do not start with a record.
+    pub fn parse_alone(bytes: &'a [u8]) -> Result<Self, RecordError> {
+        let mut source = SliceSource::new(bytes);
+        let record = parse_record(&mut source)?;
+        Ok(Self {
+            offset: Offset(record.offset_delta.into()),
+            timestamp: record.timestamp_delta,
+            key: record.key,
+            value: record.value,
+            headers: RecordHeaders::new(
+                &bytes[record.headers_start as usize..source.position],
+                record.header_count,
+            ),
+        })
+    }
+
+    /// Returns the value of the first header with this name. A null value is returned as an empty one.
+    #[must_use]
+    pub fn header(&self, name: &str) -> Option<&'a [u8]> {
+        let mut headers = self.headers;
+        headers.find(|(key, _)| *key == name.as_bytes()).map(|(_, value)| value.unwrap_or_default())
+    }
+}
+
 impl<'a> RecordIter<'a> {
     /// Creates an iterator over `payload`, the uncompressed bytes that follow `header`.
     #[must_use]

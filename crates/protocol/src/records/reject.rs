@@ -62,7 +62,7 @@ impl ProduceReject {
         self.kind.error_code()
     }
 
-    pub(super) fn new(kind: ProduceRejectKind, message: impl Into<String>) -> Self {
+    pub(crate) fn new(kind: ProduceRejectKind, message: impl Into<String>) -> Self {
         Self { kind, message: message.into(), record_errors: Vec::new() }
     }
 }

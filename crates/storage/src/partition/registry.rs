@@ -17,7 +17,7 @@ use super::Partition;
 
 /// The maximum decompressed size of a batch. Kafka has no limit. The largest legitimate batch (1 MiB of
 /// zstd-compressed text) stays far below this one, and a decompression bomb is rejected before it uses more.
-const DECOMPRESSED_BYTES_MAX: usize = 256 * 1024 * 1024;
+pub const DECOMPRESSED_BYTES_MAX: usize = 256 * 1024 * 1024;
 
 /// The information about a topic that the hot paths need.
 pub struct Topic {

@@ -54,6 +54,16 @@ pub struct Span {
     bytes: Option<Bytes>,
 }
 
+/// A [`Span`] in memory.
+pub struct SpanContents {
+    /// The batches. There is at least one.
+    pub batches: Vec<SpanBatch>,
+    /// Their bytes.
+    pub bytes: Bytes,
+    /// Their position in the local segment file.
+    pub position: u32,
+}
+
 /// One batch of a [`Span`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SpanBatch {
@@ -157,6 +167,17 @@ pub fn bytes_from(partition: &Partition, from: Offset, isolation: Isolation) -> 
 }
 
 impl Span {
+    /// Reads the batches into memory. This blocks.
+    pub fn into_contents(self) -> io::Result<SpanContents> {
+        let len_bytes = self.batches.last().map_or(0, |batch| batch.byte_range.end);
+        let bytes = match &self.bytes {
+            Some(bytes) => bytes.slice(..len_bytes as usize),
+            None => self.subregion(&(0..len_bytes)).read()?.into(),
+        };
+        let position = self.region.map_or(0, |region| region.position as u32);
+        Ok(SpanContents { batches: self.batches, bytes, position })
+    }
+
     /// Returns the batches that overlap `offsets`, ready to be sent, and their size in bytes.
     pub fn slice_to(self, offsets: &Range<Offset>) -> (OutPart, u32) {
         let mut kept = self

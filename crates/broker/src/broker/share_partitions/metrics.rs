@@ -85,7 +85,7 @@ impl ShareMetrics {
 }
 
 fn render_windows(out: &mut Exposition, partitions: &[Arc<LiveSharePartition>]) {
-    let mut sums = BTreeMap::<_, [i64; 3]>::new();
+    let mut sums = BTreeMap::<_, [i64; 4]>::new();
     for live in partitions {
         let Some((start, counts)) = live.with_state(|state| (state.window().start, state.state_counts()))
         else {
@@ -95,16 +95,20 @@ fn render_windows(out: &mut Exposition, partitions: &[Arc<LiveSharePartition>]) 
 
         let pair = (label(&live.key.group), &*live.log.topic);
         let pair = if sums.len() < SERIES_MAX || sums.contains_key(&pair) { pair } else { (OTHER, OTHER) };
-        for (sum, count) in
-            sums.entry(pair).or_default().iter_mut().zip([counts.acquired, counts.available, lag])
-        {
+        for (sum, count) in sums.entry(pair).or_default().iter_mut().zip([
+            counts.acquired,
+            counts.available,
+            counts.waiting,
+            lag,
+        ]) {
             *sum = sum.saturating_add(count);
         }
     }
 
     let gauges = [
         ("share_in_flight_records", "Records that are acquired by a member"),
-        ("share_available_records", "Records that are waiting to be redelivered"),
+        ("share_available_records", "Records that are ready to be redelivered"),
+        ("share_waiting_records", "Records whose retry backoff has not ended"),
         ("share_lag", "Offsets that are neither acknowledged nor archived"),
     ];
     for (index, (name, help)) in gauges.into_iter().enumerate() {

@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use klamm_cluster::controller::ApiError;
-use klamm_coordinator::share_partition::{Acknowledgements, DeliveryRules, SharePartition};
+use klamm_coordinator::share_partition::{Acknowledgements, DeliveryRules, Now, SharePartition};
 use klamm_coordinator::share_state::{DeliveryProgress, ShareKey};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{LeaderEpoch, Offset};
@@ -42,7 +42,7 @@ pub(crate) struct LiveSharePartition {
     pub(crate) min_bytes_waiters: Waiters,
     /// Notified when the state needs to be written or read.
     pub(crate) state_due: Notify,
-    /// Notified when an acquisition lock expires earlier than the time that [`LiveSharePartition::expire`]
+    /// Notified when an acquisition lock or a wait ends earlier than the time that [`LiveSharePartition::expire`]
     /// returned.
     pub(crate) timer_due: Notify,
     pub(crate) dead_letters_due: Notify,
@@ -183,11 +183,15 @@ impl LiveSharePartition {
     }
 
     /// Returns the state to write and the callers that wait for that write.
-    pub(crate) fn begin_write(&self, rules: DeliveryRules) -> Option<(DeliveryProgress, Vec<WriteSender>)> {
+    pub(crate) fn begin_write(
+        &self,
+        rules: DeliveryRules,
+        now: Now,
+    ) -> Option<(DeliveryProgress, Vec<WriteSender>)> {
         let mut inner = self.locked();
         let state = inner.state.as_mut()?;
         state.rules = rules;
-        Some((state.begin_write()?, std::mem::take(&mut inner.write_waiters)))
+        Some((state.begin_write(now)?, std::mem::take(&mut inner.write_waiters)))
     }
 
     /// Requests a read of the stored state, which may have been altered or deleted through another broker.
@@ -241,6 +245,7 @@ impl LiveSharePartition {
 
         let state = inner.state.as_ref();
         let deadline = state.map(|state| locked_at.plus_ms(state.rules.lock_duration_ms));
+        let deadline = deadline.into_iter().chain(state.and_then(SharePartition::next_retry)).min();
         let due = [
             (
                 &self.state_due,

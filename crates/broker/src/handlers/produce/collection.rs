@@ -30,7 +30,8 @@ use klamm_storage::rejected_batches::TopicKey;
 use super::growth::{FREE_GROWTH_BYTES, RecompressionGrowth};
 use super::transactional::{UnverifiedProduce, may_begin};
 use super::{
-    NO_SLOT, ParkedProduce, PartitionRejection, PendingBatch, ProduceGroup, ProduceOutcome, SCRATCH, mirrored,
+    NO_SLOT, ParkedProduce, PartitionRejection, PendingBatch, ProduceGroup, ProduceOutcome, SCRATCH,
+    mirrored, scheduled,
 };
 use crate::broker::Broker;
 use crate::handlers::context::RequestContext;
@@ -325,15 +326,19 @@ impl<H: Host> Collector<'_, H> {
         // Only decompression reveals a batch's size, so lower the limit and see whether the batch exceeds it.
         let is_limited = bytes_max < rules.decompressed_bytes_max;
         rules.decompressed_bytes_max = rules.decompressed_bytes_max.min(bytes_max);
-        match SCRATCH.with_borrow_mut(|scratch| validate_produce(records, &rules, scratch)) {
-            Ok(batch) => Ok(Some((partition, batch))),
-            Err(reject) if is_limited && reject.kind == ProduceRejectKind::DecompressedTooLarge => Ok(None),
-            Err(reject) => {
-                partition.counters.record_produces(1);
-                let log_start_offset = partition.view.limits().log_start.0;
-                Err(PartitionRejection { log_start_offset, ..PartitionRejection::from(reject) })
+        let checked = match SCRATCH.with_borrow_mut(|scratch| validate_produce(records, &rules, scratch)) {
+            Ok(batch) => scheduled::check(&self.cx.broker, topic, &batch, &rules).map(|()| batch),
+            Err(reject) if is_limited && reject.kind == ProduceRejectKind::DecompressedTooLarge => {
+                return Ok(None);
             }
-        }
+            Err(reject) => Err(reject.into()),
+        };
+
+        let batch = checked.map_err(|rejection| {
+            partition.counters.record_produces(1);
+            PartitionRejection { log_start_offset: partition.view.limits().log_start.0, ..rejection }
+        })?;
+        Ok(Some((partition, batch)))
     }
 
     /// Accounts for the memory by which recompression has enlarged a batch.

@@ -4,7 +4,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use klamm_cluster::controller::{ControllerSettings, NodeRegistration};
-use klamm_cluster::features::{KLAMM_IGNORES_CASE, KLAMM_MIRROR_LINKS, KLAMM_STORE_OWNERSHIP};
+use klamm_cluster::features::{
+    KLAMM_DELAYED_DELIVERY, KLAMM_IGNORES_CASE, KLAMM_MIRROR_LINKS, KLAMM_STORE_OWNERSHIP,
+};
 use klamm_cluster::image::{Endpoint, FeatureRange};
 use klamm_protocol::ids::Uuid;
 
@@ -69,7 +71,7 @@ pub(super) fn registration<H: Host>(
         .collect();
 
     let mut features = FeatureRange::all_supported();
-    features.extend([feature_marker(KLAMM_MIRROR_LINKS)]);
+    features.extend([KLAMM_DELAYED_DELIVERY, KLAMM_MIRROR_LINKS].map(feature_marker));
     features.extend(dirs.ignores_case().then(|| feature_marker(KLAMM_IGNORES_CASE)));
     features.extend(config.remote.is_some().then(|| feature_marker(KLAMM_STORE_OWNERSHIP)));
     NodeRegistration { node: config.node_id, incarnation_id: random_uuid(host), endpoints, features }

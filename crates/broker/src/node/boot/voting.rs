@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use klamm_cluster::controller::NodeRegistration;
-use klamm_cluster::features::KLAMM_CONTROLLER;
+use klamm_cluster::features::{KLAMM_CONTROLLER, KLAMM_DELAYED_DELIVERY};
 use klamm_cluster::image::{Endpoint, FeatureRange};
 use klamm_cluster::metadata_log::METADATA_DIRECTORY;
 use klamm_cluster::metadata_log::control::Voter;
@@ -485,7 +485,7 @@ fn registration<H: Host>(host: &H, config: &BrokerConfig, voter: &Voter) -> Node
         security_protocol: security_protocol_id(config, name),
     });
     let mut features = FeatureRange::all_supported();
-    features.extend([feature_marker(KLAMM_CONTROLLER)]);
+    features.extend([KLAMM_CONTROLLER, KLAMM_DELAYED_DELIVERY].map(feature_marker));
     NodeRegistration {
         node: voter.node,
         incarnation_id: random_uuid(host),

@@ -4,6 +4,7 @@
 //! The tests check these invariants:
 //!
 //! - A record is never redelivered after the broker has confirmed that it was accepted or rejected.
+//! - With retry backoff, which every second run has, no record returns early after a confirmed release.
 //! - No record is held by two members under the same leader.
 //! - At the end, every record that was produced after the group's first fetch was either accepted or is in
 //!   the dead-letter topic, because it was rejected or reached the delivery limit.
@@ -55,6 +56,8 @@ struct Ledger {
     completed: BTreeSet<i64>,
     /// For each released offset, the delivery count of the last release that the broker confirmed.
     released: BTreeMap<i64, i16>,
+    /// For the same releases, the earliest time of the next delivery.
+    retry_at: BTreeMap<i64, MonoMs>,
     held: BTreeMap<i64, Acquisition>,
 }
 
@@ -69,6 +72,7 @@ struct Clients<'a> {
     host: SimHost,
     nodes: &'a [i32],
     topic: Uuid,
+    backoff_ms: u64,
     rng: RefCell<Rng>,
     ledger: RefCell<Ledger>,
     is_producing: Cell<bool>,
@@ -152,6 +156,7 @@ impl Clients<'_> {
                     (*held_offset, acquisition.worker) != (offset, worker)
                 });
                 self.ledger.borrow_mut().sent_acks.insert((offset, kind));
+                let retry_at = host.mono().plus_ms(self.backoff_ms);
                 let response;
                 (peer, response) = with_timeout(
                     host,
@@ -163,7 +168,10 @@ impl Clients<'_> {
 
                 let mut ledger = self.ledger.borrow_mut();
                 match (response.responses.first()?.partitions[0].error_code, kind) {
-                    (0, RELEASE) => ledger.released.extend([(offset, count)]),
+                    (0, RELEASE) => {
+                        ledger.released.insert(offset, count);
+                        ledger.retry_at.insert(offset, retry_at);
+                    }
                     (0, _) => ledger.completed.extend([offset]),
                     _ => {}
                 }
@@ -199,6 +207,10 @@ impl Clients<'_> {
             assert!(
                 ledger.released.get(offset) < Some(count),
                 "the delivery count of offset {offset} did not increase after a release"
+            );
+            assert!(
+                ledger.retry_at.get(offset) <= Some(&self.host.mono()),
+                "offset {offset} was retried early"
             );
             overlaps.extend(
                 ledger.held.insert(*offset, acquisition).filter(|other| self.host.mono() < other.expires_at),
@@ -306,8 +318,21 @@ impl Cluster {
 async fn run_simulation(cluster: &mut Cluster, seed: u64, nodes: &[i32]) {
     let (topic, dead_letter_topic) = cluster.start_with_share_group(nodes).await;
     let host = cluster.client.clone();
+    let (backoff_ms, text) = [(0, ""), (2_500, "2500")][seed as usize % 2];
+    cluster
+        .send_request(1, &set_config_request(GROUP_RESOURCE, "g", "klamm.share.retry.backoff.ms", text))
+        .await;
+    cluster.sleep(500).await;
     let rng = Rng::new(seed).into();
-    let clients = Clients { host, nodes, topic, rng, ledger: RefCell::default(), is_producing: true.into() };
+    let clients = Clients {
+        host,
+        nodes,
+        topic,
+        backoff_ms,
+        rng,
+        ledger: RefCell::default(),
+        is_producing: true.into(),
+    };
 
     let workload =
         async { tokio::join!(clients.produce(), join_all((0..3).map(|worker| clients.run_worker(worker)))) };
