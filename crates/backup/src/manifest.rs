@@ -247,6 +247,11 @@ impl Summary {
 }
 
 impl TopicBackup {
+    /// Returns whether a setting of the topic is `true`.
+    pub(crate) fn has_flag(&self, key: &str) -> bool {
+        self.setting(key) == Some("true")
+    }
+
     /// Returns the size of the topic's objects.
     #[must_use]
     pub fn size_bytes(&self) -> u64 {

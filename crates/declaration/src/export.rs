@@ -10,6 +10,7 @@ use klamm_client::admin::{
 };
 use klamm_client::{Admin, Class, Error};
 use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::schedule::MARKER_SETTING;
 use klamm_protocol::topics::REMOTE_LOG_METADATA_TOPIC;
 use klamm_util::ordered::CollectOrdered;
 
@@ -88,7 +89,10 @@ impl Export {
         for (resource, entries) in admin.describe_configs(resources.to_vec()).await? {
             let settings =
                 own_settings(&resource, &self.optional(&format!("the settings of {resource}"), entries)?);
-            if resource.kind == ConfigKind::Topic || !settings.is_empty() {
+            if settings.contains_key(MARKER_SETTING) {
+                // The brokers create a schedule topic together with its target.
+                self.declaration.topics.remove(&resource.name);
+            } else if resource.kind == ConfigKind::Topic || !settings.is_empty() {
                 self.declaration.settings.insert(resource, settings);
             }
         }

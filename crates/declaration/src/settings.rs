@@ -36,7 +36,11 @@ pub fn is_same_value(reported: &str, wanted: &str) -> bool {
     if matches!(reported, "true" | "false") {
         return wanted.eq_ignore_ascii_case(reported);
     }
-    items(reported) == items(wanted)
+
+    // The order matters in a list of delays.
+    let numbers =
+        |list: &str| list.split(',').map(|item| item.trim().parse::<u64>().ok()).collect::<Option<Vec<_>>>();
+    numbers(reported).map_or(items(reported) == items(wanted), |delays| Some(delays) == numbers(wanted))
 }
 
 /// Returns whether an operation such as a reassignment sets this key and removes it again.

@@ -7,6 +7,7 @@ use klamm_client::wire::MirroredDeletion;
 use klamm_client::{Admin, Error, Position};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::mirror_link::LinkState;
+use klamm_protocol::schedule::ENABLE_SETTING;
 
 use crate::acls::Comparison;
 use crate::clusters::{Bounds, Clusters, Sides, bounds, has_code};
@@ -123,6 +124,16 @@ impl<'a> Cutover<'a> {
         let mut findings = Vec::new();
         for pair in survey.layout.mirroring() {
             findings.extend(copy_settings(&admins.target, pair).await?);
+            if pair.source.has_schedule() {
+                let name = &pair.source.name;
+                findings.push(Kind::Stopped.about(
+                    name,
+                    format!(
+                        "both clusters would deliver its scheduled records; first run \
+                     `klamm config set topic {name} {ENABLE_SETTING}=false` on the source"
+                    ),
+                ));
+            }
             for note in &pair.target.notes {
                 if let Note::Own(key) = note
                     && let Some((original, own)) = pair.source.setting(key).zip(pair.target.setting(key))
@@ -209,6 +220,17 @@ impl<'a> Cutover<'a> {
         {
             findings
                 .push(Kind::Warning.about(id, "the group has offsets only on the target, and keeps them"));
+        }
+
+        let queues = self.snapshot.groups.iter().filter(|(_, group)| group.is_share).map(|(id, _)| id);
+        for (id, offsets) in source.share_group_offsets(queues).await?.successes() {
+            if offsets.iter().any(|(name, offset)| offset.waiting > 0 && copies.contains_key(name)) {
+                findings.push(Kind::Groups.about(
+                    id,
+                    "records are waiting for a retry, and the target would deliver all later ones again; let the \
+                     consumers finish them first",
+                ));
+            }
         }
 
         // A late start or a shorter retention is a loss for a group that still needs those records.

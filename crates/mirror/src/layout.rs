@@ -7,11 +7,12 @@ use klamm_client::admin::{Broker, ConfigKind, ConfigResource, PartitionDescripti
 use klamm_client::{Admin, Error, TopicPartition};
 use klamm_protocol::ids::Uuid;
 use klamm_protocol::mirror_link::{LINK_SETTING, LinkState, MIRROR_SETTINGS, MirrorLink, NOTES_SETTING};
+use klamm_protocol::schedule::{ENABLE_SETTING, MARKER_SETTING, schedule_topic_of};
 
 use crate::clusters::{Clusters, Sides, now_ms};
 use crate::findings::{Finding, Kind};
 use crate::notes::Note;
-use crate::settings::Configs;
+use crate::settings::{Configs, is_own};
 
 /// A topic of either cluster.
 #[derive(Clone, Debug)]
@@ -71,6 +72,8 @@ pub(crate) struct Layout {
     /// The names of the source's topics that are not selected.
     pub unselected: Vec<String>,
     pub unreadable: Vec<Finding>,
+    /// The topics whose scheduled records are not copied.
+    pub missing_schedules: Vec<Finding>,
     pub brokers: Sides<Vec<Broker>>,
 }
 
@@ -122,6 +125,22 @@ impl Topic {
     #[must_use]
     pub fn limit(&self, key: &str) -> Option<i64> {
         self.setting(key)?.parse().ok().filter(|limit| *limit >= 0)
+    }
+
+    /// Returns whether the brokers deliver scheduled records to it, once it is writable.
+    pub(crate) fn has_schedule(&self) -> bool {
+        self.setting(ENABLE_SETTING) == Some("true")
+    }
+
+    /// Returns whether its scheduling has been turned off, and one of `topics` still holds its records.
+    fn has_paused_schedule(&self, topics: &[String]) -> bool {
+        self.configs.get(ENABLE_SETTING).is_some_and(is_own)
+            && topics.contains(&schedule_topic_of(&self.name))
+    }
+
+    /// Returns whether old records can matter as much as new ones.
+    pub(crate) fn needs_old_records(&self) -> bool {
+        self.has_policy("compact") || self.setting(MARKER_SETTING) == Some("true")
     }
 
     pub(crate) fn has_policy(&self, policy: &str) -> bool {
@@ -300,6 +319,14 @@ impl Layout {
         layout.unselected = unselected.into_iter().map(|topic| topic.name).collect();
         layout.brokers.source = admins.source.describe_cluster().await?.brokers;
         let sources = Topic::read_all(&admins.source, selected).await?;
+        for topic in sources
+            .values()
+            .flatten()
+            .filter(|topic| topic.has_schedule() || topic.has_paused_schedule(&layout.unselected))
+        {
+            let loss = selection.topics.missing_schedule(&topic.name, &|name| sources.contains_key(name));
+            layout.missing_schedules.extend(loss.map(|loss| Kind::Gaps.about(&topic.name, loss)));
+        }
 
         // The target is read last, so that a slow source cannot make its links out of date. A copy is paired with its original, whatever
         // their names.
@@ -356,7 +383,7 @@ impl Layout {
 
     /// Returns what the topics' metadata shows to be wrong.
     pub(crate) fn findings(&self) -> Vec<Finding> {
-        let mut findings = self.unreadable.clone();
+        let mut findings = [&self.unreadable[..], &self.missing_schedules].concat();
         findings.extend(self.pairs.iter().filter_map(|pair| pair.obstacle()));
         findings.extend(self.pairs.iter().flat_map(|pair| pair.target.losses()));
         for topic in self.orphans.iter().filter(|topic| topic.state() != Some(LinkState::Promoted)) {

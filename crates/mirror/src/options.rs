@@ -2,6 +2,7 @@
 
 use std::num::NonZeroU64;
 
+use klamm_protocol::schedule::schedule_topic_of;
 use regex::Regex;
 
 /// A name that only an ACL for all topics or groups covers.
@@ -68,7 +69,23 @@ impl NameFilter {
     /// Returns whether `name` is selected.
     #[must_use]
     pub fn contains(&self, name: &str) -> bool {
-        self.include.is_match(name) && !self.exclude.iter().any(|pattern| pattern.is_match(name))
+        self.include.is_match(name) && !self.excludes(name)
+    }
+
+    fn excludes(&self, name: &str) -> bool {
+        self.exclude.iter().any(|pattern| pattern.is_match(name))
+    }
+
+    /// Describes the loss if the schedule topic of `target` is neither copied nor left out on purpose.
+    #[must_use]
+    pub fn missing_schedule(&self, target: &str, is_copied: &dyn Fn(&str) -> bool) -> Option<String> {
+        let name = schedule_topic_of(target);
+        (!is_copied(&name) && !self.excludes(&name)).then(|| {
+            format!(
+                "its scheduled records are in {name}, which is not selected or not visible; add it to --topics and allow \
+                 access to it, or leave it out with --exclude-topics"
+            )
+        })
     }
 
     /// Returns whether the filter includes everything that it does not exclude, rather than certain names.

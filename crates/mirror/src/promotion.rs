@@ -25,7 +25,7 @@ pub struct Standby {
     /// Each has a link.
     topics: Vec<Topic>,
     heartbeats: Heartbeats,
-    unreadable: Vec<Finding>,
+    omissions: Vec<Finding>,
 }
 
 /// How far a partition has been copied, as far as the target knows.
@@ -58,15 +58,21 @@ impl Standby {
         let is_mirrored = |link: &MirrorLink| !link.source_cluster.starts_with(RESTORE_PREFIX);
 
         let mut topics = Vec::new();
-        let mut unreadable = Vec::new();
+        let mut omissions = Vec::new();
         for (name, topic) in Topic::read_all(&target, listed.collect()).await? {
             match topic {
                 Ok(topic) => topics.extend(topic.link.as_ref().is_some_and(is_mirrored).then_some(topic)),
-                Err(error) => unreadable
+                Err(error) => omissions
                     .push(Kind::Stopped.about(name, format!("cannot tell whether it is a copy: {error}"))),
             }
         }
-        Ok(Self { unreadable, ..Self::of(target, topics).await })
+
+        for topic in topics.iter().filter(|topic| topic.has_schedule()) {
+            let loss =
+                names.missing_schedule(&topic.name, &|name| topics.iter().any(|other| other.name == name));
+            omissions.extend(loss.map(|loss| Kind::Gaps.about(&topic.name, loss)));
+        }
+        Ok(Self { omissions, ..Self::of(target, topics).await })
     }
 
     pub(crate) async fn of(target: Admin, topics: Vec<Topic>) -> Self {
@@ -74,7 +80,7 @@ impl Standby {
             heartbeats: heartbeat::read(&target).await.unwrap_or_default(),
             target,
             topics,
-            unreadable: Vec::new(),
+            omissions: Vec::new(),
         }
     }
 
@@ -91,7 +97,7 @@ impl Standby {
     /// Returns what is known to be wrong with the copies.
     #[must_use]
     pub fn findings(&self) -> Vec<Finding> {
-        let mut findings = self.unreadable.clone();
+        let mut findings = self.omissions.clone();
         for topic in &self.topics {
             findings.extend(topic.losses());
             findings.extend(topic.notes.iter().filter_map(|note| match note {

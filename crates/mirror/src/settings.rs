@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use klamm_client::admin::{ConfigChange, ConfigEntry, ConfigSource};
+use klamm_protocol::schedule::{DELAY_MAX_SETTING, ENABLE_SETTING, FIXED_SETTINGS, MARKER_SETTING};
 
 use crate::notes::{Note, RETENTION_KEYS};
 
@@ -54,10 +55,7 @@ pub(crate) fn plan(source: &Configs, target: &Configs, notes: &BTreeSet<Note>, r
     let mut plan = Plan::default();
     let mut unknown = Vec::new();
 
-    for (key, entry) in source
-        .iter()
-        .filter(|(key, _)| is_followed(key) && !LOCAL_PREFIXES.iter().any(|prefix| key.starts_with(prefix)))
-    {
+    for (key, entry) in source.iter().filter(|(key, _)| is_followed(key) && !is_local(key)) {
         let Some(original) = &entry.value else { continue };
         let Some(copy) = target.get(key) else {
             unknown.extend(is_own(entry).then_some(key.as_str()));
@@ -86,6 +84,9 @@ pub(crate) fn plan(source: &Configs, target: &Configs, notes: &BTreeSet<Note>, r
         plan.warnings.push(format!("the target has no setting {}", unknown.join(", ")));
     }
 
+    for (key, value) in missing_schedule_settings(source, target).filter(|(key, _)| is_followed(key)) {
+        plan.changes.insert(key.to_owned(), ConfigChange::Set(value.to_owned()));
+    }
     if is_followed(MIN_ISR) {
         plan.raise_min_isr(source, target, replica_count);
     }
@@ -96,6 +97,19 @@ pub(crate) fn plan(source: &Configs, target: &Configs, notes: &BTreeSet<Note>, r
         plan.warnings.push(format!("it is tiered on the source, but stays on the target's disks; choose with --topic-config {TIERING}=true or false"));
     }
     plan
+}
+
+/// Returns what a copy lacks in order to deliver scheduled records after its promotion. Scheduling is never turned off on
+/// the copy, because a cut-over begins by turning it off on the source.
+pub(crate) fn missing_schedule_settings(
+    source: &Configs,
+    target: &Configs,
+) -> impl Iterator<Item = (&'static str, &'static str)> + use<> {
+    let is_set =
+        |configs: &Configs, key: &str| configs.get(key).is_some_and(|entry| has_value(entry, "true"));
+    let is_missing = |key| is_set(source, key) && !is_set(target, key);
+    let fixed = is_missing(MARKER_SETTING).then_some(FIXED_SETTINGS);
+    fixed.into_iter().flatten().chain(is_missing(ENABLE_SETTING).then_some((ENABLE_SETTING, "true")))
 }
 
 impl Plan {
@@ -148,7 +162,11 @@ pub fn translate(key: &str, value: &str) -> Option<String> {
     (Some(translated) != number).then(|| translated.to_string())
 }
 
-fn is_own(entry: &ConfigEntry) -> bool {
+fn is_local(key: &str) -> bool {
+    key != DELAY_MAX_SETTING && LOCAL_PREFIXES.iter().any(|prefix| key.starts_with(prefix))
+}
+
+pub(crate) fn is_own(entry: &ConfigEntry) -> bool {
     entry.source == ConfigSource::Topic
 }
 

@@ -8,6 +8,7 @@ use klamm_client::admin::{ConfigChange, NewPartitions};
 use klamm_client::{Admin, Error, NewTopic, TopicPartition};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::mirror_link::{LINK_SETTING, NOTES_SETTING};
+use klamm_protocol::schedule::{MARKER_SETTING, is_fixed};
 
 use crate::clusters::{CONCURRENT_ITEMS_MAX, Clusters, has_code};
 use crate::findings::{Finding, Kind};
@@ -90,6 +91,8 @@ async fn create(
             .partitions(topic.partitions.len() as i32)
             .replication_factor(options.replication_factor.unwrap_or(replica_count))
             .config(LINK_SETTING, new_link(topic, &clusters.ids.source, 0));
+        let new_topic = settings::missing_schedule_settings(&topic.configs, &BTreeMap::new())
+            .fold(new_topic, |new_topic, (key, value)| new_topic.config(key, value));
         match skipped_records(&clusters.admins.source, topic, options).await {
             Ok(notes) => new_topics.push(new_topic.config(NOTES_SETTING, join(&notes))),
             Err(error) => update.findings.push(Kind::Waiting.about(&topic.name, error)),
@@ -160,9 +163,9 @@ async fn adopt(
     Ok(())
 }
 
-/// Returns where each partition of a new copy starts. A compacted topic would be wrong without its old records.
+/// Returns where each partition of a new copy starts. A compacted topic or a schedule topic is copied whole.
 async fn skipped_records(source: &Admin, topic: &Topic, options: &Options) -> Result<Vec<Note>, Error> {
-    let Some(start_ms) = options.start_ms.filter(|_| !topic.has_policy("compact")) else {
+    let Some(start_ms) = options.start_ms.filter(|_| !topic.needs_old_records()) else {
         return Ok(Vec::new());
     };
     if topic.partitions.iter().any(|partition| partition.leader.is_none()) {
@@ -206,9 +209,12 @@ async fn follow(target: &Admin, pair: &Pair, options: &Options, update: &mut Upd
 
 /// Returns whether the notes have changed.
 async fn apply_overrides(target: &Admin, pair: &Pair, options: &Options) -> Result<bool, Error> {
+    let is_schedule = pair.source.setting(MARKER_SETTING).is_some_and(|value| value == "true");
     let matching = options.overrides.iter().filter(|entry| entry.topics.is_match(&pair.source.name));
-    let values: BTreeMap<&String, &OverrideValue> =
-        matching.map(|entry| (&entry.key, &entry.value)).collect();
+    let values: BTreeMap<&String, &OverrideValue> = matching
+        .filter(|entry| !is_schedule || !is_fixed(&entry.key))
+        .map(|entry| (&entry.key, &entry.value))
+        .collect();
     let mut changes = Changes::new();
     let mut begun = Vec::new();
     let mut ended = Vec::new();
@@ -248,6 +254,12 @@ pub(crate) async fn copy_settings(target: &Admin, pair: &Pair) -> Result<Vec<Fin
         Err(error) if is_rejection(&error) => {
             for (key, change) in plan.changes {
                 match alter(target, copy, [(key.clone(), change)].into()).await {
+                    Err(_) if key == MARKER_SETTING => {
+                        return Err(Error::Invalid(format!(
+                            "the target would not deliver its records: {}",
+                            explain(error)
+                        )));
+                    }
                     // Any value of these has been translated, so the conflict is with a setting of the target.
                     Err(error) if RETENTION_KEYS.contains(&key.as_str()) => {
                         return Err(Error::Invalid(format!(

@@ -21,6 +21,7 @@ use bytes::Bytes;
 use klamm_client::{Admin, Bootstrap, TopicPartition};
 use klamm_declaration::Export;
 use klamm_mirror::NameFilter;
+use klamm_protocol::schedule::ENABLE_SETTING;
 use tokio::sync::SetOnce;
 
 use self::base::Base;
@@ -170,6 +171,13 @@ impl Run<'_> {
         cluster_id: &str,
         topics: &BTreeMap<String, SourceTopic>,
     ) -> Result<(), BackupError> {
+        for (name, _) in topics.iter().filter(|(_, topic)| topic.backup.has_flag(ENABLE_SETTING)) {
+            if let Some(loss) = self.options.topics.missing_schedule(name, &|name| topics.contains_key(name))
+            {
+                return Err(BackupError::Refused(format!("{name}: {loss}")));
+            }
+        }
+
         let dropped = base.dropped_topic(cluster_id, topics, &self.options.topics);
         let Some(name) = dropped.filter(|_| !self.options.accepts_other_topics) else { return Ok(()) };
         Err(BackupError::Refused(format!(

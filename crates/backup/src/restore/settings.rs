@@ -7,6 +7,7 @@ use klamm_client::admin::ConfigChange;
 use klamm_declaration::is_same_value;
 use klamm_mirror::parts::{RETENTION_KEYS, Topic, set_link, translate};
 use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::schedule;
 use klamm_util::ordered::CollectOrdered;
 
 use super::topics::TopicRestore;
@@ -40,7 +41,8 @@ impl TopicRestore<'_> {
         }
 
         // One setting can depend on another, so repeat until no further one is accepted. What is kept is decided first.
-        let is_essential = |key: &str| RETENTION_KEYS.contains(&key) || overrides.contains_key(key);
+        let is_essential =
+            |key: &str| RETENTION_KEYS.contains(&key) || self.is_fixed(key) || overrides.contains_key(key);
         let essential = pending.extract_if(.., |key, _| is_essential(key)).collect_ordered();
         if let Some(error) = self.try_setting(admin, &essential).await? {
             return Err(BackupError::Refused(format!(
@@ -61,6 +63,10 @@ impl TopicRestore<'_> {
                 return Ok(notes);
             }
         }
+    }
+
+    fn is_fixed(&self, key: &str) -> bool {
+        self.backup.has_flag(schedule::MARKER_SETTING) && schedule::is_fixed(key)
     }
 
     fn expires(&self, overrides: &Settings) -> bool {
@@ -95,7 +101,7 @@ impl TopicRestore<'_> {
         if self.backup.setting("remote.log.copy.disable") == Some("true") {
             wanted.retain(|key, _| !key.starts_with("local.retention."));
         }
-        wanted.extend(overrides.clone());
+        wanted.extend(overrides.clone().into_iter().filter(|(key, _)| !self.is_fixed(key)));
         wanted
     }
 

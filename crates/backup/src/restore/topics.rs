@@ -9,6 +9,7 @@ use klamm_client::{Admin, NewTopic, TopicPartition};
 use klamm_mirror::parts::{Topic, set_link};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::mirror_link::{LINK_SETTING, LinkState, MirrorLink};
+use klamm_protocol::schedule::{MARKER_SETTING, schedule_topic_of, target_of};
 
 use super::options::RestoreOptions;
 use crate::error::BackupError;
@@ -63,8 +64,8 @@ impl<'a> TopicRestore<'a> {
         let mut topics = Vec::new();
         let mut names = BTreeSet::new();
         for (original, backup) in manifest.topics.iter().filter(|(name, _)| options.topics.contains(name)) {
-            let name = options.renames.get(original).unwrap_or(original);
-            if !names.insert(name) {
+            let name = new_name(manifest, options, original)?;
+            if !names.insert(name.clone()) {
                 return Err(BackupError::Refused(format!(
                     "two topics would be named {name}; correct --rename"
                 )));
@@ -75,7 +76,7 @@ impl<'a> TopicRestore<'a> {
             let origin = Origin { backup: id, topic: original.clone(), until_ms };
             let replication_factor = options.replication_factor.unwrap_or(backup.replication_factor);
             topics.push(Self {
-                name: name.clone(),
+                name,
                 backup,
                 replication_factor,
                 stage: Stage::Absent,
@@ -241,4 +242,27 @@ impl<'a> TopicRestore<'a> {
             .replication_factor(self.replication_factor)
             .config(LINK_SETTING, &self.link)
     }
+}
+
+/// Returns the name of a selected topic on the target. A schedule topic stays with the topic that it delivers to.
+fn new_name(manifest: &Manifest, options: &RestoreOptions, original: &str) -> Result<String, BackupError> {
+    let is_schedule =
+        |name: &str| manifest.topics.get(name).is_some_and(|topic| topic.has_flag(MARKER_SETTING));
+    let renamed = |name: &str| options.renames.get(name).cloned().unwrap_or_else(|| name.to_owned());
+
+    let is_covered = |name: &str| !is_schedule(name) || options.topics.contains(name);
+    if let Some(loss) = options.topics.missing_schedule(original, &is_covered) {
+        return Err(BackupError::Refused(format!("{original}: {loss}")));
+    }
+    let Some(target) = target_of(original).filter(|_| is_schedule(original)) else {
+        return Ok(renamed(original));
+    };
+
+    let name = schedule_topic_of(&renamed(target));
+    if options.renames.get(original).is_some_and(|chosen| *chosen != name) {
+        return Err(BackupError::Refused(format!(
+            "{original} holds the scheduled records of {target}; rename only that topic"
+        )));
+    }
+    Ok(name)
 }
