@@ -3,6 +3,9 @@
 use crate::sizes::expand_size;
 use crate::time::parse_duration;
 
+/// The only setting that is a list of durations.
+const DURATION_LIST_KEY: &str = "klamm.share.retry.backoff.ms";
+
 /// The reason why a value is not a number of milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidDuration {
@@ -19,6 +22,11 @@ pub enum InvalidDuration {
 /// # Errors
 /// Fails if the value looks like a duration, but is not a valid one.
 pub fn expand_units(key: &str, value: &str) -> Result<String, InvalidDuration> {
+    if key == DURATION_LIST_KEY && value.contains(',') {
+        let items: Result<Vec<_>, _> = value.split(',').map(|item| expand_units(key, item.trim())).collect();
+        return Ok(items?.join(","));
+    }
+
     let has_unit = value.trim().starts_with(|first: char| first.is_ascii_digit() || first == 'P')
         && value.trim().ends_with(|last: char| last.is_ascii_alphabetic());
     if !key.ends_with(".ms") || !has_unit {

@@ -1,6 +1,9 @@
 //! Outgoing records. A record can borrow its data, which is copied only once, into its batch.
 
+use std::time::Duration;
+
 use klamm_protocol::records::BatchBuilder;
+use klamm_protocol::schedule::{DELAY_HEADER, DELIVER_AT_HEADER, schedule_topic_of, target_of};
 
 /// A record header: a name and a value.
 ///
@@ -35,6 +38,14 @@ struct Envelope<'a> {
     /// The headers are in either this field or `owned_headers`. The other one is empty.
     borrowed_headers: &'a [Header<'a>],
     owned_headers: Vec<Header<'a>>,
+    schedule: Option<Box<Schedule>>,
+}
+
+/// Where a scheduled record is written, and the header that says when it is due.
+#[derive(Clone, Debug)]
+struct Schedule {
+    topic: String,
+    header: (String, Vec<u8>),
 }
 
 impl<'a> Record<'a> {
@@ -85,22 +96,59 @@ impl<'a, K, V> Record<'a, K, V> {
         self
     }
 
+    /// Schedules the record, so that it appears in its topic `delay` after the broker has received it.
+    ///
+    /// The topic must be on a Klamm cluster, and have `klamm.schedule.enable=true`. The record is written to the topic with
+    /// the suffix `.scheduled`, so the offset of its acknowledgement is in that one. Its timestamp becomes the time of its
+    /// delivery.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use klamm_client::Record;
+    /// let reminder = Record::to("mail").value("your trial ends").delay(std::time::Duration::from_secs(3_600));
+    /// ```
+    pub fn delay(mut self, delay: Duration) -> Self {
+        self.envelope
+            .schedule(DELAY_HEADER, delay.as_nanos().div_ceil(1_000_000).try_into().unwrap_or(i64::MAX));
+        self
+    }
+
+    /// Like [`delay`](Self::delay), but with a time in milliseconds since the Unix epoch. A time in the past means now.
+    pub fn deliver_at(mut self, time_ms: i64) -> Self {
+        self.envelope.schedule(DELIVER_AT_HEADER, time_ms);
+        self
+    }
+
+    pub(crate) fn schedule_header(&self) -> Option<(String, Vec<u8>)> {
+        self.envelope.schedule.as_ref().map(|schedule| schedule.header.clone())
+    }
+
     pub(crate) fn encoded<'b>(
         &'b self,
         key: Option<&'b [u8]>,
         value: Option<&'b [u8]>,
         now_ms: impl FnOnce() -> i64,
     ) -> EncodedRecord<'b> {
-        let Envelope { topic, partition, timestamp_ms, borrowed_headers, ref owned_headers } = self.envelope;
+        let Envelope { topic, partition, timestamp_ms, borrowed_headers, ref owned_headers, ref schedule } =
+            self.envelope;
         let headers = if owned_headers.is_empty() { borrowed_headers } else { owned_headers };
         EncodedRecord {
-            topic,
+            topic: schedule.as_ref().map_or(topic, |schedule| &schedule.topic),
             partition,
             timestamp_ms: timestamp_ms.unwrap_or_else(now_ms),
             key,
             value,
             headers,
         }
+    }
+}
+
+impl Envelope<'_> {
+    fn schedule(&mut self, header: &str, value_ms: i64) {
+        let topic = schedule_topic_of(target_of(self.topic).unwrap_or(self.topic));
+        self.schedule =
+            Some(Box::new(Schedule { topic, header: (header.to_owned(), value_ms.to_string().into()) }));
     }
 }
 

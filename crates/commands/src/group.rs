@@ -13,11 +13,12 @@ use klamm_client::{Admin, Error, ErrorCode, Partitions, Position, TopicPartition
 use klamm_util::ordered::CollectOrdered;
 
 use crate::exit::{format_error, usage_error};
+use crate::redrive::Redrive;
 use crate::report::{row, to_strings};
 use crate::session::{Consent, Selection, Session, partitions_of, read_text};
 use crate::spec::{self, OffsetSpec};
 use crate::streams::application::warn_that_state_stays;
-use crate::{monitor, offsets_file};
+use crate::{monitor, offsets_file, scheduled};
 
 #[derive(Subcommand)]
 pub enum GroupCommand {
@@ -43,6 +44,8 @@ pub enum GroupCommand {
     },
     /// Reset the offsets of a group that has no active members. Shows the plan first.
     Reset(Reset),
+    /// Send a share group's new dead letters back to their topics. Shows the plan first.
+    Redrive(Redrive),
     /// Delete groups that have no active members, or some of their offsets.
     Delete {
         #[arg(value_name = "GROUP", required = true)]
@@ -119,6 +122,8 @@ struct Lag {
     end: Option<i64>,
     records: Option<i64>,
     seconds: Option<i64>,
+    /// The part of `records` that is waiting for a retry.
+    waiting: i64,
 }
 
 pub(crate) async fn run(command: GroupCommand, session: &mut Session) -> Result<()> {
@@ -130,6 +135,7 @@ pub(crate) async fn run(command: GroupCommand, session: &mut Session) -> Result<
             show(&groups, &filter, Some(detail), &admin, session).await
         }
         GroupCommand::Export { group, topics } => export(&group, &topics, &admin, session).await,
+        GroupCommand::Redrive(redrive) => Box::pin(redrive.run(&admin, session)).await,
         GroupCommand::Reset(reset) => reset.run(&admin, session).await,
         GroupCommand::Delete { groups, topics, consent } if topics.is_empty() => {
             session.report.table(
@@ -258,7 +264,12 @@ async fn show(
 
     match detail {
         Some(Detail::Members) => show_members(&groups, session),
-        Some(Detail::Partitions) => show_partitions(&groups, &lags, session),
+        Some(Detail::Partitions) => {
+            show_partitions(&groups, &lags, session);
+            show_retries(&lags, session);
+            let topics = lags.values().flat_map(BTreeMap::keys).map(|partition| &*partition.topic);
+            scheduled::show(&Vec::from_iter(topics), admin, session).await?;
+        }
         None => {}
     }
     Ok(())
@@ -312,6 +323,16 @@ fn show_partitions(groups: &BTreeMap<String, GroupDescription>, lags: &Lags, ses
     );
 }
 
+fn show_retries(lags: &Lags, session: &mut Session) {
+    let rows = Vec::from_iter(lags.iter().flat_map(|(name, partitions)| {
+        let waiting = partitions.iter().filter(|(_, lag)| lag.waiting > 0);
+        waiting.map(move |(partition, lag)| row![name, *partition.topic, partition.partition, lag.waiting])
+    }));
+    if !rows.is_empty() {
+        session.report.table("retries", "group topic partition waiting_for_retry", rows);
+    }
+}
+
 async fn lags(
     groups: &BTreeMap<String, GroupDescription>,
     admin: &Admin,
@@ -336,7 +357,12 @@ async fn lags(
         let share_starts = share_starts.map(|(topic_partition, offset)| {
             (
                 topic_partition.clone(),
-                Lag { committed: offset.start_offset, records: offset.lag, ..Lag::default() },
+                Lag {
+                    committed: offset.start_offset,
+                    records: offset.lag,
+                    waiting: offset.waiting,
+                    ..Lag::default()
+                },
             )
         });
         (name.clone(), assigned.chain(committed).chain(share_starts).collect_ordered())
@@ -354,7 +380,7 @@ async fn lags(
     // Records that retention has already deleted do not count towards the lag in seconds.
     let first_unread = |topic_partition: &TopicPartition, lag: &Lag| {
         Some((topic_partition.clone(), lag.committed?.max(*starts.get(topic_partition)?)))
-            .filter(|(_, first)| Some(first) < ends.get(topic_partition) && lag.records != Some(0))
+            .filter(|(_, first)| Some(first) < ends.get(topic_partition) && lag.records != Some(lag.waiting))
     };
     let times = admin
         .record_times(

@@ -13,6 +13,7 @@ use crate::format::{Format, ReadError, RecordFields};
 use crate::load::{Pacer, parse_rate};
 use crate::progress::{self, Progress};
 use crate::report::counted;
+use crate::scheduled::{Timing, require_schedule};
 use crate::schemas::{Encoder, SchemaFormats, SchemaSources};
 use crate::session::{Options, Session, key_value, with_flags};
 use crate::spec;
@@ -23,6 +24,7 @@ Examples:
   klamm produce orders -K : orders.txt             read each line as KEY:VALUE
   klamm produce photos -f '%s' a.jpg b.jpg         send each file as one record
   klamm produce orders --value-format avro         encode each line of JSON with the schema of orders-value
+  klamm produce mail --delay 10m                   deliver each record in ten minutes
   klamm consume a -o ..end --json | klamm produce b --json -p -1";
 
 const SIGNAL_DELAY_MAX: std::time::Duration = std::time::Duration::from_millis(200);
@@ -49,6 +51,8 @@ pub struct Produce {
     /// The timestamp for all records: 2026-01-31T12:00:00Z, epoch milliseconds, or an age such as 2h.
     #[arg(long, value_name = "TIME", value_parser = spec::time_ms)]
     timestamp: Option<i64>,
+    #[command(flatten)]
+    timing: Timing,
     /// Treat a key or value that equals TEXT as null.
     #[arg(short = 'Z', long, value_name = "TEXT")]
     null: Option<String>,
@@ -113,6 +117,10 @@ pub(crate) async fn run(args: Produce, session: &mut Session) -> Result<()> {
         })?;
     }
 
+    if args.timing.is_set() {
+        require_schedule(&session.admin().await?, &args.topic).await?;
+    }
+
     let flags = [
         ("compression.type", &args.compression),
         ("acks", &args.acks),
@@ -171,7 +179,12 @@ pub(crate) async fn run(args: Produce, session: &mut Session) -> Result<()> {
         sender.send_input(&Sink::Plain(&producer), session).await?;
     }
 
-    session.hint(format_args!("wrote {} to {}", counted(sender.written_count, "record"), args.topic));
+    let (verb, preposition) = if args.timing.is_set() { ("scheduled", "for") } else { ("wrote", "to") };
+    session.hint(format_args!(
+        "{verb} {} {preposition} {}",
+        counted(sender.written_count, "record"),
+        args.topic
+    ));
     Ok(())
 }
 
@@ -295,6 +308,7 @@ impl InputSender<'_> {
             .partition(partition.or(fields.partition).filter(|index| *index != -1))
             .timestamp(timestamp.or(fields.timestamp).filter(|timestamp_ms| *timestamp_ms != -1))
             .headers(&headers);
+        let record = self.args.timing.apply(record);
         match sink {
             Sink::Plain(producer) => Ok(producer.enqueue(record).await?),
             Sink::Transaction(transaction) => Ok(transaction.enqueue(record).await?),

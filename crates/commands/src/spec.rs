@@ -104,6 +104,13 @@ pub(crate) fn time_ms(text: &str) -> Result<i64, InvalidValue> {
     time_ms.filter(|ms| *ms >= 0).ok_or(InvalidValue::Time)
 }
 
+/// Like [`time_ms`], but rejects an age, which would be mistaken for a delay.
+pub(crate) fn instant_ms(text: &str) -> Result<i64, InvalidValue> {
+    // An age is then before the epoch.
+    let time_ms = time::parse_time_ms(text, &jiff::tz::TimeZone::system(), jiff::Timestamp::UNIX_EPOCH);
+    time_ms.filter(|ms| *ms > 0).ok_or(InvalidValue::Instant)
+}
+
 /// Parses a duration such as `500ms`, `1h30m`, `2d` or `PT5S`. A bare number means seconds.
 pub(crate) fn duration(text: &str) -> Result<Duration, InvalidValue> {
     time::parse_duration(text).ok_or(InvalidValue::Duration)

@@ -188,7 +188,12 @@ pub(crate) async fn run(command: TopicCommand, session: &mut Session) -> Result<
     let admin = session.admin().await?;
     match command {
         TopicCommand::List(args) => args.show(View::List, &admin, session).await?,
-        TopicCommand::Describe(args) => args.show(View::Detailed, &admin, session).await?,
+        TopicCommand::Describe(args) => {
+            let names = args.topics.clone();
+            args.show(View::Detailed, &admin, session).await?;
+            crate::scheduled::show(&Vec::from_iter(names.iter().map(String::as_str)), &admin, session)
+                .await?;
+        }
         TopicCommand::Create { topics, shape, replication_factor, if_not_exists } => {
             let topics = topics.iter().map(|name| {
                 let topic = NewTopic::new(name)

@@ -27,6 +27,7 @@ mod replica_reads;
 mod replicas;
 mod results;
 mod scatter;
+mod schedules;
 mod share_offsets;
 mod tokens;
 mod topics;
@@ -51,6 +52,7 @@ pub use self::results::AdminResults;
 // A type alias would not work as a constructor or in a pattern.
 #[deprecated(note = "renamed to `AdminResults`")]
 pub use self::results::AdminResults as Each;
+pub use self::schedules::ScheduledRecords;
 pub use self::share_offsets::ShareOffset;
 pub use self::tokens::DelegationToken;
 pub use self::topics::{ListedOffset, NewPartitions, NewTopic, PartitionDescription, TopicDescription};

@@ -24,6 +24,8 @@ pub struct ShareOffset {
     pub start_offset: Option<i64>,
     /// The number of offsets from `start_offset` on that are not yet complete, if the broker knows it.
     pub lag: Option<i64>,
+    /// How many of those are waiting for the end of their retry backoff. Apache Kafka reports none.
+    pub waiting: i64,
 }
 
 impl Admin {
@@ -81,6 +83,7 @@ impl Admin {
                             ShareOffset {
                                 start_offset: non_negative(partition.start_offset),
                                 lag: non_negative(partition.lag),
+                                waiting: partition.waiting_count,
                             },
                         ))
                     })

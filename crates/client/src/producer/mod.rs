@@ -386,8 +386,8 @@ impl Producer {
         let [key_scratch, value_scratch] = &mut scratch.0;
         let key = record.key.encode(key_scratch).map_err(failed("key"))?;
         let value = record.value.encode(value_scratch).map_err(failed("value"))?;
+        let mut extra_headers = Vec::from_iter(record.schedule_header());
         let record = record.encoded(key, value, || self.shared().cluster.runtime.wall().0);
-        let mut extra_headers = Vec::new();
         for intercept in &self.shared().hooks.interceptors {
             intercept(&record, &mut extra_headers);
         }

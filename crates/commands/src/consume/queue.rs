@@ -163,7 +163,7 @@ impl Worker {
             let offsets = self.consumer.admin().share_group_offsets([&self.group]).await?.one()?;
             let has_lag = |topic_partition| {
                 offsets.get(topic_partition).is_none_or(|offset| {
-                    offset.lag.map_or(idle_since.elapsed() < UNKNOWN_LAG_GRACE, |lag| lag > 0)
+                    offset.lag.map_or(idle_since.elapsed() < UNKNOWN_LAG_GRACE, |lag| lag > offset.waiting)
                 })
             };
 

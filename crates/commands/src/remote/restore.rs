@@ -17,6 +17,7 @@ use klamm_archive::Archive;
 use klamm_client::admin::{ConfigChange, ConfigKind, ConfigResource, NewTopic};
 use klamm_client::{Admin, Position, TopicPartition};
 use klamm_protocol::ids::{TopicId, Uuid};
+use klamm_protocol::schedule::ENABLE_SETTING;
 use klamm_protocol::topics::RESTORE_FROM_SETTING;
 use klamm_tiering::Folder;
 use klamm_tiering::documents::Marker;
@@ -258,6 +259,12 @@ impl Restorer {
                     )
                 ],
             });
+            if settings.contains_key(ENABLE_SETTING) {
+                notes.push(row![
+                    job.name,
+                    "its pending scheduled records are not in the store, and are not restored"
+                ]);
+            }
 
             for (index, plan) in job.partitions.iter().enumerate() {
                 let newest = plan

@@ -89,6 +89,9 @@ pub(crate) struct Group {
     /// coordinator change.
     #[serde(skip)]
     pub(crate) is_stranded: bool,
+    /// Whether records have been seen waiting for a retry. The position moves back when such a wait ends.
+    #[serde(skip)]
+    pub(crate) has_retries: bool,
     /// The history is saved separately.
     #[serde(skip)]
     pub(crate) history: Arc<History>,
@@ -324,7 +327,11 @@ impl ClusterLag {
     ) -> Option<&mut GroupPartition> {
         let key = (self.topics.get_key_value(&topic_partition.topic)?.0.clone(), topic_partition.partition);
         let end = find_end_offsets(&self.topics, &key)?.end();
-        let pair = self.groups.get_mut(group)?.pairs.entry(key).or_default();
+        let group = self.groups.get_mut(group)?;
+        let pair = group.pairs.entry(key).or_default();
+        if group.has_retries {
+            pair.forget_offsets_above(offset);
+        }
         if pair.slots.back().is_none_or(|last| last.time < now && (is_commit || last.offset != offset)) {
             pair.commit(now, offset, end);
         }

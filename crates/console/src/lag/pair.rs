@@ -194,6 +194,11 @@ impl GroupPartition {
         });
     }
 
+    /// Keeps a commit of `offset`, which must follow, from counting as a rewind.
+    pub(crate) fn forget_offsets_above(&mut self, offset: i64) {
+        self.slots.retain(|slot| slot.offset <= offset);
+    }
+
     pub(crate) fn record_pause(&mut self, length_ms: i64, ended_at: i64) {
         // Halfway through its retention time, a pause can be replaced by a somewhat shorter one.
         let is_aged = ended_at - self.pause.1 > PAUSE_RETENTION_FACTOR / 2 * self.pause.0;

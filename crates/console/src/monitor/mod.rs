@@ -454,12 +454,15 @@ impl FetchedGroups {
     ) {
         for (name, share_offsets) in std::mem::take(&mut self.share_offsets) {
             let offsets = share_offsets.into_iter().filter_map(
-                |(partition, ShareOffset { start_offset, lag: share_lag, .. })| {
-                    let pair = lag
-                        .groups
-                        .get(&name)
-                        .and_then(|group| group.pairs.get(&(partition.topic.clone(), partition.partition)));
-                    let before = pair.map(|pair| pair.last().offset);
+                |(partition, ShareOffset { start_offset, lag: share_lag, waiting, .. })| {
+                    // No consumer could take a record that is waiting for a retry.
+                    let share_lag = share_lag.map(|count| (count - waiting).max(0));
+                    let group = lag.groups.entry(name.clone()).or_default();
+                    group.has_retries |= waiting > 0;
+                    let before = group
+                        .pairs
+                        .get(&(partition.topic.clone(), partition.partition))
+                        .map(|pair| pair.last().offset);
                     let end = ends.get(&partition).and_then(|listed| Some(listed.as_ref()?.offset));
                     let ends = [lag.end_offsets_mut(&partition).and_then(|ends| ends.end()), end];
                     Some((partition, share_position(start_offset?, share_lag, ends, before).into()))

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use klamm_client::admin::{ConfigChange, ConfigKind, ConfigResource};
+use klamm_client::{Acknowledge, ShareConsumer};
 use klamm_client::{NewTopic, Producer, Record, TransactionalProducer};
 use klamm_testing::Cluster;
 
@@ -224,6 +226,33 @@ fn a_share_group_without_members_is_evaluated_by_its_start_offset() {
         assert!(fixture.status_after(1).await.starts_with("Ok t-0: 1 record is waiting"));
         let status = fixture.status_after(12).await;
         assert!(status.starts_with("Stop "), "{status}");
+    });
+}
+
+#[test]
+fn a_record_that_waits_for_a_retry_is_not_lag_until_its_wait_ends() {
+    with_monitor(async |fixture| {
+        let admin = fixture.cluster.admin();
+        let backoff = [("klamm.share.retry.backoff.ms".to_owned(), ConfigChange::Set("300000".to_owned()))];
+        let changes = [(ConfigResource::new(ConfigKind::Group, "g"), backoff.into())];
+        admin.alter_configs(changes.into()).await.unwrap().all().unwrap();
+        let start = [(TopicPartition::new("t", 0), fixture.produce(0).await)].into();
+        admin.alter_share_group_offsets("g", start).await.unwrap().all().unwrap();
+
+        let builder = ShareConsumer::builder(&fixture.cluster)
+            .set("group.id", "g")
+            .set("share.acknowledgement.mode", "explicit");
+        let mut consumer = builder.subscribe(["t"]).connect().await.unwrap();
+        for record in &consumer.poll().await.unwrap().unwrap() {
+            consumer.acknowledge(&record, Acknowledge::Release).unwrap();
+        }
+        consumer.close().await.unwrap();
+
+        for round in 0..32 {
+            let status = fixture.status_after(1).await;
+            assert!(status.starts_with("Ok"), "round {round}: {status}");
+        }
+        assert!(fixture.status_after(12).await.starts_with("Stop "));
     });
 }
 

@@ -6,6 +6,7 @@ use anyhow::Result;
 use klamm_client::Admin;
 use klamm_client::admin::{ConfigEntry, ConfigKind, ConfigResource, ConfigSource, Quorum};
 use klamm_protocol::api_key::ApiKey;
+use klamm_protocol::schedule::MARKER_SETTING;
 
 use super::super::state::{ClusterState, MIN_ISR, number};
 use super::findings::{Findings, Level};
@@ -142,6 +143,11 @@ fn topic(
                     "Kafka needs Aiven's storage plugin, configured for the same store".to_owned(),
                 ));
             }
+            Target::Kafka if key == MARKER_SETTING => {
+                let text = "Kafka would never deliver scheduled records; wait until `klamm topic describe` shows none, \
+                            unset klamm.schedule.enable, and delete the schedule topic";
+                found.push((Level::Blocker, text.to_owned()));
+            }
             Target::Kafka if key.starts_with("klamm.") => {
                 found.push((
                     Level::Blocker,
@@ -152,6 +158,34 @@ fn topic(
         }
     }
     found
+}
+
+/// Reports the group settings that Kafka does not know.
+pub(super) async fn groups(admin: &Admin, findings: &mut Findings) {
+    let described =
+        async { admin.describe_configs(admin.list_config_resources(ConfigKind::Group).await?).await?.all() };
+    let groups = match described.await {
+        Ok(groups) => groups,
+        Err(error) => {
+            return findings.add(
+                Level::Unchecked,
+                None,
+                format!("cannot read the groups' settings: {error}"),
+            );
+        }
+    };
+
+    for (ConfigResource { name, .. }, entries) in groups {
+        for (key, _) in entries
+            .iter()
+            .filter(|(key, entry)| key.starts_with("klamm.") && entry.source == ConfigSource::Group)
+        {
+            let text = format!(
+                "Kafka would ignore {key}, so remove it with `klamm config unset group {name} {key}`"
+            );
+            findings.add(Level::Blocker, None, text);
+        }
+    }
 }
 
 /// Reports the nodes that follow the metadata log but are neither brokers nor voters.

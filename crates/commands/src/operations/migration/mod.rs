@@ -127,6 +127,9 @@ async fn check_cluster(
 
     checks::features(&admin, check.to, checks, findings).await?;
     checks::topics(&admin, &cluster, check.to, checks, findings).await?;
+    if check.to == Target::Kafka {
+        checks::groups(&admin, findings).await;
+    }
 
     let nodes = nodes::fetch(&admin, &cluster, &quorum.quorum, &for_controllers).await;
     checks::observers(&quorum.quorum, &nodes, findings);

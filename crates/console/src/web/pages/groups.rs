@@ -8,6 +8,7 @@ use klamm_client::{Error, Offsets, TopicPartition};
 use klamm_util::ordered::CollectOrdered;
 
 use super::components::{Bounds, SortColumn, joined, show_missing};
+use super::waiting::{show_queue, show_scheduled};
 use crate::display::{pluralize, truncate};
 use crate::lag::cluster::ClusterLag;
 use crate::lag::history::{History, RESOLUTIONS};
@@ -146,6 +147,10 @@ pub(super) async fn detail(context: &RequestContext<'_>, page: &mut Page, name: 
     }) {
         charts(context, page, &monitored.history);
     }
+
+    let mut topics = show_queue(context, page, name, &group).await?;
+    topics.extend(offsets.keys().map(|partition| partition.topic.to_string()));
+    show_scheduled(context, page, topics).await?;
 
     page.heading("Partitions");
     let columns = labels![

@@ -19,3 +19,4 @@ mod schemas;
 mod topic_changes;
 mod topics;
 mod users;
+mod waiting;

@@ -1,6 +1,7 @@
 //! The read-only topic pages: the list of topics and the details of one topic.
 
 use super::components::{Bounds, SortColumn, joined, show_missing, show_throughput};
+use super::waiting::show_scheduled;
 use crate::display::{format_bytes, format_duration, pluralize};
 use crate::page::form::Form;
 use crate::page::model::{Cell, Page, cells, labels};
@@ -107,6 +108,7 @@ pub(super) async fn detail(context: &RequestContext<'_>, page: &mut Page, name: 
     show_facts(page, &topic.id, row, &bounds);
     show_throughput(page, context.cluster.lag.get().throughput([name].into_iter()));
     show_groups(context, page, row)?;
+    show_scheduled(context, page, [name.to_owned()].into()).await?;
 
     page.heading("Partitions");
     let partitions = Vec::from_iter(topic.topic_partitions().zip(&topic.partitions));

@@ -1,0 +1,77 @@
+//! The sections about records that wait on purpose: for a retry, or until they are due.
+
+use std::collections::BTreeSet;
+
+use klamm_client::TopicPartition;
+use klamm_client::admin::{AdminResults, GroupDescription};
+use klamm_protocol::schedule::{schedule_topic_of, target_of};
+use klamm_util::ordered::CollectOrdered;
+
+use super::components::show_missing;
+use crate::page::model::{Cell, Page, cells, labels};
+use crate::snapshot::visibility::MissingData;
+use crate::web::context::{PageResult, RequestContext};
+
+/// Shows the state of a share group's partitions, and returns their topics.
+pub(super) async fn show_queue(
+    context: &RequestContext<'_>,
+    page: &mut Page,
+    name: &str,
+    group: &GroupDescription,
+) -> PageResult<BTreeSet<String>> {
+    if group.group_type != "share" {
+        return Ok(BTreeSet::new());
+    }
+
+    let mut missing = MissingData::default();
+    let offsets = context.admin.share_group_offsets([name]).await.and_then(AdminResults::one);
+    let rows = Vec::from_iter(missing.ok_or_record("the queue's state", offsets).unwrap_or_default());
+    page.heading("Queue");
+    show_missing(page, &missing);
+
+    let columns = labels!["Partition", "Start offset" => "start", "Lag", "Waiting for a retry" => "waiting"];
+    page.table(context.paginate("queue", &columns, &rows, |(partition, offset)| {
+        cells![
+            context.link(&["topics", &partition.topic]).named(partition.to_string()),
+            offset.start_offset,
+            offset.lag.map(Cell::Count),
+            Cell::Count(offset.waiting),
+        ]
+    })?);
+    Ok(rows.iter().map(|(partition, _)| partition.topic.to_string()).collect_ordered())
+}
+
+/// Shows the pending records of those `topics` that have or are a schedule topic, as far as the user may see them.
+pub(super) async fn show_scheduled(
+    context: &RequestContext<'_>,
+    page: &mut Page,
+    topics: BTreeSet<String>,
+) -> PageResult {
+    let known = context.cluster.lag.get();
+    let names = topics.iter().map(|topic| schedule_topic_of(target_of(topic).unwrap_or(topic)));
+    let names = Vec::from_iter(names.filter(|name| known.topics.contains_key(name.as_str())));
+    if names.is_empty() {
+        return Ok(());
+    }
+
+    let mut partitions = Vec::new();
+    for (name, topic) in context.admin.describe_topics(names).await?.successes() {
+        let led = topic.partitions.iter().filter(|partition| partition.leader.is_some());
+        partitions.extend(led.map(|partition| TopicPartition::new(&name, partition.partition)));
+    }
+    let rows = Vec::from_iter(context.admin.scheduled_records(partitions).await?.successes());
+    if rows.iter().all(|(_, pending)| pending.is_none()) {
+        return Ok(());
+    }
+
+    page.heading("Scheduled records");
+    let columns = labels!["Partition", "Pending", "Next due" => "next_due"];
+    page.table(context.paginate("scheduled", &columns, &rows, |(partition, pending)| {
+        cells![
+            context.link(&["topics", &partition.topic]).named(partition.to_string()),
+            pending.map(|pending| Cell::Count(pending.count)),
+            pending.and_then(|pending| pending.next_due_ms).map(Cell::Time),
+        ]
+    })?);
+    Ok(())
+}
