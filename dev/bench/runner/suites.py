@@ -101,6 +101,11 @@ def backup(run: Run) -> None:
     run.execute(sys.executable, "-B", SCRIPTS / "backup.py", *run.arguments)
 
 
+def delays(run: Run) -> None:
+    os.environ["KLAMM"] = str(run.klamm)
+    run.execute(sys.executable, "-B", SCRIPTS / "delays.py", *run.arguments)
+
+
 def tiered(run: Run) -> None:
     tools.require("kcat", "kcat")
     os.environ |= {
@@ -146,6 +151,7 @@ SUITES = {
     "clients": Suite("klamm-client beside three other Rust clients", clients),
     "queues": Suite("share groups beside Kafka's", queues),
     "moves": Suite("partition moves and their throttles", moves),
+    "delays": Suite("a queue behind a waiting retry, and ten million scheduled records", delays),
     "backup": Suite("the rates of a backup and a restore beside the mirror, and their memory", backup),
     "moving": Suite("the pause of a replacement in place, and the mirror beside MirrorMaker 2 and librdkafka", moving),
     "tiered": Suite("copying to remote storage and reading from it, beside Kafka", tiered),

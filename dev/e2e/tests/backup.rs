@@ -7,7 +7,7 @@ use klamm_e2e::{python, skip};
 
 use crate::connect::scenario;
 
-fn with_java(name: &str, command: &mut Command) -> Option<()> {
+pub(crate) fn with_java(name: &str, command: &mut Command) -> Option<()> {
     command.env("JAVA_LIBS", Tools::require(name)?.libs());
     command.env("PYTHONPATH", python::module_path(&["e2e/tests/mirror", "e2e/tests/tiered"]));
     Some(())

@@ -169,6 +169,13 @@ groups:
         annotations:
           summary: "Compaction on {{ $labels.instance }} waits for an absent replica. Start or reassign that replica."
 
+      - alert: KlammScheduleBlocked
+        expr: klamm_conditions{kind="schedule_blocked"} > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Scheduled records on {{ $labels.instance }} are not being delivered. Run `klamm cluster health`."
+
       - alert: KlammMisconfigured
         expr: klamm_conditions{kind="misconfigured"} > 0
         for: 15m

@@ -344,6 +344,19 @@ tests:
             exp_annotations:
               summary: "Compaction on a waits for an absent replica. Start or reassign that replica."
 
+  - name: KlammScheduleBlocked fires once the condition lasts
+    interval: 1m
+    input_series:
+      - {series: 'klamm_conditions{job="k",instance="a",kind="schedule_blocked"}', values: 0 0 1x20}
+    alert_rule_test:
+      - {alertname: KlammScheduleBlocked, eval_time: 3m}
+      - alertname: KlammScheduleBlocked
+        eval_time: 18m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: k, instance: a, kind: schedule_blocked}
+            exp_annotations:
+              summary: "Scheduled records on a are not being delivered. Run `klamm cluster health`."
+
   - name: KlammMisconfigured fires once the condition lasts
     interval: 1m
     input_series:

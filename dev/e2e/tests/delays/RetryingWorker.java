@@ -1,0 +1,41 @@
+// A share consumer that fails the first attempt of every third record. It prints one line for each delivery, and one for
+// each release that the broker has confirmed: the event, the value, the attempt, and the time at which it was polled.
+
+import java.time.Duration;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.Map;
+import org.apache.kafka.clients.consumer.AcknowledgeType;
+import org.apache.kafka.clients.consumer.ConsumerRecord;
+import org.apache.kafka.clients.consumer.KafkaShareConsumer;
+import org.apache.kafka.common.serialization.StringDeserializer;
+
+public class RetryingWorker {
+    public static void main(String[] arguments) {
+        Map<String, Object> settings = Map.of("bootstrap.servers", arguments[0], "group.id", "workers",
+                "share.acknowledgement.mode", "explicit", "default.api.timeout.ms", 5000, "request.timeout.ms", 5000);
+        try (var consumer = new KafkaShareConsumer<>(settings, new StringDeserializer(), new StringDeserializer())) {
+            consumer.subscribe(List.of("jobs"));
+            while (true) {
+                var records = consumer.poll(Duration.ofMillis(200));
+                long now = System.currentTimeMillis();
+                var released = new ArrayList<ConsumerRecord<String, String>>();
+                for (var record : records) {
+                    boolean fails = record.offset() % 3 == 0 && record.deliveryCount().get() == 1;
+                    consumer.acknowledge(record, fails ? AcknowledgeType.RELEASE : AcknowledgeType.ACCEPT);
+                    print(fails ? "failed" : "done", record, now);
+                    if (fails) released.add(record);
+                }
+
+                consumer.commitSync().forEach((partition, failure) -> {
+                    for (var record : released)
+                        if (failure.isEmpty() && record.partition() == partition.partition()) print("released", record, now);
+                });
+            }
+        }
+    }
+
+    static void print(String event, ConsumerRecord<String, String> record, long now) {
+        System.out.println("event " + event + " " + record.value() + " " + record.deliveryCount().get() + " " + now);
+    }
+}

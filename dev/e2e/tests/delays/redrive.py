@@ -1,0 +1,61 @@
+"""`klamm group redrive` with an interruption, deleted records, and dead letters that are not the group's."""
+
+import signal
+import subprocess
+
+from harness import KLAMM
+from klamm_nodes import wait_until
+from queue_support import lines, refusal, report
+from support import KlammCluster
+
+COUNT = 150
+
+cluster = KlammCluster("node")
+cluster.run("cluster", "features", "set", "share.version=2", "--yes")
+cluster.run("topic", "create", "jobs", "other")
+cluster.run("topic", "create", "dlq.jobs", "-c", "errors.deadletterqueue.group.enable=true")
+cluster.run("config", "set", "group", "g", "share.auto.offset.reset=earliest", "errors.deadletterqueue.topic.name=dlq.jobs")
+redrive = ["group", "redrive", "g"]
+
+
+def reject(values):
+    end = cluster.end("dlq.jobs") + len(values)
+    cluster.run("produce", "jobs", "-k", "key", "-H", "trace=1", stdin=lines(values))
+    cluster.run("consume", "jobs", "--share", "g", "--exit", "--exec", "exit 65")
+    wait_until("the dead letters are written", lambda: cluster.end("dlq.jobs") == end)
+
+
+def drain():
+    return cluster.run("consume", "jobs", "--share", "g", "--exit", "-f", "%k %s %h\\n").stdout.splitlines()
+
+
+def forge(topic, group):
+    fields = {"topic": topic, "partition": 0, "offset": 0, "group": group}
+    cluster.run("produce", "dlq.jobs", *[f"-H__dlq.errors.{name}={value}" for name, value in fields.items()], stdin="x")
+
+
+forge("jobs", "another")
+reject(range(COUNT))
+assert report(cluster, *redrive, "--dry-run")["plan"] == [{"topic": "jobs", "dead_letters": COUNT}]
+
+slow = subprocess.Popen([KLAMM, *redrive, "--yes", "--rate", "5", "-b", cluster.address])
+wait_until("some records are back", lambda: cluster.end("jobs") > COUNT + 2)
+slow.send_signal(signal.SIGINT)
+assert slow.wait() != 0 and cluster.end("jobs") < 2 * COUNT
+for _ in range(2):
+    cluster.run(*redrive, "--yes")
+assert drain() == [f"key {number} trace=1" for number in range(COUNT)]
+
+reject(["bare"])
+cluster.set("g", "errors.deadletterqueue.copy.record.enable", "true", "group")
+reject(["copied"])
+forge("other", "g")
+cluster.delete_records("jobs", -1)
+assert "no longer has the record" in refusal(cluster, *redrive, "--yes")
+cluster.set("jobs", "cleanup.policy", "compact")
+assert "--allow-compacted" in refusal(cluster, *redrive, "--yes")
+assert report(cluster, *redrive, "--yes", "--skip-missing", "--allow-compacted")["redriven"] == [
+    {"topic": "jobs", "sent": 1, "without_headers": 1, "skipped": 1},
+    {"topic": "other", "sent": 0, "without_headers": 0, "skipped": 1},
+]
+assert drain() == ["key copied "] and cluster.end("other") == 0
