@@ -144,7 +144,10 @@ fn with_plain_size(setting: &str) -> String {
 /// Loads the configuration. Looking up the host name can be slow, and it is only needed by a node that
 /// listens on all interfaces without an advertised host, so it is tried only if loading without it fails.
 pub fn load(sources: &Sources) -> anyhow::Result<LoadedConfig> {
-    Ok(config::load(sources, None).or_else(|_| config::load(sources, host_name::canonical().as_deref()))?)
+    let mut loaded =
+        config::load(sources, None).or_else(|_| config::load(sources, host_name::canonical().as_deref()))?;
+    crate::identity_provider::connect(&mut loaded.config);
+    Ok(loaded)
 }
 
 #[cfg(test)]

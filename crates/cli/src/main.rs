@@ -15,6 +15,7 @@ mod files;
 mod free_port;
 mod host_name;
 mod http_auth;
+mod identity_provider;
 mod logging;
 mod manual;
 mod memory;

@@ -2,7 +2,6 @@
 //! signals.
 #![allow(clippy::disallowed_methods, reason = "this code is never simulated and starts the real host")]
 
-use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -10,15 +9,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use clap::Args;
-use klamm_broker::config::{
-    self, BrokerConfig, HostPort, Image, KeyFetcher, Listener, SecurityProtocol, Sources,
-};
+use klamm_broker::config::{self, BrokerConfig, HostPort, Image, Listener, SecurityProtocol, Sources};
 use klamm_broker::host::{Host as _, RealHost};
 use klamm_broker::{BrokerServer, ControllerServer, StartupProgress, http};
-use klamm_client::Properties;
-use klamm_client::runtime::TokioRuntime;
 use klamm_declaration::DeclarationFile;
-use klamm_http::{HttpClient, HttpPort};
+use klamm_http::HttpPort;
 use klamm_security::scram;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -408,7 +403,6 @@ fn load_config(
         tracing::warn!("{warning}");
     }
 
-    config.key_fetcher = Some(KeyFetcher(|url, ssl, bytes_max| Box::pin(fetch_keys(url, ssl, bytes_max))));
     if let Some(remote) = config.remote.as_mut().filter(|_| config.is_broker) {
         remote.client = Some(config::StoreClient(crate::store::open(&remote.store)?));
     }
@@ -426,26 +420,6 @@ fn load_config(
         }
     }
     Ok((config, secure))
-}
-
-async fn fetch_keys(
-    url: String,
-    ssl: BTreeMap<String, String>,
-    bytes_max: usize,
-) -> Result<(u16, Vec<u8>), String> {
-    let ssl = ssl.into_iter().fold(Properties::new(), |all, (key, value)| all.set_verbatim(&key, value));
-    let http = tokio::task::block_in_place(|| HttpClient::new(&url, &ssl));
-    let response = async {
-        http?
-            .call(
-                &TokioRuntime::current(),
-                &[("accept", "application/json"), ("user-agent", "klamm")],
-                None,
-                bytes_max,
-            )
-            .await
-    };
-    response.await.map(|(status, body)| (status, body.into())).map_err(|error| error.to_string())
 }
 
 fn parse_cluster_id(text: &str) -> anyhow::Result<String> {

@@ -19,6 +19,8 @@ pub use crate::core::producer::partitioner::partition_of;
 pub use crate::driver::connection::Connection;
 use crate::driver::dialer::Dialer;
 pub use crate::driver::http::{HttpClient, HttpResponse};
+#[cfg(feature = "tls")]
+pub use crate::driver::oauth::fetch_token;
 use crate::driver::runtime::TokioRuntime;
 #[doc(hidden)]
 pub use crate::driver::runtime::{BoxFuture, Runtime, SocketBuffers, Stream};

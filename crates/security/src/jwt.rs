@@ -235,6 +235,16 @@ impl ExpectedClaims {
     }
 }
 
+/// Returns the user and the expiry time that a token claims. Only the token's own holder may rely on them.
+#[must_use]
+pub fn unverified_identity(token: &str, subject_claim: &str) -> Option<(String, WallMs)> {
+    let claims: Value = serde_json::from_slice(&decode(token.split('.').nth(1)?)?).ok()?;
+    Some((
+        claims[subject_claim].as_str()?.trim_ascii().to_owned(),
+        WallMs((claims["exp"].as_f64()? * 1e3) as i64),
+    ))
+}
+
 fn unsigned_claims(token: &str) -> Option<Value> {
     let json = |part| serde_json::from_slice::<Value>(&decode(part)?).ok();
     let (header, claims) = token.strip_suffix('.')?.split_once('.')?;

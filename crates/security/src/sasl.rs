@@ -2,12 +2,14 @@
 //!
 //! Transporting the tokens and enforcing timeouts are deliberately left to the caller.
 
+mod client;
 #[cfg(feature = "server")]
 mod server;
 
+pub use self::client::{ClientStep, SaslClient, SaslClientError, SaslCredentials};
 #[cfg(feature = "server")]
 pub use self::server::{KnownUsers, SaslServer, SaslStep, TokenSettings};
-use crate::scram::{self, Hash};
+use crate::scram::Hash;
 
 /// A SASL mechanism.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,36 +54,5 @@ impl Mechanism {
                 hash.name()
             ),
         }
-    }
-}
-
-/// The credentials with which a client authenticates.
-#[derive(Clone, PartialEq, Eq)]
-pub struct SaslCredentials {
-    /// The mechanism to use.
-    pub mechanism: Mechanism,
-    /// The user name.
-    pub user: String,
-    /// The password, or the bearer token for OAUTHBEARER.
-    pub password: String,
-}
-
-impl SaslCredentials {
-    /// Returns the client's first token. `random` must be unpredictable.
-    #[must_use]
-    pub fn first_token(&self, random: u128) -> String {
-        match self.mechanism {
-            Mechanism::Plain => format!("\0{}\0{}", self.user, self.password),
-            Mechanism::OAuthBearer => format!("n,,\x01auth=Bearer {}\x01\x01", self.password),
-            Mechanism::Scram(_) => scram::first_message(&self.user, random),
-        }
-    }
-
-    /// Returns the client's second SCRAM token, which takes milliseconds to compute, and the response that
-    /// the server must send to it. Returns `None` if `server_first` is not a valid response to `first`.
-    #[must_use]
-    pub fn second_token(&self, first: &str, server_first: &[u8]) -> Option<(String, String)> {
-        let Mechanism::Scram(hash) = self.mechanism else { return None };
-        scram::final_message(hash, &self.password, first, server_first)
     }
 }

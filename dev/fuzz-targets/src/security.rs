@@ -4,7 +4,7 @@
 
 use klamm_security::certificate::Certificate;
 use klamm_security::mapping::MappingRules;
-use klamm_security::sasl::{KnownUsers, Mechanism, SaslCredentials, SaslServer, SaslStep};
+use klamm_security::sasl::{KnownUsers, Mechanism, SaslClient, SaslCredentials, SaslServer, SaslStep};
 use klamm_security::scram::{self, Hash};
 use klamm_security::{jaas, stores::Store};
 
@@ -21,7 +21,8 @@ pub fn run(data: &[u8]) {
         4 => drop(scram::parse_user(&text, 1)),
         5 => {
             let login = SaslCredentials { mechanism, user: "a".to_owned(), password: "b".to_owned() };
-            drop(login.second_token(&login.first_token(1), data));
+            drop(SaslClient::with_password(&login, 1).step(data));
+            drop(klamm_security::jwt::unverified_identity(&text, "sub"));
         }
         parser => {
             let users = KnownUsers { plain: &Default::default(), image: &Default::default(), extra: None };
@@ -42,7 +43,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         user: "a".to_owned(),
         password: "b".to_owned(),
     };
-    let first = login.first_token(1);
+    let first = String::from_utf8(SaslClient::with_password(&login, 1).message()).expect("SCRAM uses text");
     let (_, nonce) = first.rsplit_once("r=").expect("the first message ends with the nonce");
     vec![format!("\x05r={nonce}x,s=AAAA,i=4096").into_bytes()]
 }

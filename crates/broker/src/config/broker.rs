@@ -20,7 +20,7 @@ use super::{
         check_disk_cap, check_groups, check_per_ip_overrides, check_quorum, has_authorizer,
         has_rack_aware_reads, inter_broker_listener_name, log_time_problem, node_id, queued_bytes,
     },
-    key_fetcher::KeyFetcher,
+    fetchers::{KeyFetcher, TokenFetcher},
     listeners::{self, HostPort, Listener, ListenerSettings, SecurityProtocol, resolve_listeners},
     metadata_log::MetadataLogLimits,
     problem::Problem,
@@ -69,6 +69,8 @@ pub struct BrokerConfig {
     pub java_properties: BTreeMap<String, String>,
     /// Fetches OAUTHBEARER keys over HTTP. Without it, the keys can only come from a file.
     pub key_fetcher: Option<KeyFetcher>,
+    /// Fetches this node's own OAuth tokens. The embedding program sets it.
+    pub token_fetcher: Option<TokenFetcher>,
     /// The settings of tiered storage, or `None` if it is disabled.
     pub remote: Option<RemoteConfig>,
     /// The users to create at startup.
@@ -277,6 +279,7 @@ impl BrokerConfig {
             jaas_file: None,
             java_properties: BTreeMap::new(),
             key_fetcher: None,
+            token_fetcher: None,
             remote,
             bootstrap_users: BootstrapUsers::default(),
             initial_topics: Vec::new(),

@@ -10,10 +10,10 @@
 mod balancer;
 mod broker;
 mod consistency;
+mod fetchers;
 mod image;
 mod java_agents;
 mod kafka_script;
-mod key_fetcher;
 mod legacy;
 mod listeners;
 mod load;
@@ -41,9 +41,9 @@ pub(crate) use providers::has_intended_placeholder;
 
 pub use self::{
     broker::{BrokerConfig, FetchCheckCrcs, InternalTopicConfig},
+    fetchers::{KeyFetcher, TokenFetcher, TokenRequest},
     image::variable_settings,
     java_agents::{EXPORTER_LISTENER, EXPORTER_RULES, EXPORTER_VERSION},
-    key_fetcher::KeyFetcher,
     listeners::{HostPort, Listener, SecurityProtocol},
     load::{ConfigProblem, ConfigProblems, LoadedConfig, load},
     metadata_log::MetadataLogLimits,

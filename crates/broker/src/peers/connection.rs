@@ -18,7 +18,7 @@ use klamm_protocol::messages::sasl_authenticate::{SaslAuthenticateRequest, SaslA
 use klamm_protocol::messages::sasl_handshake::SaslHandshakeRequest;
 use klamm_protocol::time::MonoMs;
 use klamm_protocol::wire::{DecodeError, EncodeError, Request, decode_response, encode_request};
-use klamm_security::sasl::{Mechanism, SaslCredentials};
+use klamm_security::sasl::{ClientStep, SaslClient};
 use klamm_util::ordered::CollectOrdered;
 
 use crate::request::framing::{read_frame, send_all};
@@ -44,10 +44,7 @@ pub(crate) enum PeerError {
     #[error("the connection was closed")]
     Closed,
     /// This node could not authenticate with the peer.
-    #[error(
-        "authentication failed: {0}; this node's sasl.jaas.config must specify a user that the other node \
-         knows"
-    )]
+    #[error("authentication failed: {0}")]
     Authentication(String),
     /// The request timed out.
     #[error("the request timed out")]
@@ -95,44 +92,36 @@ pub(crate) struct Peer<T> {
     pub(crate) sent_bytes: u64,
     pub(crate) received_bytes: u64,
     /// If the SASL session expires: when to re-authenticate (KIP-368), and the client to do it with.
-    reauthentication: Option<(MonoMs, Box<dyn SaslClient>)>,
+    reauthentication: Option<(MonoMs, Box<dyn Login>)>,
 }
 
 /// The parts of a `Host` and an `OutboundIdentity` that SASL authentication needs, for a connection that does
 /// not know its host's type.
-trait SaslClient: Send + Sync {
+trait Login: Send + Sync {
     fn now(&self) -> MonoMs;
-    /// Returns the current credentials and the first SASL message.
-    fn first_message(&self) -> Option<(SaslCredentials, String)>;
-    fn final_message(
-        &self,
-        credentials: SaslCredentials,
-        first_message: String,
-        challenge: Bytes,
-    ) -> BoxFuture<'_, Option<(String, String)>>;
+    /// Starts an authentication with the current credentials, if the listener uses SASL.
+    fn start(&self) -> Option<SaslClient>;
+    fn step(&self, client: SaslClient, response: Bytes) -> BoxFuture<'_, ClientStep>;
+    fn rejection(&self, reason: String) -> PeerError;
 }
 
-impl<H: Host> SaslClient for (H, OutboundIdentity) {
+impl<H: Host> Login for (H, OutboundIdentity) {
     fn now(&self) -> MonoMs {
         self.0.mono()
     }
 
-    fn first_message(&self) -> Option<(SaslCredentials, String)> {
-        let (host, identity) = self;
-        identity
-            .security()
-            .credentials
-            .as_ref()
-            .map(|credentials| (credentials.clone(), credentials.first_token(host.random())))
+    fn start(&self) -> Option<SaslClient> {
+        self.1.start_sasl(&self.0)
     }
 
-    fn final_message(
-        &self,
-        credentials: SaslCredentials,
-        first_message: String,
-        challenge: Bytes,
-    ) -> BoxFuture<'_, Option<(String, String)>> {
-        Box::pin(self.0.offload(Pool::Cpu, move || credentials.second_token(&first_message, &challenge)))
+    fn step(&self, client: SaslClient, response: Bytes) -> BoxFuture<'_, ClientStep> {
+        let is_slow = client.is_slow();
+        let step = move || client.step(&response);
+        Box::pin(async move { if is_slow { self.0.offload(Pool::Cpu, step).await } else { step() } })
+    }
+
+    fn rejection(&self, reason: String) -> PeerError {
+        PeerError::Authentication(format!("{reason}; {}", self.1.handle_rejection()))
     }
 }
 
@@ -201,9 +190,9 @@ impl<T: Transport> Peer<T> {
         Ok(this)
     }
 
-    async fn authenticate(&mut self, sasl_client: Box<dyn SaslClient>) -> Result<(), PeerError> {
-        let Some((credentials, first)) = sasl_client.first_message() else { return Ok(()) };
-        let mechanism = credentials.mechanism;
+    async fn authenticate(&mut self, login: Box<dyn Login>) -> Result<(), PeerError> {
+        let Some(mut client) = login.start() else { return Ok(()) };
+        let mechanism = client.mechanism();
         let handshake = self
             .round_trip(&SaslHandshakeRequest { mechanism: mechanism.name().into() }, SASL_VERSION)
             .await?;
@@ -215,33 +204,31 @@ impl<T: Transport> Peer<T> {
             )));
         }
 
-        let mut response = self.send_token(first.clone()).await?;
-        if mechanism != Mechanism::Plain {
-            let (token, expected) = sasl_client
-                .final_message(credentials, first, response.auth_bytes)
-                .await
-                .ok_or(PeerError::UnexpectedResponse)?;
-            response = self.send_token(token).await?;
-            if response.auth_bytes != expected {
-                return Err(PeerError::Authentication(
-                    "the node could not prove that it knows the password".to_owned(),
-                ));
-            }
-        }
-
-        let session_ms = u64::try_from(response.session_lifetime_ms).ok().filter(|ms| *ms > 0);
-        self.reauthentication = session_ms.map(|ms| (sasl_client.now().plus_ms(ms - ms / 5), sasl_client));
+        let session_ms = loop {
+            let response = self.send_token(client.message()).await?;
+            ErrorCode::check(response.error_code).map_err(|error| {
+                login.rejection(response.error_message.as_deref().unwrap_or(error.name()).to_owned())
+            })?;
+            client = match login.step(client, response.auth_bytes).await {
+                ClientStep::Continue(next) => next,
+                ClientStep::Done => {
+                    break u64::try_from(response.session_lifetime_ms).ok().filter(|ms| *ms > 0);
+                }
+                ClientStep::Failed { error, farewell } => {
+                    let error = login.rejection(error.to_string());
+                    if let Some(message) = farewell {
+                        let _ = self.send_token(message).await;
+                    }
+                    return Err(error);
+                }
+            };
+        };
+        self.reauthentication = session_ms.map(|ms| (login.now().plus_ms(ms - ms / 5), login));
         Ok(())
     }
 
-    async fn send_token(&mut self, token: String) -> Result<SaslAuthenticateResponse, PeerError> {
-        let response =
-            self.round_trip(&SaslAuthenticateRequest { auth_bytes: token.into() }, SASL_VERSION).await?;
-        let rejection = |error: ErrorCode| {
-            PeerError::Authentication(response.error_message.as_deref().unwrap_or(error.name()).to_owned())
-        };
-        ErrorCode::check(response.error_code).map_err(rejection)?;
-        Ok(response)
+    async fn send_token(&mut self, token: Vec<u8>) -> Result<SaslAuthenticateResponse, PeerError> {
+        self.round_trip(&SaslAuthenticateRequest { auth_bytes: token.into() }, SASL_VERSION).await
     }
 
     /// Returns the API versions that the peer supports.
@@ -268,10 +255,8 @@ impl<T: Transport> Peer<T> {
         if version < peer_min.max(*supported.start()).max(version_min) {
             return Err(PeerError::NoCommonVersion { api });
         }
-        if let Some((_, sasl_client)) =
-            self.reauthentication.take_if(|(due, sasl_client)| sasl_client.now() >= *due)
-        {
-            Box::pin(self.authenticate(sasl_client)).await?;
+        if let Some((_, login)) = self.reauthentication.take_if(|(due, login)| login.now() >= *due) {
+            Box::pin(self.authenticate(login)).await?;
         }
         let response = self.round_trip(request, version).await?;
         Ok((self, response))

@@ -21,8 +21,9 @@ use klamm_security::tls::{CertificateRoles, Identity, OwnCertificateError};
 use klamm_util::ordered::CollectOrdered;
 
 use super::keys::{SecurityConfigs, SecurityError};
+use super::own_token::TokenLogin;
 use super::support::{ListenerUsage, ciphers, enabled_mechanisms, outbound_mechanism, unsupported_settings};
-use crate::config::{decode_text, has_intended_placeholder};
+use crate::config::{TokenRequest, decode_text, has_intended_placeholder};
 
 const CLIENT_AUTH: &str = "ssl.client.auth";
 const JAAS: &str = "sasl.jaas.config";
@@ -49,7 +50,9 @@ pub(crate) struct ListenerSecurity {
     /// `connections.max.reauth.ms`, by mechanism name, for the mechanisms that set it.
     pub(super) session_ms_max: BTreeMap<&'static str, u64>,
     /// The credentials with which this node authenticates to other nodes.
-    pub(crate) credentials: Option<SaslCredentials>,
+    pub(super) credentials: Option<SaslCredentials>,
+    /// Takes the place of `credentials` with OAUTHBEARER.
+    pub(super) token_login: Option<Arc<TokenLogin>>,
     /// The server-side SCRAM credential that corresponds to `credentials`.
     pub(super) own_credential: Option<ScramCredential>,
     pub(super) frame_bytes_max: usize,
@@ -237,6 +240,12 @@ impl ListenerSecurity {
         if let Some(key) = usage.connects {
             let mechanism = outbound_mechanism(configs, key)?;
             let mut options = jaas_options(configs, mechanism)?;
+            if mechanism == Mechanism::OAuthBearer {
+                let request = TokenRequest { options, ..TokenRequest::default() };
+                self.token_login = Some(Arc::new(TokenLogin::new(configs, request)?));
+                return Ok(());
+            }
+
             let (user, password) =
                 options.remove("username").zip(options.remove("password")).ok_or_else(|| {
                     jaas_error(

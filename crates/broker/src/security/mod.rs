@@ -10,6 +10,7 @@ mod issuer;
 mod keys;
 mod listener;
 mod node;
+mod own_token;
 mod reloading;
 mod sasl_session;
 mod support;

@@ -11,7 +11,7 @@ use klamm_cluster::config::ConfigLayers;
 use klamm_host::{Host, Pool};
 use klamm_protocol::time::{MonoMs, WallMs};
 use klamm_security::delegation::TokenKey;
-use klamm_security::sasl::Mechanism;
+use klamm_security::sasl::{Mechanism, SaslClient};
 use klamm_util::sync::Poison;
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::Notify;
@@ -20,6 +20,7 @@ use super::access::{allows_without_acl, configured_authorizer};
 use super::issuer::{ALLOW_UNSIGNED, TokenIssuer};
 use super::keys::{SecurityConfigs, SecurityError};
 use super::listener::ListenerSecurity;
+use super::own_token::OwnToken;
 use super::support::{ListenerUsage, unsupported_settings};
 use crate::config::{BrokerConfig, Listener, SecurityProtocol};
 use crate::observability::exposition::Exposition;
@@ -74,6 +75,7 @@ pub(super) struct SecuredListener {
     pub(super) usage: ListenerUsage,
     /// Present if OAUTHBEARER is enabled.
     pub(super) issuer: Option<Arc<TokenIssuer>>,
+    own_token: Arc<OwnToken>,
     /// The number of authentications, by mechanism and outcome.
     logins: Mutex<BTreeMap<[&'static str; 2], u64>>,
     pub(super) current: ArcSwap<ListenerSecurity>,
@@ -116,6 +118,27 @@ impl OutboundIdentity {
         Self { client_id, listener: self.listener.clone() }
     }
 
+    /// Starts an authentication with the current password or token, if the listener uses SASL.
+    pub(crate) fn start_sasl(&self, host: &impl Host) -> Option<SaslClient> {
+        let listener = self.listener.as_ref()?;
+        let security = listener.current.load();
+        match listener.own_token.current.load().as_ref().zip(security.token_login.as_ref()) {
+            Some((token, login)) => Some(SaslClient::with_token(&token.text, &login.request.options)),
+            None => Some(SaslClient::with_password(security.credentials.as_ref()?, host.random())),
+        }
+    }
+
+    /// Has a rejected token renewed early, and returns advice for the operator.
+    pub(crate) fn handle_rejection(&self) -> &'static str {
+        match self.listener.as_ref().filter(|listener| listener.own_token.current.load().is_some()) {
+            Some(listener) => {
+                listener.own_token.was_rejected.store(true, Ordering::Relaxed);
+                "the other node's log says why it has rejected this node's token"
+            }
+            None => "this node's sasl.jaas.config must specify a user that the other node knows",
+        }
+    }
+
     pub(crate) fn security(&self) -> Arc<ListenerSecurity> {
         self.listener.as_ref().map(|listener| listener.current.load_full()).unwrap_or_default()
     }
@@ -138,8 +161,30 @@ impl NodeSecurity {
             if let Some(issuer) = &listener.issuer {
                 issuer.start(host, security.failed_reloads.clone()).await?;
             }
+            security.obtain_token(host, config, listener).await?;
         }
         Ok(Arc::new(security))
+    }
+
+    /// Fetches this node's token if it needs one for `listener`, and keeps renewing it.
+    async fn obtain_token<H: Host>(
+        &self,
+        host: &H,
+        config: &BrokerConfig,
+        listener: &Arc<SecuredListener>,
+    ) -> Result<(), SecurityError> {
+        let weak = Arc::downgrade(listener);
+        let current_login = move || weak.upgrade()?.current.load().token_login.clone();
+        let Some(login) = current_login() else { return Ok(()) };
+
+        let own_token = listener.own_token.clone();
+        let token = own_token.fetch_first(host, config.token_fetcher, &login).await?;
+        check_super_user(config, &listener.name, &listener.usage, &format!("User:{}", token.subject))?;
+        host.spawn(
+            "own token",
+            own_token.renew(host.clone(), config.token_fetcher, current_login, self.failed_reloads.clone()),
+        );
+        Ok(())
     }
 
     pub(crate) fn render(&self, out: &mut Exposition, now: WallMs) {
@@ -156,6 +201,17 @@ impl NodeSecurity {
                     &[("listener", name), ("mechanism", mechanism), ("outcome", outcome)],
                     count,
                 );
+            }
+        }
+
+        out.family(
+            "own_token_remaining_seconds",
+            "gauge",
+            "Time until the OAuth token that this node shows to other nodes expires",
+        );
+        for (name, listener) in &self.listeners {
+            if let Some(token) = &*listener.own_token.current.load() {
+                out.sample("", &[("listener", name)], (token.expires_at.0 - now.0) / 1_000);
             }
         }
 
@@ -271,19 +327,8 @@ impl NodeSecurity {
             ));
         }
 
-        let principal = security.own_principal();
-        let is_controller_listener =
-            usage.opens.is_some() && config.controller_listener_name.as_deref() == Some(name);
-        if is_controller_listener
-            && configured_authorizer(config).is_some_and(|authorizer| !authorizer.is_super_user(&principal))
-        {
-            return Err(configs.error(
-                "super.users",
-                format!(
-                    "does not include {principal}, the principal that controllers use with each other \
-                     before any ACL is loaded; add it"
-                ),
-            ));
+        if security.token_login.is_none() {
+            check_super_user(config, name, &usage, &security.own_principal())?;
         }
 
         let issuer = || TokenIssuer::new(&configs, config.key_fetcher, &*host.disk()).map(Arc::new);
@@ -298,12 +343,34 @@ impl NodeSecurity {
             name: name.to_owned(),
             usage,
             issuer,
+            own_token: Arc::default(),
             logins: Mutex::default(),
             current: ArcSwap::from_pointee(security),
             last_attempt: Mutex::new((configs, 0)),
             quiet_until_ms: AtomicU64::new(0),
         })
     }
+}
+
+/// Fails if this node would use `principal` as a controller, but could not be authorized.
+fn check_super_user(
+    config: &BrokerConfig,
+    listener: &str,
+    usage: &ListenerUsage,
+    principal: &str,
+) -> Result<(), SecurityError> {
+    let is_controller_listener =
+        usage.opens.is_some() && config.controller_listener_name.as_deref() == Some(listener);
+    if is_controller_listener
+        && configured_authorizer(config).is_some_and(|authorizer| !authorizer.is_super_user(principal))
+    {
+        let problem = format!(
+            "does not include {principal}, the principal that controllers use with each other before any ACL is \
+             loaded; add it"
+        );
+        return Err(SecurityConfigs::without_files(listener, &config.layers).error("super.users", problem));
+    }
+    Ok(())
 }
 
 /// Returns `None` for a listener that this node neither opens nor connects to.

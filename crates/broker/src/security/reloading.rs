@@ -125,5 +125,11 @@ fn build_replacement<H: Host>(
             "OAUTHBEARER can only be enabled at startup; set it in server.properties",
         ));
     }
+    if let Some(key) =
+        secured.usage.connects.filter(|_| current.token_login.is_some() != next.token_login.is_some())
+    {
+        return Err(configs
+            .error(key, "a change to or from OAUTHBEARER needs a restart; set it in server.properties"));
+    }
     Ok(next)
 }

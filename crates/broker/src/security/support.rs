@@ -13,13 +13,18 @@ const SUPPORTED_MECHANISMS: &str =
     "the supported mechanisms are PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 and OAUTHBEARER";
 /// Kafka's own classes whose behaviour is built into Klamm.
 const OAUTH_PACKAGE: &str = "org.apache.kafka.common.security.oauthbearer.";
-const OAUTH_CLASSES: [&str; 5] = [
+const OAUTH_CLASSES: [&str; 7] = [
     "internals.unsecured.OAuthBearerUnsecuredValidatorCallbackHandler",
     "internals.unsecured.OAuthBearerUnsecuredLoginCallbackHandler",
     "OAuthBearerValidatorCallbackHandler",
     "OAuthBearerLoginCallbackHandler",
     "BrokerJwtValidator",
+    "ClientCredentialsJwtRetriever",
+    "FileJwtRetriever",
 ];
+/// The settings with which a node would sign in to its identity provider by a signed assertion (KIP-1139).
+const ASSERTION_KEYS: [&str; 2] =
+    ["sasl.oauthbearer.assertion.file", "sasl.oauthbearer.assertion.private.key.file"];
 /// The settings that name a class that would change how authentication works.
 const SASL_CLASS_KEYS: [&str; 4] = [
     "sasl.client.callback.handler.class",
@@ -88,14 +93,19 @@ pub(super) fn enabled_mechanisms(
 
 /// Returns the mechanism, named by `key`, with which this node authenticates to other nodes.
 pub(super) fn outbound_mechanism(configs: &SecurityConfigs, key: &str) -> Result<Mechanism, SecurityError> {
-    match parse_mechanism(configs, key, configs.get(key).unwrap_or_default())? {
-        Mechanism::OAuthBearer => Err(configs.error(
-            key,
-            "nodes cannot fetch OAuth tokens; use SCRAM or PLAIN between nodes, which can be \
-             enabled alongside OAUTHBEARER for clients",
-        )),
-        mechanism => Ok(mechanism),
+    let mechanism = parse_mechanism(configs, key, configs.get(key).unwrap_or_default())?;
+    if mechanism == Mechanism::OAuthBearer {
+        reject_custom_class(
+            configs,
+            &configs.mechanism_key(mechanism, "sasl.oauthbearer.jwt.retriever.class"),
+        )?;
+        let keys = ASSERTION_KEYS.map(|key| configs.mechanism_key(mechanism, key));
+        if let Some(key) = keys.iter().find(|key| configs.get(key).is_some()) {
+            return Err(configs
+                .error(key, "Klamm does not support assertions; use a client secret, or a token in a file"));
+        }
     }
+    Ok(mechanism)
 }
 
 fn parse_mechanism(configs: &SecurityConfigs, key: &str, name: &str) -> Result<Mechanism, SecurityError> {

@@ -7,7 +7,7 @@ use klamm_protocol::messages::create_delegation_token::CreateDelegationTokenRequ
 use klamm_protocol::messages::sasl_authenticate::SaslAuthenticateRequest;
 use klamm_protocol::messages::sasl_handshake::SaslHandshakeRequest;
 use klamm_security::jaas::PLAIN_MODULE;
-use klamm_security::sasl::{Mechanism, SaslCredentials};
+use klamm_security::sasl::{ClientStep, Mechanism, SaslClient, SaslCredentials};
 use klamm_security::scram::Hash;
 
 use super::*;
@@ -32,10 +32,15 @@ impl Client {
             user: user.to_owned(),
             password: password.to_owned(),
         };
-        let first = login.first_token(7);
-        let challenge = self.call(&SaslAuthenticateRequest { auth_bytes: first.clone().into() }, 1).await;
-        let (second, _) = login.second_token(&first, &challenge.auth_bytes).unwrap();
-        assert_eq!(self.call(&SaslAuthenticateRequest { auth_bytes: second.into() }, 1).await.error_code, 0);
+        let first = SaslClient::with_password(&login, 7);
+        let challenge = self.call(&SaslAuthenticateRequest { auth_bytes: first.message().into() }, 1).await;
+        let ClientStep::Continue(second) = first.step(&challenge.auth_bytes) else {
+            panic!("the challenge is invalid")
+        };
+        assert_eq!(
+            self.call(&SaslAuthenticateRequest { auth_bytes: second.message().into() }, 1).await.error_code,
+            0
+        );
     }
 
     async fn is_served(&mut self) -> bool {

@@ -1,9 +1,11 @@
-//! SASL authentication over a connection. `klamm-security` builds the PLAIN and SCRAM messages.
+//! SASL authentication over a connection. `klamm-security` builds and checks the messages.
+
+use std::collections::BTreeMap;
 
 use klamm_protocol::messages::sasl_authenticate::{SaslAuthenticateRequest, SaslAuthenticateResponse};
 use klamm_protocol::messages::sasl_handshake::SaslHandshakeRequest;
 use klamm_security::jaas;
-use klamm_security::sasl::{self, Mechanism};
+use klamm_security::sasl::{self, ClientStep, Mechanism, SaslClient, SaslClientError};
 
 use super::connection::Connection;
 use super::oauth::TokenProvider;
@@ -14,8 +16,8 @@ use crate::error::Error;
 
 pub(super) enum Authenticator {
     Password(sasl::SaslCredentials),
-    /// OAUTHBEARER, with the SASL extensions (KIP-342) in their wire format.
-    Token(TokenProvider, String),
+    /// OAUTHBEARER, with the JAAS options.
+    Token(TokenProvider, BTreeMap<String, String>),
 }
 
 impl Authenticator {
@@ -26,14 +28,11 @@ impl Authenticator {
 
         let name = values.optional(Key::SaslMechanism).unwrap_or("GSSAPI").to_ascii_uppercase();
         if name == "OAUTHBEARER" {
-            let extensions = options
-                .iter()
-                .filter_map(|(key, value)| Some(format!("{}={value}\x01", key.strip_prefix("extension_")?)));
             let tokens = source.map_or_else(
                 || TokenProvider::from_values(values, &options),
                 |source| Ok(TokenProvider::Callback(source)),
             )?;
-            return Ok(Self::Token(tokens, extensions.collect()));
+            return Ok(Self::Token(tokens, options));
         }
 
         let allowed = "the supported mechanisms are PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 and OAUTHBEARER";
@@ -71,16 +70,12 @@ impl Authenticator {
         api_versions: &BrokerVersions,
         runtime: &dyn Runtime,
     ) -> Result<Option<u64>, Error> {
-        let (mechanism, first) = match self {
-            Self::Password(credentials) => {
-                (credentials.mechanism.name(), credentials.first_token(runtime.random()))
-            }
-            Self::Token(tokens, extensions) => (
-                "OAUTHBEARER",
-                format!("n,,\x01auth=Bearer {}\x01{extensions}\x01", tokens.get(runtime).await?),
-            ),
+        let mut client = match self {
+            Self::Password(credentials) => SaslClient::with_password(credentials, runtime.random()),
+            Self::Token(tokens, options) => SaslClient::with_token(&tokens.get(runtime).await?, options),
         };
 
+        let mechanism = client.mechanism().name();
         let handshake = connection.call(&SaslHandshakeRequest { mechanism: mechanism.into() }, 1).await?;
         if handshake.error_code != 0 {
             return Err(connection.authentication_error(match handshake.mechanisms.join(", ") {
@@ -93,39 +88,31 @@ impl Authenticator {
             }));
         }
 
-        let mut response = self.exchange(connection, api_versions, first.clone()).await?;
-        match self {
-            Self::Password(credentials) if credentials.mechanism != Mechanism::Plain => {
-                let invalid_server_proof = || {
-                    connection.authentication_error(
-                        "the broker failed to prove that it knows the user's SCRAM credential".to_owned(),
-                    )
-                };
-                let (proof, signature) = credentials
-                    .second_token(&first, &response.auth_bytes)
-                    .ok_or_else(invalid_server_proof)?;
-                response = self.exchange(connection, api_versions, proof).await?;
-                if response.auth_bytes != signature {
-                    return Err(invalid_server_proof());
+        loop {
+            let response = self.exchange(connection, api_versions, client.message()).await?;
+            client = match client.step(&response.auth_bytes) {
+                ClientStep::Continue(next) => next,
+                ClientStep::Done => {
+                    return Ok(u64::try_from(response.session_lifetime_ms).ok().filter(|ms| *ms > 0));
                 }
-            }
-            // A non-empty response is an error, which the client must acknowledge with a single byte (RFC
-            // 7628).
-            Self::Token(..) if !response.auth_bytes.is_empty() => {
-                let _ = self.exchange(connection, api_versions, "\x01".to_owned()).await;
-                return Err(self.rejection_error(connection, &String::from_utf8_lossy(&response.auth_bytes)));
-            }
-            _ => {}
+                ClientStep::Failed { error, farewell } => {
+                    if let Some(message) = farewell {
+                        let _ = self.exchange(connection, api_versions, message).await;
+                    }
+                    return Err(match error {
+                        SaslClientError::Rejected(reason) => self.rejection_error(connection, &reason),
+                        SaslClientError::InvalidProof => connection.authentication_error(error.to_string()),
+                    });
+                }
+            };
         }
-
-        Ok(u64::try_from(response.session_lifetime_ms).ok().filter(|ms| *ms > 0))
     }
 
     async fn exchange(
         &self,
         connection: &Connection,
         api_versions: &BrokerVersions,
-        message: String,
+        message: Vec<u8>,
     ) -> Result<SaslAuthenticateResponse, Error> {
         let request = SaslAuthenticateRequest { auth_bytes: message.into() };
         let response = connection.call(&request, api_versions.choose(&request, i16::MAX)?).await?;

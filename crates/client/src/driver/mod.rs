@@ -11,7 +11,7 @@ mod files;
 #[cfg(feature = "http")]
 pub(crate) mod http;
 #[cfg(feature = "tls")]
-mod oauth;
+pub(crate) mod oauth;
 pub(crate) mod runtime;
 #[cfg_attr(not(feature = "tls"), path = "no_tls.rs")]
 mod tls;

@@ -35,6 +35,20 @@ struct CachedToken {
     reused_until: MonoMs,
 }
 
+/// Obtains a new token as a client with these properties and JAAS options would.
+///
+/// # Errors
+/// Fails if the properties are incomplete, or the provider issues no token.
+#[cfg(feature = "wire")]
+pub async fn fetch_token(
+    properties: &Properties,
+    options: &BTreeMap<String, String>,
+    runtime: &dyn Runtime,
+) -> Result<String, Error> {
+    let values = ConfigValues::check(properties, crate::config::Role::Any, &|_| None)?;
+    TokenProvider::from_values(&values, options)?.get(runtime).await
+}
+
 impl TokenProvider {
     /// Creates the provider that the properties select. `options` are the options in `sasl.jaas.config`.
     pub(super) fn from_values(
