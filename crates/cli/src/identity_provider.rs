@@ -1,5 +1,7 @@
 //! Lends a node the client's code for reaching an identity provider, because the broker has no HTTP client.
 
+#![allow(clippy::disallowed_methods, reason = "this code is never simulated")]
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 

@@ -23,6 +23,7 @@ mod durability;
 mod exactly_once;
 mod full_disk;
 mod groups;
+mod identity;
 mod java_tools;
 mod kafka_directory;
 mod kcat;

@@ -232,6 +232,14 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} uses over 80% of its file descriptors. Raise its limit on open files."
 
+      - alert: KlammOwnTokenExpiring
+        expr: >-
+          klamm_own_token_remaining_seconds < 10
+          or (klamm_own_token_remaining_seconds < 3600 and ignoring (listener) increase(klamm_failed_reloads_total[3m]) > 5)
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot renew its OAuth token for {{ $labels.listener }}. Check the identity provider."
+
       - alert: KlammCertificateExpiring
         expr: klamm_certificate_remaining_seconds < 14 * 86400
         labels: {severity: warning}

@@ -344,6 +344,20 @@ tests:
             exp_annotations:
               summary: "Compaction on a waits for an absent replica. Start or reassign that replica."
 
+  - name: KlammOwnTokenExpiring fires once renewals fail
+    interval: 1m
+    input_series:
+      - {series: 'klamm_own_token_remaining_seconds{job="k",instance="a",listener="L"}', values: 1000-60x10}
+      - {series: 'klamm_failed_reloads_total{job="k",instance="a"}', values: 0x4 6+6x5}
+    alert_rule_test:
+      - {alertname: KlammOwnTokenExpiring, eval_time: 4m}
+      - alertname: KlammOwnTokenExpiring
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: k, instance: a, listener: L}
+            exp_annotations:
+              summary: "a cannot renew its OAuth token for L. Check the identity provider."
+
   - name: KlammScheduleBlocked fires once the condition lasts
     interval: 1m
     input_series:
