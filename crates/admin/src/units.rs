@@ -1,10 +1,9 @@
 //! Converts the durations and sizes in the values of settings to the plain numbers that Kafka requires.
 
+use klamm_protocol::schedule::RETRY_BACKOFF_SETTING;
+
 use crate::sizes::expand_size;
 use crate::time::parse_duration;
-
-/// The only setting that is a list of durations.
-const DURATION_LIST_KEY: &str = "klamm.share.retry.backoff.ms";
 
 /// The reason why a value is not a number of milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -22,7 +21,7 @@ pub enum InvalidDuration {
 /// # Errors
 /// Fails if the value looks like a duration, but is not a valid one.
 pub fn expand_units(key: &str, value: &str) -> Result<String, InvalidDuration> {
-    if key == DURATION_LIST_KEY && value.contains(',') {
+    if key == RETRY_BACKOFF_SETTING && value.contains(',') {
         let items: Result<Vec<_>, _> = value.split(',').map(|item| expand_units(key, item.trim())).collect();
         return Ok(items?.join(","));
     }

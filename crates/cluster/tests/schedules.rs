@@ -153,3 +153,14 @@ fn a_copy_gets_a_schedule_topic_only_when_it_is_promoted() {
     set(&mut world, "jobs", "klamm.mirror.link=promoted/7//AAAAAAAAAAAAAAAAAAAAAQ/source");
     assert_eq!(partition_counts(&world), [2, 2]);
 }
+
+#[test]
+fn a_promoted_schedule_topic_gets_the_partitions_that_it_has_missed() {
+    let mut world = cluster();
+    set(&mut world, "jobs", ENABLE);
+    set(&mut world, "jobs.scheduled", "klamm.mirror.link=mirroring/7//AAAAAAAAAAAAAAAAAAAAAQ/source");
+    grow(&mut world, "jobs", 3);
+    assert_eq!(partition_counts(&world), [3, 2]);
+    set(&mut world, "jobs.scheduled", "klamm.mirror.link=promoted/7//AAAAAAAAAAAAAAAAAAAAAQ/source");
+    assert_eq!(partition_counts(&world), [3, 3]);
+}

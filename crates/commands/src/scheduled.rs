@@ -19,7 +19,7 @@ pub(crate) struct Timing {
     #[arg(long, value_name = "TIME", value_parser = spec::instant_ms, conflicts_with_all = ["delay", "timestamp"])]
     at: Option<i64>,
     /// Deliver each record after this delay, such as 30s or 2h. The topic needs klamm.schedule.enable=true.
-    #[arg(long, value_name = "DURATION", value_parser = spec::duration, conflicts_with = "timestamp")]
+    #[arg(long, value_name = "DURATION", value_parser = spec::duration_with_unit, conflicts_with = "timestamp")]
     delay: Option<Duration>,
 }
 
@@ -43,7 +43,7 @@ pub(crate) async fn require_schedule(admin: &Admin, topic: &str) -> Result<()> {
     match admin.describe_topics([schedule_topic_of(target)]).await?.one() {
         Err(error) if error.code() == Some(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION) => {
             bail!(
-                "{target} does not accept scheduled records; run `klamm config set topic {target} {ENABLE_SETTING}=true`"
+                "{target} does not accept scheduled records; give it {ENABLE_SETTING}=true with `klamm config set` or `klamm topic create`"
             )
         }
         described => Ok(described.map(drop)?),

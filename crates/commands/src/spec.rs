@@ -116,6 +116,11 @@ pub(crate) fn duration(text: &str) -> Result<Duration, InvalidValue> {
     time::parse_duration(text).ok_or(InvalidValue::Duration)
 }
 
+/// Like [`duration`], but rejects a bare number, which could be meant as milliseconds.
+pub(crate) fn duration_with_unit(text: &str) -> Result<Duration, InvalidValue> {
+    if text.trim().parse::<f64>().is_ok() { Err(InvalidValue::Duration) } else { duration(text) }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

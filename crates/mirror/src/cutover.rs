@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use klamm_client::admin::QuotaEntity;
+use klamm_client::admin::{ConfigKind, ConfigResource, QuotaEntity};
 use klamm_client::wire::MirroredDeletion;
 use klamm_client::{Admin, Error, Position};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::mirror_link::LinkState;
-use klamm_protocol::schedule::ENABLE_SETTING;
+use klamm_protocol::schedule::{ENABLE_SETTING, RETRY_BACKOFF_SETTING};
 
 use crate::acls::Comparison;
 use crate::clusters::{Bounds, Clusters, Sides, bounds, has_code};
@@ -196,6 +196,34 @@ impl<'a> Cutover<'a> {
         Ok(findings)
     }
 
+    /// Only a share group's start offset is copied. With retry backoff, any number of finished records can follow it.
+    async fn check_retries(&self, survey: &Survey, copies: &Copies) -> Result<Vec<Finding>, Error> {
+        let source = &self.clusters.admins.source;
+        let queues = self.snapshot.groups.iter().filter(|(_, group)| group.is_share).map(|(id, _)| id);
+        let mut settings = source
+            .describe_configs(queues.map(|id| ConfigResource::new(ConfigKind::Group, id)))
+            .await?
+            .successes();
+        settings.retain(|_, entries| entries.get(RETRY_BACKOFF_SETTING).is_some_and(settings::is_own));
+
+        let mut findings = Vec::new();
+        for (id, offsets) in
+            source.share_group_offsets(settings.keys().map(|group| &group.name)).await?.all()?
+        {
+            let copied = offsets.iter().filter(|(name, _)| copies.contains_key(name));
+            let finished = copied.filter_map(|(name, offset)| {
+                Some((survey.partitions[name].source_end - offset.start_offset? - offset.lag?).max(0))
+            });
+            if let count @ 1.. = finished.sum::<i64>() {
+                findings.push(Kind::Groups.about(id, format!(
+                    "the target would deliver {count} finished records again, because earlier ones still need a retry; let \
+                     the consumers finish those first"
+                )));
+            }
+        }
+        Ok(findings)
+    }
+
     async fn check_groups(&self, survey: &Survey) -> Result<Vec<Finding>, Error> {
         let copies = copies(survey);
         if copies.is_empty() {
@@ -222,16 +250,7 @@ impl<'a> Cutover<'a> {
                 .push(Kind::Warning.about(id, "the group has offsets only on the target, and keeps them"));
         }
 
-        let queues = self.snapshot.groups.iter().filter(|(_, group)| group.is_share).map(|(id, _)| id);
-        for (id, offsets) in source.share_group_offsets(queues).await?.successes() {
-            if offsets.iter().any(|(name, offset)| offset.waiting > 0 && copies.contains_key(name)) {
-                findings.push(Kind::Groups.about(
-                    id,
-                    "records are waiting for a retry, and the target would deliver all later ones again; let the \
-                     consumers finish them first",
-                ));
-            }
-        }
+        findings.extend(self.check_retries(survey, &copies).await?);
 
         // A late start or a shorter retention is a loss for a group that still needs those records.
         let source_starts = source.offsets(copies.keys().cloned(), Position::Beginning).await?.all()?;

@@ -370,6 +370,14 @@ impl Layout {
         Ok(layout)
     }
 
+    /// Returns whether the copy would deliver scheduled records that the source has discarded with their topic.
+    pub(crate) fn has_discarded_schedule(&self, Pair { source, target, .. }: &Pair) -> bool {
+        target.has_schedule()
+            && !source.has_schedule()
+            && !target.notes.contains(&Note::Own(ENABLE_SETTING.to_owned()))
+            && self.orphans.iter().any(|orphan| orphan.name == schedule_topic_of(&target.name))
+    }
+
     pub(crate) fn mirroring(&self) -> impl Iterator<Item = &Rc<Pair>> {
         self.pairs.iter().filter(|pair| pair.is_mirroring())
     }

@@ -38,7 +38,8 @@ pub(crate) fn new_link(source: &Topic, source_cluster: &str, target_epoch: i64) 
 }
 
 /// Returns `link` in another state. With thousands of partitions the offsets do not fit, and a rewind has to search for them.
-pub(crate) fn in_state(link: &MirrorLink, state: LinkState, offsets: Vec<i64>) -> MirrorLink {
+#[must_use]
+pub fn in_state(link: &MirrorLink, state: LinkState, offsets: Vec<i64>) -> MirrorLink {
     let mut link = MirrorLink { state, offsets, ..link.clone() };
     if link.to_string().len() > VALUE_BYTES_MAX {
         link.offsets.clear();

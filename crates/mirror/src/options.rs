@@ -72,7 +72,9 @@ impl NameFilter {
         self.include.is_match(name) && !self.excludes(name)
     }
 
-    fn excludes(&self, name: &str) -> bool {
+    /// Returns whether `name` is left out on purpose.
+    #[must_use]
+    pub fn excludes(&self, name: &str) -> bool {
         self.exclude.iter().any(|pattern| pattern.is_match(name))
     }
 

@@ -5,7 +5,7 @@ pub use crate::clusters::check_is_klamm;
 pub use crate::group_settings::hides_groups;
 pub use crate::groups::{Group, Snapshot};
 pub use crate::layout::Topic;
-pub use crate::links::{RESTORE_PREFIX, probe_leaders, set_link};
+pub use crate::links::{RESTORE_PREFIX, in_state, probe_leaders, set_link};
 pub use crate::notes::RETENTION_KEYS;
 pub use crate::rewrite::{Position, RewriteError, Rewriter, Rewritten, fill_with_markers};
 pub use crate::settings::{INHERITED_KEYS, translate, with_current_names};

@@ -99,8 +99,8 @@ pub(crate) fn plan(source: &Configs, target: &Configs, notes: &BTreeSet<Note>, r
     plan
 }
 
-/// Returns what a copy lacks in order to deliver scheduled records after its promotion. Scheduling is never turned off on
-/// the copy, because a cut-over begins by turning it off on the source.
+/// Returns what a copy lacks in order to deliver scheduled records after its promotion. A pause is not copied, because a
+/// cut-over begins with one on the source.
 pub(crate) fn missing_schedule_settings(
     source: &Configs,
     target: &Configs,

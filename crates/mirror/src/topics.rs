@@ -8,7 +8,7 @@ use klamm_client::admin::{ConfigChange, NewPartitions};
 use klamm_client::{Admin, Error, NewTopic, TopicPartition};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::mirror_link::{LINK_SETTING, NOTES_SETTING};
-use klamm_protocol::schedule::{MARKER_SETTING, is_fixed};
+use klamm_protocol::schedule::{ENABLE_SETTING, MARKER_SETTING, is_fixed};
 
 use crate::clusters::{CONCURRENT_ITEMS_MAX, Clusters, has_code};
 use crate::findings::{Finding, Kind};
@@ -62,6 +62,11 @@ pub(crate) async fn update(clusters: &Clusters, layout: &Layout, options: &Optio
         let mut update = Update::default();
         let result = match pair.relation {
             Relation::Unlinked => adopt(clusters, pair, options, is_in_use, &mut update).await,
+            _ if pair.is_mirroring() && layout.has_discarded_schedule(pair) => {
+                update.has_changed = true;
+                let pause = [(ENABLE_SETTING.to_owned(), ConfigChange::Delete)];
+                alter(&clusters.admins.target, &pair.target, pause.into()).await
+            }
             _ if pair.is_mirroring() => follow(&clusters.admins.target, pair, options, &mut update).await,
             _ => Ok(()),
         };

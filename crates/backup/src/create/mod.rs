@@ -21,7 +21,6 @@ use bytes::Bytes;
 use klamm_client::{Admin, Bootstrap, TopicPartition};
 use klamm_declaration::Export;
 use klamm_mirror::NameFilter;
-use klamm_protocol::schedule::ENABLE_SETTING;
 use tokio::sync::SetOnce;
 
 use self::base::Base;
@@ -118,6 +117,7 @@ impl Run<'_> {
         let mut groups = source::read_groups(job, admin, &options.groups).await?;
         let mut topics = self.read_topics(&|_| true).await?;
         self.check_source(&base, &cluster_id, &topics)?;
+        job.retrying(async || source::check_schedules(admin, &topics, &options.topics).await).await?;
         let export = job
             .retrying(async || Ok(Export::read(admin, &|name| options.topics.contains(name)).await?))
             .await?;
@@ -171,13 +171,6 @@ impl Run<'_> {
         cluster_id: &str,
         topics: &BTreeMap<String, SourceTopic>,
     ) -> Result<(), BackupError> {
-        for (name, _) in topics.iter().filter(|(_, topic)| topic.backup.has_flag(ENABLE_SETTING)) {
-            if let Some(loss) = self.options.topics.missing_schedule(name, &|name| topics.contains_key(name))
-            {
-                return Err(BackupError::Refused(format!("{name}: {loss}")));
-            }
-        }
-
         let dropped = base.dropped_topic(cluster_id, topics, &self.options.topics);
         let Some(name) = dropped.filter(|_| !self.options.accepts_other_topics) else { return Ok(()) };
         Err(BackupError::Refused(format!(

@@ -14,6 +14,7 @@ use klamm_mirror::parts::{
     INHERITED_KEYS, RETENTION_KEYS, Snapshot, Topic, hides_groups, stamp_of, with_current_names,
 };
 use klamm_protocol::mirror_link::LinkState;
+use klamm_protocol::schedule::{ENABLE_SETTING, schedule_topic_of};
 use klamm_util::ordered::CollectOrdered;
 
 use super::cursor::Goal;
@@ -143,6 +144,23 @@ pub(super) async fn read_topics(
         }
     }
     Ok(topics)
+}
+
+/// Fails if one of the `topics` has scheduled records that the backup would leave out by accident.
+pub(super) async fn check_schedules(
+    admin: &Admin,
+    topics: &BTreeMap<String, SourceTopic>,
+    filter: &NameFilter,
+) -> Result<(), BackupError> {
+    for (name, topic) in topics.iter().filter(|(_, topic)| topic.backup.setting(ENABLE_SETTING).is_some()) {
+        if let Some(loss) = filter.missing_schedule(name, &|name| topics.contains_key(name))
+            && (topic.backup.has_flag(ENABLE_SETTING)
+                || admin.describe_topics([schedule_topic_of(name)]).await?.one().is_ok())
+        {
+            return Err(BackupError::Refused(format!("{name}: {loss}")));
+        }
+    }
+    Ok(())
 }
 
 fn describe(topic: &Topic) -> TopicBackup {

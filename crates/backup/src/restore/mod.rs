@@ -18,9 +18,9 @@ use std::ops::Range;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use klamm_client::{Admin, Bootstrap, NewTopic, Position, TopicPartition};
 use klamm_declaration::{ApplyError, Declaration};
-use klamm_mirror::parts::{Group, check_is_klamm, probe_leaders, set_link};
+use klamm_mirror::parts::{Group, check_is_klamm, in_state, probe_leaders, set_link};
 use klamm_protocol::error_code::ErrorCode;
-use klamm_protocol::mirror_link::{LinkState, MirrorLink};
+use klamm_protocol::mirror_link::LinkState;
 use klamm_util::ordered::CollectOrdered;
 
 pub use self::choice::choose;
@@ -131,7 +131,7 @@ impl<'a> Restore<'a> {
         let mut obstacles = Vec::new();
         let mut losses = Vec::new();
         for topic in unfinished(&self.topics) {
-            losses.extend(topic.losses());
+            losses.extend(topic.losses(manifest.summary.began_at_ms));
             for (name, partition) in topic.backup.partitions_as(topic.original_name()) {
                 let errors = partition
                     .objects
@@ -231,7 +231,9 @@ impl<'a> Restore<'a> {
         notes.extend(self.write_groups(extents.clone()).await?);
 
         let promote = async |topic: &&TopicRestore<'_>| {
-            let link = MirrorLink { state: LinkState::Promoted, ..topic.link.clone() };
+            // The brokers compare these ends with the scheduled records that count as delivered.
+            let ends = topic.partitions().map(|(name, _)| extents[&name].offsets.end);
+            let link = in_state(&topic.link, LinkState::Promoted, ends.collect());
             Ok(set_link(admin, &topic.name, &link, BTreeMap::new()).await?)
         };
         self.for_each(&topics, promote).await?;

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use klamm_client::admin::NewPartitions;
 use klamm_client::{Admin, NewTopic, TopicPartition};
+use klamm_mirror::NameFilter;
 use klamm_mirror::parts::{Topic, set_link};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::mirror_link::{LINK_SETTING, LinkState, MirrorLink};
@@ -63,7 +64,9 @@ impl<'a> TopicRestore<'a> {
 
         let mut topics = Vec::new();
         let mut names = BTreeSet::new();
-        for (original, backup) in manifest.topics.iter().filter(|(name, _)| options.topics.contains(name)) {
+        for (original, backup) in
+            manifest.topics.iter().filter(|(name, _)| is_selected(manifest, &options.topics, name))
+        {
             let name = new_name(manifest, options, original)?;
             if !names.insert(name.clone()) {
                 return Err(BackupError::Refused(format!(
@@ -99,13 +102,24 @@ impl<'a> TopicRestore<'a> {
     }
 
     /// Describes what the restored topic would lack.
-    pub(super) fn losses(&self) -> Vec<String> {
+    pub(super) fn losses(&self, backup_ms: i64) -> Vec<String> {
         let mut losses = self.backup.gaps(self.original_name());
         let missed_at_ms =
             self.backup.partitions.iter().filter_map(|partition| partition.compaction?.missed_at_ms).max();
         if self.origin.until_ms.zip(missed_at_ms).is_some_and(|(until, missed_at)| until < missed_at) {
             losses.push(format!(
                 "{} may lack keys that changed after the time in --until, because compaction had removed their earlier values",
+                self.original_name()
+            ));
+        }
+
+        let kept_ms =
+            self.backup.setting("delete.retention.ms").and_then(|text| text.parse().ok()).unwrap_or(0);
+        let is_trimmed = self.backup.has_flag(MARKER_SETTING)
+            && self.backup.partitions.iter().any(|partition| partition.start > 0);
+        if is_trimmed && self.origin.until_ms.is_some_and(|until| until < backup_ms.saturating_sub(kept_ms)) {
+            losses.push(format!(
+                "{} may lack records that were pending at the time in --until, because they had been delivered and deleted",
                 self.original_name()
             ));
         }
@@ -244,19 +258,20 @@ impl<'a> TopicRestore<'a> {
     }
 }
 
-/// Returns the name of a selected topic on the target. A schedule topic stays with the topic that it delivers to.
-fn new_name(manifest: &Manifest, options: &RestoreOptions, original: &str) -> Result<String, BackupError> {
-    let is_schedule =
-        |name: &str| manifest.topics.get(name).is_some_and(|topic| topic.has_flag(MARKER_SETTING));
-    let renamed = |name: &str| options.renames.get(name).cloned().unwrap_or_else(|| name.to_owned());
+/// Returns the topic that `name` delivers to, if it is a schedule topic.
+fn delivery_target<'a>(manifest: &Manifest, name: &'a str) -> Option<&'a str> {
+    target_of(name).filter(|_| manifest.topics[name].has_flag(MARKER_SETTING))
+}
 
-    let is_covered = |name: &str| !is_schedule(name) || options.topics.contains(name);
-    if let Some(loss) = options.topics.missing_schedule(original, &is_covered) {
-        return Err(BackupError::Refused(format!("{original}: {loss}")));
-    }
-    let Some(target) = target_of(original).filter(|_| is_schedule(original)) else {
-        return Ok(renamed(original));
-    };
+/// A schedule topic is restored together with the topic that it delivers to.
+fn is_selected(manifest: &Manifest, filter: &NameFilter, name: &str) -> bool {
+    let is_implied = delivery_target(manifest, name).is_some_and(|target| filter.contains(target));
+    filter.contains(name) || is_implied && !filter.excludes(name)
+}
+
+fn new_name(manifest: &Manifest, options: &RestoreOptions, original: &str) -> Result<String, BackupError> {
+    let renamed = |name: &str| options.renames.get(name).cloned().unwrap_or_else(|| name.to_owned());
+    let Some(target) = delivery_target(manifest, original) else { return Ok(renamed(original)) };
 
     let name = schedule_topic_of(&renamed(target));
     if options.renames.get(original).is_some_and(|chosen| *chosen != name) {

@@ -6,7 +6,6 @@ use klamm_cluster::config::validate_cordons;
 use klamm_cluster::config::{ConfigLayers, broker_synonyms};
 use klamm_host::Host;
 use klamm_protocol::ids::PartitionIndex;
-use klamm_protocol::schedule::target_of;
 use klamm_storage::log_dirs::{DiskState, LogDirs};
 use klamm_storage::partition::registry::LocalReplica;
 
@@ -16,8 +15,6 @@ use crate::observability::exposition::Exposition;
 
 /// Compaction waits for a few seconds in every healthy cluster.
 const HELD_BACK_MS_MIN: u64 = 30_000;
-/// A change of leader also holds up scheduled records, but for less than this.
-const SCHEDULE_BLOCKED_MS_MIN: u64 = 30_000;
 /// The share of a limit above which it is reported.
 const NEAR_LIMIT_PERCENT: usize = 80;
 
@@ -78,7 +75,7 @@ impl ConditionKind {
         )
     }
 
-    fn with(self, message: String) -> Condition {
+    pub(super) fn with(self, message: String) -> Condition {
         Condition { kind: self, message }
     }
 }
@@ -138,41 +135,6 @@ impl<H: Host> Broker<H> {
                 topic.name
             );
             conditions.push(ConditionKind::Misconfigured.with(message));
-        }
-        conditions
-    }
-
-    pub(crate) fn schedule_conditions(&self) -> Vec<Condition> {
-        let mut conditions = Vec::new();
-        for live in self.schedules.partitions().values() {
-            let status = live.status();
-            let (kind, cause) = match (&status.failure, &status.hold) {
-                (Some((since, cause)), _) if self.host.mono().since_ms(*since) >= SCHEDULE_BLOCKED_MS_MIN => {
-                    (ConditionKind::ScheduleBlocked, cause)
-                }
-                (_, Some(cause)) if status.pending_count > Some(0) => (ConditionKind::Misconfigured, cause),
-                _ => continue,
-            };
-            let log = &live.log;
-            conditions.push(kind.with(format!(
-                "the records in {}-{} are not being delivered: {cause}",
-                log.topic, log.index
-            )));
-        }
-
-        let topics = self.topics.load();
-        for topic in topics.topics() {
-            let Some(target) = target_of(&topic.name).and_then(|name| topics.by_name(name)) else { continue };
-            let config = topic.config.load();
-            if config.is_schedule_topic
-                && config.is_read_only_copy()
-                && !target.config.load().is_read_only_copy()
-            {
-                conditions.push(ConditionKind::Misconfigured.with(format!(
-                    "the records in {} are not being delivered: it is a read-only copy; promote it, or finish its restore",
-                    topic.name
-                )));
-            }
         }
         conditions
     }

@@ -9,6 +9,7 @@ pub(crate) mod membership;
 pub(crate) mod own_writes;
 pub(crate) mod producer_ids;
 pub(crate) mod remote_storage;
+mod schedule_conditions;
 pub(crate) mod schedules;
 pub(crate) mod share_partitions;
 pub(crate) mod throttles;

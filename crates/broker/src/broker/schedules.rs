@@ -1,13 +1,15 @@
 //! The schedule partitions that this broker leads, as requests, metrics and health checks see them. [`crate::schedule`]
 //! delivers their records.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use arc_swap::ArcSwap;
 use klamm_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, TopicId};
 use klamm_protocol::schedule::target_of;
 use klamm_protocol::time::{MonoMs, WallMs};
-use klamm_storage::partition::Partition;
+use klamm_storage::partition::{ErrorThrottle, Partition};
 use klamm_util::sync::Poison;
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::Notify;
@@ -21,6 +23,10 @@ pub(crate) struct Schedules {
     /// Notified when a task has ended.
     pub(crate) vacated: Notify,
     pub(crate) delivered: Counter,
+    /// The log directories in which the schedule topics have used up their share of the disk cap.
+    pub(crate) crowded_dirs: ArcSwap<BTreeSet<PathBuf>>,
+    /// Rate-limits log messages about rejected records.
+    pub(crate) log_throttle: ErrorThrottle,
 }
 
 /// One term as the leader of a schedule partition.
@@ -46,6 +52,8 @@ pub(crate) struct Status {
     pub(crate) failure: Option<(MonoMs, String)>,
     /// Why the topics' settings keep the records from being delivered.
     pub(crate) hold: Option<String>,
+    /// The first offset of the oldest open transaction, and when it was first seen.
+    pub(crate) open_transaction: Option<(Offset, MonoMs)>,
 }
 
 impl LiveSchedule {
@@ -57,6 +65,15 @@ impl LiveSchedule {
     /// Returns false if another broker may have led the log during this term.
     pub(crate) fn is_current(&self) -> bool {
         !self.log.is_closed() && !self.log.is_offline() && self.log.is_leader_since(self.leader_epoch)
+    }
+
+    pub(crate) fn observe_transactions(&self, now: MonoMs) {
+        let limits = self.log.view.limits();
+        let first = Some(limits.last_stable.offset).filter(|stable| *stable < limits.high_watermark.offset);
+        let open = &mut self.status().open_transaction;
+        if open.map(|(offset, _)| offset) != first {
+            *open = first.map(|offset| (offset, now));
+        }
     }
 
     pub(crate) fn target_name(&self) -> &str {

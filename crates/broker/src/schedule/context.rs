@@ -31,7 +31,7 @@ pub(super) enum ScheduleError {
     Commit(ErrorCode),
     #[error("the controller has not issued a producer ID")]
     NoProducerId,
-    #[error("the target topic responds with {0}")]
+    #[error("the target topic responds with {0}{advice}", advice = advice(*.0))]
     Target(ErrorCode),
     #[error("the target topic has lost records that it had confirmed")]
     TargetTruncated,
@@ -79,5 +79,16 @@ impl<H: Host> Context<H> {
 
     pub(super) async fn sleep_ms(&self, ms: u64) {
         self.broker.host.sleep_until(self.broker.host.mono().plus_ms(ms)).await;
+    }
+}
+
+fn advice(error: ErrorCode) -> &'static str {
+    match error {
+        ErrorCode::InvalidRecord | ErrorCode::MessageTooLarge | ErrorCode::RecordListTooLarge => {
+            "; a pending record has no key or is too large for its new settings, so undo the change of cleanup.policy \
+             or of the size limit until that record has been delivered"
+        }
+        ErrorCode::TopicAuthorizationFailed => "; give the brokers' own principal Read and Write on it",
+        _ => "",
     }
 }

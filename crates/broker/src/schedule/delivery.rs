@@ -92,8 +92,7 @@ impl<H: Host> Delivery<'_, H> {
     async fn next_round(&mut self, pending: Pending) -> Result<Pending, ScheduleError> {
         let cx = self.cx;
         let next_round_at = cx.broker.host.mono().plus_ms(STEP_INTERVAL_MS);
-        self.target.check()?;
-        if !self.target.config().schedule_enable {
+        if self.target.check().is_err() || !self.target.config().schedule_enable {
             self.record_progress().await?;
             return Err(ScheduleError::Changed);
         }
@@ -160,7 +159,6 @@ impl<H: Host> Delivery<'_, H> {
     async fn commit(&mut self, step: Step) -> Result<(), ScheduleError> {
         let Context { broker, live } = self.cx;
         let attempt = || async {
-            self.target.check()?;
             let topic = broker.topics.load().by_id(live.log.topic_id).cloned();
             let topic = topic.filter(|_| live.is_current()).ok_or(ScheduleError::Changed)?;
 

@@ -36,7 +36,7 @@ pub(super) async fn rewind<H: Host>(
         let reader = LogReader::new(&cx.broker, log);
         let found = cx.broker.host.offload(Pool::ColdRead, move || reader.last_step(Offset(0)..end)).await?;
         let Some((offset, step)) = found else { break Progress::default() };
-        if has_reached(cx, target, &offsets, step.from.last).await? {
+        if !target.was_promoted_before(&step) && has_reached(cx, target, &offsets, step.from.last).await? {
             break step.from;
         }
         end = offset;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use klamm_cluster::config::TopicConfig;
-use klamm_coordinator::schedule::Incarnation;
+use klamm_coordinator::schedule::{Incarnation, Step};
 use klamm_host::{Host, Pool};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::Offset;
@@ -72,6 +72,15 @@ impl<'a, H: Host> Target<'a, H> {
 
     pub(super) fn config(&self) -> Arc<TopicConfig> {
         self.topic.config.load_full()
+    }
+
+    /// Returns whether the target is a copy that had not got as far as `step` when it was promoted. Its log may not show that
+    /// any more, if other records have taken those offsets and have then been removed.
+    pub(super) fn was_promoted_before(&self, step: &Step) -> bool {
+        let link =
+            self.config().mirror_link.clone().filter(|link| link.epoch != step.incarnation.target_link);
+        let copied_end = link.and_then(|link| link.offset(self.cx.live.log.index.0));
+        step.from.last.zip(copied_end).is_some_and(|(last, end)| last.target.0 >= end)
     }
 
     /// Fails if this is no longer the target.

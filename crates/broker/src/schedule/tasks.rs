@@ -3,6 +3,8 @@
 //! A read-only copy has no task, so a standby delivers nothing.
 
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use klamm_host::{Host, Pool};
@@ -59,11 +61,11 @@ fn update<H: Host>(broker: &Arc<Broker<H>>, topics: &TopicIndex) -> bool {
     for live in running.values() {
         let is_current = live.is_current() && topics.by_id(live.log.topic_id).filter(is_active).is_some();
         if is_current { &live.changed } else { &live.closed }.notify_one();
+        live.observe_transactions(broker.host.mono());
     }
 
-    let mut is_in_use = false;
-    for topic in topics.topics().filter(is_active) {
-        is_in_use = true;
+    let active = Vec::from_iter(topics.topics().filter(is_active));
+    for topic in &active {
         for log in topic.partitions.load().iter().flatten().filter(|log| log.is_leader()) {
             if let Entry::Vacant(entry) = running.entry((topic.id, log.index))
                 && let Some(live) = Some(LiveSchedule::new(log.clone())).filter(LiveSchedule::is_current)
@@ -73,7 +75,26 @@ fn update<H: Host>(broker: &Arc<Broker<H>>, topics: &TopicIndex) -> bool {
             }
         }
     }
-    is_in_use
+
+    broker.schedules.crowded_dirs.store(Arc::new(crowded_dirs(&active)));
+    !active.is_empty()
+}
+
+/// Returns the directories in which these topics take more than half of the disk cap. If they filled it, no record could be
+/// delivered, and so none would ever be deleted.
+fn crowded_dirs(topics: &[&Arc<Topic>]) -> BTreeSet<PathBuf> {
+    let mut sizes_bytes = BTreeMap::<_, u64>::new();
+    let mut crowded = BTreeSet::new();
+    for topic in topics {
+        for log in topic.partitions.load().iter().flatten() {
+            let dir = log.dir();
+            let Some(cap_bytes) = dir.cap.usage().map(|usage| usage.cap_bytes) else { continue };
+            let size_bytes = sizes_bytes.entry(dir.id).or_default();
+            *size_bytes += log.view.size_bytes();
+            crowded.extend((*size_bytes > cap_bytes / 2).then(|| dir.path.clone()));
+        }
+    }
+    crowded
 }
 
 async fn lead<H: Host>(cx: Context<H>) {

@@ -46,7 +46,7 @@ pub use self::{
     error::ConfigError,
     group_bounds::validate_group_bounds,
     layers::ConfigLayers,
-    retry_backoff::{RETRY_BACKOFF_SETTING, RetryBackoff},
+    retry_backoff::RetryBackoff,
     scope::ConfigScope,
     subscription::Subscription,
     topic::{

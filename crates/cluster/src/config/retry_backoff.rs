@@ -1,7 +1,5 @@
 //! The delays between the delivery attempts of a share group.
 
-/// The group setting that holds the delays.
-pub const RETRY_BACKOFF_SETTING: &str = "klamm.share.retry.backoff.ms";
 /// Describes the values that [`RetryBackoff::parse`] accepts.
 pub(super) const ALLOWED: &str = "a list of up to 24 delays in milliseconds, each from 0 to 86400000";
 /// A record is delivered at most 25 times.

@@ -117,6 +117,7 @@ impl Controller {
             self.image().topic_by_name(&resource.name).filter(|_| scope == ConfigScope::Topic)
         {
             records.extend(self.follow_target_settings(cx, topic, &values, &written)?);
+            records.extend(self.complete_schedule_topic(topic, &values));
         }
         Ok(records)
     }

@@ -13,14 +13,14 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::NodeId;
 use klamm_protocol::mirror_link::{LINK_SETTING, LinkState, MirrorLink};
 use klamm_protocol::schedule::{
-    ENABLE_SETTING, FIXED_SETTINGS, MARKER_SETTING, TOPIC_SUFFIX, schedule_topic_of, target_of,
+    ENABLE_SETTING, FIXED_SETTINGS, MARKER_SETTING, RETRY_BACKOFF_SETTING, TOPIC_SUFFIX, schedule_topic_of,
+    target_of,
 };
 
 use super::configs::{MIN_INSYNC_REPLICAS, Values};
 use super::decision::DecisionContext;
 use super::topics::NameValidator;
 use super::{ApiError, Controller, NewTopic, PartitionIncrease};
-use crate::config::RETRY_BACKOFF_SETTING;
 use crate::features::KLAMM_DELAYED_DELIVERY;
 use crate::image::{ConfigResource, TopicImage};
 use crate::record::MetadataRecord;
@@ -156,11 +156,7 @@ impl Controller {
             return Ok(records);
         }
 
-        let replicas = Vec::from_iter(target.partitions.values().map(|partition| {
-            let staying =
-                partition.replicas.iter().filter(|node| !partition.removing_replicas.contains(node));
-            Vec::from_iter(staying.copied())
-        }));
+        let replicas = replicas_of(target);
         let mut names = NameValidator::new(self, &[]);
         match self.provide_schedule_topic(cx, &mut names, &target.name, values, &replicas) {
             Ok(provided) => records.extend(provided),
@@ -184,6 +180,15 @@ impl Controller {
         };
         let missing = count.saturating_sub(schedule.partitions.len());
         self.partition_records(schedule, added.iter().cycle().take(missing).cloned().collect())
+    }
+
+    /// Returns the partitions that a schedule topic has missed while it was a copy, if `values` promote it.
+    pub(super) fn complete_schedule_topic(&self, topic: &TopicImage, values: &Values) -> Vec<MetadataRecord> {
+        let Some(target) = self.active_target_of(&topic.name).filter(|_| !is_copy(values)) else {
+            return Vec::new();
+        };
+        let missing = replicas_of(target).into_iter().skip(topic.partitions.len()).collect();
+        self.partition_records(topic, missing).unwrap_or_default()
     }
 
     /// Rejects partitions for a schedule topic that would have no counterpart in its target.
@@ -219,6 +224,13 @@ impl Controller {
     fn is_copy(&self, topic: &str) -> bool {
         is_copy(&self.stored_configs(&ConfigResource::topic(topic)))
     }
+}
+
+fn replicas_of(target: &TopicImage) -> Vec<Vec<NodeId>> {
+    Vec::from_iter(target.partitions.values().map(|partition| {
+        let staying = partition.replicas.iter().filter(|node| !partition.removing_replicas.contains(node));
+        Vec::from_iter(staying.copied())
+    }))
 }
 
 fn is_true(values: &Values, key: &str) -> bool {

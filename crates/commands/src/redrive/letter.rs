@@ -15,7 +15,7 @@ pub(super) struct Letter {
     pub record: OwnedRecord,
     pub origin: TopicPartition,
     pub origin_offset: i64,
-    /// The record at that position, if it is still the same.
+    /// The record at that position, unless it differs from the copy.
     pub original: Option<OwnedRecord>,
 }
 
@@ -37,14 +37,16 @@ impl Letter {
         self.record.get().key().or(self.record.get().value()).is_some()
     }
 
-    /// A topic that was created again has other records at the same offsets.
-    fn stands_for(&self, candidate: &ConsumedRecord<'_>) -> bool {
+    /// Returns whether the original may be another record, in a topic that was created again.
+    pub(super) fn is_doubtful(&self) -> bool {
+        let latest_ms = self.record.get().timestamp().saturating_add(CLOCK_SKEW_MS_MAX);
+        !self.has_copy()
+            && self.original.as_ref().is_some_and(|original| original.get().timestamp() > latest_ms)
+    }
+
+    fn matches(&self, candidate: &ConsumedRecord<'_>) -> bool {
         let letter = self.record.get();
-        if self.has_copy() {
-            (letter.key(), letter.value()) == (candidate.key(), candidate.value())
-        } else {
-            candidate.timestamp() <= letter.timestamp().saturating_add(CLOCK_SKEW_MS_MAX)
-        }
+        !self.has_copy() || (letter.key(), letter.value()) == (candidate.key(), candidate.value())
     }
 }
 
@@ -70,7 +72,7 @@ impl Originals {
             }
         }
 
-        letter.original = self.0.remove(&position).filter(|found| letter.stands_for(&found.get()));
+        letter.original = self.0.remove(&position).filter(|found| letter.matches(&found.get()));
         Ok(())
     }
 }

@@ -15,6 +15,7 @@ use std::pin::pin;
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use futures_util::FutureExt;
+use futures_util::future::OptionFuture;
 use klamm_client::admin::{ConfigKind, ConfigResource};
 use klamm_client::{Admin, Partitions, Position, Producer, Properties, Record, Records, TopicPartition};
 use klamm_protocol::schedule::{is_delivery_header, is_timing_header};
@@ -38,9 +39,12 @@ pub struct Redrive {
     /// Send at most this many records per second.
     #[arg(long, value_parser = parse_rate)]
     rate: Option<f64>,
-    /// Pass over the dead letters whose records no longer exist, instead of stopping at the first.
+    /// Pass over the dead letters whose records no longer exist, or are not from the group's topics, instead of stopping at the first.
     #[arg(long)]
     skip_missing: bool,
+    /// Send the record at a dead letter's offset even if its timestamp is later than the dead letter's.
+    #[arg(long)]
+    trust_offsets: bool,
     /// Also send records to compacted topics, where each replaces any newer value of its key.
     #[arg(long)]
     allow_compacted: bool,
@@ -71,7 +75,10 @@ impl Redrive {
         let queues: Partitions =
             admin.share_group_offsets([&self.group]).await?.one()?.into_keys().collect_ordered();
         if queues.is_empty() {
-            bail!("{} is not a share group that has read any topic", self.group);
+            bail!(
+                "{} is not a share group with offsets; if its topics were created again, run a consumer first",
+                self.group
+            );
         }
         let ranges = self.remaining_ranges(admin).await?;
         let counts = self.count(admin, &ranges).await?;
@@ -97,9 +104,12 @@ impl Redrive {
             return Ok(());
         }
 
-        // The topic's own limit decides which records fit.
-        let properties =
-            Properties::new().set("max.request.size", 32 << 20).and(&session.properties).set("acks", "all");
+        // The topic's own limit decides which records fit, and some have fitted only when compressed.
+        let properties = Properties::new()
+            .set("max.request.size", 32 << 20)
+            .set("compression.type", "zstd")
+            .and(&session.properties)
+            .set("acks", "all");
         let mut sender = Sender {
             args: &self,
             admin,
@@ -121,6 +131,16 @@ impl Redrive {
 
     fn progress_group(&self) -> String {
         format!("{}.redrive", self.group)
+    }
+
+    fn describe_obstacle(&self, name: &TopicPartition, offset: i64) -> String {
+        let TopicPartition { topic, partition } = name;
+        let reset = format!(
+            "klamm group reset {} --topic {topic}:{partition} --to {}",
+            self.progress_group(),
+            offset + 1
+        );
+        format!("stopped at {name}, offset {offset}, which `{reset}` would skip")
     }
 
     /// Returns the offsets that earlier runs have not handled. A record that fails again waits for the next run.
@@ -186,11 +206,14 @@ impl Sender<'_> {
         for (name, mut range) in ranges {
             // Nothing is sent unless the progress can be saved.
             self.save(&name, range.start).await?;
+            // The last run may have stopped at the first one. If it fails again, those after it must not be repeated.
+            let mut chunk_len = 1;
             while !range.is_empty() {
                 let mut letters =
                     self.args.next_letters(self.admin, &name, &mut range).await?.into_iter().peekable();
                 while letters.peek().is_some() {
-                    let chunk = Vec::from_iter(letters.by_ref().take(CHUNK_LEN));
+                    let chunk =
+                        Vec::from_iter(letters.by_ref().take(std::mem::replace(&mut chunk_len, CHUNK_LEN)));
                     self.send_chunk(&name, chunk, &mut is_interrupted).await?;
                 }
                 self.save(&name, range.start).await?;
@@ -215,27 +238,32 @@ impl Sender<'_> {
                     return Err(Interrupted.into());
                 }
                 let offset = letter.record.get().offset();
-                let delivery =
-                    self.send(&mut letter).await.with_context(|| format!("{name}, offset {offset}"))?;
+                let delivery = self
+                    .send(&mut letter)
+                    .await
+                    .with_context(|| self.args.describe_obstacle(name, offset))?;
                 in_flight.push((offset, letter.origin, letter.original.is_some(), delivery));
             }
             Ok(())
         };
         let mut outcome = sending.await;
 
+        let mut has_failed = false;
         for (offset, origin, has_headers, delivery) in in_flight {
             let counts = self.counts.entry(origin.topic.to_string()).or_default();
-            if let Some(delivery) = delivery {
-                if let Err(error) = delivery.await {
-                    outcome = Err(error.cause).with_context(|| format!("{name}, offset {offset}"));
-                    break;
+            match OptionFuture::from(delivery).await {
+                None => counts.skipped += 1,
+                Some(Ok(_)) => {
+                    counts.sent += 1;
+                    counts.without_headers += u64::from(!has_headers);
                 }
-                counts.sent += 1;
-                counts.without_headers += u64::from(!has_headers);
-            } else {
-                counts.skipped += 1;
+                Some(Err(_)) if has_failed => {}
+                Some(Err(error)) => {
+                    has_failed = true;
+                    outcome = Err(error.cause).with_context(|| self.args.describe_obstacle(name, offset));
+                }
             }
-            next = offset + 1;
+            next = if has_failed { next } else { offset + 1 };
         }
         self.save(name, next).await.and(outcome)
     }
@@ -248,6 +276,12 @@ impl Sender<'_> {
         }
 
         let Letter { origin, origin_offset, .. } = &*letter;
+        if letter.is_doubtful() && !self.args.trust_offsets {
+            bail!(
+                "the record at offset {origin_offset} of {origin} is newer than its dead letter; unless the topic was \
+                 created again, add --trust-offsets"
+            );
+        }
         let copy = Some(&letter.record).filter(|_| is_queue && letter.has_copy());
         let Some(source) = letter.original.as_ref().or(copy).map(|record| record.get()) else {
             if self.args.skip_missing {
@@ -258,7 +292,9 @@ impl Sender<'_> {
                     "offset {origin_offset} of {origin} no longer has the record, and the dead letter has no copy"
                 )
             } else {
-                format!("the record came from {origin}, which the group does not read")
+                format!(
+                    "the record came from {origin}, in which the group has no offset until a consumer reads it"
+                )
             };
             bail!("{problem}; to pass over such dead letters, add --skip-missing");
         };

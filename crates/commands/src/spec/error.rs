@@ -9,7 +9,7 @@ pub enum InvalidValue {
     #[error("expected a time such as 2026-01-31T12:00:00Z, milliseconds since 1970, or an age such as 2h")]
     Time,
     #[error(
-        "expected a time such as 2026-01-31T12:00:00Z, or milliseconds since 1970; for a duration, use --delay"
+        "expected a time such as 2026-01-31T12:00:00Z, or milliseconds (not seconds) since 1970; for a duration, use --delay"
     )]
     Instant,
     #[error("expected a duration such as 500ms, 10s, 1h30m or 2d")]

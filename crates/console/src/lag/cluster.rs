@@ -330,7 +330,7 @@ impl ClusterLag {
         let group = self.groups.get_mut(group)?;
         let pair = group.pairs.entry(key).or_default();
         if group.has_retries {
-            pair.forget_offsets_above(offset);
+            pair.allow_retries(now, offset);
         }
         if pair.slots.back().is_none_or(|last| last.time < now && (is_commit || last.offset != offset)) {
             pair.commit(now, offset, end);

@@ -194,9 +194,12 @@ impl GroupPartition {
         });
     }
 
-    /// Keeps a commit of `offset`, which must follow, from counting as a rewind.
-    pub(crate) fn forget_offsets_above(&mut self, offset: i64) {
-        self.slots.retain(|slot| slot.offset <= offset);
+    /// Prepares for a commit of `offset`. If that moves back, records have become available again, and only now begin to wait.
+    pub(crate) fn allow_retries(&mut self, now: i64, offset: i64) {
+        if self.slots.back().is_some_and(|last| last.offset > offset) {
+            self.slots.clear();
+            self.watched_since = now;
+        }
     }
 
     pub(crate) fn record_pause(&mut self, length_ms: i64, ended_at: i64) {

@@ -2,11 +2,10 @@
 
 use std::sync::Arc;
 
-use klamm_cluster::config::{
-    ConfigLayers, RETRY_BACKOFF_SETTING, RetryBackoff, clamped_group_override, duration_ms,
-};
+use klamm_cluster::config::{ConfigLayers, RetryBackoff, clamped_group_override, duration_ms};
 use klamm_cluster::features::SHARE_VERSION;
 use klamm_cluster::image::{ConfigResource, ConfigResourceType, ConfigValues, MetadataImage};
+use klamm_protocol::schedule::RETRY_BACKOFF_SETTING;
 
 /// The level of `share.version` that enables dead-letter topics (KIP-1191).
 const DEAD_LETTERS_LEVEL: i16 = 2;

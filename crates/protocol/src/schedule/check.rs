@@ -140,7 +140,7 @@ mod tests {
     #[test]
     fn times_up_to_the_limit_and_in_the_past_are_accepted() {
         for headers in [
-            "klamm-delay-ms=1000",
+            "klamm-delay-ms=1000.0",
             "Klamm-Delay-Ms= 5\n,other=x",
             "klamm-delay-ms=-3",
             "klamm-deliver-at=1700000001000",
@@ -158,7 +158,8 @@ mod tests {
             ("klamm-delay-ms", "decimal text"),
             ("klamm-delay-ms=5s", "decimal text"),
             ("klamm-delay-ms=\0\0\0\u{35}", "decimal text"),
-            ("klamm-deliver-at=1700000000000.5", "decimal text"),
+            ("klamm-deliver-at=1.7E12", "decimal text"),
+            ("klamm-delay-ms=1000.01", "would wait for 1001 ms"),
             ("klamm-delay-ms=1,klamm-deliver-at=1700000000000", "only one"),
             ("klamm-deliver-at=1700000000", "not seconds"),
             ("klamm-deliver-at=1700000001001", "would wait for 1001 ms"),

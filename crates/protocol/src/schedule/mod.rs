@@ -1,4 +1,4 @@
-//! The names and headers of scheduled records, which brokers, clients and tools share.
+//! The names and headers of delayed delivery, which brokers, clients and tools share.
 //!
 //! A topic with [`ENABLE_SETTING`] is the *target* of a *schedule topic*, whose name ends in [`TOPIC_SUFFIX`]. Producers
 //! write to the schedule topic, and the broker copies each record to the target when it is due.
@@ -15,6 +15,8 @@ pub const TOPIC_SUFFIX: &str = ".scheduled";
 pub const ENABLE_SETTING: &str = "klamm.schedule.enable";
 /// The setting of a target that limits how far ahead a record can be scheduled.
 pub const DELAY_MAX_SETTING: &str = "klamm.schedule.max.delay.ms";
+/// The setting of a share group that lists the delays between its delivery attempts.
+pub const RETRY_BACKOFF_SETTING: &str = "klamm.share.retry.backoff.ms";
 /// The setting that marks a schedule topic.
 pub const MARKER_SETTING: &str = "klamm.schedule.topic";
 /// The settings that every schedule topic has. They are stored, so that Kafka would keep the records too.
@@ -63,7 +65,7 @@ pub enum TimingError {
     #[error("a scheduled record must have only one {DELIVER_AT_HEADER} or {DELAY_HEADER} header")]
     Repeated,
     /// This header is not a number.
-    #[error("the header {0} must be a whole number of milliseconds, written as decimal text")]
+    #[error("the header {0} must be a number of milliseconds, written as decimal text")]
     Malformed(&'static str),
 }
 
@@ -128,8 +130,12 @@ pub fn is_delivery_header((name, _): &HeaderRef<'_>) -> bool {
     [DUE_AT_HEADER, SOURCE_OFFSET_HEADER].iter().any(|known| *name == known.as_bytes())
 }
 
-/// Parses the value of one of these headers.
+/// Parses the value of one of these headers. A fraction, which scripting languages print readily, is rounded up.
 #[must_use]
 pub fn parse_number(value: &[u8]) -> Option<i64> {
-    std::str::from_utf8(value).ok()?.trim_matches([' ', '\r', '\n']).parse().ok()
+    let text = std::str::from_utf8(value).ok()?.trim_matches([' ', '\r', '\n']);
+    let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
+    let rounds_up = !whole.starts_with('-') && fraction.bytes().any(|digit| digit != b'0');
+    let number: i64 = whole.parse().ok().filter(|_| fraction.bytes().all(|digit| digit.is_ascii_digit()))?;
+    Some(number.saturating_add(rounds_up.into()))
 }

@@ -2,9 +2,10 @@
 
 import time
 
+from confluent_kafka import Producer
 from klamm_nodes import wait_until
 from queue_support import ENABLE, lines, pending, refusal, values
-from support import KlammCluster, Mirror
+from support import KlammCluster, Mirror, client
 
 first = KlammCluster("first")
 second = KlammCluster("second")
@@ -20,7 +21,7 @@ def schedule(cluster, name):
 
 
 def check_delivered(cluster, topic="jobs"):
-    wait_until(lambda: f"only the distant record is left: {pending(cluster, topic)}", lambda: pending(cluster, topic) == [1, 0])
+    wait_until(lambda: f"only the distant record is left: {pending(cluster, topic)}", lambda: pending(cluster, topic) == [1, 0], 60)
     assert values(cluster, topic) == sorted(expected)
 
 
@@ -45,7 +46,6 @@ second.run("mirror", "failover")
 check_delivered(second)
 
 third = KlammCluster("third")
-assert "jobs.scheduled" in refusal(third, "backup", "restore", "store", "--topics", "jobs", "--yes")
 third.run("backup", "restore", "store", "--rename", "jobs=restored", "--yes")
 check_delivered(third, "restored")
 
@@ -62,3 +62,30 @@ with Mirror(second, first) as mirror:
     assert code == 0, result
 check_delivered(first)
 assert len(values(second)) < len(expected)
+assert "jobs.scheduled" in refusal(second, "backup", "create", "paused", "--topics", "jobs")
+
+# Records that were pending at an earlier time may have been deleted since.
+first.set("jobs.scheduled", "delete.retention.ms", "1000")
+first.run("topic", "trim", "jobs.scheduled", "-p", "1", "--before", "1", "--yes")
+first.run("backup", "create", "trimmed")
+assert "pending at the time" in refusal(third, "backup", "restore", "trimmed", "--until", "1m", "--yes")
+
+# The size limit applies to a batch as it was sent.
+first.run("topic", "create", "mail", "-c", ENABLE, "-c", "max.message.bytes=10000")
+producer = client(Producer, first, compression_type="zstd", linger_ms=1000)
+for _ in range(100):
+    producer.produce("mail.scheduled", "x" * 1000, headers={"klamm-delay-ms": "3600000"})
+producer.flush()
+wait_until("the whole batch is pending", lambda: pending(first, "mail") == [100])
+
+# A standby does not deliver what the source has discarded, and does not repeat a queue's work unasked.
+first.run("config", "set", "group", "g", "share.auto.offset.reset=earliest", "klamm.share.retry.backoff.ms=1h")
+first.run("produce", "mail", stdin=lines(["bad", "good"]))
+refusal(first, "consume", "mail", "--share", "g", "--exit", "--exec", "grep -q good")
+with Mirror(first, third, ["--topics", "mail.*"]) as mirror:
+    mirror.wait_for(lambda: third.end("mail.scheduled") == 100)
+    first.run("config", "unset", "topic", "mail", "klamm.schedule.enable")
+    first.run("topic", "delete", "mail.scheduled", "--yes")
+    mirror.wait_for(lambda: third.settings("mail")["klamm.schedule.enable"] == "false")
+    code, result = mirror.call("finish")
+    assert code != 0 and "1 finished records again" in str(result), result

@@ -1,5 +1,6 @@
 """`klamm group redrive` with an interruption, deleted records, and dead letters that are not the group's."""
 
+import os
 import signal
 import subprocess
 
@@ -59,3 +60,13 @@ assert report(cluster, *redrive, "--yes", "--skip-missing", "--allow-compacted")
     {"topic": "other", "sent": 0, "without_headers": 0, "skipped": 1},
 ]
 assert drain() == ["key copied "] and cluster.end("other") == 0
+
+# A record that cannot be written does not make each run repeat those after it.
+cluster.set("jobs", "cleanup.policy", "delete")
+reject([os.urandom(200_000).hex(), "after"])
+cluster.set("jobs", "max.message.bytes", "1000")
+for _ in range(2):
+    assert "klamm group reset g.redrive" in refusal(cluster, *redrive, "--yes")
+cluster.run("group", "reset", "g.redrive", "--shift", "1", "--yes")
+cluster.run(*redrive, "--yes")
+assert drain() == ["key after trace=1"]

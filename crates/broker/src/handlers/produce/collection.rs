@@ -318,6 +318,7 @@ impl<H: Host> Collector<'_, H> {
             Some(Records::External { .. }) | None => &bytes::Bytes::new(),
         };
         let mut rules = topic.produce_rules(self.cx.broker.host.wall(), self.meta.version);
+        scheduled::allow_decompression(topic, records.len(), &mut rules);
         let bytes_max = if self.is_offloaded() { usize::MAX } else { INLINE_BYTES_MAX };
         if records.len() > bytes_max && needs_recompression(records, &rules) {
             return Ok(None);
@@ -327,7 +328,7 @@ impl<H: Host> Collector<'_, H> {
         let is_limited = bytes_max < rules.decompressed_bytes_max;
         rules.decompressed_bytes_max = rules.decompressed_bytes_max.min(bytes_max);
         let checked = match SCRATCH.with_borrow_mut(|scratch| validate_produce(records, &rules, scratch)) {
-            Ok(batch) => scheduled::check(&self.cx.broker, topic, &batch, &rules).map(|()| batch),
+            Ok(batch) => scheduled::check(self.cx, topic, &partition, &batch, &rules).map(|()| batch),
             Err(reject) if is_limited && reject.kind == ProduceRejectKind::DecompressedTooLarge => {
                 return Ok(None);
             }

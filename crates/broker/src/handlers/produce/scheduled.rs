@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `INVALID_RECORD` | A scheduling header is missing or invalid, the target would reject the record, or the header was sent to a topic that would ignore it. |
 //! | `POLICY_VIOLATION` | The target is missing, or its scheduling is turned off. |
+//! | `KAFKA_STORAGE_ERROR` | The schedule topics have used up their share of the disk cap. |
 
 use klamm_host::Host;
 use klamm_protocol::error_code::ErrorCode;
@@ -11,15 +12,46 @@ use klamm_protocol::records::{ProduceRules, ValidatedBatch};
 use klamm_protocol::schedule::{
     ENABLE_SETTING, ScheduleRules, check_scheduled, check_unscheduled, schedule_topic_of, target_of,
 };
+use klamm_storage::partition::Partition;
 use klamm_storage::partition::registry::Topic;
 
 use super::PartitionRejection;
 use crate::broker::Broker;
+use crate::handlers::context::RequestContext;
+
+/// How large a batch may become in a schedule topic, which stores it without compression.
+const STORED_BATCH_BYTES_MAX: u32 = 16 << 20;
+
+/// Applies a schedule topic's size limit to a batch as it was sent, as the target would.
+pub(super) fn allow_decompression(topic: &Topic, sent_bytes: usize, rules: &mut ProduceRules) {
+    if target_of(&topic.name).is_some()
+        && topic.config.load().is_schedule_topic
+        && sent_bytes <= rules.max_message_bytes as usize
+    {
+        rules.max_message_bytes = rules.max_message_bytes.max(STORED_BATCH_BYTES_MAX);
+    }
+}
 
 /// Checks the headers of a valid batch, if `topic` has anything to do with scheduling.
 pub(super) fn check<H: Host>(
+    cx: &RequestContext<H>,
+    topic: &Topic,
+    partition: &Partition,
+    batch: &ValidatedBatch,
+    rules: &ProduceRules,
+) -> Result<(), PartitionRejection> {
+    // Most clients show only the error code.
+    check_batch(&cx.broker, topic, partition, batch, rules).inspect_err(|rejection| {
+        if cx.broker.schedules.log_throttle.should_log_error(cx.broker.host.mono()) {
+            tracing::warn!(topic = %topic.name, client_id = &*cx.client_id, reason = rejection.message, "rejected scheduled records");
+        }
+    })
+}
+
+fn check_batch<H: Host>(
     broker: &Broker<H>,
     topic: &Topic,
+    partition: &Partition,
     batch: &ValidatedBatch,
     rules: &ProduceRules,
 ) -> Result<(), PartitionRejection> {
@@ -42,6 +74,11 @@ pub(super) fn check<H: Host>(
         let message = format!("records can be scheduled only while {target_name} has {ENABLE_SETTING}=true");
         return Err(PartitionRejection { message: Some(message), ..ErrorCode::PolicyViolation.into() });
     };
+    if broker.schedules.crowded_dirs.load().contains(&partition.dir().path) {
+        let message = Some("the schedule topics take half of the disk cap".to_owned());
+        return Err(PartitionRejection { message, ..ErrorCode::KafkaStorageError.into() });
+    }
+
     let decompressed_bytes_max = usize::try_from(target.max_decompressed_message_bytes).unwrap_or(0);
     let target = ScheduleRules {
         delay_ms_max: target.schedule_delay_ms_max,

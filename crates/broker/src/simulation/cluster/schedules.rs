@@ -85,7 +85,8 @@ impl Cluster {
     /// Returns each record of the target as its value, followed by the values of its headers.
     async fn target_records(&mut self) -> Vec<Vec<String>> {
         let (id, leader) = self.drive(locate(&self.client.clone(), 1, TOPIC)).await.unwrap();
-        let response = self.send_request(leader, &fetch_by_id_request(id, 0)).await.unwrap();
+        let (start, _) = self.list_offset(TOPIC, -2).await.unwrap();
+        let response = self.send_request(leader, &fetch_by_id_request(id, start as usize)).await.unwrap();
         contents(&response.responses[0].partitions[0].records).into_iter().map(|(_, values)| values).collect()
     }
 
@@ -243,4 +244,42 @@ fn a_promoted_standby_delivers_exactly_what_its_target_lacks() {
             assert_eq!(cluster.delivered_after(2_000).await, format!("{kept}x{missing}"), "{schedule_end}");
         });
     }
+}
+
+#[test]
+fn a_standby_delivers_what_it_lacks_even_if_those_offsets_were_reused_and_deleted() {
+    run(1, &[], async |cluster| {
+        cluster.start_with_schedule(&[1]).await;
+        cluster.schedule(&[("a", 0)]).await;
+        assert_eq!(cluster.delivered_after(2_000).await, "a");
+        cluster.link(SCHEDULE, "mirroring").await;
+        cluster.cut_as_copy(TOPIC, 0).await;
+
+        cluster
+            .set_topic_config(TOPIC, "klamm.mirror.link", "promoted/7/0/AAAAAAAAAAAAAAAAAAAAAQ/source")
+            .await;
+        cluster.send(TOPIC, "x").await;
+        let request = message!(delete_records::DeleteRecordsRequest { topics [name = TOPIC.into(), partitions [offset = 1]] });
+        cluster.send_request(1, &request).await;
+        cluster.link(SCHEDULE, "promoted").await;
+        assert_eq!(cluster.delivered_after(1_000).await, "a");
+    });
+}
+
+#[test]
+fn pending_records_leave_room_for_their_delivery_under_a_disk_cap() {
+    run(1, &["klamm.disk.max.bytes=67108864", "klamm.disk.min.retention.ms=0"], async |cluster| {
+        cluster.start_with_schedule(&[1]).await;
+        let record = format!("{} klamm-delay-ms=100000", "x".repeat(1_000_000));
+        let mut count = 0;
+        while cluster.send(SCHEDULE, &record).await == ErrorCode::None {
+            count += 1;
+            cluster.sleep(1_100).await;
+        }
+        assert_eq!(count, 34);
+        assert!(cluster.schedule_conditions().contains("half of the cap"));
+
+        cluster.sleep(110_000).await;
+        assert_eq!(cluster.list_offset(TOPIC, -1).await, Some((count, -1)));
+    });
 }
