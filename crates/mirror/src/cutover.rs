@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use klamm_client::admin::{ConfigKind, ConfigResource, QuotaEntity};
+use klamm_client::admin::{ConfigKind, ConfigResource, ConfigSource, QuotaEntity};
 use klamm_client::wire::MirroredDeletion;
 use klamm_client::{Admin, Error, Position};
 use klamm_protocol::error_code::ErrorCode;
@@ -204,7 +204,9 @@ impl<'a> Cutover<'a> {
             .describe_configs(queues.map(|id| ConfigResource::new(ConfigKind::Group, id)))
             .await?
             .successes();
-        settings.retain(|_, entries| entries.get(RETRY_BACKOFF_SETTING).is_some_and(settings::is_own));
+        settings.retain(|_, entries| {
+            entries.get(RETRY_BACKOFF_SETTING).is_some_and(|entry| entry.source == ConfigSource::Group)
+        });
 
         let mut findings = Vec::new();
         for (id, offsets) in

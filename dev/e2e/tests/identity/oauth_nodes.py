@@ -11,16 +11,17 @@ import subprocess
 import threading
 import time
 
-from cryptography.hazmat.primitives import hashes
-from cryptography.hazmat.primitives.asymmetric import padding, rsa
 from harness import KLAMM, java_command, klamm, opener
 from klamm_nodes import Cluster, Kafka, Klamm, Node, free_address, wait_until
 
 LIFETIME_S = 20
 PACKAGE = "org.apache.kafka.common.security.oauthbearer"
-KEY = rsa.generate_private_key(65537, 2048)
 issued = collections.Counter()
 is_down = threading.Event()
+
+
+def openssl(arguments, text=""):
+    return subprocess.run(["openssl", *arguments.split()], input=text.encode(), check=True, capture_output=True).stdout
 
 
 def encode(data):
@@ -29,7 +30,7 @@ def encode(data):
 
 def sign(claims):
     text = ".".join(encode(json.dumps(part).encode()) for part in ({"alg": "RS256", "kid": "1"}, claims))
-    return f"{text}.{encode(KEY.sign(text.encode(), padding.PKCS1v15(), hashes.SHA256()))}"
+    return f"{text}.{encode(openssl('dgst -sha256 -sign provider.key', text))}"
 
 
 class Provider(http.server.BaseHTTPRequestHandler):
@@ -39,7 +40,7 @@ class Provider(http.server.BaseHTTPRequestHandler):
         self.wfile.write(json.dumps(document).encode())
 
     def do_GET(self):
-        modulus = encode(KEY.public_key().public_numbers().n.to_bytes(256, "big"))
+        modulus = encode(bytes.fromhex(openssl("rsa -in provider.key -noout -modulus").decode().split("=")[1]))
         self.respond(200, {"keys": [{"kty": "RSA", "kid": "1", "n": modulus, "e": "AQAB"}]})
 
     def do_POST(self):
@@ -57,6 +58,7 @@ class Provider(http.server.BaseHTTPRequestHandler):
         pass
 
 
+openssl("genrsa -out provider.key 2048")
 server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Provider)
 threading.Thread(target=server.serve_forever, daemon=True).start()
 url = f"http://127.0.0.1:{server.server_port}"
@@ -160,5 +162,6 @@ producer.send_signal(signal.SIGINT)
 producer.wait()
 with open("acknowledged") as acknowledged:
     count = len(acknowledged.readlines())
-assert run("consume", "t", "--from-beginning", "--exit").stdout.split() == [str(number) for number in range(count)]
+records = list(map(int, run("consume", "t", "--from-beginning", "--exit").stdout.split()))
+assert records == list(range(count)), (count, len(records), [pair for pair in enumerate(records) if pair[0] != pair[1]][:5])
 print(f"{count} of {count} records; tokens: {dict(issued)}")
