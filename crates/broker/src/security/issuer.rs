@@ -4,13 +4,11 @@
 //! refresh fails. All settings are read once, at startup.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
 use arc_swap::ArcSwap;
-use axum::http::Uri;
 use klamm_host::{Host, Pool};
 use klamm_log::disk::Disk;
 use klamm_security::jwt::{ExpectedClaims, KeySet, KeySetError};
@@ -18,7 +16,7 @@ use klamm_security::sasl::Mechanism;
 use klamm_util::backoff::Backoff;
 use prometheus_client::metrics::counter::Counter;
 
-use super::keys::{SecurityConfigs, SecurityError};
+use super::keys::{SecurityConfigs, SecurityError, check_provider_url};
 use super::listener::jaas_options;
 use crate::config::{KeyFetcher, decode_text};
 
@@ -229,26 +227,7 @@ impl KeySource {
             return Ok(Self::File(path.strip_prefix("//").unwrap_or(path).replace("%20", " ").into()));
         }
 
-        let parsed = url.parse::<Uri>().unwrap_or_default();
-        let host = parsed.host().unwrap_or_default().trim_matches(['[', ']']);
-        let allow = "klamm.sasl.jwks.allow.cleartext";
-        match parsed.scheme_str() {
-            Some("https") => {}
-            Some("http")
-                if host == "localhost"
-                    || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
-                    || configs.is(allow, "true") => {}
-            Some("http") => {
-                return Err(configs.error(
-                    key,
-                    format!(
-                        "over http, an attacker on the network could substitute keys; use https, or set \
-                         {allow}=true"
-                    ),
-                ));
-            }
-            _ => return Err(invalid("is not a URL")),
-        }
+        check_provider_url(configs, key, url, "substitute keys")?;
 
         // As in Kafka, the server is verified with the system's trust store, or with one given in the JAAS
         // options.

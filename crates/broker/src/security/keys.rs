@@ -2,8 +2,10 @@
 //! precedence over the plain key.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::path::Path;
 
+use axum::http::Uri;
 use klamm_cluster::config::{ConfigLayers, broker_definitions, split_list};
 use klamm_log::disk::Disk;
 use klamm_security::sasl::Mechanism;
@@ -121,5 +123,28 @@ impl SecurityConfigs {
                 SecurityError { key: key.to_owned(), problem: format!("{problem} (listener {})", self.name) }
             }
         }
+    }
+}
+
+/// Checks that an identity provider's URL is valid and protected. `threat` is what an attacker could do otherwise.
+pub(super) fn check_provider_url(
+    configs: &SecurityConfigs,
+    key: &str,
+    url: &str,
+    threat: &str,
+) -> Result<(), SecurityError> {
+    let parsed = url.parse::<Uri>().unwrap_or_default();
+    let host = parsed.host().unwrap_or_default().trim_matches(['[', ']']);
+    let is_loopback = host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+    let allow = "klamm.sasl.jwks.allow.cleartext";
+
+    match parsed.scheme_str() {
+        Some("https") => Ok(()),
+        Some("http") if is_loopback || configs.is(allow, "true") => Ok(()),
+        Some("http") => Err(configs.error(
+            key,
+            format!("over http, an attacker on the network could {threat}; use https, or set {allow}=true"),
+        )),
+        _ => Err(configs.error(key, "is not a URL; write it as https://… or file:/…")),
     }
 }

@@ -14,7 +14,7 @@ use klamm_security::sasl::Mechanism;
 use klamm_util::backoff::Backoff;
 use prometheus_client::metrics::counter::Counter;
 
-use super::keys::{SecurityConfigs, SecurityError};
+use super::keys::{SecurityConfigs, SecurityError, check_provider_url};
 use crate::config::{TokenFetcher, TokenRequest};
 
 const URL_KEY: &str = "sasl.oauthbearer.token.endpoint.url";
@@ -24,6 +24,10 @@ const CLIENT_KEYS: [(&str, &str); 2] = [
     ("sasl.oauthbearer.client.credentials.client.secret", "clientSecret"),
 ];
 const FETCH_MS_MAX: u64 = 10_000;
+/// One request that hangs must not use up all the time for the first token.
+const FIRST_ATTEMPTS_MIN: u32 = 3;
+/// A later renewal would leave the provider no time to respond.
+const RENEWAL_FRACTION_MAX: f64 = 0.9;
 /// How often the task checks whether the token is due or has been rejected.
 const POLL_INTERVAL_MS: u64 = 250;
 /// The shortest time between two renewals. A file may have the same token until it is almost over.
@@ -87,7 +91,10 @@ impl TokenLogin {
         let required: &[_] = match text(URL_KEY) {
             None => &[(URL_KEY, "unsecuredLoginStringClaim_sub")],
             Some(url) if url.starts_with("file:") => &[],
-            Some(_) => &CLIENT_KEYS,
+            Some(url) => {
+                check_provider_url(configs, &key(URL_KEY), url, "read the client secret")?;
+                &CLIENT_KEYS
+            }
         };
         if let Some((name, _)) = required.iter().copied().find(lacks) {
             return Err(missing(name));
@@ -97,8 +104,9 @@ impl TokenLogin {
         }
 
         let fraction_key = "sasl.login.refresh.window.factor";
-        let fraction =
-            text(fraction_key).and_then(|text| text.parse().ok()).filter(|part| (0.5..=1.0).contains(part));
+        let fraction = text(fraction_key)
+            .and_then(|text| text.parse::<f64>().ok())
+            .filter(|part| (0.5..=1.0).contains(part));
         let delay_ms = |name| text(name).and_then(|text| text.parse().ok()).unwrap_or(0_u64).max(10);
         let longest_backoff_ms = delay_ms("sasl.login.retry.backoff.max.ms");
         Ok(Self {
@@ -106,7 +114,8 @@ impl TokenLogin {
             config_key: missing(URL_KEY).key,
             subject_claim: text("sasl.oauthbearer.sub.claim.name").unwrap_or_default().to_owned(),
             renewal_fraction: fraction
-                .ok_or_else(|| configs.error(&key(fraction_key), "must be from 0.5 to 1"))?,
+                .ok_or_else(|| configs.error(&key(fraction_key), "must be from 0.5 to 1"))?
+                .min(RENEWAL_FRACTION_MAX),
             backoff: Backoff::from_ms(delay_ms("sasl.login.retry.backoff.ms"), longest_backoff_ms),
             start_timeout_ms: longest_backoff_ms,
         })
@@ -156,7 +165,7 @@ impl OwnToken {
 
             failure_count += 1;
             let retry_at = host.mono().plus_ms(login.backoff.delay_ms(failure_count));
-            if retry_at > deadline {
+            if retry_at > deadline && failure_count >= FIRST_ATTEMPTS_MIN {
                 let problem = format!("cannot get a token for this node: {reason}");
                 return Err(SecurityError { key: login.config_key.clone(), problem });
             }

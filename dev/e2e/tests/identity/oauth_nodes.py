@@ -110,7 +110,7 @@ def wait_for_writes():
 
 def metric(name):
     page = opener.open(f"http://{http_addresses[1]}/metrics").read().decode()
-    return min(map(int, re.findall(rf"^klamm_{name}\S* (\S+)", page, re.M)))
+    return min(map(int, re.findall(rf"^klamm_{name}\S* (\S+)", page, re.MULTILINE)))
 
 
 kafka = Kafka([*java_command("300m"), f"-Dorg.apache.kafka.sasl.oauthbearer.allowed.urls={url}/token,{url}/keys"])
@@ -122,6 +122,7 @@ for mistake, reason in [
     (settings(first, secret="wr0ng"), "cannot get a token for this node"),
     (settings(first, client="guest"), "does not include User:guest"),
     (settings(first) | {"sasl.oauthbearer.token.endpoint.url": None}, "token.endpoint.url: is missing"),
+    (settings(first) | {"sasl.oauthbearer.token.endpoint.url": "htps://localhost"}, "is not a URL"),
     (settings(first) | {"sasl.oauthbearer.assertion.file": "/assertion"}, "does not support assertions"),
 ]:
     first.configure(mistake | {"log.dirs": "unused"}, cluster.voters)
