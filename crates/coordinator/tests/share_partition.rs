@@ -347,12 +347,26 @@ fn too_many_separate_retries_hold_back_new_records_until_they_are_finished() {
 }
 
 #[test]
-fn a_retry_that_retention_deletes_is_reported() {
+fn one_long_wait_does_not_hold_back_many_separate_retries() {
     let mut queue = queue_with_backoff();
-    queue.acquire("a", 2);
-    queue.acknowledge("a", &[(0, 1, &[RELEASE])]).unwrap();
-    queue.write();
-    queue.partition.archive_below_log_start(Offset(5));
-    queue.partition.begin_write(at(0));
-    assert_eq!(queue.partition.write_succeeded().lost_retries, 2);
+    let waiting = StateBatch { retry_at: Some(WallMs(i64::MAX)), ..batch(0..1, AVAILABLE, 1) };
+    let mut batches = vec![waiting, batch(1..3_000, ACKNOWLEDGED, 1)];
+    for first in (3_000..21_000).step_by(3) {
+        batches.extend([batch(first..first + 2, AVAILABLE, 1), batch(first + 2..first + 3, ACKNOWLEDGED, 1)]);
+    }
+
+    queue.partition = SharePartition::load(queue.partition.rules, &progress(0, 0, &batches), at(0));
+    assert_eq!(queue.acquire("a", 2), [(3_000..3_002, 2)]);
+}
+
+#[test]
+fn a_retry_that_retention_deletes_is_reported_if_the_group_has_a_backoff() {
+    for (mut queue, lost_count) in [(queue_with_backoff(), 2), (Queue::new(&[]), 0)] {
+        queue.acquire("a", 2);
+        queue.acknowledge("a", &[(0, 1, &[RELEASE])]).unwrap();
+        queue.write();
+        queue.partition.archive_below_log_start(Offset(5));
+        queue.partition.begin_write(at(0));
+        assert_eq!(queue.partition.write_succeeded().lost_retries, lost_count);
+    }
 }

@@ -117,7 +117,12 @@ async fn describe_topic<H: Host>(
             Ok(ShareState::default())
         }
     });
-    let states = in_chunks(summaries).await;
+    let mut states = in_chunks(summaries).await;
+    // Removing the backoff ends the waits, but leaves their times in the stored state.
+    if !lookup::delivery_rules(broker, group).retry_backoff.is_enabled() {
+        states.iter_mut().flatten().for_each(|state| state.waiting_count = 0);
+    }
+
     let watermarks = high_watermarks(broker, image, topic, &indexes).await;
     indexes
         .into_iter()

@@ -183,7 +183,8 @@ impl Worker {
         let mut failure = None;
         for record in records {
             match self.process(&record, session).await {
-                Ok(ack) => acks.push(ack),
+                Ok(Some(ack)) => acks.push(ack),
+                Ok(None) => self.printer.records_left = 0,
                 Err(error) => failure = Some(error),
             }
             if failure.is_some() || self.printer.records_left == 0 {
@@ -201,18 +202,29 @@ impl Worker {
         failure.map_or(Ok(()), Err)
     }
 
-    async fn process(&mut self, record: &ConsumedRecord<'_>, session: &mut Session) -> Result<Acknowledge> {
+    /// Returns `None` if the work was interrupted. Closing the consumer then releases the record without a backoff.
+    async fn process(
+        &mut self,
+        record: &ConsumedRecord<'_>,
+        session: &mut Session,
+    ) -> Result<Option<Acknowledge>> {
         match (self.printer.process(record, session).await?, &self.args.exec) {
-            (RecordOutcome::Unreadable, _) => Ok(Acknowledge::Reject),
+            (RecordOutcome::Unreadable, _) => Ok(Some(Acknowledge::Reject)),
             (RecordOutcome::Printed, Some(command)) => {
                 let ack = execute(command, record, &std::mem::take(&mut self.printer.text))?;
                 session.report.has_any_success |= ack != Acknowledge::Release;
+                // Ctrl-C also kills the command, and that must not count as a failure of the record.
+                if ack == Acknowledge::Release
+                    && tokio::time::timeout(FAILURE_PAUSE, interruption()).await.is_ok()
+                {
+                    return Ok(None);
+                }
                 self.record_outcome(record, ack).await;
-                Ok(ack)
+                Ok(Some(ack))
             }
             (outcome, _) => {
                 session.report.has_any_success |= outcome == RecordOutcome::Printed;
-                Ok(Acknowledge::Accept)
+                Ok(Some(Acknowledge::Accept))
             }
         }
     }
@@ -224,10 +236,6 @@ impl Worker {
         if ack != Acknowledge::Release {
             self.failure_streak.clear();
             self.failed.remove(&position);
-            return;
-        }
-        // Ctrl-C also kills the command, and that must not count as a failure of the record.
-        if tokio::time::timeout(FAILURE_PAUSE, interruption()).await.is_ok() {
             return;
         }
         if self.failed.len() < FAILED_RECORDS_MAX {

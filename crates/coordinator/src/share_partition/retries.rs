@@ -20,6 +20,8 @@ use crate::runs::range_len;
 const TICK_MS: u64 = 100;
 /// The number of runs above which the window stops growing.
 const RUNS_MAX: usize = 10_000;
+/// The number of runs that fit in a snapshot.
+const STORED_RUNS_MAX: i64 = 30_000;
 /// The number of offsets by which a batch that is acquired whole may exceed a full window. A snapshot takes
 /// up to 20 bytes per offset and must fit in one batch of `__share_group_state`.
 const BEYOND_WINDOW_MAX: i64 = 20_000;
@@ -134,7 +136,10 @@ impl SharePartition {
         let counts = self.state_counts();
         let records_max = locks_max - counts.acquired - counts.archiving;
         if self.is_fragmented() {
-            return Allowance { records_max, excess_max: 0, split_limit: kafka.window_limit, ..kafka };
+            // Retries may split their runs while there is room. Some is reserved for Kafka's window, which must always move.
+            let has_room = self.window.run_count() as i64 + 2 * locks_max < STORED_RUNS_MAX;
+            let split_limit = if has_room { kafka.split_limit } else { kafka.window_limit };
+            return Allowance { records_max, excess_max: 0, split_limit, ..kafka };
         }
 
         // Each offset in flight can become a run of its own.

@@ -78,7 +78,7 @@ impl SharePartition {
                 summary.acknowledged += count;
             } else if let Some(reason) = delivery.archive_reason() {
                 summary.archived.push((reason, count));
-                if reason == ArchiveReason::LogStart && delivery.count > 0 {
+                if reason == ArchiveReason::LogStart && delivery.count > 0 && backoff.is_enabled() {
                     summary.lost_retries += count;
                 }
                 if state == State::Archiving {

@@ -26,9 +26,13 @@ const UNRECORDED_LABELS: &[(&str, &[&str])] = &[
     ("klamm_log_directory_cap_bytes", &["directory"]),
     ("klamm_log_directory_cap_used_bytes", &["directory"]),
     ("klamm_logins", &["listener", "mechanism", "outcome"]),
+    ("klamm_own_token_remaining_seconds", &["listener"]),
+    ("klamm_schedule_overdue_seconds", &["topic"]),
+    ("klamm_schedule_pending_records", &["topic"]),
     ("klamm_share_available_records", &["group", "topic"]),
     ("klamm_share_in_flight_records", &["group", "topic"]),
     ("klamm_share_lag", &["group", "topic"]),
+    ("klamm_share_waiting_records", &["group", "topic"]),
     ("klamm_telemetry_counter", &["client_id", "name", "software"]),
     ("klamm_telemetry_gauge", &["client_id", "name", "software"]),
 ];

@@ -70,3 +70,10 @@ for _ in range(2):
 cluster.run("group", "reset", "g.redrive", "--shift", "1", "--yes")
 cluster.run(*redrive, "--yes")
 assert drain() == ["key after trace=1"]
+
+# Ctrl-C is not a failure of the record, so the record does not wait.
+cluster.run("config", "set", "group", "slow", "share.auto.offset.reset=earliest", "klamm.share.retry.backoff.ms=1h")
+cluster.run("produce", "other", stdin="job")
+work = ["consume", "other", "--share", "slow", "--exit"]
+cluster.run(*work, "--exec", "kill -INT $PPID; exit 130", check=False)
+assert cluster.run(*work).stdout == "job\n"

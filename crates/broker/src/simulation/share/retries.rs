@@ -46,6 +46,8 @@ fn a_wait_blocks_nothing_survives_a_power_cut_and_ends_with_the_setting() {
         assert_eq!((partition.lag, partition.waiting_count), (1, 1));
 
         queue.set_group_config(BACKOFF, "").await;
+        let described = queue.admin.call(&describe_offsets_request(), 1).await;
+        assert_eq!(described.groups[0].topics[0].partitions[0].waiting_count, 0);
         member.send_waiting_fetch(1).await;
         assert_eq!(acquired(&member.receive_fetch().await), [(0, 0, 2)]);
     });
