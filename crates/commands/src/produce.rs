@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::io::{IsTerminal, Read, Write};
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context, Result, anyhow, bail};
 use clap::Args;
@@ -196,9 +197,10 @@ impl InputSender<'_> {
             session.hint("each line is sent as one record; press Ctrl-D to finish");
         }
 
+        let is_stopping = AtomicBool::new(false);
         let send_all = async {
             for file in 0..self.args.files.len().max(1) {
-                self.send_file(sink, file).await?;
+                self.send_file(sink, file, &is_stopping).await?;
             }
             // Ctrl-C also stops the process that writes to the pipe, so the end of the input may arrive
             // before the signal. Waiting briefly avoids committing an interrupted transaction.
@@ -207,11 +209,7 @@ impl InputSender<'_> {
             }
             Ok(())
         };
-        let mut outcome = tokio::select! {
-            biased;
-            () = interruption() => Err(Interrupted.into()),
-            outcome = send_all => outcome,
-        };
+        let mut outcome = until_interrupted(send_all, &is_stopping).await;
 
         if let Sink::Plain(producer) = sink {
             // Each failure is reported below, together with its line.
@@ -230,7 +228,7 @@ impl InputSender<'_> {
         })
     }
 
-    async fn send_file(&mut self, sink: &Sink<'_>, file: usize) -> Result<()> {
+    async fn send_file(&mut self, sink: &Sink<'_>, file: usize, is_stopping: &AtomicBool) -> Result<()> {
         let mut chunks = read_ahead(self.args.files.get(file).filter(|path| *path != "-").cloned());
         let mut input = Vec::new();
         let mut line = 1;
@@ -255,6 +253,9 @@ impl InputSender<'_> {
             {
                 if !(self.skips_blank_lines && rest[..count].trim_ascii().is_empty()) {
                     self.pacer.next().await;
+                    if is_stopping.load(Ordering::Relaxed) {
+                        return Err(Interrupted.into());
+                    }
                     let delivery = self
                         .send(sink, record)
                         .await
@@ -349,6 +350,27 @@ impl InputSender<'_> {
         self.args.files.get(file).map_or(String::new(), |path| format!("{}, ", path.display()))
             + &format!("line {line}")
     }
+}
+
+/// Runs `sending` until a signal arrives, and then polls it once more with `is_stopping` set. The producer may yield after it
+/// has accepted a record, which would otherwise be written but not counted.
+async fn until_interrupted(
+    sending: impl Future<Output = Result<()>>,
+    is_stopping: &AtomicBool,
+) -> Result<()> {
+    let mut sending = std::pin::pin!(sending);
+    tokio::select! {
+        biased;
+        () = interruption() => is_stopping.store(true, Ordering::Relaxed),
+        outcome = &mut sending => return outcome,
+    }
+
+    tokio::select! {
+        biased;
+        _ = sending => {}
+        () = std::future::ready(()) => {}
+    }
+    Err(Interrupted.into())
 }
 
 /// Reads a file, or stdin if `path` is `None`, on a separate thread, because a blocking read cannot be

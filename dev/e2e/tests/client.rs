@@ -73,6 +73,12 @@ fn works_with_other_clients() {
     }
 }
 
+#[test]
+#[ignore = "interop: needs Python"]
+fn an_interrupted_produce_reports_every_record_that_it_has_written() {
+    crate::connect::scenario("client/interrupted_produce.py", |_, _| Some(()));
+}
+
 fn commands(shell: &Shell, product: Product<'_>) {
     let (mut server, prelude) = start_server(shell, product);
     for script in [include_str!("client/week.sh"), include_str!("client/records.sh")] {
