@@ -203,3 +203,20 @@ fn deleting_a_topic_frees_a_full_disk_and_stale_checkpoint_entries_are_ignored()
         });
     }
 }
+
+#[test]
+fn a_directory_whose_sync_fails_during_a_deletion_goes_offline() {
+    let disk = Arc::new(MemoryDisk::default());
+    sim::run_on(1, disk.clone(), async |host| {
+        let configs = ["log.dirs=/a,/b", "metadata.log.dir=/m"].map(str::to_owned);
+        let running = start_with(&host, &configs).await.expect("starts");
+        let mut client = Client::connect(&host, &running);
+        client.create_topic("t", 2).await;
+        host.sleep_until(host.mono().plus_ms(100)).await;
+
+        disk.inject_at("/a", 0, klamm_log::disk::Fault::SyncDir(std::io::ErrorKind::Other));
+        delete_topic(&mut client, "t").await;
+        host.sleep_until(host.mono().plus_ms(100)).await;
+        assert_eq!(running.broker().dirs.online().len(), 1);
+    });
+}

@@ -178,13 +178,16 @@ impl Dir {
     }
 
     /// Makes the names of the partition directories durable, even if the process has run out of file descriptors.
+    ///
+    /// A disk failure takes the directory offline. It is reported only once, so later syncs would succeed without effect.
     fn sync_names(&self) -> Result<(), LogError> {
-        match (self.directory.sync_names(), &self.file_system) {
+        let synced = match (self.directory.sync_names(), &self.file_system) {
             (Err(error), Some(file_system)) if !error.is_disk_failure() => {
                 file_system.sync().map_err(io_error("sync the file system of", self.directory.path()))
             }
             (synced, _) => synced,
-        }
+        };
+        synced.inspect_err(|error| self.state.record_error(error))
     }
 }
 
