@@ -28,12 +28,11 @@ use klamm_util::ordered::CollectOrdered;
 use super::context::RequestContext;
 use super::distinct::distinct_partitions;
 use crate::broker::Broker;
+use crate::peers::reads::LATEST;
 use crate::request::error_code_and_message;
 use crate::share::{lookup, persister};
 use crate::transactions::chunks::in_chunks;
 
-/// The ListOffsets timestamp that requests the high watermark.
-const LATEST: i64 = -1;
 /// The replica ID that identifies a consumer in ListOffsets.
 const CONSUMER_ID: i32 = -1;
 const UNKNOWN_LAG: i64 = -1;

@@ -36,7 +36,6 @@ const RENEWAL_INTERVAL_MS_MIN: u64 = 1_000;
 const REJECTED_RENEWAL_MS: u64 = 5_000;
 
 /// How a listener's token is obtained. A reload replaces it, so a secret can change without a restart.
-#[derive(Clone)]
 pub(super) struct TokenLogin {
     pub(super) request: TokenRequest,
     /// The form of [`URL_KEY`] that is in effect.
@@ -71,7 +70,9 @@ enum FetchError {
     Request(String),
     #[error("the request timed out")]
     TimedOut,
-    #[error("the token is not a JWT with the claims exp and {0}")]
+    #[error(
+        "the token is not a JWT with the claims exp and {0}; check the provider and sasl.oauthbearer.sub.claim.name"
+    )]
     Unreadable(String),
     #[error("the token has already expired; check its source, and the clocks")]
     Expired,

@@ -75,7 +75,10 @@ fn check_batch<H: Host>(
         return Err(PartitionRejection { message: Some(message), ..ErrorCode::PolicyViolation.into() });
     };
     if broker.schedules.crowded_dirs.load().contains(&partition.dir().path) {
-        let message = Some("the schedule topics take half of the disk cap".to_owned());
+        let message = Some(
+            "the schedule topics take half of the disk cap; raise it, or lower their delete.retention.ms"
+                .to_owned(),
+        );
         return Err(PartitionRejection { message, ..ErrorCode::KafkaStorageError.into() });
     }
 
