@@ -18,6 +18,7 @@ BOOTSTRAP = ",".join(f"{SUBNET}.{node_id}:9092" for node_id in VOTER_IDS)
 PARTITIONS = 3
 CAP_MIB = 96
 REMOTE_CACHE_MIB = 16
+TIERED_PREFIX = "tiered"
 # How long the cluster may take to heal, and a command to finish.
 PATIENCE_S = 300
 
@@ -49,6 +50,15 @@ def group_offsets(*groups: str, client: str = "admin") -> dict[str, int]:
                 offsets[f"{group} {row['topic']} {row['partition']}"] = row["committed"]
                 assert row["end"] is None or row["committed"] <= row["end"], f"{client}: a group is past the end: {row}"
     return offsets
+
+
+def bucket_settings(store_port: int, prefix: str) -> dict[str, str]:
+    return {
+        "klamm.remote.storage.url": f"s3://archive/{prefix}",
+        "klamm.remote.storage.endpoint": f"http://{OUTSIDE}:{store_port}",
+        "klamm.remote.storage.access.key": "test",
+        "klamm.remote.storage.secret.key": SECRET,
+    }
 
 
 class Broker(Process):
@@ -102,10 +112,7 @@ class Broker(Process):
             "klamm.disk.min.retention.ms": 10_000,
             "klamm.disk.keep.topics": "jobs.*,balances.*",
             "klamm.remote.cache.bytes": REMOTE_CACHE_MIB << 20,
-            "klamm.remote.storage.url": "s3://archive/tiered",
-            "klamm.remote.storage.endpoint": f"http://{OUTSIDE}:{store_port}",
-            "klamm.remote.storage.access.key": "test",
-            "klamm.remote.storage.secret.key": SECRET,
+            **bucket_settings(store_port, TIERED_PREFIX),
         }
 
 
@@ -114,8 +121,9 @@ class Cluster:
         write_credentials()
         self.store = Seaweed(bind="0.0.0.0")
         assert self.store.port is not None
-        self.voters = [Broker(node_id, self.store.port) for node_id in VOTER_IDS]
-        self.spare = Broker(SPARE_ID, self.store.port)
+        self.store_port: int = self.store.port
+        self.voters = [Broker(node_id, self.store_port) for node_id in VOTER_IDS]
+        self.spare = Broker(SPARE_ID, self.store_port)
         for node in self.voters:
             node.run(binary)
         self.wait_for_health()

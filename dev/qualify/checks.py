@@ -1,20 +1,27 @@
 """The checks at the end of a run. Each returns what it has found, or raises an error."""
 
 import hashlib
+import json
 import re
 import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
-from brokers import PARTITIONS, PATIENCE_S, attempt, group_offsets, run
+from brokers import PARTITIONS, PATIENCE_S, TIERED_PREFIX, attempt, bucket_settings, group_offsets, run
 from klamm_nodes import wait_until
 from ledger import keys_after
-from workload import BACKOFF_MS, GROUPS, SELECTION, TABLES, Workload, single_node
+from workload import BACKOFF_MS, GROUPS, SELECTION, TABLES, TIERED_TOPICS, Workload, single_node
 
-PLAIN_TOPICS = ["events", "jobs", "ledger", "bank.public.transfers"]
+PLAIN_TOPICS = [*TIERED_TOPICS, "jobs"]
 COMPACTED_TOPICS = ["balances", "bank.public.accounts"]
 # These are due over ten seconds, during which the standby is promoted.
 FAILOVER_JOBS = 100
+PROMPT_CLEANUP = {
+    "log.initial.task.delay.ms": "0",
+    "log.retention.check.interval.ms": "500",
+    "log.segment.delete.delay.ms": "0",
+    "remote.log.manager.task.interval.ms": "500",
+}
 
 
 def read(topic: str, line: str = "%p %o %s", client: str = "admin") -> list[str]:
@@ -26,9 +33,9 @@ def latest(topic: str, client: str = "admin") -> dict[str, str]:
     return dict(line.split("\t") for line in read(topic, "%k\\t%s", client))
 
 
-def history(client: str) -> list[str]:
+def history(client: str, topics: Iterable[str] = PLAIN_TOPICS) -> list[str]:
     """Returns the position, the timestamp and a digest of each record in the topics that are not compacted."""
-    records = ((topic, *line.split("\t")) for topic in PLAIN_TOPICS for line in read(topic, "%p %o %T\\t%k %s", client))
+    records = ((topic, *line.split("\t")) for topic in topics for line in read(topic, "%p %o %T\\t%k %s", client))
     return [f"{topic} {position} {hashlib.sha1(data.encode()).hexdigest()}" for topic, position, data in records]
 
 
@@ -140,15 +147,42 @@ def standby(_: Workload) -> str:
     return f"the standby has the same {count} records, and the groups' offsets"
 
 
-def restore(name: str) -> None:
+def wait_for_tiering(client: str) -> None:
+    """Waits until the tiered topics have no local records."""
+
+    def local_bytes() -> list[int]:
+        described = json.loads(run("topic", "describe", *TIERED_TOPICS, "--output", "json", client=client))
+        return [row["local_bytes"] for row in described["tiered"]]
+
+    expect(f"local bytes of {client}", local_bytes, [0] * PARTITIONS * len(TIERED_TOPICS))
+
+
+def bucket(workload: Workload) -> str:
+    """Drills a restore from the bucket alone. Deleting the drill's topics must leave the cluster's objects."""
+    wait_for_tiering("admin")
+    records = history("admin", TIERED_TOPICS)
+    drill = single_node("drill", bucket_settings(workload.store_port, TIERED_PREFIX) | PROMPT_CLEANUP)
+    run("remote", "restore", "--all", "--config", drill.file, "--yes", client="drill")
+    count = expect("records from the bucket", lambda: history("drill", TIERED_TOPICS), records, 0)
+
+    run("topic", "delete", *TIERED_TOPICS, "--yes", client="drill")
+    return f"another cluster restored {count} records from the bucket alone"
+
+
+def objects(_: Workload) -> str:
+    run("remote", "check", "--config", "node-1.properties")
+    return "klamm remote check passes"
+
+
+def restore(name: str, settings: dict[str, str]) -> None:
     run("backup", "verify", "backups")
-    single_node(name)
+    single_node(name, settings)
     run("backup", "restore", "backups", "--replication-factor", "1", "--yes", client=name)
 
 
 def backups(workload: Workload) -> str:
     assert workload.backups, "no backup has succeeded"
-    restore("earlier")
+    restore("earlier", {})
     promised = set(workload.acknowledged[: workload.backups[-1]])
     assert promised <= set(read("events", client="earlier")) <= set(workload.acknowledged), (
         "the last backup under load is wrong"
@@ -159,7 +193,8 @@ def backups(workload: Workload) -> str:
     assert offsets("earlier"), "the last backup under load has no group offsets"
 
     run("backup", "create", "backups", *SELECTION)
-    restore("final")
+    restore("final", bucket_settings(workload.store_port, "restored") | PROMPT_CLEANUP)
+    wait_for_tiering("final")
     count = expect("restored records", lambda: contents("final"), contents("admin"), 0)
     expect("restored offsets", lambda: offsets("final"), offsets("admin"), 0)
     return f"{len(workload.backups)} backups succeeded under load, {workload.failed_backups} failed; {count} records were restored"
@@ -188,4 +223,4 @@ def logs() -> str:
 
 
 # The copies come last, when the applications have stopped writing.
-DATA_CHECKS = [events, transactions, databases, balances, jobs, replicas, acls, standby, backups]
+DATA_CHECKS = [events, transactions, databases, balances, jobs, replicas, acls, standby, bucket, backups, objects]

@@ -61,6 +61,7 @@ class Faults:
                 self.lost_disk,
                 self.clock_jump,
                 self.store_outage,
+                self.database_crash,
                 self.resize,
                 self.kill_programs,
                 self.pause_programs,
@@ -82,7 +83,7 @@ class Faults:
     def kill(self) -> None:
         node = self._victim(is_restarted=True)
         crash(node)
-        self._hold("KlammNodeDown")
+        self._hold("KlammNodeDown", instance=node.http_address)
         node.start()
 
     def kill_two(self) -> None:
@@ -96,29 +97,30 @@ class Faults:
     def pause(self) -> None:
         node = self._victim()
         node.send_signal(signal.SIGSTOP)
-        self._hold("KlammBrokerFenced")
+        self._hold("KlammBrokerFenced", broker=str(node.id))
         node.send_signal(signal.SIGCONT)
 
     def partition(self) -> None:
         node = self._victim()
         peers = [other.machine.ip for other in self.cluster.running() if other is not node]
         node.machine.block(peers + self.random.choice([[], [OUTSIDE]]))
-        self._hold("KlammBrokerFenced")
+        self._hold("KlammBrokerFenced", broker=str(node.id))
         node.machine.block([])
 
     def hanging_disk(self) -> None:
-        machine = self._victim().machine
-        machine.set_sickness(is_disk_hanging=True)
-        self._hold("KlammDiskStalled")
-        machine.set_sickness()
+        node = self._victim()
+        node.machine.set_sickness(is_disk_hanging=True)
+        self._hold("KlammDiskStalled", instance=node.http_address)
+        node.machine.set_sickness()
 
     def full_disk(self) -> None:
-        filler = self._victim().machine.disk / "filler"
+        node = self._victim()
+        filler = node.machine.disk / "filler"
         # The loop also takes the space that the node frees.
         script = 'while :; do cat /dev/zero >>"$0"; sleep 1; done'
         with subprocess.Popen(["sh", "-c", script, filler], stderr=subprocess.DEVNULL) as filling:
             try:
-                self._hold("KlammLogDirectoryFull", is_writable=False)
+                self._hold("KlammLogDirectoryFull", is_writable=False, instance=node.http_address)
             finally:
                 filling.kill()
         filler.unlink()
@@ -137,15 +139,18 @@ class Faults:
         node.start()
 
     def clock_jump(self) -> None:
-        machine = self._victim().machine
-        machine.set_sickness(clock_shift_s=self.random.choice(CLOCK_SHIFTS_S))
-        self._hold("KlammClockWrong")
-        machine.set_sickness()
+        node = self._victim()
+        node.machine.set_sickness(clock_shift_s=self.random.choice(CLOCK_SHIFTS_S))
+        self._hold("KlammClockWrong", instance=node.http_address)
+        node.machine.set_sickness()
 
     def store_outage(self) -> None:
         self.cluster.store.send_signal(signal.SIGSTOP)
         self._hold("KlammRemoteStorageUnavailable")
         self.cluster.store.send_signal(signal.SIGCONT)
+
+    def database_crash(self) -> None:
+        self.workload.crash_database(self.random.uniform(1, BRIEF_S_MAX))
 
     def resize(self) -> None:
         """Adds the spare node for the balancer to fill, or removes it."""
@@ -194,13 +199,13 @@ class Faults:
     def _alerts(self) -> set[str]:
         return self.prometheus.alerts() & self.expected_alerts
 
-    def _hold(self, alert: str, is_writable: bool = True) -> None:
+    def _hold(self, alert: str, is_writable: bool = True, **labels: str) -> None:
         self.expected_alerts.add(alert)
         time.sleep(self.random.uniform(1, BRIEF_S_MAX))
         if self.random.random() < 0.5:
             return
 
-        wait_until(f"{alert} fires", lambda: alert in self.prometheus.alerts(), PATIENCE_S, 1)
+        wait_until(f"{alert} fires with {labels}", lambda: self.prometheus.is_firing(alert, labels), PATIENCE_S, 1)
         progress(f"  {alert}")
         self.raised[alert] += 1
         if is_writable:

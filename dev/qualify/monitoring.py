@@ -47,3 +47,7 @@ class Prometheus(Process):
 
     def alerts(self, state: str = "firing") -> set[str]:
         return self.labels(f'ALERTS{{alertstate=~"{state}"}}', "alertname")
+
+    def is_firing(self, alert: str, labels: dict[str, str]) -> bool:
+        selector = "".join(f',{name}="{value}"' for name, value in labels.items())
+        return alert in self.labels(f'ALERTS{{alertstate="firing"{selector}}}', "alertname")

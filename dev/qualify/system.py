@@ -47,7 +47,7 @@ def listing(counts: Mapping[str, int]) -> str:
 class System:
     def __init__(self, seed: int) -> None:
         self.cluster = Cluster(os.environ["KLAMM_PREVIOUS_BIN"])
-        self.workload = Workload(seed)
+        self.workload = Workload(seed, self.cluster.store_port)
         self.prometheus = Prometheus(self.workload.mirror_address)
         self.prometheus.watch([node.http_address for node in self.cluster.voters])
         self.faults = Faults(seed, self.cluster, self.workload, self.prometheus)

@@ -26,6 +26,7 @@ from ledger import Ledger
 
 ACCOUNTS = 100
 GROUPS = ["audit", "balances", "workers"]
+TIERED_TOPICS = ["events", "ledger", "bank.public.transfers"]
 TABLES = ["accounts", "transfers"]
 SELECTION = ["--topics", r"bank\..*|balances|events|ledger|jobs.*"]
 TICK_S = 0.05
@@ -44,16 +45,17 @@ LIBRDKAFKA = {
 }
 
 
-def single_node(name: str) -> Node:
+def single_node(name: str, settings: dict[str, str]) -> Node:
     """Starts a cluster of one node, which commands reach as the client `name`."""
-    node = Node(name, Klamm(KLAMM)).configure({}).start().ready()
+    node = Node(name, Klamm(KLAMM)).configure(settings).start().ready()
     write_properties(f"{name}.client", {"bootstrap.servers": node.address})
     return node
 
 
 class Workload:
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, store_port: int) -> None:
         self.random = random.Random(seed)
+        self.store_port = store_port
         self.is_stopping = threading.Event()
         self.loops: list[Future[None]] = []
         self.mirror_address = free_address()
@@ -64,6 +66,8 @@ class Workload:
         self.due_ms: dict[int, int] = {}
         self.acknowledged: list[str] = []
         self.consumed: set[str] = set()
+        # The positions that the applications had passed before the current fault.
+        self.passed: dict[str, int] = {}
         # For each backup, the number of events that had been acknowledged when it began.
         self.backups: list[int] = []
         self.failed_backups = 0
@@ -71,6 +75,7 @@ class Workload:
         create_topics()
         self.database = create_databases()
         self.session = Session(self.database)
+        self.session_lock = threading.Lock()
         self.programs = [program.start() for program in applications(self.database)]
         self.producer = Producer(LIBRDKAFKA | {"enable.idempotence": True, "message.timeout.ms": 0})
         self.consumer = Consumer(LIBRDKAFKA | {"group.id": "audit", "auto.offset.reset": "earliest"})
@@ -85,7 +90,7 @@ class Workload:
         run("config", "set", "broker", "default", "klamm.balance.enable=true")
         self.has_schedule = True
 
-        standby = single_node("standby")
+        standby = single_node("standby", {})
         link = ["--from-config", "admin.client", "-b", standby.address, "--listen", self.mirror_address]
         self.programs += [standby, Process("mirror", [KLAMM, "mirror", "run", *link, *SELECTION]).start()]
         self._back_up()
@@ -111,7 +116,8 @@ class Workload:
     def wait_for_progress(self) -> None:
         """Waits until every application has advanced. A later fault could otherwise cure one that is stuck."""
         self.wait_for_writes()
-        stuck = wait_until("every group has offsets, also on the standby", self._positions, PATIENCE_S, 2)
+        before = wait_until("every group has offsets, also on the standby", self._positions, PATIENCE_S, 2)
+        stuck = dict(before)
 
         def have_advanced() -> bool:
             self.check_alive()
@@ -121,6 +127,15 @@ class Workload:
             return not stuck
 
         wait_until(lambda: f"these have advanced: {stuck}", have_advanced, PATIENCE_S, 2)
+        self.passed = before
+
+    def crash_database(self, down_s: float) -> None:
+        with self.session_lock:
+            self.session.close()
+            self.database.crash()
+            time.sleep(down_s)
+            self.database.start()
+            self.session = Session(self.database)
 
     def wait_for_backup(self) -> None:
         count = len(self.backups)
@@ -133,13 +148,21 @@ class Workload:
         assert self.producer.flush(PATIENCE_S) == 0, "the producer has records left"
 
     def consume(self) -> set[str]:
-        self.consumed.update(position(record) for record in self.consumer.consume(1000, 0) if not record.error())
+        for record in self.consumer.consume(1000, 0):
+            if not record.error():
+                self._check_passed({f"audit events {record.partition()}": record.offset()})
+                self.consumed.add(position(record))
         return self.consumed
+
+    def _check_passed(self, positions: dict[str, int]) -> None:
+        for name, reached in positions.items():
+            assert reached >= self.passed.get(name, 0), f"{name} has gone back from {self.passed[name]} to {reached}"
 
     def _positions(self) -> dict[str, int]:
         """Returns nothing while a group is unavailable, which would otherwise be exempt from advancing."""
         groups = group_offsets(*GROUPS)
         standby = {f"standby {name}": offset for name, offset in group_offsets("audit", client="standby").items()}
+        self._check_passed(groups | standby)
         if not standby or {name.split()[0] for name in groups} != set(GROUPS):
             return {}
 
@@ -162,14 +185,8 @@ class Workload:
 
     def _tick(self) -> None:
         number = self.ticks
-        payer, payee = self.random.sample(range(ACCOUNTS), 2)
-        amount = self.random.randrange(1, 1000)
-        self.session.sql(f"""
-            begin;
-            insert into transfers values ({number}, {payer}, {payee}, {amount});
-            update accounts set balance = balance - {amount} where id = {payer};
-            update accounts set balance = balance + {amount} where id = {payee};
-            {"rollback" if number % 10 == 9 else "commit"}""")
+        with self.session_lock:
+            self._transfer(number)
 
         options = {"partition": number % PARTITIONS, "on_delivery": self._delivered}
         self.producer.produce("events", str(number), **options)
@@ -184,6 +201,16 @@ class Workload:
         self.ticks += 1
         self.producer.poll(0)
         self.consume()
+
+    def _transfer(self, number: int) -> None:
+        payer, payee = self.random.sample(range(ACCOUNTS), 2)
+        amount = self.random.randrange(1, 1000)
+        self.session.sql(f"""
+            begin;
+            insert into transfers values ({number}, {payer}, {payee}, {amount});
+            update accounts set balance = balance - {amount} where id = {payer};
+            update accounts set balance = balance + {amount} where id = {payee};
+            {"rollback" if number % 10 == 9 else "commit"}""")
 
     def _delivered(self, error: KafkaError | None, record: Message) -> None:
         assert error is None, f"a record for {record.topic()} was rejected: {error}"
@@ -219,7 +246,7 @@ def create_topics() -> None:
     tiered = ["-c", "segment.ms=20s", "-c", "remote.storage.enable=true", "-c", "local.retention.ms=10s"]
     run("topic", "create", "balances", "bank.public.accounts", *compacted)
     run("topic", "create", "keys", *compacted, "-c", "delete.retention.ms=5s")
-    run("topic", "create", "events", "ledger", "bank.public.transfers", *tiered)
+    run("topic", "create", *TIERED_TOPICS, *tiered)
 
     run("config", "set", "group", "workers", "share.auto.offset.reset=earliest", "share.delivery.count.limit=10")
     resources = ["--topic", "*", "--group", "*", "--transactional-id", "*"]
