@@ -13,10 +13,6 @@ use crate::error::Error;
 use crate::partition::TopicPartition;
 use crate::record::Header;
 
-/// A detached record below this size is copied, because a small slice would keep megabytes of the response
-/// alive.
-const SLICE_BYTES_MIN: usize = 4 << 10;
-
 /// The records returned by one poll.
 ///
 /// A poll never returns an empty set, and the records of each partition are in order. Iterate with
@@ -358,11 +354,8 @@ impl<'a> ConsumedRecord<'a> {
     /// ```
     #[must_use]
     pub fn detach(&self) -> OwnedRecord {
-        let bytes = if self.bytes.len() < SLICE_BYTES_MIN {
-            Bytes::copy_from_slice(self.bytes)
-        } else {
-            self.run.bytes.slice_ref(self.bytes)
-        };
+        // A slice would keep megabytes of the response in memory.
+        let bytes = Bytes::copy_from_slice(self.bytes);
         OwnedRecord(Run {
             partition: self.run.partition.clone(),
             header: BatchHeader { record_count: 1, ..self.run.header },

@@ -56,6 +56,7 @@ pub(crate) struct Chunk {
     aborted_producers: BTreeSet<i64>,
     /// The unread part of the batch that is being returned.
     current_batch: Option<(BatchHeader, Bytes)>,
+    is_detached: bool,
 }
 
 impl Chunk {
@@ -74,6 +75,18 @@ impl Chunk {
             aborted,
             aborted_producers: BTreeSet::new(),
             current_batch: None,
+            is_detached: false,
+        }
+    }
+
+    /// Copies the unread bytes once, so that a chunk that waits does not keep its whole response in memory.
+    pub(crate) fn detach(&mut self) {
+        if std::mem::replace(&mut self.is_detached, true) {
+            return;
+        }
+        self.remaining = Bytes::copy_from_slice(&self.remaining);
+        if let Some((_, payload)) = &mut self.current_batch {
+            *payload = Bytes::copy_from_slice(payload);
         }
     }
 

@@ -135,6 +135,7 @@ impl Fetcher {
     pub(crate) fn poll(&mut self, timer: &mut Timer, wall: WallMs) -> Vec<(i32, u64, Request)> {
         self.reset(wall);
         self.evict_paused();
+        self.detach_paused();
 
         let settings = self.positions.settings.clone();
         let mut requests = Vec::new();
@@ -226,6 +227,11 @@ impl Fetcher {
                 self.positions.refetch(topic_partition);
             }
         }
+    }
+
+    fn detach_paused(&mut self) {
+        let Positions { chunks, cursors, .. } = &mut self.positions;
+        chunks.iter_mut().filter(|chunk| cursors[&chunk.partition].is_paused).for_each(Chunk::detach);
     }
 
     fn plan_requests(&mut self, timer: &mut Timer) -> BTreeMap<i32, BrokerRequests> {

@@ -1,6 +1,7 @@
 //! Tests the assignors against Java's results and their own guarantees, and tests chunks against a simple
 //! model of a log.
 
+use bytes::Bytes;
 use klamm_protocol::ids::{Offset, ProducerEpoch, ProducerId};
 use klamm_protocol::messages::fetch::AbortedTransaction;
 use klamm_protocol::records::{BatchBuilder, Codec, Scratch};
@@ -95,6 +96,31 @@ fn eager_members_claim_their_last_assignment_and_cooperative_members_what_they_o
             (decoded.topics.len(), decoded.claimed_partitions, decoded.generation),
             (2, partitions(claims), 7)
         );
+    }
+}
+
+#[test]
+fn detached_records_and_chunks_release_their_response() {
+    let batches = [0, 2].map(|offset| {
+        let mut builder = BatchBuilder::new().base_offset(Offset(offset));
+        for delta in 0..2 {
+            builder.push_at(delta, 0, None, Some(&[7; 10_000]), &[]);
+        }
+        builder.build()
+    });
+    let response = Bytes::from(batches.concat());
+    let mut chunk = Chunk::new(TopicPartition::new("t", 0), FetchId::UNBUFFERED, response.clone(), vec![]);
+    let settings = ConsumerSettings::from_values(&ConfigValues::default()).unwrap();
+    let mut position = OffsetAndEpoch { offset: 0, epoch: -1 };
+
+    for offset in 0..4 {
+        let mut records = crate::records::RunList::default();
+        records.push(chunk.read(&mut position, 4, 1, &settings, &mut Scratch::new()).unwrap().unwrap());
+        let record = records.finish().unwrap().iter().next().unwrap().detach();
+        chunk.detach();
+
+        assert!(response.is_unique());
+        assert_eq!((record.get().offset(), record.get().value()), (offset, Some(&[7; 10_000][..])));
     }
 }
 
