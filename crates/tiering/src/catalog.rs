@@ -142,6 +142,8 @@ impl PartitionCatalog {
         if state == SegmentState::DeleteFinished {
             self.segments.remove(position);
             self.end_offsets.remove(&id);
+            // The catalog outlives a deleted topic.
+            self.segments.shrink_to(4 * self.segments.len().next_power_of_two());
             return;
         }
 

@@ -93,6 +93,7 @@ impl Cache {
 
     /// Stores the result of a load, and wakes its readers.
     pub(crate) fn finish(&mut self, key: Key, loaded: Loaded, now: MonoMs) {
+        let loaded = loaded.map(in_own_allocation);
         let size_bytes = ENTRY_BYTES + loaded.as_ref().map_or(0, |bytes| bytes.len() as u64);
         self.used_bytes += size_bytes;
         while self.used_bytes > self.capacity_bytes
@@ -136,6 +137,13 @@ impl Cache {
     }
 }
 
+/// A small response is a slice of its connection's read buffer, and would keep all of that in memory. This does not copy
+/// a part that already fills its allocation.
+fn in_own_allocation(part: Bytes) -> Bytes {
+    let buffer = Vec::from(part);
+    if buffer.capacity() > buffer.len() { Bytes::copy_from_slice(&buffer) } else { buffer.into() }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -159,6 +167,25 @@ mod tests {
             lookup.must_load
         });
         assert_eq!(misses, [true, true, false, true, false, true]);
+    }
+
+    #[test]
+    fn a_part_does_not_keep_the_buffer_that_it_was_read_into() {
+        for is_shared in [false, true] {
+            let mut cache = Cache::new(4_000);
+            let lookup = cache.get(key(0), NOW).unwrap();
+            let mut buffer = Bytes::from(vec![7; 100_000]);
+            let part = buffer.slice(500..600);
+            if !is_shared {
+                buffer = Bytes::new();
+            }
+            cache.finish(key(0), Ok(part), NOW);
+
+            let cached = lookup.result.borrow().clone().unwrap().unwrap();
+            drop((cache, lookup, buffer));
+            assert_eq!(cached, [7; 100][..]);
+            assert_eq!(Vec::from(cached).capacity(), 100);
+        }
     }
 
     #[test]
