@@ -19,6 +19,11 @@ pub(crate) enum RemoteError {
         "no remote segment has offset {0}; run `klamm remote check`, and restore the objects or delete the records up to the next segment"
     )]
     Hole(Offset),
+    #[error(
+        "the broker with the lowest ID has not written the cluster's marker there yet. If this lasts, check that all \
+         brokers have the same klamm.remote.storage.url, and that a directory is mounted and shared"
+    )]
+    NoMarkerYet,
     #[error("cannot use the topic __remote_log_metadata: {0}")]
     Metadata(ErrorCode),
     #[error(

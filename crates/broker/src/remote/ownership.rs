@@ -194,10 +194,10 @@ impl<H: Host> Ownership<H> {
             }
             refused => {
                 let (unmarked, _) = *self.refusal.get_or_insert((refused?, now));
-                return if unmarked == Unmarked::Ahead {
-                    Ok(Access::ReadOnly)
-                } else {
-                    Err(self.remote.missing_marker().into())
+                return match unmarked {
+                    Unmarked::Ahead => Ok(Access::ReadOnly),
+                    Unmarked::New => Err(RemoteError::NoMarkerYet),
+                    Unmarked::Matching | Unmarked::Wrong => Err(self.remote.missing_marker().into()),
                 };
             }
         }

@@ -218,11 +218,14 @@ async fn write_markers<H: Host>(
                 }
                 Err(MarkerError::Unavailable(error)) => {
                     if should_warn {
+                        let advice = match error {
+                            ErrorCode::KafkaStorageError => "free disk space, or check the disk",
+                            _ => "if this lasts, run `klamm cluster health`",
+                        };
                         tracing::warn!(
                             %transactional_id, %topic, %partition, %error,
                             "cannot write a transaction marker to this partition, so the transaction \
-                             cannot end; retrying; free disk space, or check the disk and its log \
-                             directory"
+                             cannot end; retrying; {advice}"
                         );
                     }
                     is_storage_only &= error == ErrorCode::KafkaStorageError;

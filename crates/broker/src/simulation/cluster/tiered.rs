@@ -396,6 +396,11 @@ fn a_directory_that_is_not_shared_keeps_the_followers_segments() {
             NODES.map(|node| run.replica(node).unwrap().view.local_start().0 > 0),
             [true, false, false]
         );
+
+        // A take-over would mark the follower's own directory.
+        let conditions = run.cluster.machine(2).status.broker.borrow().upgrade().unwrap().conditions();
+        let messages = String::from_iter(conditions.into_iter().map(|condition| condition.message));
+        assert!(messages.contains("mounted and shared") && !messages.contains("take-over"), "{messages}");
     });
 }
 
