@@ -35,7 +35,7 @@ SEEDS_PER_ROUND = 10
 LOG_SEEDS_PER_ROUND = 500
 # Runs with different seeds share no simulation.
 SEED_STRIDE = 1_000_000
-SYSTEM_PROGRAMS = ["cc", "ip", "java", "nft", "nsenter", "openssl", "prometheus", "psql", "unshare", "weed"]
+SYSTEM_PROGRAMS = ["cc", "ip", "javac", "nft", "nsenter", "openssl", "prometheus", "psql", "unshare", "weed"]
 # How long a stage may exceed its duration, for its builds and checks.
 OVERTIME_MINUTES = 150
 

@@ -12,6 +12,7 @@ The mirror and the backups copy all of these but `noise` and `keys`.
 
 import os
 import random
+import subprocess
 import threading
 import time
 from collections.abc import Callable
@@ -268,9 +269,12 @@ def applications(database: Postgres) -> list[Process]:
     connectors |= {table: database.sink(f"bank.public.{table}", {"table.name.format": table}) for table in TABLES}
     files = [write_properties(f"{name}.properties", {"name": name} | config) for name, config in connectors.items()]
     worker = Path(__file__).parents[1] / "e2e/tests/delays/RetryingWorker.java"
+    # Compiling at each restart would take much of the time that a fault has to heal.
+    classes = f".:{os.environ['JAVA_LIBS']}/*"
+    subprocess.run(["javac", "-proc:none", "-cp", classes, "-d", ".", worker], check=True)
     return [
         Process("connect", [KLAMM, "connect", "--command-config", "app.client", *files]),
-        Process("worker", [*java_command("200m"), worker, BOOTSTRAP, "app.client"]),
+        Process("worker", [*java_command("200m"), "-cp", classes, worker.stem, BOOTSTRAP, "app.client"]),
         *(
             Process(name, [os.environ["BALANCES"], "app.client", f"{name}-state"])
             for name in ("streams-1", "streams-2")
