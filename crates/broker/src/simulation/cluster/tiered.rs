@@ -390,17 +390,19 @@ fn a_directory_that_is_not_shared_keeps_the_followers_segments() {
         for (key, value) in TOPIC_SETTINGS {
             run.configure(key, value).await;
         }
+
+        // Before the first copy, the first broker may merely be slow.
+        run.cluster.sleep(15_000).await;
+        let conditions = run.cluster.machine(2).status.broker.borrow().upgrade().unwrap().conditions();
+        let messages = String::from_iter(conditions.into_iter().map(|condition| condition.message));
+        assert!(messages.contains("mounted and shared") && !messages.contains("take-over"), "{messages}");
+
         run.produce(20).await;
         run.cluster.sleep(5_000).await;
         assert_eq!(
             NODES.map(|node| run.replica(node).unwrap().view.local_start().0 > 0),
             [true, false, false]
         );
-
-        // A take-over would mark the follower's own directory.
-        let conditions = run.cluster.machine(2).status.broker.borrow().upgrade().unwrap().conditions();
-        let messages = String::from_iter(conditions.into_iter().map(|condition| condition.message));
-        assert!(messages.contains("mounted and shared") && !messages.contains("take-over"), "{messages}");
     });
 }
 
