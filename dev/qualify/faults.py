@@ -205,7 +205,7 @@ class Faults:
         if self.random.random() < 0.5:
             return
 
-        wait_until(f"{alert} fires with {labels}", lambda: self.prometheus.is_firing(alert, labels), PATIENCE_S, 1)
+        wait_until(f"{alert} fires with {labels}", lambda: alert in self.prometheus.alerts(**labels), PATIENCE_S, 1)
         progress(f"  {alert}")
         self.raised[alert] += 1
         if is_writable:

@@ -45,9 +45,6 @@ class Prometheus(Process):
         with opener.open(url, timeout=60) as response:
             return {series["metric"][label] for series in json.load(response)["data"]["result"]}
 
-    def alerts(self, state: str = "firing") -> set[str]:
-        return self.labels(f'ALERTS{{alertstate=~"{state}"}}', "alertname")
-
-    def is_firing(self, alert: str, labels: dict[str, str]) -> bool:
+    def alerts(self, state: str = "firing", **labels: str) -> set[str]:
         selector = "".join(f',{name}="{value}"' for name, value in labels.items())
-        return alert in self.labels(f'ALERTS{{alertstate="firing"{selector}}}', "alertname")
+        return self.labels(f'ALERTS{{alertstate=~"{state}"{selector}}}', "alertname")

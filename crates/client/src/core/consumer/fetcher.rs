@@ -134,8 +134,7 @@ impl Fetcher {
 
     pub(crate) fn poll(&mut self, timer: &mut Timer, wall: WallMs) -> Vec<(i32, u64, Request)> {
         self.reset(wall);
-        self.evict_paused();
-        self.detach_paused();
+        self.limit_paused();
 
         let settings = self.positions.settings.clone();
         let mut requests = Vec::new();
@@ -217,21 +216,19 @@ impl Fetcher {
     }
 
     /// Drops the buffered data of paused partitions if it takes up more than half of the buffer, so that it
-    /// cannot starve the other partitions.
-    fn evict_paused(&mut self) {
-        let Positions { chunks, cursors, settings, .. } = &self.positions;
+    /// cannot starve the other partitions. Data that stays is detached from its response.
+    fn limit_paused(&mut self) {
+        let Positions { chunks, cursors, settings, .. } = &mut self.positions;
         let paused = chunks.iter().filter(|chunk| cursors[&chunk.partition].is_paused);
-        if paused.clone().map(|chunk| chunk.size_bytes).sum::<usize>() > settings.buffer_bytes / 2 {
+        let paused_bytes: usize = paused.clone().map(|chunk| chunk.size_bytes).sum();
+        if paused_bytes > settings.buffer_bytes / 2 {
             let partitions = paused.map(|chunk| chunk.partition.clone()).collect_ordered::<BTreeSet<_>>();
             for topic_partition in &partitions {
                 self.positions.refetch(topic_partition);
             }
+        } else if paused_bytes > 0 {
+            chunks.iter_mut().filter(|chunk| cursors[&chunk.partition].is_paused).for_each(Chunk::detach);
         }
-    }
-
-    fn detach_paused(&mut self) {
-        let Positions { chunks, cursors, .. } = &mut self.positions;
-        chunks.iter_mut().filter(|chunk| cursors[&chunk.partition].is_paused).for_each(Chunk::detach);
     }
 
     fn plan_requests(&mut self, timer: &mut Timer) -> BTreeMap<i32, BrokerRequests> {
