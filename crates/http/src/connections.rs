@@ -85,9 +85,14 @@ impl Connections {
 }
 
 impl Connection {
-    /// Completes when the connection has been evicted and must be closed.
-    pub(crate) async fn evicted(&self) {
-        self.eviction.notified().await;
+    /// Runs `serving` until it ends or the connection is evicted.
+    pub(crate) async fn run_until_evicted(self: Arc<Self>, serving: impl Future<Output = ()>) {
+        // An evicted connection must not begin a request that has arrived since.
+        tokio::select! {
+            biased;
+            () = self.eviction.notified() => {}
+            () = serving => {}
+        }
     }
 
     pub(crate) fn begin_request(self: &Arc<Self>) -> RequestGuard {
@@ -200,6 +205,16 @@ mod tests {
         let newcomers = [1; 2].map(|host| add(&connections, host));
         assert_eq!(open.each_ref().map(is_open), [false, true, true, false, true, true, true, true]);
         assert!(newcomers.iter().all(is_open));
+    }
+
+    #[tokio::test]
+    async fn an_evicted_connection_serves_no_waiting_request() {
+        let connections = Connections::new(1);
+        let mut served = Vec::new();
+        for (index, connection) in [1; 32].map(|host| add(&connections, host)).into_iter().enumerate() {
+            connection.run_until_evicted(async { served.push(index) }).await;
+        }
+        assert_eq!(served, [31]);
     }
 
     #[test]

@@ -167,13 +167,7 @@ async fn accept(
         let router = routes.borrow().clone();
         let client = Client { peer: Peer(ip), router, limits, connection: connection.clone() };
 
-        let serving = client.serve(stream, settings.clone());
-        tokio::spawn(async move {
-            tokio::select! {
-                () = serving => {}
-                () = connection.evicted() => {}
-            }
-        });
+        tokio::spawn(connection.run_until_evicted(client.serve(stream, settings.clone())));
     }
 }
 
