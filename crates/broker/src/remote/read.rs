@@ -153,7 +153,8 @@ impl<H: Host> Remote<H> {
             );
         }
 
-        let bytes = if pieces.len() == 1 { pieces.remove(0) } else { pieces.concat().into() };
+        // Even a single batch is copied, because it would keep its whole block in memory.
+        let bytes = pieces.concat().into();
         Ok(RemoteRecords { bytes, offset_count: offsets.start.0.abs_diff(from.0), aborted })
     }
 
