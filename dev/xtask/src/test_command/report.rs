@@ -7,6 +7,8 @@ use std::time::Duration;
 
 /// How many of the slowest tests are listed.
 const SLOWEST_COUNT: usize = 20;
+/// How many lines of a failed test's output the summary repeats.
+const PANIC_LINES_MAX: usize = 12;
 
 /// How a test ended.
 #[derive(Debug, PartialEq, Eq)]
@@ -39,6 +41,12 @@ impl Outcome {
     /// The crate and the test's path in it.
     pub fn label(&self) -> String {
         format!("{} {}", self.crate_name, self.name)
+    }
+
+    /// The start of the first panic's message, indented. A CI system may keep only the end of a long log.
+    fn panic_excerpt(&self) -> String {
+        let lines = self.output.lines().skip_while(|line| !line.contains(" panicked at "));
+        lines.take(PANIC_LINES_MAX).flat_map(|line| ["    ", line, "\n"]).collect()
     }
 }
 
@@ -102,7 +110,7 @@ impl Report {
         for outcome in &self.outcomes {
             let _ = match &outcome.status {
                 Status::Passed => Ok(()),
-                Status::Failed => writeln!(text, "failed: {}", outcome.label()),
+                Status::Failed => write!(text, "failed: {}\n{}", outcome.label(), outcome.panic_excerpt()),
                 Status::Skipped(reason) => writeln!(text, "skipped: {}: {reason}", outcome.label()),
             };
         }
@@ -141,7 +149,7 @@ mod tests {
                 name: name.into(),
                 status,
                 duration,
-                output: String::new(),
+                output: "starting\nthread panicked at a.rs:1:\nwrong".to_owned(),
             });
         }
         assert_eq!(report.totals(), "1 passed, 1 failed, 1 skipped");
@@ -149,6 +157,7 @@ mod tests {
         let details = report.details();
         assert!(details.contains("     6.0 s  log (3 tests)\n"), "{details}");
         assert!(details.contains("     3.0 s  log b\n     2.0 s  log c\n     1.0 s  log a\n"), "{details}");
-        assert!(details.ends_with("failed: log b\nskipped: log c: no java\n"), "{details}");
+        let end = "failed: log b\n    thread panicked at a.rs:1:\n    wrong\nskipped: log c: no java\n";
+        assert!(details.ends_with(end), "{details}");
     }
 }
