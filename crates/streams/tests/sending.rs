@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use klamm_client::admin::{ConfigChange, ConfigKind, ConfigResource};
 use klamm_client::{NewTopic, OwnedRecord, Producer, Record};
-use klamm_streams::{Calls, Decision, Error, Stage, State, StreamsBuilder, TimeWindows};
+use klamm_streams::{Calls, Decision, Error, QueryError, Stage, State, StreamsBuilder, TimeWindows};
 use klamm_testing::Cluster;
 
 use crate::support::*;
@@ -313,6 +313,52 @@ fn an_instance_that_is_paused_while_it_joins_writes_nothing() {
         send(&cluster, "in", [("k", "x"); 90]).await;
         sleep(ms(120_000)).await;
         assert_eq!(read(&cluster, "out").await.len(), 100);
+    });
+}
+
+/// Returns the owner of the only task and a newcomer. Their rebalance has waited for a dead member for 40 seconds.
+async fn start_long_rebalance(cluster: &Cluster, properties: &str) -> ([Application; 3], [Instance; 2]) {
+    let applications = [properties, "session.timeout.ms=90000", properties]
+        .map(|properties| Application::new(cluster, counting()).with(properties));
+    let owner = applications[0].start().await;
+    send(cluster, "in", [("k", "x")]).await;
+    await_count(&owner, "k", 1).await;
+
+    let dead = applications[1].start().await;
+    sleep(ms(10_000)).await;
+    drop(dead);
+
+    let newcomer = applications[2].start().await;
+    sleep(ms(40_000)).await;
+    assert_eq!(owner.state(), State::Rebalancing);
+    (applications, [owner, newcomer])
+}
+
+#[test]
+fn a_joining_instance_keeps_its_tasks_only_while_the_coordinator_responds() {
+    simulate(1, async |cluster| {
+        let (_applications, instances) = start_long_rebalance(&cluster, "session.timeout.ms=10000").await;
+        let counts = instances[0].key_value_store::<String, i64>("counts").unwrap();
+        assert_eq!(counts.get("k").await.unwrap(), Some(1));
+
+        cluster.set_suspended(1, true);
+        sleep(ms(10_100)).await;
+        let count = counts.get("k").await;
+        assert!(matches!(count, Err(QueryError::Restoring { .. })), "{count:?}");
+    });
+}
+
+#[test]
+fn a_joining_instance_moves_on_from_a_silent_coordinator() {
+    log_if_requested();
+    Cluster::builder().brokers(3).simulate(1, async |cluster| {
+        create_topics(&cluster, &[("in", 1), ("out", 1)]).await;
+        let (_applications, instances) = start_long_rebalance(&cluster, "session.timeout.ms=45000").await;
+        let coordinator = cluster.admin().group_coordinator("app").await.unwrap();
+
+        cluster.set_suspended(coordinator.id, true);
+        // The successor waits for the dead member again. The lost join would time out only after 300 seconds.
+        timeout(ms(150_000), instances[0].running()).await.unwrap().unwrap();
     });
 }
 

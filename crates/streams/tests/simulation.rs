@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use klamm_client::{OwnedRecord, Producer, Record};
 use klamm_long_runs::seeds;
-use klamm_streams::{Calls, StreamsBuilder, Suppressed, TaskStatus, TimeWindows, Topology};
+use klamm_streams::{Calls, State, StreamsBuilder, Suppressed, TaskStatus, TimeWindows, Topology};
 use klamm_testing::Cluster;
 
 use crate::support::*;
@@ -124,7 +124,7 @@ async fn check_exactly_once(cluster: &Cluster, input: &Input, instances: &[Insta
     assert_eq!(emitted, Vec::from_iter(expected));
 }
 
-/// Waits until every task is running, and none is about to move to an instance that has warmed it up.
+/// Waits until every task is running, and none is about to move to an instance that is joining or has warmed it up.
 async fn await_final_assignment(instances: &[Instance]) {
     until("the final assignment", async || {
         let mut statuses = Vec::new();
@@ -133,6 +133,7 @@ async fn await_final_assignment(instances: &[Instance]) {
         }
         statuses.retain(|status| *status != TaskStatus::Standby);
         statuses == [TaskStatus::Running; TASK_COUNT]
+            && instances.iter().all(|instance| instance.state() == State::Running)
     })
     .await;
 }

@@ -189,7 +189,12 @@ impl Task {
                 Member::Heartbeat(request) => self.send_as_member(group, request_id, request, |response| {
                     MemberResponse::Code(response.error_code)
                 }),
-                // Use another connection, so that the request does not queue after a pending `JoinGroup`.
+                // Use another connection, so that these two do not queue after a pending `JoinGroup`.
+                Member::WaitingHeartbeat(request) => {
+                    self.send_as_member(other_connection(coordinator), request_id, request, |response| {
+                        MemberResponse::Code(response.error_code)
+                    })
+                }
                 Member::Leave(request) => {
                     self.send_as_member(other_connection(coordinator), request_id, request, |response| {
                         MemberResponse::Code(response.error_code)
@@ -202,6 +207,7 @@ impl Task {
                     self.send_as_member(group, request_id, *request, MemberResponse::Streams)
                 }
             },
+            Action::Disconnect => self.shared.cluster.abandon_connections(ConnectionKind::Group),
             Action::Commit(request) => {
                 let generation = request.generation_id_or_member_epoch;
                 self.send(group, request, move |core, now, response| {

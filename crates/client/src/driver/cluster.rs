@@ -215,6 +215,18 @@ impl Cluster {
         })
     }
 
+    /// Closes the connections of one kind. One that is still being opened is left to its own timeout.
+    pub(crate) fn abandon_connections(&self, kind: ConnectionKind) {
+        for ((_, slot_kind), slot) in &*self.slots.lock().ignore_poison() {
+            if *slot_kind == kind
+                && let Ok(slot) = slot.try_lock()
+                && let Some(ready) = &slot.ready
+            {
+                ready.connection.abandon();
+            }
+        }
+    }
+
     /// After a retriable error, invalidates the cached coordinators and metadata that point to `address`.
     fn invalidate(&self, address: &Address, error: &Error) {
         if error.is_retriable() {

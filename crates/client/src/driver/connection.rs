@@ -106,6 +106,13 @@ impl Connection {
         self.shared().core.lock().ignore_poison().is_open()
     }
 
+    /// Closes the connection, and fails its requests with a retriable error.
+    pub(crate) fn abandon(&self) {
+        let address = self.shared().address.clone();
+        let reason = "stopped waiting for a response that may be lost".to_owned();
+        self.shared().update(|core| core.end(Error::Network { address, reason }));
+    }
+
     /// Sends `request` and returns a future for the response. The request is queued immediately, after all
     /// earlier requests, even if the future is never awaited.
     #[cfg(any(feature = "tls", feature = "wire"))]

@@ -12,6 +12,7 @@ mod classic;
 mod consumer;
 mod custom;
 pub(crate) mod streams;
+mod waiting;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -35,6 +36,8 @@ pub(crate) enum Request {
     Join(join_group::JoinGroupRequest),
     Sync(sync_group::SyncGroupRequest),
     Heartbeat(heartbeat::HeartbeatRequest),
+    /// A heartbeat that must not queue behind a `JoinGroup` or `SyncGroup` request.
+    WaitingHeartbeat(heartbeat::HeartbeatRequest),
     Leave(leave_group::LeaveGroupRequest),
     Consumer(consumer_group_heartbeat::ConsumerGroupHeartbeatRequest),
     Streams(Box<streams_group_heartbeat::StreamsGroupHeartbeatRequest>),
@@ -80,13 +83,15 @@ pub(crate) struct Member {
     /// True from a poll until the member leaves the group.
     is_active: bool,
     is_leaving: bool,
-    /// The ID and send time of the request in flight. Responses to any other request are ignored.
+    /// The ID and send time of the request in flight. Responses to earlier requests are ignored.
     in_flight: Option<(u64, MonoMs)>,
+    /// The heartbeats beside that request.
+    waiting: waiting::State,
+    /// Whether that request may be lost, so that its connection must be closed. The consumer's core resets this.
+    pub(crate) must_disconnect: bool,
     request_count: u64,
     /// The send time of the last request that the coordinator accepted as a sign of life.
     last_heartbeat_at: MonoMs,
-    /// When the session was last checked.
-    checked_at: MonoMs,
     /// The group's own session timeout, if the coordinator has one and the application has looked it up.
     pub(crate) group_session_ms: Option<u64>,
     /// How often the member has lost partitions.
@@ -103,8 +108,6 @@ pub(crate) struct Member {
 /// How many times the member tries to leave its group. This is enough to find a coordinator that has moved;
 /// after that, the session timeout removes the member.
 pub(crate) const LEAVE_ATTEMPTS_MAX: u32 = 3;
-/// How often a member that is not suspended looks at the clock within one session timeout.
-const CHECKS_PER_SESSION: u64 = 10;
 
 impl Member {
     /// Creates a member. Under KIP-848, `generated_id` is its member ID for its whole lifetime (KIP-1082).
@@ -124,9 +127,10 @@ impl Member {
             is_active: false,
             is_leaving: false,
             in_flight: None,
+            waiting: waiting::State::Idle,
+            must_disconnect: false,
             request_count: 0,
             last_heartbeat_at: MonoMs(0),
-            checked_at: MonoMs(0),
             group_session_ms: None,
             loss_count: 0,
             custom: custom::State::default(),
@@ -263,34 +267,29 @@ impl Member {
     /// Gives up the membership if the session has timed out, because the coordinator may have reassigned the
     /// partitions.
     pub(crate) fn expire(&mut self, timer: &mut Timer) {
-        let waits_at_coordinator = self.classic.is_joining() && self.in_flight.is_some();
+        let is_session_running = !self.waits_at_coordinator() || self.works_while_waiting();
         let session_ms = self.settings.session_timeout_ms.max(3 * self.consumer.interval_ms);
         let session_ms = session_ms.min(self.group_session_ms.unwrap_or(u64::MAX));
 
-        // A stream processor keeps writing while it joins. If it is suspended then, the response that it finds
-        // afterwards is no sign of life, so the gap itself must be noticed.
-        let gap_ms = timer.now.0.saturating_sub(self.checked_at.0);
-        self.checked_at = self.checked_at.max(timer.now);
-        let watches_gaps = self.settings.custom_assignor.is_some() && !self.owned.is_empty();
-        if watches_gaps {
-            timer.wake_at(timer.now.plus_ms(session_ms.div_ceil(CHECKS_PER_SESSION)));
-        }
-
         if self.generation >= 0
-            && (watches_gaps && gap_ms >= session_ms
-                || !waits_at_coordinator && timer.is_due(self.last_heartbeat_at.plus_ms(session_ms)))
+            && is_session_running
+            && timer.is_due(self.last_heartbeat_at.plus_ms(session_ms))
         {
             tracing::warn!(
                 "group {}: no heartbeat succeeded for {session_ms} ms, so this consumer has lost its \
                  partitions",
                 self.group_id()
             );
+            self.must_disconnect |= self.waits_at_coordinator();
             self.lose_membership();
         }
     }
 
     pub(crate) fn poll(&mut self, timer: &mut Timer, view: &View) -> Option<(u64, Request)> {
         self.expire(timer);
+        if self.waits_at_coordinator() {
+            return self.poll_waiting(timer);
+        }
         if !self.is_in_group() || self.in_flight.is_some() || !timer.is_due(self.backoff.until) {
             return None;
         }
@@ -303,6 +302,7 @@ impl Member {
         };
         self.request_count += 1;
         self.in_flight = Some((self.request_count, timer.now));
+        self.waiting = waiting::State::Idle;
         Some((self.request_count, request))
     }
 
@@ -313,6 +313,7 @@ impl Member {
         response: Result<MemberResponse, Error>,
         view: &View,
     ) {
+        self.handle_waiting_heartbeat(request_id, &response);
         let Some((_, sent_at)) = self.in_flight.take_if(|(id, _)| *id == request_id) else { return };
         let outcome = response.and_then(|response| match response {
             MemberResponse::Code(code) if self.is_leaving => self.check(code, None),

@@ -73,6 +73,8 @@ pub(crate) enum Action {
     Member(u64, member::Request),
     Commit(OffsetCommitRequest),
     Lookup(u64, OffsetFetchRequest),
+    /// Closes the member's connection to its coordinator, which fails the requests on it.
+    Disconnect,
 }
 
 pub(crate) struct Core {
@@ -419,7 +421,9 @@ impl Core {
 
     pub(crate) fn poll(&mut self, timer: &mut Timer, wall: WallMs) -> Vec<Action> {
         self.expire(timer);
-        let mut actions = Vec::from_iter(self.poll_commits(timer));
+        let must_disconnect = std::mem::take(&mut self.member.must_disconnect);
+        let mut actions = Vec::from_iter(must_disconnect.then_some(Action::Disconnect));
+        actions.extend(self.poll_commits(timer));
 
         // A revoked partition is given up only after its last commit has finished.
         if let Some((revoked, _)) = self.revoking.take_if(|(revoked, is_released)| {

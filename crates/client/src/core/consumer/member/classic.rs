@@ -63,13 +63,11 @@ impl State {
 
 impl Member {
     pub(super) fn poll_classic(&mut self, timer: &mut Timer, view: &View) -> Option<Request> {
-        let group_id = self.group_id();
-        let member_id = self.member_id.clone();
         if self.is_leaving {
             return Some(Request::Leave(LeaveGroupRequest {
-                group_id,
+                group_id: self.group_id(),
                 members: vec![MemberIdentity {
-                    member_id,
+                    member_id: self.member_id.clone(),
                     group_instance_id: self.settings.instance_id.clone(),
                     ..Default::default()
                 }],
@@ -101,15 +99,17 @@ impl Member {
             _ => {}
         }
 
+        self.due_heartbeat(timer).map(Request::Heartbeat)
+    }
+
+    pub(super) fn due_heartbeat(&self, timer: &mut Timer) -> Option<HeartbeatRequest> {
         let is_due = self.generation >= 0
             && timer.is_due(self.last_heartbeat_at.plus_ms(self.settings.heartbeat_interval_ms));
-        is_due.then(|| {
-            Request::Heartbeat(HeartbeatRequest {
-                group_id,
-                generation_id: self.generation,
-                member_id,
-                group_instance_id: self.settings.instance_id.clone(),
-            })
+        is_due.then(|| HeartbeatRequest {
+            group_id: self.group_id(),
+            generation_id: self.generation,
+            member_id: self.member_id.clone(),
+            group_instance_id: self.settings.instance_id.clone(),
         })
     }
 
@@ -190,7 +190,7 @@ impl Member {
         self.classic.phase = Phase::Joined(protocol, members);
         self.member_id = response.member_id;
         self.generation = response.generation_id;
-        self.last_heartbeat_at = now;
+        self.end_wait(now);
         self.classic.must_rejoin = false;
         Ok(())
     }
@@ -220,9 +220,9 @@ impl Member {
     }
 
     pub(super) fn handle_synced(&mut self, now: MonoMs, response: SyncGroupResponse) -> Result<(), Error> {
-        // The session does not run while the member waits for its assignment, and this error shows that it is alive.
+        // This error shows that the coordinator still knows the member.
         if response.error_code == Code::RebalanceInProgress.code() {
-            self.last_heartbeat_at = now;
+            self.end_wait(now);
         }
         self.check(response.error_code, None)?;
         let (mut partitions, user_data) =
@@ -236,7 +236,7 @@ impl Member {
         self.custom.handle_synced(user_data);
         self.classic.synced_generation = Some(self.generation);
         self.assigned = None;
-        self.last_heartbeat_at = now;
+        self.end_wait(now);
         self.set_assignment(partitions);
         Ok(())
     }
