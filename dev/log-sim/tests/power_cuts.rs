@@ -28,6 +28,14 @@ fn acknowledged_data_survives_ten_thousand_power_cuts() {
 }
 
 #[test]
+fn a_reset_that_cannot_finish_an_earlier_removal_changes_nothing() {
+    let case = Case::generate(201_000_495);
+    let transcript = transcript(&case, Sabotage::None);
+    assert!(transcript.contains("Reset -> failed: cannot rename"), "{transcript}");
+    assert!(run(&case, Sabotage::None).is_ok(), "{transcript}");
+}
+
+#[test]
 fn the_same_seed_gives_the_same_run() {
     for seed in 0..20 {
         let case = Case::generate(seed);

@@ -91,11 +91,15 @@ impl Simulation {
         self.clear_journal()?;
         let offset = self.model.live.end + 3;
         self.write_recovery_point(0)?;
-        self.model.reset(offset);
-        self.is_torn = true;
+
         let now = self.now;
-        self.log().truncate_fully_and_start_at(Offset(offset), now).map_err(error_text)?;
-        self.is_torn = false;
+        let result = self.log().truncate_fully_and_start_at(Offset(offset), now);
+        // A failure that leaves the log usable must not have changed it.
+        if result.is_ok() || self.log().is_poisoned() {
+            self.model.reset(offset);
+            self.is_torn = result.is_err();
+        }
+        result.map_err(error_text)?;
         self.next_epoch()
     }
 
