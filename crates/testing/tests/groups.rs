@@ -42,6 +42,24 @@ fn eager_members_revoke_all_partitions_cooperative_members_only_those_that_move_
 }
 
 #[test]
+fn a_join_that_is_lost_in_a_power_cut_is_repeated_after_a_session() {
+    simulate(2, async |cluster| {
+        // The rebalance waits for this member, which has stopped polling.
+        let mut slow = member(&cluster, "range").connect().await.unwrap();
+        assert_eq!(events(&mut slow).await, "+2");
+        let mut newcomer =
+            member(&cluster, "range").set("session.timeout.ms", 30_000).connect().await.unwrap();
+        assert_eq!(events(&mut newcomer).await, "");
+
+        cluster.cut_power(1);
+        cluster.restart(1).await;
+        let (closed, received) = tokio::join!(slow.close(), events(&mut newcomer));
+        closed.unwrap();
+        assert_eq!(received, "+2");
+    });
+}
+
+#[test]
 fn records_are_committed_by_the_next_poll_and_by_close_but_not_by_drop() {
     simulate(1, async |cluster| {
         fill(&cluster, 0..9).await;

@@ -267,14 +267,12 @@ impl Member {
     /// Gives up the membership if the session has timed out, because the coordinator may have reassigned the
     /// partitions.
     pub(crate) fn expire(&mut self, timer: &mut Timer) {
-        let is_session_running = !self.waits_at_coordinator() || self.works_while_waiting();
+        self.expire_wait(timer);
+
         let session_ms = self.settings.session_timeout_ms.max(3 * self.consumer.interval_ms);
         let session_ms = session_ms.min(self.group_session_ms.unwrap_or(u64::MAX));
 
-        if self.generation >= 0
-            && is_session_running
-            && timer.is_due(self.last_heartbeat_at.plus_ms(session_ms))
-        {
+        if self.generation >= 0 && timer.is_due(self.last_heartbeat_at.plus_ms(session_ms)) {
             tracing::warn!(
                 "group {}: no heartbeat succeeded for {session_ms} ms, so this consumer has lost its \
                  partitions",
@@ -321,7 +319,7 @@ impl Member {
             MemberResponse::Streams(response) if self.is_leaving => self.check(response.error_code, None),
             MemberResponse::Streams(response) => self.handle_streams_heartbeat(response, view),
             MemberResponse::Join(response) => self.handle_joined(now, response),
-            MemberResponse::Sync(response) => self.handle_synced(now, response),
+            MemberResponse::Sync(response) => self.handle_synced(response),
             MemberResponse::Code(code) => self.handle_heartbeat(code),
             MemberResponse::Consumer(response) => self.handle_consumer_heartbeat(response, view),
         });

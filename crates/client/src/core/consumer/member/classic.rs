@@ -189,8 +189,11 @@ impl Member {
         let members = if response.skip_assignment { Vec::new() } else { response.members };
         self.classic.phase = Phase::Joined(protocol, members);
         self.member_id = response.member_id;
+        // A running session is not renewed, because the response may be old.
+        if self.generation < 0 {
+            self.last_heartbeat_at = now;
+        }
         self.generation = response.generation_id;
-        self.end_wait(now);
         self.classic.must_rejoin = false;
         Ok(())
     }
@@ -219,11 +222,7 @@ impl Member {
         }))
     }
 
-    pub(super) fn handle_synced(&mut self, now: MonoMs, response: SyncGroupResponse) -> Result<(), Error> {
-        // This error shows that the coordinator still knows the member.
-        if response.error_code == Code::RebalanceInProgress.code() {
-            self.end_wait(now);
-        }
+    pub(super) fn handle_synced(&mut self, response: SyncGroupResponse) -> Result<(), Error> {
         self.check(response.error_code, None)?;
         let (mut partitions, user_data) =
             embedded::decode_assignment(response.assignment).ok_or_else(|| {
@@ -236,7 +235,6 @@ impl Member {
         self.custom.handle_synced(user_data);
         self.classic.synced_generation = Some(self.generation);
         self.assigned = None;
-        self.end_wait(now);
         self.set_assignment(partitions);
         Ok(())
     }

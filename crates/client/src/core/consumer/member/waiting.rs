@@ -1,11 +1,11 @@
-//! The heartbeats of a stream processor whose `JoinGroup` or `SyncGroup` request waits at the coordinator.
+//! Watches a `JoinGroup` or `SyncGroup` request that waits at the coordinator.
 //!
 //! The coordinator does not expire a waiting member. But if it fails silently, its successor knows nothing of the
-//! request, and reassigns the partitions after one session. A stream processor keeps writing while it waits, so its
-//! session keeps running, and it sends heartbeats over another connection.
+//! request, and reassigns the partitions after one session. The member's session therefore keeps running, and it sends
+//! heartbeats over another connection.
 //!
-//! If the waiting request is lost, these heartbeats hold up the rebalance. The member therefore joins again over a new
-//! connection when one of them fails, and whenever it has waited for a session.
+//! A lost request would time out only after `max.poll.interval.ms`. So the member joins again over a new connection
+//! when a heartbeat fails, and whenever it has waited for a session.
 
 use klamm_protocol::error_code::ErrorCode as Code;
 use klamm_protocol::time::MonoMs;
@@ -30,19 +30,14 @@ impl Member {
         self.classic.is_joining() && self.in_flight.is_some()
     }
 
-    pub(super) fn works_while_waiting(&self) -> bool {
-        self.settings.custom_assignor.is_some() && !self.owned.is_empty()
-    }
-
-    /// Restarts a session that did not run during the wait. A running one is not renewed, because the response may be old.
-    pub(super) fn end_wait(&mut self, now: MonoMs) {
-        if !self.works_while_waiting() {
-            self.last_heartbeat_at = now;
+    pub(super) fn expire_wait(&mut self, timer: &mut Timer) {
+        if let Some((_, sent_at)) = self.in_flight.filter(|_| self.waits_at_coordinator()) {
+            self.must_disconnect |= timer.is_due(sent_at.plus_ms(self.settings.session_timeout_ms));
         }
     }
 
     pub(super) fn poll_waiting(&mut self, timer: &mut Timer) -> Option<(u64, Request)> {
-        if !self.works_while_waiting() || !matches!(self.waiting, State::Idle) {
+        if !matches!(self.waiting, State::Idle) {
             return None;
         }
 
@@ -55,7 +50,10 @@ impl Member {
     /// Ignores the response to any other request.
     pub(super) fn handle_waiting_heartbeat(&mut self, id: u64, response: &Result<MemberResponse, Error>) {
         let State::InFlight { request_id, sent_at } = self.waiting else { return };
-        let Some((_, waiting_since)) = self.in_flight.filter(|_| request_id == id) else { return };
+        if request_id != id || !self.waits_at_coordinator() {
+            return;
+        }
+
         let code = match response {
             Ok(MemberResponse::Code(code)) => Some(Code::of(*code)),
             _ => None,
@@ -66,7 +64,6 @@ impl Member {
             Some(Code::None | Code::RebalanceInProgress) => {
                 self.last_heartbeat_at = self.last_heartbeat_at.max(sent_at);
                 self.waiting = State::Idle;
-                self.must_disconnect |= sent_at.since_ms(waiting_since) >= self.settings.session_timeout_ms;
             }
             // The response to the join is on its way.
             Some(Code::IllegalGeneration) => {}
