@@ -339,6 +339,17 @@ impl Error {
         self.class() == Class::Retriable
     }
 
+    const ABANDONED: &str = "stopped waiting for a response that may be lost";
+
+    /// The error of a request whose connection the client has closed as a precaution. The broker may be healthy.
+    pub(crate) fn abandoned(address: String) -> Self {
+        Self::Network { address, reason: Self::ABANDONED.to_owned() }
+    }
+
+    pub(crate) fn is_abandoned(&self) -> bool {
+        matches!(self, Self::Network { reason, .. } if reason == Self::ABANDONED)
+    }
+
     /// Returns the protocol's error code for use in a `match`, or `Code::None` if the error did not come from
     /// a broker.
     pub(crate) fn wire_code(&self) -> Code {

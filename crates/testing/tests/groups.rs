@@ -42,6 +42,30 @@ fn eager_members_revoke_all_partitions_cooperative_members_only_those_that_move_
 }
 
 #[test]
+fn idle_and_new_members_outlast_a_rebalance_of_many_sessions() {
+    simulate(2, async |cluster| {
+        let to =
+            with(&cluster, "enable.auto.commit=false session.timeout.ms=6000 heartbeat.interval.ms=1000");
+        let builder = || member(&to, "cooperative-sticky");
+        let mut idle = builder().connect().await.unwrap();
+        assert_eq!(events(&mut idle).await, "+2");
+        let mut slow = builder().connect().await.unwrap();
+        assert_eq!(tokio::join!(events(&mut idle), events(&mut slow)).1, "+1");
+        for partition in idle.assignment() {
+            idle.pause(&partition).unwrap();
+        }
+
+        let mut newcomer = builder().set("group.instance.id", "new").connect().await.unwrap();
+        for _ in 0..5 {
+            assert_eq!(tokio::join!(events(&mut idle), events(&mut newcomer)), Default::default());
+        }
+
+        slow.close().await.unwrap();
+        assert_eq!(tokio::join!(events(&mut idle), events(&mut newcomer)), (String::new(), "+1".to_owned()));
+    });
+}
+
+#[test]
 fn a_join_that_is_lost_in_a_power_cut_is_repeated_after_a_session() {
     simulate(2, async |cluster| {
         // The rebalance waits for this member, which has stopped polling.

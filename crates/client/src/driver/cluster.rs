@@ -229,7 +229,7 @@ impl Cluster {
 
     /// After a retriable error, invalidates the cached coordinators and metadata that point to `address`.
     fn invalidate(&self, address: &Address, error: &Error) {
-        if error.is_retriable() {
+        if error.is_retriable() && !error.is_abandoned() {
             self.coordinators.lock().ignore_poison().retain(|_, known| known != address);
             self.metadata.lock().ignore_poison().skip_source(address);
             self.hint(Hints { is_stale: true, ..Hints::default() });

@@ -109,8 +109,7 @@ impl Connection {
     /// Closes the connection, and fails its requests with a retriable error.
     pub(crate) fn abandon(&self) {
         let address = self.shared().address.clone();
-        let reason = "stopped waiting for a response that may be lost".to_owned();
-        self.shared().update(|core| core.end(Error::Network { address, reason }));
+        self.shared().update(|core| core.end(Error::abandoned(address)));
     }
 
     /// Sends `request` and returns a future for the response. The request is queued immediately, after all

@@ -301,6 +301,10 @@ impl Member {
         self.request_count += 1;
         self.in_flight = Some((self.request_count, timer.now));
         self.waiting = waiting::State::Idle;
+        if self.waits_at_coordinator() {
+            // The next poll sets the timers for the wait.
+            timer.wake_at(timer.now);
+        }
         Some((self.request_count, request))
     }
 

@@ -21,7 +21,7 @@ impl Reachability {
 
     /// Records the outcome of a request, and returns the error to report to the application, if any.
     pub(crate) fn handle(&mut self, now: MonoMs, failure: Option<&Error>) -> Option<Error> {
-        if failure.is_none() {
+        if failure.is_none_or(Error::is_abandoned) {
             self.failing_since = None;
         }
         let since = self.failing_since.as_mut()?;

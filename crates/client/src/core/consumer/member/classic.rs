@@ -33,7 +33,7 @@ pub(super) struct State {
     pub(super) must_rejoin: bool,
     joined_topics: BTreeSet<Arc<str>>,
     /// The generation of the last assignment.
-    synced_generation: Option<i32>,
+    pub(super) synced_generation: Option<i32>,
     /// If this member is the leader, the topics of all members, with the partition counts that it used for
     /// the assignment.
     pub(super) group_topics: PartitionCounts,

@@ -48,7 +48,8 @@ impl Member {
     pub(super) fn custom_protocol(&self, assignor: &dyn CustomAssignor) -> JoinGroupRequestProtocol {
         let subscription = MemberSubscription {
             topics: self.topics.clone(),
-            generation: self.generation,
+            // A repeated join must be identical, or it starts another rebalance.
+            generation: self.classic.synced_generation.unwrap_or(-1),
             ..MemberSubscription::default()
         };
         let user_data = self.custom.subscription_data.clone();

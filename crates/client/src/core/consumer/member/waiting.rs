@@ -64,6 +64,7 @@ impl Member {
             Some(Code::None | Code::RebalanceInProgress) => {
                 self.last_heartbeat_at = self.last_heartbeat_at.max(sent_at);
                 self.waiting = State::Idle;
+                self.backoff.reset();
             }
             // The response to the join is on its way.
             Some(Code::IllegalGeneration) => {}
