@@ -11,6 +11,7 @@ import java.util.Properties;
 import org.apache.kafka.clients.consumer.AcknowledgeType;
 import org.apache.kafka.clients.consumer.ConsumerRecord;
 import org.apache.kafka.clients.consumer.KafkaShareConsumer;
+import org.apache.kafka.common.errors.TimeoutException;
 import org.apache.kafka.common.serialization.StringDeserializer;
 
 public class RetryingWorker {
@@ -29,11 +30,16 @@ public class RetryingWorker {
                     print(fails(record) ? "failed" : "done", record, now);
                 }
 
-                consumer.commitSync(Duration.ofSeconds(5)).forEach((partition, failure) -> {
-                    for (var record : records)
-                        if (failure.isEmpty() && record.partition() == partition.partition())
-                            print(fails(record) ? "released" : "accepted", record, now);
-                });
+                try {
+                    consumer.commitSync(Duration.ofSeconds(5)).forEach((partition, failure) -> {
+                        for (var record : records)
+                            if (failure.isEmpty() && record.partition() == partition.partition())
+                                print(fails(record) ? "released" : "accepted", record, now);
+                    });
+                } catch (TimeoutException error) {
+                    // A paused broker confirms nothing, so these records may come again.
+                    System.err.println(error);
+                }
             }
         }
     }
