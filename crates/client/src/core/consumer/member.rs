@@ -85,9 +85,9 @@ pub(crate) struct Member {
     is_leaving: bool,
     /// The ID and send time of the request in flight. Responses to earlier requests are ignored.
     in_flight: Option<(u64, MonoMs)>,
-    /// The heartbeats beside that request.
+    /// The state of the heartbeats that are sent while a join waits at the coordinator.
     waiting: waiting::State,
-    /// Whether that request may be lost, so that its connection must be closed. The consumer's core resets this.
+    /// Whether the join may be lost, so that its connection must be closed. The consumer's core resets this.
     pub(crate) must_disconnect: bool,
     request_count: u64,
     /// The send time of the last request that the coordinator accepted as a sign of life.

@@ -5,7 +5,7 @@
 //! heartbeats over another connection.
 //!
 //! A lost request would time out only after `max.poll.interval.ms`. So the member joins again over a new connection
-//! when a heartbeat fails, and whenever it has waited for a session.
+//! when a heartbeat fails, and whenever it has waited for `session.timeout.ms`.
 
 use klamm_protocol::error_code::ErrorCode as Code;
 use klamm_protocol::time::MonoMs;
