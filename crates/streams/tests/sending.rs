@@ -351,15 +351,18 @@ fn a_joining_instance_keeps_its_tasks_only_while_the_coordinator_responds() {
 #[test]
 fn a_joining_instance_moves_on_from_a_silent_coordinator() {
     log_if_requested();
-    Cluster::builder().brokers(3).simulate(1, async |cluster| {
-        create_topics(&cluster, &[("in", 1), ("out", 1)]).await;
-        let (_applications, instances) = start_long_rebalance(&cluster, "session.timeout.ms=45000").await;
-        let coordinator = cluster.admin().group_coordinator("app").await.unwrap();
+    // The shorter session ends before a heartbeat times out, so the next join goes to the same broker.
+    for session in ["session.timeout.ms=10000", "session.timeout.ms=45000"] {
+        Cluster::builder().brokers(3).simulate(1, async |cluster| {
+            create_topics(&cluster, &[("in", 1), ("out", 1)]).await;
+            let (_applications, instances) = start_long_rebalance(&cluster, session).await;
+            let coordinator = cluster.admin().group_coordinator("app").await.unwrap();
 
-        cluster.set_suspended(coordinator.id, true);
-        // The successor waits for the dead member again. The lost join would time out only after 300 seconds.
-        timeout(ms(150_000), instances[0].running()).await.unwrap().unwrap();
-    });
+            cluster.set_suspended(coordinator.id, true);
+            // The successor waits for the dead member again. The lost join would time out only after 300 seconds.
+            timeout(ms(150_000), instances[0].running()).await.unwrap().unwrap();
+        });
+    }
 }
 
 /// Closes a window of 200 keys, whose calls take 50 seconds and return `result_bytes` each. Returns the number of calls.
