@@ -1,5 +1,6 @@
 """Simulated machines, each with its own network namespace, a small disk in memory, and a clock that can be shifted."""
 
+import mmap
 import os
 import struct
 import subprocess
@@ -12,6 +13,9 @@ SUBNET = "10.77.0"
 # The address of everything that is not a node of the cluster.
 OUTSIDE = f"{SUBNET}.254"
 DISK_MIB = 512
+# The two parts of the file that sick_node.c maps.
+FAULTS = struct.Struct("qq")
+HEAP = struct.Struct("q")
 
 
 def shell(script: str, *wrapper: str) -> None:
@@ -42,7 +46,7 @@ class Machine:
         self.ip = f"{SUBNET}.{number}"
         self.disk = Path(f"disk-{number}").absolute()
         self.sickness = Path(f"sickness-{number}")
-        self.sickness.write_bytes(bytes(16))
+        self.sickness.write_bytes(bytes(FAULTS.size + HEAP.size))
         self.disk.mkdir()
         shell(f"mount -t tmpfs -o size={DISK_MIB}m none {self.disk.name}")
 
@@ -57,7 +61,14 @@ class Machine:
 
     def set_sickness(self, is_disk_hanging: bool = False, clock_shift_s: int = 0) -> None:
         with self.sickness.open("r+b") as file:
-            file.write(struct.pack("qq", is_disk_hanging, clock_shift_s))
+            file.write(FAULTS.pack(is_disk_hanging, clock_shift_s))
+
+    def heap_mib(self) -> float:
+        """Returns the size of the node's allocations, without the free space between them."""
+        with self.sickness.open("r+b") as file, mmap.mmap(file.fileno(), 0) as shared:
+            HEAP.pack_into(shared, FAULTS.size, 0)
+            size: int = wait_until(f"{self.ip} measures its heap", lambda: HEAP.unpack_from(shared, FAULTS.size)[0])
+        return size / (1 << 20)
 
     def block(self, addresses: list[str]) -> None:
         """Drops the packets that arrive from exactly these addresses."""

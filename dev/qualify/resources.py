@@ -6,13 +6,15 @@ import shutil
 from statistics import median
 
 from brokers import CAP_MIB, REMOTE_CACHE_MIB, Broker
+from faults import progress
 from harness import opener
 
 # How much each figure may rise from the second quarter of the run to the last. The disk has a cap instead.
-SLACK = {"MiB of memory": 16, "descriptors": 60}
+SLACK = {"MiB resident": 16, "MiB of heap": 16, "descriptors": 60}
 DISK_MIB_MAX = 1.1 * CAP_MIB
-# A figure's minimum must not rise by more than this in each of two consecutive quarters.
-STEADY_SLACK = {"MiB of memory": 4, "descriptors": 20, "MiB of disk": 8}
+# A figure's minimum must not rise by more than this in each of two consecutive quarters. Resident memory is not
+# listed, because the free space between allocations grows for the first half hour.
+STEADY_SLACK = {"MiB of heap": 4, "descriptors": 20, "MiB of disk": 8}
 # A shorter run has not filled the node's caches and its disk cap.
 MINUTES_MIN = 20
 
@@ -23,13 +25,15 @@ class Resources:
         self.samples: list[dict[str, float]] = []
 
     def sample(self) -> None:
-        self.samples.append(
-            {
-                "MiB of memory": self.node.resident_mib("RssAnon") - self._cached_mib(),
-                "descriptors": len(os.listdir(f"/proc/{self.node.pid}/fd")),
-                "MiB of disk": shutil.disk_usage(self.node.data).used >> 20,
-            }
-        )
+        cached_mib = self._cached_mib()
+        sample = {
+            "MiB resident": self.node.resident_mib("RssAnon") - cached_mib,
+            "MiB of heap": self.node.machine.heap_mib() - cached_mib,
+            "descriptors": len(os.listdir(f"/proc/{self.node.pid}/fd")),
+            "MiB of disk": shutil.disk_usage(self.node.data).used >> 20,
+        }
+        self.samples.append(sample)
+        progress(f"  node {self.node.id} has {', '.join(f'{value:.0f} {name}' for name, value in sample.items())}")
 
     def levels(self) -> str:
         """Medians show a large rise, and minima a slow leak. Both ignore the peaks that faults cause."""
@@ -38,12 +42,13 @@ class Resources:
         quarters = [self.samples[count * index // 4 : count * (index + 1) // 4] for index in (1, 2, 3)]
 
         findings = []
-        for name, steady_slack in STEADY_SLACK.items():
+        for name in self.samples[0]:
             second, third, last = (median(sample[name] for sample in quarter) for quarter in quarters)
             findings.append(f"{second:.0f}, {third:.0f}, {last:.0f} {name}")
             limit = second + SLACK[name] if name in SLACK else DISK_MIB_MAX
             assert last <= limit, f"node {self.node.id} keeps growing: {findings[-1]}"
 
+        for name, steady_slack in STEADY_SLACK.items():
             minima = [min(sample[name] for sample in quarter) for quarter in quarters]
             rise = min(minima[1] - minima[0], minima[2] - minima[1])
             assert rise <= steady_slack, f"node {self.node.id} gains at least {rise:.0f} {name} in each quarter"

@@ -1,10 +1,11 @@
-/* A library for LD_PRELOAD that makes a node's flushes hang, or shifts its time of day.
+/* A library for LD_PRELOAD that makes a node's flushes hang, shifts its time of day, and measures its heap.
  *
  * It maps the file that SICK_NODE names, so another process can change the faults at any time. */
 
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <fcntl.h>
+#include <malloc.h>
 #include <stdint.h>
 #include <stdlib.h>
 #include <sys/mman.h>
@@ -12,25 +13,32 @@
 #include <time.h>
 #include <unistd.h>
 
-/* Machine.set_sickness in machines.py writes this. */
-static const volatile struct {
+/* This is shared with Machine in machines.py. */
+static volatile struct {
     int64_t is_disk_hanging;
     int64_t clock_shift_s;
-} *faults;
+    /* Zero requests a measurement at the next flush. */
+    int64_t heap_bytes;
+} *shared;
 
 static int (*real_clock_gettime)(clockid_t, struct timespec *);
 
-__attribute__((constructor)) static void map_faults(void) {
+__attribute__((constructor)) static void map_shared(void) {
     const char *path = getenv("SICK_NODE");
-    int file = path ? open(path, O_RDONLY) : -1;
-    faults = mmap(NULL, sizeof *faults, PROT_READ, MAP_SHARED, file, 0);
-    if (faults == MAP_FAILED) abort();
+    int file = path ? open(path, O_RDWR) : -1;
+    shared = mmap(NULL, sizeof *shared, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
+    if (shared == MAP_FAILED) abort();
     close(file);
     real_clock_gettime = dlsym(RTLD_NEXT, "clock_gettime");
 }
 
 static int flush(long call, int file) {
-    while (faults->is_disk_hanging) usleep(10000);
+    if (shared->heap_bytes == 0) {
+        struct mallinfo2 heap = mallinfo2();
+        shared->heap_bytes = (int64_t)(heap.uordblks + heap.hblkhd);
+    }
+
+    while (shared->is_disk_hanging) usleep(10000);
     return (int)syscall(call, file);
 }
 
@@ -40,6 +48,6 @@ int syncfs(int file) { return flush(SYS_syncfs, file); }
 
 int clock_gettime(clockid_t clock, struct timespec *time) {
     int status = real_clock_gettime(clock, time);
-    if (status == 0 && clock == CLOCK_REALTIME) time->tv_sec += faults->clock_shift_s;
+    if (status == 0 && clock == CLOCK_REALTIME) time->tv_sec += shared->clock_shift_s;
     return status;
 }
