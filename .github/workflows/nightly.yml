@@ -28,6 +28,13 @@ jobs:
       - name: Allow user namespaces, in which the nodes run
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/install compiler && .ci/install tools
+      - name: Continue with the inputs that earlier nights have found
+        if: matrix.stage == 'fuzzing'
+        uses: actions/cache@v4
+        with:
+          path: fuzz/corpus
+          key: corpus-${{ github.run_id }}
+          restore-keys: corpus-
       - run: cargo xtask qualify --stage ${{ matrix.stage }} --seed "$GITHUB_RUN_NUMBER"
       - uses: actions/upload-artifact@v4
         if: always()
