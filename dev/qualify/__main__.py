@@ -49,7 +49,7 @@ def parse_options() -> argparse.Namespace:
     add = parser.add_argument
     add("--stage", choices=STAGES, action="append", help="run only these stages")
     add("--seed", type=whole_number, default=random.randrange(SEED_STRIDE), help="chooses the faults (default: random)")
-    add("--minutes", type=whole_number, default=60, help="the duration of each stage, without its builds (default: 60)")
+    add("--minutes", type=whole_number, default=60, help="the minimum duration of each stage (default: 60)")
     add("--klamm", type=Path, metavar="FILE", help="use this dynamically linked binary instead of a new package")
     add(
         "--previous", type=Path, metavar="FILE", help=f"start with this binary instead of a build of {PREVIOUS_RELEASE}"
@@ -131,22 +131,18 @@ def system(options: argparse.Namespace, directory: Path) -> Iterator[str]:
 
 
 def simulations(options: argparse.Namespace, _: Path) -> Iterator[str]:
+    """Uses debug builds, because release builds check neither overflows nor the expensive invariants."""
     first = options.seed * SEED_STRIDE
     rounds = 0
-    deadline = None
-    while deadline is None or time.monotonic() < deadline:
+    deadline = time.monotonic() + 60 * options.minutes
+    while rounds == 0 or time.monotonic() < deadline:
         start = first + rounds * SEEDS_PER_ROUND
         # Otherwise, a property test would get only as many inputs as the round has seeds.
         os.environ["PROPTEST_RNG_SEED"] = str(start)
         for selection in SIMULATIONS:
-            run(
-                "cargo", "xtask", "test", "--release", *selection.split(), f"--seeds={start}..{start + SEEDS_PER_ROUND}"
-            )
+            run("cargo", "xtask", "test", *selection.split(), f"--seeds={start}..{start + SEEDS_PER_ROUND}")
         seeds = ["--seeds", str(LOG_SEEDS_PER_ROUND), "--first", str(first + rounds * LOG_SEEDS_PER_ROUND)]
-        run("cargo", "run", "--release", "--package", "klamm-log-sim", "--", *seeds)
-
-        # The first round includes the builds.
-        deadline = deadline or time.monotonic() + 60 * options.minutes
+        run("cargo", "run", "--package", "klamm-log-sim", "--", *seeds)
         rounds += 1
     yield f"ok      {rounds * SEEDS_PER_ROUND} seeds of each, and {rounds * LOG_SEEDS_PER_ROUND} of the log, from {first}"
 
