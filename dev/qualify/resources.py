@@ -10,7 +10,7 @@ from faults import progress
 from harness import opener
 
 # How much each figure may rise from the second quarter of the run to the last. The disk has a cap instead.
-SLACK = {"MiB resident": 16, "MiB of heap": 16, "descriptors": 60}
+SLACK = {"MiB resident": 16, "MiB of heap": 8, "descriptors": 60}
 DISK_MIB_MAX = 1.1 * CAP_MIB
 # A figure's minimum must not rise by more than this in each of two consecutive quarters. Resident memory is not
 # listed, because the free space between allocations grows for the first half hour.
