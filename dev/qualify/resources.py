@@ -12,9 +12,8 @@ from harness import opener
 # How much each figure may rise from the second quarter of the run to the last. The disk has a cap instead.
 SLACK = {"MiB resident": 16, "MiB of heap": 8, "descriptors": 60}
 DISK_MIB_MAX = 1.1 * CAP_MIB
-# A figure's minimum must not rise by more than this in each of two consecutive quarters. Resident memory is not
-# listed, because the free space between allocations grows for the first half hour.
-STEADY_SLACK = {"MiB of heap": 4, "descriptors": 20, "MiB of disk": 8}
+# A figure's minimum must not rise by more than this in each of two consecutive quarters.
+STEADY_SLACK = {"MiB resident": 4, "MiB of heap": 4, "descriptors": 20, "MiB of disk": 8}
 # A shorter run has not filled the node's caches and its disk cap.
 MINUTES_MIN = 20
 
@@ -42,13 +41,12 @@ class Resources:
         quarters = [self.samples[count * index // 4 : count * (index + 1) // 4] for index in (1, 2, 3)]
 
         findings = []
-        for name in self.samples[0]:
+        for name, steady_slack in STEADY_SLACK.items():
             second, third, last = (median(sample[name] for sample in quarter) for quarter in quarters)
             findings.append(f"{second:.0f}, {third:.0f}, {last:.0f} {name}")
             limit = second + SLACK[name] if name in SLACK else DISK_MIB_MAX
             assert last <= limit, f"node {self.node.id} keeps growing: {findings[-1]}"
 
-        for name, steady_slack in STEADY_SLACK.items():
             minima = [min(sample[name] for sample in quarter) for quarter in quarters]
             rise = min(minima[1] - minima[0], minima[2] - minima[1])
             assert rise <= steady_slack, f"node {self.node.id} gains at least {rise:.0f} {name} in each quarter"

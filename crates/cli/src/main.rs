@@ -119,6 +119,8 @@ fn main() -> ExitCode {
     memory::limit_arenas();
     klamm_kerberos::adopt_java_config();
     store::share_aws_keys();
+    // This starts a thread, so it must follow the calls that need a single-threaded process.
+    memory::start_trimming(memory::TRIM_INTERVAL);
 
     let arguments: Vec<OsString> = std::env::args_os().collect();
     if let Some(code) = klamm_commands::kafka::run(&arguments, probe::broker_for_zookeeper) {

@@ -7,6 +7,11 @@
 
 #![allow(unsafe_code)]
 
+use std::time::Duration;
+
+/// A page that is used again after a trim costs a page fault, so trims must be rare.
+pub(crate) const TRIM_INTERVAL: Duration = Duration::from_secs(30);
+
 /// Limits the number of malloc arenas. Must be called before the first thread is spawned.
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 pub(crate) fn limit_arenas() {
@@ -33,3 +38,55 @@ pub(crate) fn limit_arenas() {
 /// Does nothing, because `M_ARENA_MAX` is specific to glibc.
 #[cfg(not(all(target_os = "linux", target_env = "gnu")))]
 pub(crate) fn limit_arenas() {}
+
+/// Starts a thread that returns free pages to the operating system. By itself, glibc returns only the end of an arena,
+/// so a few long-lived allocations keep each arena at its peak size.
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+#[expect(clippy::disallowed_methods, reason = "the allocator belongs to the process, and is not simulated")]
+pub(crate) fn start_trimming(interval: Duration) {
+    // SAFETY: the signature matches the declaration in `malloc.h`, and any thread may call it at any time.
+    unsafe extern "C" {
+        safe fn malloc_trim(pad: usize) -> i32;
+    }
+
+    // Every command also works without this thread.
+    let _ = std::thread::Builder::new().name("klamm-trim".to_owned()).spawn(move || {
+        loop {
+            std::thread::sleep(interval);
+            malloc_trim(0);
+        }
+    });
+}
+
+/// Does nothing, because `malloc_trim` is specific to glibc.
+#[cfg(not(all(target_os = "linux", target_env = "gnu")))]
+pub(crate) fn start_trimming(_interval: Duration) {}
+
+#[cfg(test)]
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+#[expect(clippy::disallowed_methods, reason = "the test polls the real process")]
+mod tests {
+    use super::*;
+
+    fn resident_mib() -> u64 {
+        let status = std::fs::read_to_string("/proc/self/status").unwrap();
+        let kib = status.split_whitespace().skip_while(|word| *word != "RssAnon:").nth(1).unwrap();
+        kib.parse::<u64>().unwrap() >> 10
+    }
+
+    #[test]
+    fn free_space_between_allocations_is_returned() {
+        let blocks = std::hint::black_box(vec![vec![1u8; 64 << 10]; 2_001]);
+        let peak_mib = resident_mib();
+        let kept: Vec<_> = blocks.into_iter().step_by(10).collect();
+
+        start_trimming(Duration::from_millis(100));
+
+        let has_shrunk = (0..200).any(|_| {
+            std::thread::sleep(Duration::from_millis(100));
+            resident_mib() + 64 < peak_mib
+        });
+        assert!(has_shrunk, "{} of {peak_mib} MiB are still resident", resident_mib());
+        assert!(kept.iter().all(|block| *block == vec![1; 64 << 10]));
+    }
+}
