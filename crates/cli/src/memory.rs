@@ -51,9 +51,13 @@ pub(crate) fn start_trimming(interval: Duration) {
 
     // Every command also works without this thread.
     let _ = std::thread::Builder::new().name("klamm-trim".to_owned()).spawn(move || {
+        let mut pause = interval;
         loop {
-            std::thread::sleep(interval);
+            std::thread::sleep(pause);
+            let started = std::time::Instant::now();
             malloc_trim(0);
+            // A trim locks each arena in turn, so a large, fragmented heap is trimmed less often.
+            pause = (started.elapsed() * 1_000).clamp(interval, interval * 20);
         }
     });
 }
