@@ -79,8 +79,7 @@ pub fn config(bootstrap: &str) -> ClientConfig {
     config
         .set("bootstrap.servers", bootstrap)
         .set("reconnect.backoff.ms", "20")
-        .set("reconnect.backoff.max.ms", "200")
-        .set("broker.address.family", "v4");
+        .set("reconnect.backoff.max.ms", "200");
     config
 }
 
