@@ -82,7 +82,12 @@ impl CappedBroker {
             options = options.set(key, BUDGET_BYTES);
         }
 
-        let mut capped = Self { broker: options.start(), start_bytes: 0, _folder: folder };
+        // The broker has two arenas for each core. Each retains memory and reserves address space, which the limits here
+        // would otherwise have to allow for.
+        let mut command = options.command();
+        command.env("MALLOC_ARENA_MAX", "4");
+
+        let mut capped = Self { broker: Node::from_command(command), start_bytes: 0, _folder: folder };
         capped.ensure_topic("ordinary", 1);
         for key_type in 0..=2 {
             let find = request! { find_coordinator::FindCoordinatorRequest {
