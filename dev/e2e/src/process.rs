@@ -99,35 +99,65 @@ pub fn run(command: &mut Command, stdin: &[u8], timeout: Duration) -> Finished {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap_or_else(|error| panic!("start {command:?}: {error}"));
-    let feeder = feed(&mut child, stdin.to_vec());
-    let stdout = collect(child.stdout.take().expect("piped"));
-    let stderr = collect(child.stderr.take().expect("piped"));
+    feed(&mut child, stdin.to_vec());
+    let stdout = Collector::start(child.stdout.take().expect("piped"));
+    let stderr = Collector::start(child.stderr.take().expect("piped"));
 
-    let status = crate::wait::until_by(deadline, || child.try_wait().expect("wait for a child"));
-    if status.is_none() {
-        child.kill().ok();
-        child.wait().ok();
-    }
+    // A descendant can keep the pipes open after the process has exited, so the deadline covers them too.
+    let status = crate::wait::until_by(deadline, || {
+        let status = child.try_wait().expect("wait for a child");
+        status.filter(|_| stdout.reader.is_finished() && stderr.reader.is_finished())
+    });
 
-    feeder.join().expect("feeder");
-    let stdout = stdout.join().expect("reader");
-    let stderr = stderr.join().expect("reader");
+    let stdout = stdout.text();
+    let stderr = stderr.text();
     let Some(status) = status else {
-        panic!("{command:?} did not exit within {timeout:?}\nstdout:\n{stdout}\nstderr:\n{stderr}")
+        child.kill().ok();
+        let status = child.wait().expect("wait for a child");
+        panic!(
+            "{command:?} did not finish within {timeout:?} ({status})\nstdout:\n{stdout}\nstderr:\n{stderr}"
+        )
     };
     Finished { status, stdout, stderr }
 }
 
-fn feed(child: &mut Child, bytes: Vec<u8>) -> JoinHandle<()> {
+fn feed(child: &mut Child, bytes: Vec<u8>) {
     let mut stdin = child.stdin.take().expect("piped");
     // Ignore write errors, because a process may close the pipe without reading its input.
-    std::thread::spawn(move || drop(stdin.write_all(&bytes)))
+    std::thread::spawn(move || drop(stdin.write_all(&bytes)));
 }
 
-fn collect(mut from: impl Read + Send + 'static) -> JoinHandle<String> {
-    std::thread::spawn(move || {
-        let mut bytes = Vec::new();
-        from.read_to_end(&mut bytes).ok();
-        String::from_utf8_lossy(&bytes).into_owned()
-    })
+/// A thread that reads a pipe to its end, and the exact bytes that it has read so far.
+struct Collector {
+    reader: JoinHandle<()>,
+    bytes: Arc<Mutex<Vec<u8>>>,
+}
+
+impl Collector {
+    fn start(mut from: impl Read + Send + 'static) -> Self {
+        let bytes = Arc::new(Mutex::new(Vec::new()));
+        let shared = bytes.clone();
+        let reader = std::thread::spawn(move || {
+            let mut chunk = [0; 8_192];
+            while let Ok(count @ 1..) = from.read(&mut chunk) {
+                shared.lock().unpoisoned().extend_from_slice(&chunk[..count]);
+            }
+        });
+        Self { reader, bytes }
+    }
+
+    fn text(&self) -> String {
+        String::from_utf8_lossy(&self.bytes.lock().unpoisoned()).into_owned()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[should_panic(expected = "did not finish within")]
+    fn the_timeout_covers_a_descendant_that_keeps_the_output_open() {
+        run(Command::new("/bin/sh").args(["-c", "/bin/sleep 20 &"]), b"", Duration::from_millis(200));
+    }
 }
