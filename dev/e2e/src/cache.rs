@@ -3,15 +3,17 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
-/// Returns `~/.cache/klamm-interop`, creating it if it is missing.
+/// Returns `~/.cache/klamm-interop`, creating it if it is missing. If it is not writable, the cache is in `target`.
 ///
 /// # Panics
-/// Panics if the directory cannot be created.
+/// Panics if neither directory is writable.
 pub fn folder() -> PathBuf {
-    let home = std::env::var_os("HOME").map_or_else(std::env::temp_dir, PathBuf::from);
-    let folder = home.join(".cache/klamm-interop");
-    std::fs::create_dir_all(&folder).expect("create the cache folder");
-    folder
+    let in_home = std::env::home_dir().map(|home| home.join(".cache/klamm-interop"));
+    let in_target = crate::binary::workspace_root().join("target/klamm-interop");
+    let is_writable = |folder: &PathBuf| {
+        std::fs::create_dir_all(folder).and_then(|()| tempfile::tempfile_in(folder)).is_ok()
+    };
+    in_home.into_iter().chain([in_target]).find(is_writable).expect("create the cache folder")
 }
 
 /// Runs `fill` unless an earlier call for the same `entry` has completed. Tests in other processes block

@@ -41,7 +41,7 @@ pub fn require_with(name: &str, packages: &[&str]) -> Option<PathBuf> {
 pub fn script_command(python: &Path, script: &str) -> Command {
     let mut command = Command::new(python);
     command.arg("-B").arg(binary::workspace_root().join("dev/e2e/tests").join(script));
-    command.env("PYTHONPATH", module_path(&[]));
+    command.env("PYTHONPATH", module_path(&[])).env("KLAMM_CACHE", cache::folder());
     command
 }
 

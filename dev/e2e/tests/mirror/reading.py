@@ -23,7 +23,7 @@ from typing import NamedTuple
 from harness import java_command
 
 SOURCES = pathlib.Path(__file__).resolve().parent / "readers"
-CACHE = pathlib.Path.home() / ".cache/klamm-interop/mirror-readers"
+CACHE = pathlib.Path(os.environ["KLAMM_CACHE"]) / "mirror-readers"
 GO_CLIENTS = ["franz-go", "sarama", "kafka-go"]
 COMMANDS = {
     "Java": [*java_command("400m"), SOURCES / "Reader.java"],
