@@ -1,9 +1,12 @@
 """Prometheus scrapes a cluster of one Kafka node and two Klamm nodes, which have the same agent option and rules."""
 
+import http.server
 import json
 import os
 import pathlib
+import threading
 import urllib.parse
+import urllib.request
 
 import confluent_kafka
 from confluent_kafka.admin import AdminClient, NewTopic
@@ -13,7 +16,7 @@ from mixed_cluster import JAVA, SMALL_AND_QUICK, MixedCluster
 
 # The labels are named after their positions too, so the names differ unless the properties are in Kafka's order.
 PROPERTY = r"(?:, (\w+)=([^,]+))?"
-# Kafka has histograms for every API. Reading them all takes much of the time that a scrape has.
+# Kafka has histograms for every API. Reading them all would make each scrape much slower.
 SKIPPED = ["*Share*", "*Txn*", "*Token", "*Acls", "Streams*", "Sasl*", "Delete*", "*Voter", "*Quotas", "Describe*"]
 SKIPPED += ["*Reassignments", "*Telemetry*", "*Epoch", "Alter*", "*Group", "Update*", "Broker*"]
 RULES = rf"""
@@ -33,6 +36,35 @@ rules:
     name: kafka_$1_$2_$3_$12
     labels: {{$4: $5, second_$6: $7, third_$8: $9, fourth_$10: $11}}
 """
+
+
+class KafkaRelay(http.server.BaseHTTPRequestHandler):
+    """Answers a scrape at once with the Kafka node's latest metrics, and then reads them again.
+
+    Prometheus gives up on a scrape when the next is due. On a busy machine, the JMX exporter always takes longer.
+    """
+
+    latest = "text/plain", b""
+    reading = threading.Lock()
+
+    def do_GET(self):
+        content_type, body = KafkaRelay.latest
+        self.send_response(200)
+        self.send_header("Content-Type", content_type)
+        self.send_header("Content-Length", len(body))
+        self.end_headers()
+        self.wfile.write(body)
+
+        if self.reading.acquire(blocking=False):
+            request = urllib.request.Request(f"http://{targets[1]}/metrics", headers={"Accept": self.headers["Accept"]})
+            try:
+                with opener.open(request) as response:
+                    KafkaRelay.latest = response.headers["Content-Type"], response.read()
+            finally:
+                self.reading.release()
+
+    def log_message(self, *_):
+        pass
 
 
 def start(node, product):
@@ -70,7 +102,10 @@ for node, product in zip(cluster.nodes, ["Kafka", "Klamm", "Klamm"], strict=True
     start(node, product)
 cluster.wait_until_healthy()
 
-jobs = [{"job_name": str(node_id), "static_configs": [{"targets": [target]}]} for node_id, target in targets.items()]
+relay = http.server.ThreadingHTTPServer(("127.0.0.1", 0), KafkaRelay)
+threading.Thread(target=relay.serve_forever, daemon=True).start()
+scraped = targets | {1: f"127.0.0.1:{relay.server_port}"}
+jobs = [{"job_name": str(node_id), "static_configs": [{"targets": [target]}]} for node_id, target in scraped.items()]
 pathlib.Path("prometheus.yml").write_text(json.dumps({"global": {"scrape_interval": "5s"}, "scrape_configs": jobs}))
 port = free_port()
 options = ["--config.file=prometheus.yml", "--storage.tsdb.path=series", f"--web.listen-address=127.0.0.1:{port}"]
@@ -101,7 +136,9 @@ for phase, expected in [("remote", 1), ("local", 0)]:
     expect(f"{times} > bool 400", [expected, expected])
 
 ours = shapes(2)
-assert len(ours) > 250 and not ours - shapes(1), (len(ours), ours - shapes(1))
+assert len(ours) > 250, len(ours)
+# The relay's metrics are older than Klamm's.
+wait_until(lambda: f"Kafka also has {ours - shapes(1)}", lambda: ours <= shapes(1))
 
 expect("kafka_server_replicamanager_underreplicatedpartitions_value", [0, 0, 0])
 cluster.node(3).stop()
