@@ -1,4 +1,4 @@
-# Runs each stage of `cargo xtask qualify` every night, with a new seed.
+# Every night, runs the full test tier, and each stage of `cargo xtask qualify` with a new seed.
 name: Nightly
 
 on:
@@ -10,6 +10,18 @@ permissions:
   contents: read
 
 jobs:
+  test:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 300
+    steps:
+      - uses: actions/checkout@v4
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - name: Allow user namespaces, in which the tests run their networks and containers
+        run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
+      - run: .ci/run --full
+
   qualify:
     strategy:
       fail-fast: false

@@ -20,7 +20,10 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:
+      # The history chooses the interop tests.
       - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
@@ -28,7 +31,7 @@ jobs:
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run
 
-  default-tests:
+  rust-tests:
     strategy:
       fail-fast: false
       matrix:
@@ -38,7 +41,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: cargo clippy --workspace --all-targets --locked -- -D warnings
-      - run: cargo xtask test
+      - run: cargo xtask test --slow
 
   windows:
     runs-on: windows-2025

@@ -13,7 +13,7 @@ permissions:
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 300
     steps:
       - uses: actions/checkout@v4
       - name: Check that the tag matches the version
@@ -24,7 +24,7 @@ jobs:
           init-shell: none
       - name: Allow user namespaces, in which the tests run their networks and containers
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
-      - run: .ci/run
+      - run: .ci/run --full
 
   package:
     strategy:

@@ -1,6 +1,6 @@
 //! Skips tests whose external programs are missing, or that need Linux.
 //!
-//! Tests that need programs are in the interop tier, marked `#[ignore = "interop: …"]`. libtest cannot skip a
+//! Tests that need programs are interop tests, marked `#[ignore = "interop: …"]`. libtest cannot skip a
 //! test at run time, so a test that lacks a program prints a line that `cargo xtask test` counts, and
 //! returns. With `CI=true`, the test fails instead.
 

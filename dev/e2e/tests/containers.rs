@@ -34,9 +34,8 @@ fn compose_files_run_and_restart_without_a_failed_write() {
 #[test]
 #[ignore = "interop: needs user namespaces, bash-static, busybox-static, Python and helm"]
 fn chart_runs_and_restarts_without_a_failed_write() {
+    run("chart.py", &["helm"]);
     if klamm_long_runs::is_long() {
         run("api_server.py", &["helm", "etcd", "kube-apiserver", "kube-controller-manager", "kubectl"]);
-    } else {
-        run("chart.py", &["helm"]);
     }
 }

@@ -17,7 +17,7 @@ fn kafka_is_copied_with_equal_offsets_despite_crashes() {
 #[test]
 #[ignore = "interop: needs Python, Java, Go and Node.js"]
 fn clients_read_the_same_records_from_the_copy() {
-    if klamm_long_runs::is_long() {
+    if klamm_long_runs::require_long() {
         scenario("mirror/clients.py", |name, command| {
             command.env("JAVA_LIBS", Tools::require(name)?.libs());
             skip::require(name, "go").and(skip::require(name, "npm")).map(drop)

@@ -35,7 +35,7 @@ fn drills_and_mistakes_leave_the_archive_whole() {
 #[test]
 #[ignore = "interop: needs Python, MinIO and Azurite"]
 fn other_stores_work_while_their_keys_change() {
-    if klamm_long_runs::is_long() {
+    if klamm_long_runs::require_long() {
         scenario("tiered/other_stores.py", |name, _| {
             skip::require(name, "minio").and(skip::require(name, "azurite-blob")).map(drop)
         });

@@ -9,6 +9,8 @@ use std::ops::Range;
 pub const SEEDS_VARIABLE: &str = "KLAMM_SEEDS";
 /// The variable that is set for the long form of the tests.
 pub const LONG_VARIABLE: &str = "KLAMM_LONG";
+/// The reason with which [`require_long`] skips a test.
+pub const NEEDS_LONG: &str = "runs only with --long";
 
 /// The error for a text that names no seeds.
 #[derive(Debug, PartialEq, Eq)]
@@ -54,6 +56,16 @@ pub fn seeds(default: Range<u64>) -> Seeds {
 #[must_use]
 pub fn is_long() -> bool {
     std::env::var_os(LONG_VARIABLE).is_some()
+}
+
+/// Like [`is_long`], for a test that has no short form. Without `--long`, it reports the test as skipped.
+#[must_use]
+pub fn require_long() -> bool {
+    if !is_long() {
+        // The message must start a line, and libtest may have left its own line unfinished.
+        eprintln!("\nskipped: {NEEDS_LONG}");
+    }
+    is_long()
 }
 
 /// The iterator that [`seeds`] returns.

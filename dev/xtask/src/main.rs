@@ -62,6 +62,9 @@ enum Command {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<OsString>,
     },
+    /// Run one test for `test`, and end its processes afterwards
+    #[command(hide = true)]
+    Supervise(test_command::supervisor::Options),
     /// Check the style rules that the compiler and clippy cannot check
     Tidy,
     /// Run the tests and print one summary
@@ -79,6 +82,7 @@ fn main() -> Result<ExitCode> {
             package::run(&root, linking, binary.as_deref(), to.as_deref()).map(|()| ExitCode::SUCCESS)
         }
         Command::Platforms { checks } => platforms::run(&root, &checks),
+        Command::Supervise(options) => test_command::supervisor::run(&options),
         Command::Tidy => tidy::run(&root),
         Command::Test(options) => Ok(test_command::run(&root, options)),
     }

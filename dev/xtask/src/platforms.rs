@@ -30,7 +30,7 @@ pub enum Check {
     Arm64,
     /// Build the binary for ARM64, and run end-to-end tests against it under QEMU
     Qemu,
-    /// Run the default tests with the fallbacks that macOS uses
+    /// Run the Rust tests with the fallbacks that macOS uses
     Portable,
 }
 
@@ -75,7 +75,7 @@ impl Machine<'_> {
             Check::Windows => succeed(self.cross("check", WINDOWS)?.args(LIBRARIES)),
             Check::Arm64 => succeed(self.cross("check", ARM64)?.args(EVERYTHING)),
             Check::Qemu => self.test_under_qemu(),
-            Check::Portable => succeed(self.tests()?.arg("--portable")),
+            Check::Portable => succeed(self.tests()?.args(["--slow", "--portable"])),
         }
     }
 

@@ -1,5 +1,5 @@
 //! Compares results on generated schemas with other implementations. Those have to be downloaded, so these
-//! tests are in the interop tier: `cargo xtask test --interop -p schema --nocapture`.
+//! are interop tests: `cargo xtask test --interop -p schema --nocapture`.
 
 use crate::generate::{Rng, json_value, schema_and_record};
 use crate::protobuf::EVERYTHING;

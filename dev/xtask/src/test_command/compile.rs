@@ -9,7 +9,7 @@ use serde::Deserialize;
 use super::workspace::{Crate, Selection};
 
 /// The crate whose tests start the `klamm` binary.
-pub const END_TO_END: &str = "e2e";
+const END_TO_END: &str = "e2e";
 
 /// A test executable: a crate's unit tests, or one of its integration tests.
 pub struct Executable {

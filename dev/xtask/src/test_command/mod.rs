@@ -1,157 +1,158 @@
 //! `cargo xtask test`: builds the tests, runs them on all cores, and prints one summary.
 //!
-//! There are two tiers. The default tier needs only Rust and a C compiler. The interop tier (`--interop`)
-//! consists of the tests marked `#[ignore = "interop: …"]`, which use external programs such as Java, Python,
-//! kcat or a browser.
+//! A *Rust test* needs only the toolchain and a C compiler. An *interop test* uses external programs, such as Java, Python,
+//! kcat or a browser. The module [`tiers`] divides both kinds among the quick, the CI and the full tier.
 //!
 //! Each test runs in its own process. That keeps every core busy until the last test, whichever crate it
 //! belongs to, and gives each test a measured duration.
 //!
-//! Invariant: the last line is `N passed, N failed, N skipped`, and the exit code is 0 only if tests ran and
-//! none failed.
+//! Invariant: a run ends with `N passed, N failed, N skipped`, and the exit code is 0 only if nothing failed.
 
 mod compile;
 mod doctests;
+mod machine;
+mod options;
+mod parts;
 mod report;
 mod runner;
-mod schedule;
+pub mod supervisor;
+mod test;
+mod tiers;
+mod times;
 mod workspace;
 
-use std::ops::Range;
 use std::path::Path;
 use std::process::{Command, ExitCode, Stdio};
 use std::time::Instant;
 
-use anyhow::{Result, bail, ensure};
-use clap::Args;
+use anyhow::{Context, Result, ensure};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use self::report::{Outcome, Report};
-use self::runner::{Runner, Test};
-use self::schedule::Durations;
+pub use self::options::Options;
+use self::report::Report;
+use self::runner::Runner;
+use self::test::{Kind, Test};
+use self::tiers::Tiers;
+use self::times::Times;
 use self::workspace::Selection;
 
-/// Options of `cargo xtask test`.
-#[derive(Args)]
-#[command(
-    after_help = "RUST_TEST_THREADS sets how many tests run at once; the default is two for each core.\n\
-                  KLAMM_BIN gives the end-to-end tests the absolute path of another klamm binary."
-)]
-pub struct Options {
-    /// Run only the tests whose names contain one of these
-    #[arg(value_name = "NAME")]
-    filters: Vec<String>,
-    /// Build and test only this crate, named by its folder (broker) or its package (klamm-broker); may be repeated
-    #[arg(short, long = "package", value_name = "CRATE")]
-    packages: Vec<String>,
-    /// Run the tests that need Java, Python, kcat, Prometheus or a browser instead of the default tier
-    #[arg(long)]
-    interop: bool,
-    /// Run seeded tests with this many seeds or a range such as 7..8, and property tests with as many cases
-    #[arg(long, value_name = "N|FIRST..END", value_parser = klamm_long_runs::parse_seeds)]
-    seeds: Option<Range<u64>>,
-    /// Run the long form of the tests that have one: more cases, clients and versions
-    #[arg(long)]
-    long: bool,
-    /// Build with the release profile, for long runs
-    #[arg(long)]
-    release: bool,
-    /// On Linux, use the fallbacks for the system calls that macOS lacks
-    #[arg(long)]
-    portable: bool,
-    /// Print the output of every test while it runs
-    #[arg(long, alias = "no-capture")]
-    nocapture: bool,
-    /// Names and --nocapture are also accepted after `--`, as in `cargo test`
-    #[arg(last = true, hide = true)]
-    trailing: Vec<String>,
-}
-
-impl Options {
-    fn absorb_trailing(&mut self) -> Result<()> {
-        for argument in std::mem::take(&mut self.trailing) {
-            match argument.as_str() {
-                "--nocapture" | "--no-capture" | "--show-output" => self.nocapture = true,
-                _ if argument.starts_with('-') => {
-                    bail!("{argument} is not supported; see cargo xtask test --help")
-                }
-                _ => self.filters.push(argument),
-            }
-        }
-        Ok(())
-    }
-}
-
 /// Runs the selected tests.
-pub fn run(root: &Path, options: Options) -> ExitCode {
+pub fn run(root: &Path, mut options: Options) -> ExitCode {
     let mut report = Report::default();
-    if let Err(error) = build_and_run(root, options, &mut report) {
+    if let Err(error) = options.absorb_trailing().and_then(|()| build_and_run(root, &options, &mut report)) {
         println!("error: {error:#}");
         report.count_failure();
     }
-    println!("{}", report.totals());
+    if !options.list {
+        println!("{}", report.totals());
+    }
     if report.has_failures() { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }
 
-fn build_and_run(root: &Path, mut options: Options, report: &mut Report) -> Result<()> {
-    options.absorb_trailing()?;
+fn build_and_run(root: &Path, options: &Options, report: &mut Report) -> Result<()> {
+    ensure!(cfg!(target_os = "linux") || !options.record_times, "--record-times needs Linux");
     check_build_tools()?;
     raise_open_files_limit()?;
-
-    let mut selection = Selection::load(root, &options.packages, options.release)?;
-    selection.is_portable = options.portable;
-    // The state for the whole workspace takes 4 GB, and slows the first build down.
-    selection.is_incremental = !options.packages.is_empty();
+    let mut times = Times::load(root)?;
+    // If another cargo command replaces this program during the build, Linux no longer reports its path.
+    let xtask = std::env::current_exe().context("cannot find the path of xtask")?;
 
     let started = Instant::now();
+    let mut selection = Selection::load(root, &options.packages, options.release)?;
+    selection.is_portable = options.portable;
     let build = compile::build(root, &selection)?;
     let compile_time = started.elapsed();
 
     let started = Instant::now();
-    let runner = Runner::new(root, &build, &options);
-    let matches_filter = |test: &Test<'_>| {
-        options.filters.is_empty() || options.filters.iter().any(|filter| test.name.contains(filter))
-    };
-    let (mut tests, other_tier): (Vec<Test<'_>>, Vec<Test<'_>>) = runner
-        .list(&build.executables)?
-        .into_iter()
-        .filter(matches_filter)
-        .partition(|test| test.is_interop == options.interop);
+    let runner = Runner::new(root, &selection, &build, options, xtask);
+    let mut tests = runner.list()?;
+    tests.extend(doctests::list(&selection.crates)?);
+    tiers::add_single_seeds(&mut tests);
 
-    let mut durations = Durations::load(&selection.target_directory);
-    durations.sort_longest_first(&mut tests);
-    runner.run_all(&tests, |outcome: Outcome| {
-        durations.record(&outcome);
-        report.add(outcome);
-    });
-    durations.save()?;
-
-    // rustdoc compiles all examples before it applies a filter, which a run of a few named tests should not wait for.
-    let has_named_tests = !options.filters.is_empty() && tests.len() + other_tier.len() > 0;
-    if !options.interop && !has_named_tests {
-        doctests::run(root, &selection, &options.filters)?
-            .into_iter()
-            .for_each(|outcome| report.add(outcome));
+    let chosen = choose(root, options, &tests, &times)?;
+    if options.list {
+        chosen.iter().for_each(|test| println!("{:8.2} s  {}", times.of(test).as_secs_f64(), test.label()));
+        return Ok(());
     }
 
+    let omissions = describe_omissions(options, &tests, &chosen);
+    runner.run_all(chosen, &times, |outcome| report.add(outcome));
     print!("{}", report.details());
     println!(
         "compiled in {:.0} s, tested in {:.0} s",
         compile_time.as_secs_f64(),
         started.elapsed().as_secs_f64()
     );
-    if !other_tier.is_empty() {
-        let how = if options.interop { "without" } else { "with" };
-        println!("{} more tests run {how} --interop", other_tier.len());
+    print!("{omissions}");
+
+    if options.record_times {
+        record_times(root, options, &tests, report, &mut times)?;
     }
 
-    ensure!(!report.is_empty(), "no test matches; check the name, -p and --interop");
     // Other systems always skip the tests that need Linux.
     let is_ci = cfg!(target_os = "linux") && std::env::var("CI").is_ok_and(|value| value == "true");
     ensure!(
         !(is_ci && report.has_skipped()),
         "with CI=true no test may be skipped; .ci/install tools installs the programs that tests need"
     );
+    Ok(())
+}
+
+fn choose<'a>(root: &Path, options: &Options, tests: &'a [Test], times: &Times) -> Result<Vec<&'a Test>> {
+    if options.chooses_tests() {
+        let chosen = Vec::from_iter(
+            tests.iter().filter(|test| options.matches_name(test) && options.includes(test.kind)),
+        );
+        ensure!(!chosen.is_empty(), "no test matches; check the name, -p and --interop");
+        return Ok(chosen);
+    }
+
+    let tiers = Tiers::new(tests, times);
+    if options.ci {
+        tiers.check_coverage()?;
+        println!("{}", tiers.check_budget(times)?);
+        let recent = parts::choose(root, &tiers.optional, times, tiers::CI_RECENT_MAX)?;
+        Ok([tiers.ci_fixed, recent].concat())
+    } else if options.record_times {
+        Ok(tests.iter().filter(|test| !times.has(test)).collect())
+    } else {
+        Ok(tiers.quick)
+    }
+}
+
+/// Says how to run the tests that match the names but were not chosen.
+fn describe_omissions(options: &Options, tests: &[Test], chosen: &[&Test]) -> String {
+    let describe = |kinds: &[Kind], option: &str| {
+        let matching = tests.iter().filter(|test| kinds.contains(&test.kind) && options.matches_name(test));
+        match matching.count() - chosen.iter().filter(|test| kinds.contains(&test.kind)).count() {
+            0 => String::new(),
+            count => format!("{count} more tests run with {option}\n"),
+        }
+    };
+    let interop = describe(&[Kind::Interop], "--interop");
+    if options.ci { interop } else { describe(&[Kind::Rust, Kind::DocExamples], "--slow") + &interop }
+}
+
+fn record_times(
+    root: &Path,
+    options: &Options,
+    tests: &[Test],
+    report: &Report,
+    times: &mut Times,
+) -> Result<()> {
+    let speed = machine::speed();
+    report.outcomes().iter().for_each(|outcome| times.record(outcome, speed));
+
+    let is_whole_workspace = options.packages.is_empty();
+    if is_whole_workspace {
+        times.retain(tests);
+    }
+    times.save(root)?;
+    println!("wrote {}; this machine has {speed:.2} times the reference machine's speed", times::FILE);
+
+    if is_whole_workspace {
+        println!("{}", Tiers::new(tests, times).check_budget(times)?);
+    }
     Ok(())
 }
 

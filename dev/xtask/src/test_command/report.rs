@@ -5,6 +5,10 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::time::Duration;
 
+use klamm_long_runs::NEEDS_LONG;
+
+use super::supervisor::TIMED_OUT;
+
 /// How many of the slowest tests are listed.
 const SLOWEST_COUNT: usize = 20;
 /// How many lines of a failed test's output the summary repeats.
@@ -21,10 +25,12 @@ pub enum Status {
 
 /// The result of one test.
 pub struct Outcome {
-    pub crate_name: String,
-    pub name: String,
+    /// The crate and the test's path in it.
+    pub label: String,
     pub status: Status,
     pub duration: Duration,
+    /// This includes the processes that the test has started. Only Linux reports it.
+    pub cpu_time: Duration,
     /// The test's stdout and stderr.
     pub output: String,
 }
@@ -37,15 +43,24 @@ pub struct Report {
     other_failure_count: usize,
 }
 
+impl Status {
+    /// Whether the test was skipped because it has only a long form.
+    pub fn needs_long_run(&self) -> bool {
+        matches!(self, Self::Skipped(reason) if reason == NEEDS_LONG)
+    }
+}
+
 impl Outcome {
-    /// The crate and the test's path in it.
-    pub fn label(&self) -> String {
-        format!("{} {}", self.crate_name, self.name)
+    fn crate_name(&self) -> &str {
+        self.label.split(' ').next().unwrap_or_default()
     }
 
     /// The start of the first panic's message, indented. A CI system may keep only the end of a long log.
     fn panic_excerpt(&self) -> String {
-        let lines = self.output.lines().skip_while(|line| !line.contains(" panicked at "));
+        let lines = self
+            .output
+            .lines()
+            .skip_while(|line| !line.contains(" panicked at ") && !line.starts_with(TIMED_OUT));
         lines.take(PANIC_LINES_MAX).flat_map(|line| ["    ", line, "\n"]).collect()
     }
 }
@@ -58,7 +73,7 @@ impl Report {
             Status::Failed => "FAILED",
             Status::Skipped(_) => "skipped",
         };
-        println!("{word:<7} {:6.1} s  {}", outcome.duration.as_secs_f64(), outcome.label());
+        println!("{word:<7} {:6.1} s  {}", outcome.duration.as_secs_f64(), outcome.label);
         if outcome.status == Status::Failed {
             print!("{}", outcome.output);
         }
@@ -69,27 +84,28 @@ impl Report {
         self.other_failure_count += 1;
     }
 
-    pub fn is_empty(&self) -> bool {
-        self.outcomes.is_empty()
+    pub fn outcomes(&self) -> &[Outcome] {
+        &self.outcomes
     }
 
     pub fn has_failures(&self) -> bool {
         self.failure_count() > 0
     }
 
+    /// Whether a test was skipped because this machine lacks something.
     pub fn has_skipped(&self) -> bool {
-        self.count(|status| matches!(status, Status::Skipped(_))) > 0
+        self.count(|status| matches!(status, Status::Skipped(_)) && !status.needs_long_run()) > 0
     }
 
     /// The time of each crate, the slowest tests, and every test that did not pass.
     pub fn details(&self) -> String {
-        if self.is_empty() {
+        if self.outcomes.is_empty() {
             return String::new();
         }
 
         let mut by_crate: BTreeMap<&str, (usize, Duration)> = BTreeMap::new();
         for outcome in &self.outcomes {
-            let (count, duration) = by_crate.entry(&outcome.crate_name).or_default();
+            let (count, duration) = by_crate.entry(outcome.crate_name()).or_default();
             *count += 1;
             *duration += outcome.duration;
         }
@@ -103,15 +119,15 @@ impl Report {
         let mut slowest: Vec<&Outcome> = self.outcomes.iter().collect();
         slowest.sort_by_key(|outcome| Reverse(outcome.duration));
         for outcome in slowest.into_iter().take(SLOWEST_COUNT) {
-            let _ = writeln!(text, "{:8.1} s  {}", outcome.duration.as_secs_f64(), outcome.label());
+            let _ = writeln!(text, "{:8.1} s  {}", outcome.duration.as_secs_f64(), outcome.label);
         }
 
         text += "\n";
         for outcome in &self.outcomes {
             let _ = match &outcome.status {
                 Status::Passed => Ok(()),
-                Status::Failed => write!(text, "failed: {}\n{}", outcome.label(), outcome.panic_excerpt()),
-                Status::Skipped(reason) => writeln!(text, "skipped: {}: {reason}", outcome.label()),
+                Status::Failed => write!(text, "failed: {}\n{}", outcome.label, outcome.panic_excerpt()),
+                Status::Skipped(reason) => writeln!(text, "skipped: {}: {reason}", outcome.label),
             };
         }
         text
@@ -145,8 +161,8 @@ mod tests {
         {
             let duration = Duration::from_secs(seconds);
             report.add(Outcome {
-                crate_name: "log".into(),
-                name: name.into(),
+                label: format!("log {name}"),
+                cpu_time: duration,
                 status,
                 duration,
                 output: "starting\nthread panicked at a.rs:1:\nwrong".to_owned(),

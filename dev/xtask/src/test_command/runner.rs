@@ -1,11 +1,14 @@
-//! Lists the tests of each executable, and runs each test in its own process.
+//! Lists the tests of each executable, and runs each test in its own process, under a
+//! [supervisor](super::supervisor).
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::Write as _;
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Mutex;
@@ -15,10 +18,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use klamm_long_runs::{LONG_VARIABLE, SEEDS_VARIABLE};
 
-use super::Options;
-use super::compile::{Build, Executable};
+use super::compile::Build;
+use super::machine::Machine;
+use super::options::Options;
 use super::report::{Outcome, Status};
-use super::workspace::FULL_PATH;
+use super::test::{Kind, Test};
+use super::times::Times;
+use super::workspace::{FULL_PATH, Selection};
 
 /// If no test finishes for this long, the running tests are listed, each with the end of its output.
 const QUIET_MAX: Duration = Duration::from_secs(60);
@@ -28,73 +34,76 @@ const COPY_INTERVAL: Duration = Duration::from_millis(50);
 const PROPTEST_SEED: &str = "PROPTEST_RNG_SEED";
 const PROPTEST_CASES: &str = "PROPTEST_CASES";
 
-/// One test function.
-pub struct Test<'a> {
-    pub executable: &'a Executable,
-    pub name: String,
-    /// Whether it is marked `#[ignore]`.
-    pub is_interop: bool,
-}
+/// A test's time limit is one of these plus a multiple of its recorded time. An interop test may first have to download
+/// its programs, and documentation examples may have to wait for cargo's lock.
+const LIMIT_BASE: Duration = Duration::from_secs(180);
+const WAITING_LIMIT_BASE: Duration = Duration::from_secs(900);
+/// This allows for a machine that is slower than the reference machine, and also busy.
+const LIMIT_FACTOR: u32 = 15;
+/// The long form of a test takes up to this many times as long as its short form.
+const LONG_FACTOR: u32 = 10;
 
 /// Starts test processes.
-pub struct Runner {
-    environment: Vec<(&'static str, OsString)>,
-    prints_output: bool,
+pub struct Runner<'a> {
+    root: &'a Path,
+    selection: &'a Selection,
+    build: &'a Build,
+    options: &'a Options,
+    /// This program, which also acts as the supervisor.
+    xtask: PathBuf,
     /// The output file of each running test, by its label.
     running: Mutex<BTreeMap<String, File>>,
 }
 
-impl Runner {
-    pub fn new(root: &Path, build: &Build, options: &Options) -> Self {
-        // Without this, insta asks cargo for the root in every process.
-        let mut environment = vec![("INSTA_WORKSPACE_ROOT", root.into())];
-        let klamm = build.klamm.as_ref().filter(|_| std::env::var_os("KLAMM_BIN").is_none());
-        environment.extend(klamm.map(|path| ("KLAMM_BIN", path.into())));
-        environment.push(("KLAMM_BUILD_MESSAGES", build.messages_path.clone().into()));
-
-        let seeds = options.seeds.as_ref().map(|seeds| format!("{}..{}", seeds.start, seeds.end));
-        environment.extend(seeds.map(|seeds| (SEEDS_VARIABLE, seeds.into())));
-        environment.extend(options.long.then(|| (LONG_VARIABLE, "1".into())));
-
-        // A developer who sets one of proptest's own variables keeps control of both.
-        if [PROPTEST_SEED, PROPTEST_CASES].iter().all(|name| std::env::var_os(name).is_none()) {
-            environment.extend(proptest_environment(options.seeds.as_ref()));
-        }
-
-        // The default tier sees only the Rust toolchain, so a test that needs more fails on every machine.
-        let cargo = std::env::var_os("CARGO").map(PathBuf::from);
-        if let Some(toolchain) = cargo.as_deref().and_then(Path::parent).filter(|_| !options.interop) {
-            environment.push(("PATH", toolchain.into()));
-            environment.extend(std::env::var_os("PATH").map(|path| (FULL_PATH, path)));
-        }
-
-        Self { environment, prints_output: options.nocapture, running: Mutex::default() }
+impl<'a> Runner<'a> {
+    pub fn new(
+        root: &'a Path,
+        selection: &'a Selection,
+        build: &'a Build,
+        options: &'a Options,
+        xtask: PathBuf,
+    ) -> Self {
+        Self { root, selection, build, options, xtask, running: Mutex::default() }
     }
 
-    /// Every test of both tiers.
-    pub fn list<'a>(&self, executables: &'a [Executable]) -> Result<Vec<Test<'a>>> {
+    /// Returns every test function that was built.
+    pub fn list(&self) -> Result<Vec<Test>> {
         let mut tests = Vec::new();
-        for executable in executables {
-            let ignored = self.list_names(executable, "--ignored")?;
-            for name in self.list_names(executable, "--include-ignored")? {
-                tests.push(Test { executable, is_interop: ignored.contains(&name), name });
+        for executable in &self.build.executables {
+            let ignored = list_names(&executable.path, "--ignored")?;
+            for name in list_names(&executable.path, "--include-ignored")? {
+                let kind = if ignored.contains(&name) { Kind::Interop } else { Kind::Rust };
+                tests.push(Test {
+                    owner: executable.owner.clone(),
+                    name,
+                    kind,
+                    executable: Some(executable.path.clone()),
+                });
             }
         }
         Ok(tests)
     }
 
-    /// Starts the tests in the given order, and passes each outcome to `finished` as it arrives.
-    pub fn run_all(&self, tests: &[Test<'_>], mut finished: impl FnMut(Outcome)) {
+    /// Runs the tests, and passes each outcome to `finished` as it arrives.
+    pub fn run_all(&self, mut tests: Vec<&Test>, times: &Times, mut finished: impl FnMut(Outcome)) {
+        // The longest tests start first, so that no core is idle while one of them finishes. Long forms have no
+        // recorded time, but nearly all of them are interop tests.
+        let is_long = |test: &Test| self.options.is_long() && test.kind == Kind::Interop;
+        tests.sort_by_cached_key(|test| Reverse((is_long(test), times.of(test))));
         let queue = Mutex::new(tests.iter());
-        let (sender, outcomes) = sync_channel(tests.len());
         std::thread::scope(|scope| {
-            for _ in 0..worker_count() {
+            // If printing panics because the output is closed, the receiver is dropped, which stops the workers.
+            let (sender, outcomes) = sync_channel(tests.len());
+            for _ in 0..worker_count(&tests) {
                 let queue = &queue;
                 let sender = sender.clone();
                 scope.spawn(move || {
                     let next = || queue.lock().expect("no worker panics").next();
                     while let Some(test) = next() {
-                        sender.send(self.run(test)).expect("the receiver outlives the workers");
+                        let limit = time_limit(test.kind, times.of(test), self.options);
+                        if sender.send(self.run(test, limit)).is_err() {
+                            break;
+                        }
                     }
                 });
             }
@@ -116,71 +125,116 @@ impl Runner {
             let length = file.metadata().map_or(0, |metadata| metadata.len());
             let tail = read_from(file, length.saturating_sub(TAIL_BYTES)).unwrap_or_default();
             let tail = String::from_utf8_lossy(&tail);
-            let is_shown = |line: &&str| !self.prints_output && !["", "running 1 test"].contains(line);
+            let is_shown = |line: &&str| !self.options.nocapture && !["", "running 1 test"].contains(line);
             tail.lines().filter(is_shown).for_each(|line| println!("    {line}"));
         }
     }
 
-    fn run(&self, test: &Test<'_>) -> Outcome {
-        let started = Instant::now();
-        let (status, output) =
-            self.capture(test).unwrap_or_else(|error| (Status::Failed, format!("{error:#}\n")));
+    fn run(&self, test: &Test, limit: Duration) -> Outcome {
+        let outcome = self.capture(test, limit).unwrap_or_else(|error| Outcome {
+            label: test.label(),
+            status: Status::Failed,
+            duration: Duration::ZERO,
+            cpu_time: Duration::ZERO,
+            output: format!("{error:#}\n"),
+        });
         self.running.lock().expect("no worker panics").remove(&test.label());
-        Outcome {
-            crate_name: test.executable.owner.name.clone(),
-            name: test.name.clone(),
-            status,
-            duration: started.elapsed(),
-            output,
-        }
+        outcome
     }
 
-    /// Returns the test's status, and the part of its output that has not been printed yet.
-    fn capture(&self, test: &Test<'_>) -> Result<(Status, String)> {
-        // A file rather than a pipe: a process that the test leaves behind would keep a pipe open.
+    /// Runs the test. The outcome has the part of its output that has not been printed yet.
+    fn capture(&self, test: &Test, limit: Duration) -> Result<Outcome> {
+        // A file rather than a pipe, so that nothing has to read it while the test runs.
         let file = tempfile::tempfile().context("cannot create a file for the test's output")?;
         self.running.lock().expect("no worker panics").insert(test.label(), file.try_clone()?);
-        let mut command = self.command(test.executable);
-        command.args(["--exact", &test.name, "--include-ignored", "--nocapture", "--color=never"]);
-        let mut child = command
-            .stdout(file.try_clone()?)
-            .stderr(file.try_clone()?)
-            .spawn()
-            .context("cannot start the test")?;
-        let printed_bytes = if self.prints_output { print_until_exit(&mut child, &file)? } else { 0 };
-        let exit = child.wait().context("wait for the test")?;
+
+        let started = Instant::now();
+        let mut supervisor = self.supervised(&self.command(test), limit);
+        let mut child = supervisor.stderr(file.try_clone()?).spawn().context("cannot start the test")?;
+        // Waiting would close the supervisor's input, which tells it to end the test.
+        let _lifeline = child.stdin.take();
+        let printed_bytes = if self.options.nocapture { print_until_exit(&mut child, &file)? } else { 0 };
+        let exit = child.wait_with_output().context("cannot wait for the test")?;
+
         let output = read_from(&file, 0)?;
-        let status = status_of(exit.success(), &String::from_utf8_lossy(&output));
-        let mut unprinted = String::from_utf8_lossy(&output[printed_bytes..]).into_owned();
-        if status == Status::Failed {
-            unprinted += &format!("the test process ended with {exit}\n");
-        }
-        Ok((status, unprinted))
+        let cpu_ms = String::from_utf8_lossy(&exit.stdout).trim().parse().unwrap_or(0);
+        Ok(Outcome {
+            label: test.label(),
+            status: status_of(test.kind, exit.status.success(), &String::from_utf8_lossy(&output)),
+            duration: started.elapsed(),
+            cpu_time: Duration::from_millis(cpu_ms),
+            output: String::from_utf8_lossy(&output[printed_bytes..]).into_owned(),
+        })
     }
 
-    fn list_names(&self, executable: &Executable, filter_flag: &str) -> Result<BTreeSet<String>> {
-        let path = executable.path.display();
-        let output = self.command(executable).args(["--list", "--format=terse", filter_flag]).output();
-        let output = output.with_context(|| format!("cannot run {path}"))?;
-        ensure!(output.status.success(), "{path} --list failed: {}", String::from_utf8_lossy(&output.stderr));
-        let list = String::from_utf8_lossy(&output.stdout);
-        Ok(list.lines().filter_map(|line| line.strip_suffix(": test")).map(str::to_owned).collect())
+    fn supervised(&self, test: &Command, limit: Duration) -> Command {
+        let mut command = Command::new(&self.xtask);
+        command
+            .args(["supervise", &limit.as_secs().to_string(), "--"])
+            .arg(test.get_program())
+            .args(test.get_args());
+        command.envs(test.get_envs().filter_map(|(name, value)| Some((name, value?))));
+        command.current_dir(test.get_current_dir().unwrap_or(self.root));
+        // In its own process group, the supervisor survives Ctrl-C and can clean up.
+        command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped());
+        command
     }
 
     /// Creates a command with the working directory and environment that `cargo test` would set.
-    fn command(&self, executable: &Executable) -> Command {
-        let mut command = Command::new(&executable.path);
-        command.current_dir(&executable.owner.directory).stdin(Stdio::null());
-        command.env("CARGO_MANIFEST_DIR", &executable.owner.directory).envs(self.environment.iter().cloned());
+    fn command(&self, test: &Test) -> Command {
+        let Some(executable) = &test.executable else {
+            let arguments = ["test", "--doc", "--color=never"];
+            let mut cargo = self.selection.cargo(self.root, &arguments, &[&test.owner.package]);
+            cargo.arg("--").args(self.options.nocapture.then_some("--show-output"));
+            return cargo;
+        };
+
+        let mut command = Command::new(executable);
+        command.args(["--exact", &test.name, "--include-ignored", "--nocapture", "--color=never"]);
+        command.current_dir(&test.owner.directory).env("CARGO_MANIFEST_DIR", &test.owner.directory);
+        // Without this, insta asks cargo for the root in every process.
+        command.env("INSTA_WORKSPACE_ROOT", self.root).env("KLAMM_BUILD_MESSAGES", &self.build.messages_path);
+        let klamm = self.build.klamm.as_ref().filter(|_| std::env::var_os("KLAMM_BIN").is_none());
+        command.envs(klamm.map(|path| ("KLAMM_BIN", path)));
+
+        let seeds = if test.kind == Kind::OneSeed { Some(&(0..1)) } else { self.options.seeds.as_ref() };
+        command.envs(seeds.map(|seeds| (SEEDS_VARIABLE, format!("{}..{}", seeds.start, seeds.end))));
+        command.envs(self.options.is_long().then_some((LONG_VARIABLE, "1")));
+        // A developer who sets one of proptest's own variables keeps control of both.
+        if [PROPTEST_SEED, PROPTEST_CASES].iter().all(|name| std::env::var_os(name).is_none()) {
+            command.envs(proptest_environment(seeds));
+        }
+
+        // A Rust test sees only the toolchain, so one that needs more fails on every machine.
+        let cargo = std::env::var_os("CARGO").map(PathBuf::from);
+        if let Some(toolchain) =
+            cargo.as_deref().and_then(Path::parent).filter(|_| test.kind != Kind::Interop)
+        {
+            command.env("PATH", toolchain).envs(std::env::var_os("PATH").map(|path| (FULL_PATH, path)));
+        }
         command
     }
 }
 
-impl Test<'_> {
-    /// The crate and the test's path in it.
-    pub fn label(&self) -> String {
-        format!("{} {}", self.executable.owner.name, self.name)
+fn list_names(executable: &Path, filter_flag: &str) -> Result<BTreeSet<String>> {
+    let path = executable.display();
+    let output = Command::new(executable).args(["--list", "--format=terse", filter_flag]).output();
+    let output = output.with_context(|| format!("cannot run {path}"))?;
+    ensure!(output.status.success(), "{path} --list failed: {}", String::from_utf8_lossy(&output.stderr));
+    let list = String::from_utf8_lossy(&output.stdout);
+    Ok(list.lines().filter_map(|line| line.strip_suffix(": test")).map(str::to_owned).collect())
+}
+
+fn time_limit(kind: Kind, recorded: Duration, options: &Options) -> Duration {
+    if let Some(seconds) = options.time_limit {
+        return Duration::from_secs(seconds.get());
     }
+
+    let base =
+        if matches!(kind, Kind::Interop | Kind::DocExamples) { WAITING_LIMIT_BASE } else { LIMIT_BASE };
+    let seed_count = options.seeds.as_ref().map_or(1, |seeds| seeds.end - seeds.start);
+    let work = (recorded * LIMIT_FACTOR).saturating_mul(seed_count.try_into().unwrap_or(u32::MAX));
+    base.saturating_add(work).saturating_mul(if options.is_long() { LONG_FACTOR } else { 1 })
 }
 
 /// Copies the output to the terminal as it grows, and returns the number of bytes copied.
@@ -205,15 +259,23 @@ fn read_from(file: &File, offset: u64) -> Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Two for each core, because end-to-end tests spend much of their time waiting. `RUST_TEST_THREADS` overrides it.
-fn worker_count() -> usize {
+/// `RUST_TEST_THREADS` overrides what the machine allows.
+fn worker_count(tests: &[&Test]) -> u64 {
     let requested = std::env::var("RUST_TEST_THREADS").ok().and_then(|count| count.parse().ok());
-    let cores = std::thread::available_parallelism().map_or(2, std::num::NonZero::get);
-    requested.filter(|count| *count > 0).unwrap_or(2 * cores)
+    let has_interop_tests = tests.iter().any(|test| test.kind == Kind::Interop);
+    requested.filter(|count| *count > 0).unwrap_or_else(|| Machine::detect().test_jobs(has_interop_tests))
 }
 
 /// libtest cannot skip a test at run time, so a test that lacks a program prints `skipped: REASON` and passes.
-fn status_of(has_succeeded: bool, output: &str) -> Status {
+fn status_of(kind: Kind, has_succeeded: bool, output: &str) -> Status {
+    if kind == Kind::DocExamples && has_succeeded {
+        return match output.lines().find(|line| line.contains(" ... ignored")) {
+            Some(line) => Status::Skipped(line.to_owned()),
+            None if output.contains(" ... ok") => Status::Passed,
+            None => Status::Skipped("rustdoc found no example; mark other code blocks as `text`".to_owned()),
+        };
+    }
+
     // A test that calls `exit(0)` has succeeded without reaching its end.
     if !has_succeeded || !output.contains("test result: ok. 1 passed") {
         return Status::Failed;
@@ -240,16 +302,36 @@ mod tests {
 
     #[test]
     fn a_test_passes_only_if_libtest_and_the_exit_code_agree() {
-        assert_eq!(status_of(true, PASSED), Status::Passed);
-        assert_eq!(status_of(false, PASSED), Status::Failed);
-        assert_eq!(status_of(true, "running 1 test\n"), Status::Failed);
-        assert_eq!(status_of(true, "test result: ok. 0 passed; 0 failed\n"), Status::Failed);
+        assert_eq!(status_of(Kind::Rust, true, PASSED), Status::Passed);
+        assert_eq!(status_of(Kind::Rust, false, PASSED), Status::Failed);
+        assert_eq!(status_of(Kind::Rust, true, "running 1 test\n"), Status::Failed);
+        assert_eq!(status_of(Kind::Rust, true, "test result: ok. 0 passed; 0 failed\n"), Status::Failed);
     }
 
     #[test]
     fn a_skipped_test_did_not_pass() {
         let output = format!("running 1 test\nskipped: java is not installed\n{PASSED}");
-        assert_eq!(status_of(true, &output), Status::Skipped("java is not installed".to_owned()));
+        assert_eq!(status_of(Kind::Rust, true, &output), Status::Skipped("java is not installed".to_owned()));
+    }
+
+    #[test]
+    fn doc_examples_pass_only_if_all_have_run() {
+        let status = |has_succeeded, output| status_of(Kind::DocExamples, has_succeeded, output);
+        assert_eq!(status(true, "test a.rs - (line 1) ... ok\n"), Status::Passed);
+        assert_eq!(status(false, "test a.rs - (line 1) ... ok\nerror: could not compile\n"), Status::Failed);
+        assert!(matches!(status(true, "test a ... ok\ntest b ... ignored\n"), Status::Skipped(_)));
+        assert!(matches!(status(true, "running 0 tests\n"), Status::Skipped(_)));
+    }
+
+    #[test]
+    fn the_time_limit_grows_with_the_work() {
+        let seconds = |arguments| {
+            time_limit(Kind::Rust, Duration::from_secs(2), &Options::parse(arguments).unwrap()).as_secs()
+        };
+        assert_eq!(
+            ["", "--seeds 5..15", "--full", "--long --time-limit 7"].map(seconds),
+            [210, 480, 2_100, 7]
+        );
     }
 
     #[test]

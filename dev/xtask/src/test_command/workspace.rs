@@ -9,9 +9,10 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 
+use super::machine::Machine;
 use crate::metadata::{Metadata, Package};
 
-/// The environment variable that preserves the real `PATH` for default-tier tests that run cargo.
+/// The environment variable that preserves the real `PATH` for Rust tests that run cargo.
 pub const FULL_PATH: &str = "KLAMM_FULL_PATH";
 
 const FEATURES_PACKAGE: &str = "klamm-workspace-hack";
@@ -34,8 +35,9 @@ pub struct Selection {
     pub target_directory: PathBuf,
     /// Whether the fallbacks of other systems replace the system calls that only Linux has.
     pub is_portable: bool,
-    /// Whether rustc keeps its state for the next build.
-    pub is_incremental: bool,
+    /// Whether rustc keeps its state for the next build. For the whole workspace, that state would take 4 GB and slow
+    /// the first build down.
+    is_incremental: bool,
     is_release: bool,
 }
 
@@ -51,7 +53,7 @@ impl Selection {
             crates: select(crates, names)?,
             target_directory,
             is_portable: false,
-            is_incremental: true,
+            is_incremental: !names.is_empty() && !is_release,
             is_release,
         })
     }
@@ -61,10 +63,24 @@ impl Selection {
         let mut command = cargo(root, arguments);
         command.arg("--locked").args(self.is_release.then_some("--release"));
         command.args(self.is_portable.then_some("--features=klamm-host/portable"));
-        // CARGO_INCREMENTAL takes precedence over this variable.
-        command.envs((!self.is_incremental).then_some(("CARGO_PROFILE_DEV_INCREMENTAL", "false")));
         for package in packages.iter().chain(&[FEATURES_PACKAGE]) {
             command.args(["--package", package]);
+        }
+
+        let is_unset = |variable| std::env::var_os(variable).is_none();
+        if let Some(jobs) = Machine::detect().build_jobs_max().filter(|_| is_unset("CARGO_BUILD_JOBS")) {
+            command.env("CARGO_BUILD_JOBS", jobs.to_string());
+        }
+
+        // CARGO_INCREMENTAL takes precedence over this variable.
+        command.env("CARGO_PROFILE_DEV_INCREMENTAL", "false");
+        if self.is_incremental
+            && ["CARGO_INCREMENTAL", "RUSTC_WRAPPER", "CARGO_BUILD_RUSTC_WRAPPER"].into_iter().all(is_unset)
+        {
+            command
+                .env("RUSTC_WRAPPER", root.join("dev/xtask/incremental-rustc"))
+                .env("KLAMM_WORKSPACE", root);
+            command.env("KLAMM_INCREMENTAL", self.target_directory.join("debug/incremental"));
         }
         command
     }
@@ -84,7 +100,7 @@ impl Crate {
 fn cargo(root: &Path, arguments: &[&str]) -> Command {
     let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     command.args(arguments).current_dir(root);
-    // Inside a test of the default tier, cargo needs the real PATH to find rustc or a wrapper around it.
+    // Inside a test, cargo needs the real PATH to find rustc or a wrapper around it.
     #[cfg(test)]
     command.envs(std::env::var_os(FULL_PATH).map(|path| ("PATH", path)));
     command

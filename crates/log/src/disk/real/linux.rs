@@ -179,7 +179,7 @@ mod tests {
         let probe =
             rustix::io::preadv2(file.fd().unwrap(), &mut [io::IoSliceMut::new(&mut buffer)], 0, flags);
         if matches!(probe, Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS)) {
-            return;
+            return eprintln!("\nskipped: the file system of TMPDIR has no non-blocking reads");
         }
 
         let waited = (0..8).filter(|part| {
@@ -207,8 +207,10 @@ mod tests {
         std::fs::rename(&path, dir.path().join("g")).unwrap();
         match file.read_direct(into, DIRECT_ALIGN_BYTES as u64) {
             Ok(count) => assert_eq!(into[..count], bytes[DIRECT_ALIGN_BYTES..]),
-            // Not every file system supports direct reads. That is the only acceptable error.
-            Err(error) => assert_eq!(error.kind(), io::ErrorKind::InvalidInput, "{error}"),
+            Err(error) => {
+                assert_eq!(error.kind(), io::ErrorKind::InvalidInput, "{error}");
+                eprintln!("\nskipped: the file system of TMPDIR has no direct reads");
+            }
         }
     }
 

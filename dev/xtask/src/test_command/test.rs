@@ -1,0 +1,53 @@
+//! One test, as the tiers select it and the runner starts it.
+
+use std::path::PathBuf;
+
+use super::workspace::Crate;
+
+/// The name under which all the examples in a crate's documentation run.
+pub const DOC_EXAMPLES: &str = "doc_examples";
+
+/// What a test needs, and how it runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// A test function that needs only the Rust toolchain.
+    Rust,
+    /// A simulation that runs with one seed instead of its usual ones.
+    OneSeed,
+    /// A test function that is marked `#[ignore = "interop: …"]`, because it needs other programs.
+    Interop,
+    /// The examples in a crate's documentation.
+    DocExamples,
+}
+
+#[derive(Clone, Debug)]
+pub struct Test {
+    pub owner: Crate,
+    /// The function's path in its executable.
+    pub name: String,
+    pub kind: Kind,
+    /// Documentation examples have none, because rustdoc compiles them when they run.
+    pub executable: Option<PathBuf>,
+}
+
+impl Test {
+    /// The crate and the test's path in it.
+    pub fn label(&self) -> String {
+        let suffix = if self.kind == Kind::OneSeed { " (one seed)" } else { "" };
+        format!("{} {}{suffix}", self.owner.name, self.name)
+    }
+
+    /// Whether the label starts with one of `prefixes`.
+    pub fn is_among(&self, prefixes: &[&str]) -> bool {
+        let label = self.label();
+        prefixes.iter().any(|prefix| label.starts_with(prefix))
+    }
+
+    #[cfg(test)]
+    pub fn from_label(label: &str, kind: Kind) -> Self {
+        let (owner, name) = label.split_once(' ').unwrap();
+        let owner =
+            Crate { name: owner.into(), package: owner.into(), directory: owner.into(), has_library: true };
+        Self { owner, name: name.into(), kind, executable: None }
+    }
+}
