@@ -19,11 +19,11 @@ const QUICK_TEST_MAX: Duration = Duration::from_secs(1);
 // The budgets. They include the 5% by which the tests may grow until version 0.3.0, so do not raise them.
 const QUICK_MAX: Duration = Duration::from_secs(425);
 /// What CI always adds to the quick tier.
-const CI_FIXED_MAX: Duration = Duration::from_secs(1_560);
+const CI_FIXED_MAX: Duration = Duration::from_secs(1_535);
 /// What CI adds for the parts that changed last.
 pub const CI_RECENT_MAX: Duration = Duration::from_secs(540);
 /// Every test, in its short form.
-const FULL_MAX: Duration = Duration::from_secs(5_330);
+const FULL_MAX: Duration = Duration::from_secs(4_720);
 
 // Each entry of these lists is the start of a test's label.
 
