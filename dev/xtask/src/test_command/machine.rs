@@ -14,7 +14,7 @@ const GIB: u64 = 1 << 30;
 /// rustc needs 3 GiB for the broker's tests and 2 GiB for its library, possibly at once. Other crates need about 1 GiB.
 const COMPILER_BYTES: u64 = GIB;
 const BROKER_COMPILERS_EXTRA_BYTES: u64 = 3 * GIB;
-/// The peak memory of the largest test of each kind, with the processes that it starts.
+/// Enough memory for the largest test of each kind, with the processes that it starts.
 const TEST_BYTES: u64 = 800 << 20;
 const INTEROP_TEST_BYTES: u64 = 2 * GIB;
 
@@ -57,7 +57,7 @@ pub fn speed() -> f64 {
     REFERENCE_CALIBRATION.div_duration_f64(calibrate())
 }
 
-/// Measures fixed work in unoptimised collections, which is also what most tests spend their time in.
+/// Measures fixed work in unoptimised collections, as a stand-in for a test.
 fn calibrate() -> Duration {
     let cpu_time = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
     let started = cpu_time();

@@ -54,7 +54,7 @@ fn build_and_run(root: &Path, options: &Options, report: &mut Report) -> Result<
     check_build_tools()?;
     raise_open_files_limit()?;
     let mut times = Times::load(root)?;
-    // If another cargo command replaces this program during the build, Linux no longer reports its path.
+    // Look this up before the long build. Linux reports a wrong path once another cargo command has replaced the file.
     let xtask = std::env::current_exe().context("cannot find the path of xtask")?;
 
     let started = Instant::now();

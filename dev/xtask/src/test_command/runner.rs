@@ -40,7 +40,7 @@ const LIMIT_BASE: Duration = Duration::from_secs(180);
 const WAITING_LIMIT_BASE: Duration = Duration::from_secs(900);
 /// This allows for a machine that is slower than the reference machine, and also busy.
 const LIMIT_FACTOR: u32 = 15;
-/// The long form of a test takes up to this many times as long as its short form.
+/// The limit is this many times as long with `--long`, which multiplies the work of several tests by ten.
 const LONG_FACTOR: u32 = 10;
 
 /// Starts test processes.
