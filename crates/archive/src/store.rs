@@ -7,6 +7,7 @@ use klamm_objects::{ObjectInfo, ObjectStore, StoreError};
 use klamm_protocol::ids::TopicId;
 use klamm_tiering::Folder;
 use klamm_tiering::documents::{self, Handover, TopicNote};
+use klamm_util::sort::SharedSort;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -43,7 +44,7 @@ impl Archive {
     pub async fn list(&self, start: &str) -> Result<Vec<ObjectInfo>, StoreError> {
         let mut objects = self.store.list(&format!("{}{start}", self.prefix)).await?;
         objects.iter_mut().for_each(|object| object.key.replace_range(..self.prefix.len(), ""));
-        objects.sort_unstable_by(|one, other| one.key.cmp(&other.key));
+        objects.shared_sort_by(|one, other| one.key.cmp(&other.key));
         Ok(objects)
     }
 

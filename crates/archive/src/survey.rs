@@ -20,6 +20,7 @@ use klamm_tiering::{
     EpochEntry, Folder, IndexKind, Lineage, MANIFEST_BYTES_MAX, Manifest, ManifestError, PartitionCatalog,
     PartitionId, RemoteSegment, SegmentState, parse_key,
 };
+use klamm_util::sort::SharedSort;
 
 use crate::store::{Archive, READS_MAX};
 
@@ -124,7 +125,7 @@ impl Archive {
             }));
         }
 
-        entries.sort_by_key(|entry| entry.base);
+        entries.shared_sort_by_key(|entry| entry.base);
         Ok(Survey {
             note,
             unusable: BTreeMap::new(),
@@ -148,13 +149,13 @@ impl Survey {
         let mut remaining = self.entries.clone();
         while !remaining.is_empty() {
             // A topic that this one was restored from may have continued since.
-            remaining.sort_by_key(|entry| (entry.origin.topic_id == own_id, entry.base));
+            remaining.shared_sort_by_key(|entry| (entry.origin.topic_id == own_id, entry.base));
             let mut candidates = remaining.split_off(remaining.len().saturating_sub(TIP_CANDIDATES));
-            remaining.sort_by_key(|entry| entry.modified_at);
+            remaining.shared_sort_by_key(|entry| entry.modified_at);
             candidates.extend(remaining.split_off(remaining.len().saturating_sub(TIP_CANDIDATES)));
 
             let mut found = self.read_all(candidates).await?;
-            found.sort_by_key(|Found { entry, segment, .. }| {
+            found.shared_sort_by_key(|Found { entry, segment, .. }| {
                 Reverse((entry.origin.topic_id == own_id, segment.last_epoch(), segment.offsets.end))
             });
 

@@ -11,6 +11,7 @@ use klamm_client::TopicPartition;
 use klamm_client::runtime::Runtime;
 use klamm_objects::{ObjectInfo, ObjectStore, StoreConfig, StoreError, StoreFuture};
 use klamm_util::ordered::CollectOrdered;
+use klamm_util::sort::SharedSort;
 
 use crate::batches::covers;
 use crate::error::BackupError;
@@ -96,7 +97,7 @@ impl Repository {
         let mut ids = Vec::from_iter(
             self.list(folder).await?.iter().filter_map(|entry| BackupId::from_key(&entry.key, folder)),
         );
-        ids.sort_unstable();
+        ids.shared_sort();
         Ok(ids)
     }
 

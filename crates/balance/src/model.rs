@@ -4,6 +4,8 @@
 use std::fmt;
 use std::num::NonZeroUsize;
 
+use klamm_util::sort::SharedSort;
+
 /// A registered broker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Broker {
@@ -57,7 +59,7 @@ impl Disk {
     #[must_use]
     pub fn of_directories(directories: &[Self]) -> Option<Self> {
         let mut volumes = directories.to_vec();
-        volumes.sort_by_key(|volume| {
+        volumes.shared_sort_by_key(|volume| {
             (volume.capacity_bytes.saturating_sub(volume.used_bytes), volume.capacity_bytes)
         });
         volumes.dedup();

@@ -8,6 +8,8 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use klamm_util::sort::SharedSort;
+
 use crate::model::{Broker, BrokerState, Move, Partition};
 
 /// Sums of sizes are signed for subtraction, and wide enough that no input overflows them.
@@ -106,7 +108,7 @@ impl<'a> Placement<'a> {
         };
 
         let mut sorted: Vec<_> = partitions.iter().collect();
-        sorted.sort_by_key(|partition| (&partition.topic, partition.index));
+        sorted.shared_sort_by_key(|partition| (&partition.topic, partition.index));
         for topic in sorted.chunk_by(|a, b| a.topic == b.topic) {
             placement.push_topic(topic);
         }
@@ -242,7 +244,7 @@ impl<'a> Placement<'a> {
 
     /// Makes `broker` the preferred leader, keeping the order of the other replicas.
     pub(crate) fn promote(&mut self, partition: usize, broker: usize) {
-        self.partitions[partition].replicas.sort_by_key(|other| *other != broker);
+        self.partitions[partition].replicas.shared_sort_by_key(|other| *other != broker);
     }
 
     /// Lists the partition's move among the repairs. If the repair is incomplete, later goals leave the
@@ -310,7 +312,7 @@ impl<'a> Placement<'a> {
     pub(crate) fn into_moves(self) -> Vec<Move> {
         let mut changed: Vec<_> =
             (0..self.partitions.len()).filter(|partition| self.is_changed(*partition)).collect();
-        changed.sort_by_key(|partition| !self.partitions[*partition].is_repair);
+        changed.shared_sort_by_key(|partition| !self.partitions[*partition].is_repair);
         let to_move = |Placed { input, replicas, .. }: &Placed<'_>| Move {
             topic: input.topic.clone(),
             index: input.index,

@@ -5,7 +5,6 @@
 //! bind the HTTP port, parse the command line or set up logging. The binary does that.
 
 mod broker;
-pub mod config;
 mod controller_listener;
 mod coordinator;
 mod handlers;
@@ -24,6 +23,7 @@ mod share;
 mod simulation;
 mod transactions;
 
+pub use klamm_config as config;
 pub use klamm_host as host;
 pub use kraft::observed::ObservedCluster;
 pub use node::boot::{
@@ -37,8 +37,6 @@ pub use node::server::{
     BrokerServer, BrokerStatus, ControllerServer, Health, check_security, debug_bundle_from_files,
     format_directories, observe, plan_quorum_recovery,
 };
-#[cfg(feature = "sim")]
-pub use node::simulated_server::SimulatedBroker;
 pub use observability::loggers;
 pub use observability::mbeans::{MBean, MBeanSink, MBeanValue};
 pub use security::SecurityError;

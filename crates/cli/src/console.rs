@@ -15,6 +15,7 @@ use klamm_broker::config::{BrokerConfig, HostPort};
 use klamm_client::Properties;
 use klamm_console::{Console, ConsoleSettings, LocalCluster};
 use klamm_http::{Authenticator, Port, PortSettings};
+use klamm_util::ordered::CollectOrdered;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::http_auth::{HttpAuth, in_process_bootstrap};
@@ -109,7 +110,7 @@ impl ConsoleArgs {
         let mut properties_by_key: BTreeMap<_, _> = file(&self.config)?
             .iter()
             .map(|(key, value)| (key.to_owned(), value.trim().to_owned()))
-            .collect();
+            .collect_ordered();
         for text in &self.set {
             let (key, value) = text.split_once('=').context("--set expects KEY=VALUE")?;
             properties_by_key.insert(key.trim().to_owned(), klamm_commands::expand_size(key, value));

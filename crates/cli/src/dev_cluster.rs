@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail};
 use clap::ValueEnum as _;
 use klamm_broker::config::{BrokerConfig, HostPort, RawSetting, env_var_to_key};
-use klamm_broker::host::RealHost;
+use klamm_broker::host::Host;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
@@ -140,7 +140,7 @@ pub fn run(count: usize, config: &BrokerConfig, options: Options) -> anyhow::Res
             .cluster_id
             .clone()
             .or_else(|| stored_cluster_id(&nodes[0].data))
-            .unwrap_or_else(|| klamm_broker::new_cluster_id(&RealHost::new()));
+            .unwrap_or_else(|| klamm_broker::new_cluster_id(&Host::real()));
         serve(&nodes, &options, &cluster_id).await
     })
 }

@@ -8,6 +8,7 @@ use std::sync::Mutex;
 use anyhow::Context as _;
 use clap::ValueEnum;
 use klamm_broker::loggers;
+use klamm_util::sort::SharedSort;
 use klamm_util::sync::Poison;
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::filter::Targets;
@@ -73,7 +74,7 @@ pub fn init(format: LogFormat) -> anyhow::Result<()> {
 pub fn recent_lines() -> Vec<String> {
     let mut lines: Vec<_> =
         RINGS.iter().flat_map(|ring| ring.0.lock().ignore_poison().lines.clone()).collect();
-    lines.sort();
+    lines.shared_sort();
     lines
 }
 

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use klamm_broker::config::{BrokerConfig, HostPort, SecurityProtocol, Sources, parse_properties};
-use klamm_broker::host::{Host as _, RealHost};
+use klamm_broker::host::Host;
 use klamm_security::jaas::SCRAM_MODULE;
 use klamm_security::stores::Store;
 use klamm_security::tls::Identity;
@@ -101,7 +101,7 @@ impl SecureSetup {
         let created = DirBuilder::new().recursive(true).mode(0o700).create(&self.dir);
         created.with_context(|| format!("cannot create {}", self.dir.display()))?;
 
-        let host = RealHost::new();
+        let host = Host::real();
         if self.read(CA_FILE)?.is_none() {
             let (key, certificate) = authority::create(host.wall())?;
             self.write(SERVER_FILE, "")?;
@@ -190,7 +190,7 @@ impl SecureSetup {
     /// Issues a new certificate unless the current one covers exactly the required names and is valid for at
     /// least `RENEWAL_MS`.
     fn renew(&self) -> anyhow::Result<()> {
-        let now = RealHost::new().wall();
+        let now = Host::real().wall();
         let mut renewal_horizon = now;
         renewal_horizon.0 += RENEWAL_MS;
         let store = Store::read(self.read(SERVER_FILE)?.unwrap_or_default().as_bytes(), None, Some(""))

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use clap::Args;
 use klamm_broker::config::{self, BrokerConfig, HostPort, Image, Listener, SecurityProtocol, Sources};
-use klamm_broker::host::{Host as _, RealHost};
+use klamm_broker::host::Host;
 use klamm_broker::{BrokerServer, ControllerServer, StartupProgress, http};
 use klamm_declaration::DeclarationFile;
 use klamm_http::HttpPort;
@@ -207,7 +207,7 @@ async fn serve(
     let is_plaintext = config.protocols[&config.listeners[0].name] == SecurityProtocol::Plaintext;
     let listeners = config.listeners.clone();
 
-    let start = BrokerServer::start(RealHost::new(), config, &progress);
+    let start = BrokerServer::start(Host::real(), config, &progress);
     let server = tokio::select! { biased;
         server = probes.respond_during(start, || probe::starting(&progress.text())) => {
             match surroundings.expect_kafka {
@@ -414,7 +414,7 @@ fn load_config(
             |path| configuration::read("--add-scram", Path::new(path)),
         )?;
         for user in users.lines().filter(|line| !line.trim().is_empty()) {
-            let user = scram::parse_user(user, RealHost::new().random())
+            let user = scram::parse_user(user, Host::real().random())
                 .map_err(|reason| anyhow::anyhow!("--add-scram: {reason}"))?;
             config.bootstrap_users.for_new_cluster.push(user);
         }

@@ -13,13 +13,14 @@ use klamm_broker::config::{
     BrokerConfig, ControllerQuorum, HostPort, LoadedConfig, Sources, is_free_form_cluster_id,
     parse_properties,
 };
-use klamm_broker::host::{Host as _, RealHost};
+use klamm_broker::host::Host;
 use klamm_cluster::config::split_list;
 use klamm_cluster::features::{
     BOOTSTRAP_FEATURE_LEVELS, ELIGIBLE_LEADER_REPLICAS_VERSION, KRAFT_VERSION, METADATA_VERSION,
     MetadataVersion, check_level,
 };
 use klamm_security::scram;
+use klamm_util::sort::SharedSort;
 
 use crate::configuration;
 
@@ -77,7 +78,7 @@ pub fn run(arguments: &[OsString]) -> Result<ExitCode> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let _guard = runtime.enter();
     match tool {
-        Tool::RandomUuid => println!("{}", klamm_broker::new_cluster_id(&RealHost::new())),
+        Tool::RandomUuid => println!("{}", klamm_broker::new_cluster_id(&Host::real())),
         Tool::Format(args) => format(&args)?,
         Tool::Info { config } => return info(&config),
     }
@@ -116,7 +117,7 @@ fn format(args: &FormatArgs) -> Result<()> {
     let features = feature_levels(args, &config)?;
 
     for user in &args.add_scram {
-        let user = scram::parse_user(user, RealHost::new().random())
+        let user = scram::parse_user(user, Host::real().random())
             .map_err(|reason| anyhow!("--add-scram: {reason}"))?;
         config.bootstrap_users.for_new_cluster.push(user);
     }
@@ -211,7 +212,7 @@ fn info(file: &Path) -> Result<ExitCode> {
                 let mut pairs = Vec::from_iter(
                     parse_properties(&text)?.iter().map(|line| format!("{}={}", line.key, line.value)),
                 );
-                pairs.sort();
+                pairs.shared_sort();
 
                 let expected = first.get_or_insert_with(|| pairs.clone());
                 for key in ["cluster.id", "node.id"] {
@@ -257,7 +258,7 @@ fn directories(file: &Path) -> Result<Vec<PathBuf>> {
             lists.flat_map(|setting| split_list(&setting.value)).map(PathBuf::from).collect()
         }
     };
-    dirs.sort();
+    dirs.shared_sort();
     dirs.dedup();
     Ok(dirs)
 }

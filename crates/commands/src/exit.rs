@@ -4,6 +4,7 @@ use std::io::{ErrorKind, Write};
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
+use futures_util::future::LocalBoxFuture;
 use klamm_admin::connect::ConnectError;
 use klamm_client::Error;
 use klamm_client::schema_registry::RegistryError;
@@ -100,7 +101,7 @@ pub(crate) fn interruption() -> impl Future<Output = ()> {
 
 /// Runs a command on this thread, which may block on a pipe. Heartbeats and signal handling run on a separate
 /// worker thread.
-pub(crate) fn block_on<T>(command: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+pub(crate) fn block_on(command: LocalBoxFuture<'_, anyhow::Result<()>>) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let outcome = runtime.block_on(async {
         for kind in [SignalKind::interrupt(), SignalKind::terminate()] {

@@ -32,7 +32,11 @@ pub(crate) struct Report {
 impl Report {
     /// Adds a table. `columns` is a space-separated list of the column names as they appear in JSON.
     pub(crate) fn table(&mut self, name: &str, columns: &str, rows: impl IntoIterator<Item = Vec<Value>>) {
-        let rows: Vec<_> = rows.into_iter().collect();
+        self.add_table(name, columns, &mut rows.into_iter());
+    }
+
+    fn add_table(&mut self, name: &str, columns: &str, rows: &mut dyn Iterator<Item = Vec<Value>>) {
+        let rows: Vec<_> = rows.collect();
         self.has_any_success |= !rows.is_empty();
         // With JSON output, the text form is kept only if a user may have to confirm a plan.
         if !rows.is_empty() && (!self.is_json || io::stdin().is_terminal()) {
@@ -61,7 +65,10 @@ impl Report {
     }
 
     pub(crate) fn fail(&mut self, name: impl Display, error: &klamm_client::Error) {
-        let name = name.to_string();
+        self.add_failure(name.to_string(), error);
+    }
+
+    fn add_failure(&mut self, name: String, error: &klamm_client::Error) {
         let text = error.to_string();
         print_stderr(format_args!(
             "klamm: {}",

@@ -143,16 +143,28 @@ impl Session {
         args: V,
         command: impl AsyncFnOnce(V, &mut Self) -> Result<()>,
     ) -> ExitCode {
+        match Self::open(options) {
+            Ok(mut session) => {
+                let outcome = exit::block_on(Box::pin(command(args, &mut session)));
+                session.finish(outcome)
+            }
+            Err(error) => exit::finish(Err(error)),
+        }
+    }
+
+    fn open(options: Options) -> Result<Self> {
         if !options.quiet {
             log_to_stderr(options.verbose);
         }
-        exit::finish(options.properties().and_then(|properties| {
-            let mut session = Self { properties, report: Report::default(), is_quiet: options.quiet };
-            session.report.is_json = options.output == Output::Json;
-            let outcome = exit::block_on(Box::pin(command(args, &mut session)));
-            let code = session.report.finish();
-            outcome.and(code.map_err(Into::into))
-        }))
+        let mut session =
+            Self { properties: options.properties()?, report: Report::default(), is_quiet: options.quiet };
+        session.report.is_json = options.output == Output::Json;
+        Ok(session)
+    }
+
+    fn finish(self, outcome: Result<()>) -> ExitCode {
+        let code = self.report.finish();
+        exit::finish(outcome.and(code.map_err(Into::into)))
     }
 
     pub(crate) async fn admin(&self) -> Result<Admin> {

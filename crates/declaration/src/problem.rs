@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use klamm_util::sort::SharedSort;
+
 /// A fault in a file, or a conflict between a file and a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Problem {
@@ -37,7 +39,7 @@ impl Problems {
     /// # Errors
     /// Returns the problems in the order of their lines.
     pub fn check(mut problems: Vec<Problem>) -> Result<(), Self> {
-        problems.sort();
+        problems.shared_sort();
         problems.dedup();
         if problems.is_empty() { Ok(()) } else { Err(Self(problems)) }
     }

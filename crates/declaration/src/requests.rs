@@ -10,6 +10,7 @@ use klamm_client::admin::{
 };
 use klamm_client::{Admin, Error, NewTopic};
 use klamm_util::ordered::{CollectOrdered, singleton};
+use klamm_util::sort::SharedSort;
 
 use crate::change::{Action, Change};
 use crate::model::Subject;
@@ -45,7 +46,7 @@ enum Kind {
 impl<'a> Request<'a> {
     pub(crate) fn group(changes: &'a [Change]) -> Vec<Self> {
         let mut actions = Vec::from_iter(changes.iter().map(|change| &change.action));
-        actions.sort_by_key(|action| (Kind::of(action), is_cluster_acl(action)));
+        actions.shared_sort_by_key(|action| (Kind::of(action), is_cluster_acl(action)));
 
         // Some settings are valid only together, so a subject is never split.
         let mut requests = Vec::<Self>::new();

@@ -9,6 +9,8 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::sync::Arc;
 
+use klamm_util::sort::SharedSort;
+
 use crate::attribute::{Attribute, Value};
 use crate::config::Config;
 use crate::rule::{Mapping, MetricType};
@@ -135,7 +137,7 @@ impl Exporter {
     }
 
     fn write_samples(&self, name: &str, mut samples: Vec<Sample<'_>>, text: &mut String) {
-        samples.sort_by_key(|sample| &sample.series.labels);
+        samples.shared_sort_by_key(|sample| &sample.series.labels);
         if self.generation == Generation::V0 {
             samples.dedup_by_key(|sample| &sample.series.labels);
         }

@@ -1,113 +1,201 @@
-//! The [`Host`] trait, which is a node's interface to its environment.
+//! [`Host`], which is a node's interface to its environment.
+//!
+//! It is one type for real and simulated machines, so the code that uses it is not generic, and a simulation runs the same
+//! machine code as a real node.
 
-use std::future::Future;
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
-use klamm_log::disk::Disk;
+use klamm_log::disk::{Disk, RealDisk};
 use klamm_protocol::time::{Clocks, MonoMs, WallMs};
 
 use crate::clock::ReferenceClock;
+use crate::machine::{AnyJob, AnyOutput, BoxFuture, Machine, Pool};
 use crate::panics::{Panics, VitalTask};
 use crate::pressure::DirPressure;
-use crate::transport::{Listener, Transport};
+use crate::real::RealMachine;
+use crate::socket::{Listener, Socket};
 
-/// The thread pool that an offloaded job runs on. Offloading keeps a slow disk from blocking a network
-/// worker.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Pool {
-    /// Flushes and other writes that must reach the disk.
-    Flush,
-    /// Reads that are expected to touch the disk.
-    ColdRead,
-    /// Long CPU-bound work, such as large decompressions.
-    Cpu,
-}
+/// A node's environment: clocks, randomness, tasks, the network and the disk. Clones share it.
+#[derive(Clone)]
+pub struct Host(pub(crate) Arc<dyn Machine>);
 
-/// A node's environment: clocks, randomness, tasks, the network and the disk.
-pub trait Host: Clone + Send + Sync + 'static {
-    /// This host's connection type.
-    type Transport: Transport;
-    /// This host's listening socket type.
-    type Listener: Listener<Transport = Self::Transport>;
+impl Host {
+    /// Creates a host on the real machine, whose monotonic clock starts now. Its tasks, timers and sockets need a tokio
+    /// runtime.
+    #[must_use]
+    pub fn real() -> Self {
+        Self::real_with_disk(Arc::new(RealDisk))
+    }
+
+    /// Like [`Host::real`], but with another disk, such as an in-memory one.
+    #[must_use]
+    pub fn real_with_disk(disk: Arc<dyn Disk>) -> Self {
+        Self(Arc::new(RealMachine::new(disk)))
+    }
+
     /// The factor by which capacities that fill up over time are scaled down from a real machine, because
     /// simulation runs are short.
-    const SCALE_DOWN_FACTOR: u32 = 1;
+    pub fn scale_down_factor(&self) -> u32 {
+        self.0.scale_down_factor()
+    }
 
     /// The current time on the monotonic clock.
-    fn mono(&self) -> MonoMs;
-    /// The current monotonic time in microseconds, for measurements.
-    fn mono_us(&self) -> u64 {
-        self.mono().0.saturating_mul(1_000)
+    #[inline]
+    pub fn mono(&self) -> MonoMs {
+        self.0.mono()
     }
+
+    /// The current monotonic time in microseconds, for measurements.
+    #[inline]
+    pub fn mono_us(&self) -> u64 {
+        self.0.mono_us()
+    }
+
     /// The time on the system's clock, which may be wrong. Use [`Host::wall`] instead.
-    fn system_wall(&self) -> WallMs;
+    pub fn system_wall(&self) -> WallMs {
+        self.0.system_wall()
+    }
+
     /// The reference by which a wrong system clock is recognized.
-    fn reference_clock(&self) -> &ReferenceClock;
+    pub fn reference_clock(&self) -> &ReferenceClock {
+        self.0.reference_clock()
+    }
+
     /// The current wall-clock time. It is the cluster's time if the system's clock disagrees with that.
-    fn wall(&self) -> WallMs {
+    pub fn wall(&self) -> WallMs {
         self.reference_clock().correct(self.system_wall(), || self.mono())
     }
+
     /// The wall-clock time together with the reference time, for decisions about what has expired.
-    fn clocks(&self) -> Clocks {
+    pub fn clocks(&self) -> Clocks {
         self.reference_clock().clocks(self.system_wall(), self.mono())
     }
-    /// Returns 128 random bits. In a simulation they are derived from the seed.
-    fn random(&self) -> u128;
-    /// The disk.
-    fn disk(&self) -> Arc<dyn Disk>;
-    /// The limit on open files and sockets.
-    fn descriptors_max(&self) -> usize;
-    /// The number of cores that the process may use.
-    fn core_count(&self) -> usize;
-    /// The panics that end this node.
-    fn panics(&self) -> &Panics;
-    /// Runs `task` concurrently with the caller. If it panics, the node ends. `name` appears in traces.
-    fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
-        let vital = VitalTask { name, panics: self.panics().clone() };
-        let task = Box::pin(task);
-        self.spawn_isolated(name, async move {
-            let _vital = vital;
-            task.await;
-        });
-    }
-    /// Like [`Host::spawn`], for a task that the node can do without, such as one client's connection.
-    fn spawn_isolated(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static);
-    /// Returns whether [`Host::maybe_slow`] can wait for a flush. A simulation cannot let time pass in it.
-    fn can_flush_inline(&self) -> bool {
-        true
-    }
+
     /// Waits until the monotonic clock reaches `at`.
-    fn sleep_until(&self, at: MonoMs) -> impl Future<Output = ()> + Send + 'static;
-    /// Runs `job` on a thread that may block.
-    fn offload<T: Send + 'static>(
+    #[allow(clippy::disallowed_methods, reason = "a simulation pauses tokio's clock and advances it itself")]
+    pub fn sleep_until(&self, at: MonoMs) -> impl Future<Output = ()> + Send + use<> {
+        // tokio caps deadlines that are too far in the future. A year is effectively forever.
+        let ahead = at.since_ms(self.mono()).min(365 * 24 * 3_600_000);
+        tokio::time::sleep(Duration::from_millis(ahead))
+    }
+
+    /// Returns 128 random bits. In a simulation they are derived from the seed.
+    pub fn random(&self) -> u128 {
+        self.0.random()
+    }
+
+    /// The disk.
+    pub fn disk(&self) -> Arc<dyn Disk> {
+        self.0.disk()
+    }
+
+    /// The limit on open files and sockets.
+    pub fn descriptors_max(&self) -> usize {
+        self.0.descriptors_max()
+    }
+
+    /// The number of cores that the process may use.
+    pub fn core_count(&self) -> usize {
+        self.0.core_count()
+    }
+
+    /// The panics that end this node.
+    pub fn panics(&self) -> &Panics {
+        self.0.panics()
+    }
+
+    /// Runs `task` concurrently with the caller. If it panics, the node ends. `name` appears in traces.
+    pub fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+        self.spawn_vital(name, Box::pin(task));
+    }
+
+    /// Like [`Host::spawn`], for a task that the node can do without, such as one client's connection.
+    pub fn spawn_isolated(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+        self.0.spawn(name, Box::pin(task));
+    }
+
+    /// Runs `job` on a thread that may block. The job does not start before the future is polled.
+    pub fn offload<T: Send + 'static>(
         &self,
         pool: Pool,
         job: impl FnOnce() -> T + Send + 'static,
-    ) -> impl Future<Output = T> + Send;
+    ) -> impl Future<Output = T> + Send {
+        typed_future(self.0.offload(pool, erased(job)))
+    }
+
     /// Runs `work` for each item, on this thread and up to `threads - 1` others, and returns the results in the order of
     /// the items. This blocks, so call it only from within [`Host::offload`].
-    fn map_parallel<T: Send + 'static, U: Send + 'static>(
+    pub fn map_parallel<T: Send + 'static, U: Send + 'static>(
         &self,
         items: Vec<T>,
         threads: usize,
         work: impl Fn(T) -> U + Send + Sync + 'static,
-    ) -> Vec<U>;
+    ) -> Vec<U> {
+        let work = Arc::new(work);
+        let jobs = items.into_iter().map(|item| {
+            let work = work.clone();
+            erased(move || work(item))
+        });
+        self.0.run_parallel(jobs.collect(), threads).into_iter().map(typed).collect()
+    }
+
+    /// Returns whether [`Host::maybe_slow`] can wait for a flush. A simulation cannot let time pass in it.
+    pub fn can_flush_inline(&self) -> bool {
+        self.0.can_flush_inline()
+    }
+
     /// Runs the write `job` on the calling thread and records its duration in `pressure`.
     ///
     /// While the directory is slow, this thread's other tasks are first moved to another thread. That costs
     /// two thread switches and possibly a new thread, so writes that many tasks do at once should use the
     /// directory's work queue instead.
-    fn maybe_slow<T>(&self, pressure: &DirPressure, job: impl FnOnce() -> T) -> T;
+    pub fn maybe_slow<T>(&self, pressure: &DirPressure, job: impl FnOnce() -> T) -> T {
+        let mut job = Some(job);
+        let mut output = None;
+        self.0.maybe_slow(pressure, &mut || output = job.take().map(|job| job()));
+        output.expect("a machine runs the job exactly once")
+    }
+
     /// Binds `port` on every local address that `name` resolves to. An empty name means all interfaces.
-    fn bind(&self, name: &str, port: u16) -> impl Future<Output = io::Result<Self::Listener>> + Send;
+    pub async fn bind(&self, name: &str, port: u16) -> io::Result<Listener> {
+        self.0.bind(name, port).await
+    }
+
     /// Connects to `port` on the first address of `name` that accepts the connection. An unresponsive address
     /// delays this by 10 seconds; drop the future to give up earlier.
     ///
     /// # Errors
     /// Returns the error from the last address, or from resolving the name.
-    fn connect(&self, name: &str, port: u16) -> impl Future<Output = io::Result<Self::Transport>> + Send;
+    pub async fn connect(&self, name: &str, port: u16) -> io::Result<Socket> {
+        self.0.connect(name, port).await
+    }
+
     /// Resolves a host name to its addresses.
-    fn resolve(&self, name: &str) -> impl Future<Output = io::Result<Vec<IpAddr>>> + Send;
+    pub async fn resolve(&self, name: &str) -> io::Result<Vec<IpAddr>> {
+        self.0.resolve(name).await
+    }
+
+    fn spawn_vital(&self, name: &'static str, task: BoxFuture<'static, ()>) {
+        let vital = VitalTask { name, panics: self.panics().clone() };
+        self.spawn_isolated(name, async move {
+            let _vital = vital;
+            task.await;
+        });
+    }
+}
+
+fn erased<T: Send + 'static>(job: impl FnOnce() -> T + Send + 'static) -> AnyJob {
+    Box::new(move || Box::new(job()))
+}
+
+fn typed<T: 'static>(output: AnyOutput) -> T {
+    *output.downcast().expect("a machine returns the output of the job that it was given")
+}
+
+/// As a separate function, this is compiled once for each output type instead of once for each job.
+fn typed_future<T: 'static>(mut output: BoxFuture<'_, AnyOutput>) -> impl Future<Output = T> {
+    std::future::poll_fn(move |context| output.as_mut().poll(context).map(typed))
 }

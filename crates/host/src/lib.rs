@@ -9,6 +9,7 @@
 
 mod clock;
 mod host;
+mod machine;
 mod out_queue;
 mod panics;
 mod pressure;
@@ -16,14 +17,18 @@ pub mod process;
 mod real;
 #[cfg(any(test, feature = "sim"))]
 pub mod sim;
+#[cfg(any(test, feature = "sim"))]
+mod sim_net;
 mod socket;
+mod tcp;
 mod transport;
 
 pub use clock::ReferenceClock;
-pub use host::{Host, Pool};
+pub use host::Host;
+pub use machine::Pool;
 pub use out_queue::{OutPart, OutQueue};
 pub use panics::Panics;
 pub use pressure::DirPressure;
-pub use real::RealHost;
-pub use socket::would_shadow_listener;
-pub use transport::{Interest, Listener, SendOutcome, Transport};
+pub use socket::{Listener, Socket};
+pub use tcp::would_shadow_listener;
+pub use transport::{Interest, SendOutcome, Transport};

@@ -1,13 +1,10 @@
-//! The production host, which uses tokio's scheduler and sockets and the machine's clocks and disk.
-//!
-//! This is the only module that may use tokio's tasks and timers and the system clocks directly.
+//! The real machine: tokio's scheduler and sockets, and the system's clocks and disk.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
     reason = "implements Host on the real machine"
 )]
 
-use std::future::Future;
 use std::io;
 use std::net::IpAddr;
 use std::num::NonZeroUsize;
@@ -15,27 +12,25 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant, SystemTime};
 
-use klamm_log::disk::{Disk, RealDisk, WatchedDisk, thread_waits};
+use klamm_log::disk::{Disk, WatchedDisk, thread_waits};
 use klamm_protocol::time::{MonoMs, WallMs};
 use klamm_util::sync::Poison;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::Semaphore;
 
 use crate::clock::ReferenceClock;
-use crate::host::{Host, Pool};
+use crate::machine::{AnyJob, AnyOutput, BoxFuture, Machine, Pool};
 use crate::panics::Panics;
 use crate::pressure::DirPressure;
-use crate::socket::{TcpListener, TcpTransport};
+use crate::socket::{Listener, Socket};
+use crate::tcp::{TcpListener, TcpTransport};
 
 /// The maximum number of concurrent cold reads. They share tokio's 512 blocking threads with flushes, so the
 /// limit ensures that a flush finds a thread however many clients read from a slow disk. They also share the
 /// device with flushes, and this many reads are enough to keep it busy.
 const COLD_READS_MAX: usize = 32;
 
-/// The real [`Host`]. It runs on a multi-threaded tokio runtime, which must be entered when the host is
-/// created.
-#[derive(Clone)]
-pub struct RealHost {
+pub(crate) struct RealMachine {
     started: Instant,
     disk: Arc<dyn Disk>,
     cold_reads: Arc<Semaphore>,
@@ -43,31 +38,15 @@ pub struct RealHost {
     cpu_jobs: Arc<Semaphore>,
     core_count: usize,
     panics: Panics,
-    reference_clock: Arc<ReferenceClock>,
+    reference_clock: ReferenceClock,
 }
 
-impl RealHost {
-    /// Creates a host whose monotonic clock starts now.
-    #[must_use]
-    pub fn new() -> Self {
-        Self::with_disk(Arc::new(RealDisk))
-    }
-
-    /// Creates both ends of a private connection.
-    ///
-    /// # Errors
-    /// Fails if the process has run out of file descriptors.
-    pub fn pair() -> io::Result<(TcpTransport, TcpTransport)> {
-        TcpTransport::pair()
-    }
-
-    /// Like [`RealHost::new`], but with another disk, such as an in-memory one.
-    #[must_use]
-    pub fn with_disk(disk: Arc<dyn Disk>) -> Self {
+impl RealMachine {
+    pub(crate) fn new(disk: Arc<dyn Disk>) -> Self {
         let cold_reads = Arc::new(Semaphore::new(COLD_READS_MAX));
         let core_count = std::thread::available_parallelism().map_or(1, NonZeroUsize::get);
         let cpu_jobs = Arc::new(Semaphore::new(core_count));
-        let reference_clock = Arc::new(ReferenceClock::new(system_wall(), MonoMs(0)));
+        let reference_clock = ReferenceClock::new(system_wall(), MonoMs(0));
         let disk = Arc::new(WatchedDisk::new(disk));
         Self {
             started: Instant::now(),
@@ -81,15 +60,10 @@ impl RealHost {
     }
 }
 
-impl Default for RealHost {
-    fn default() -> Self {
-        Self::new()
+impl Machine for RealMachine {
+    fn scale_down_factor(&self) -> u32 {
+        1
     }
-}
-
-impl Host for RealHost {
-    type Transport = TcpTransport;
-    type Listener = TcpListener;
 
     fn mono(&self) -> MonoMs {
         MonoMs(u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX))
@@ -129,51 +103,42 @@ impl Host for RealHost {
         &self.panics
     }
 
-    fn spawn_isolated(&self, _name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+    fn spawn(&self, _name: &'static str, task: BoxFuture<'static, ()>) {
         tokio::spawn(task);
     }
 
-    fn sleep_until(&self, at: MonoMs) -> impl Future<Output = ()> + Send + 'static {
-        // tokio caps deadlines that are too far in the future. A year is effectively forever.
-        let ahead = at.since_ms(self.mono()).min(365 * 24 * 3_600_000);
-        tokio::time::sleep(Duration::from_millis(ahead))
+    fn offload(&self, pool: Pool, job: AnyJob) -> BoxFuture<'_, AnyOutput> {
+        Box::pin(async move {
+            let permit = match pool {
+                // The semaphores are never closed.
+                Pool::ColdRead => self.cold_reads.clone().acquire_owned().await.ok(),
+                Pool::Cpu => self.cpu_jobs.clone().acquire_owned().await.ok(),
+                Pool::Flush => None,
+            };
+            let job = move || {
+                // The job owns the permit, so it is held until the job ends even if the caller stops waiting.
+                let _permit = permit;
+                job()
+            };
+            match tokio::task::spawn_blocking(job).await {
+                Ok(result) => result,
+                Err(error) => match error.try_into_panic() {
+                    Ok(panic) => resume_unwind(panic),
+                    // A job is cancelled only when the runtime shuts down, and then its result is not needed.
+                    Err(_) => std::future::pending().await,
+                },
+            }
+        })
     }
 
-    async fn offload<T: Send + 'static>(&self, pool: Pool, job: impl FnOnce() -> T + Send + 'static) -> T {
-        let permit = match pool {
-            // The semaphores are never closed.
-            Pool::ColdRead => self.cold_reads.clone().acquire_owned().await.ok(),
-            Pool::Cpu => self.cpu_jobs.clone().acquire_owned().await.ok(),
-            Pool::Flush => None,
-        };
-        let job = move || {
-            // The job owns the permit, so it is held until the job ends even if the caller stops waiting.
-            let _permit = permit;
-            job()
-        };
-        match tokio::task::spawn_blocking(job).await {
-            Ok(result) => result,
-            Err(error) => match error.try_into_panic() {
-                Ok(panic) => resume_unwind(panic),
-                // A job is cancelled only when the runtime shuts down, and then its result is not needed.
-                Err(_) => std::future::pending().await,
-            },
-        }
-    }
-
-    fn map_parallel<T: Send + 'static, U: Send + 'static>(
-        &self,
-        items: Vec<T>,
-        threads: usize,
-        work: impl Fn(T) -> U + Send + Sync + 'static,
-    ) -> Vec<U> {
-        let count = items.len();
-        let queue = Mutex::new(items.into_iter().enumerate());
+    fn run_parallel(&self, jobs: Vec<AnyJob>, threads: usize) -> Vec<AnyOutput> {
+        let count = jobs.len();
+        let queue = Mutex::new(jobs.into_iter().enumerate());
         let (sender, receiver) = mpsc::channel();
         let drain = Arc::new(move || {
             let take = || queue.lock().unpoisoned().next();
-            while let Some((position, item)) = take() {
-                let _ = sender.send((position, catch_unwind(AssertUnwindSafe(|| work(item)))));
+            while let Some((position, job)) = take() {
+                let _ = sender.send((position, catch_unwind(AssertUnwindSafe(job))));
             }
         });
 
@@ -195,36 +160,45 @@ impl Host for RealHost {
             .collect()
     }
 
-    fn maybe_slow<T>(&self, pressure: &DirPressure, job: impl FnOnce() -> T) -> T {
-        let timed = |began: MonoMs| {
+    fn can_flush_inline(&self) -> bool {
+        true
+    }
+
+    fn maybe_slow(&self, pressure: &DirPressure, job: &mut dyn FnMut()) {
+        let mut timed = |began: MonoMs| {
             let waits_before = pressure.is_watched(began).then(thread_waits);
-            let result = job();
+            job();
             pressure.record_write(began, self.mono(), waits_before.map(|before| thread_waits() != before));
-            result
         };
         let now = self.mono();
         if pressure.is_slow(now) && !is_current_thread_runtime() {
             // Restart the timer, because the thread switch is not part of the write.
-            tokio::task::block_in_place(|| timed(self.mono()))
+            tokio::task::block_in_place(|| timed(self.mono()));
         } else {
-            timed(now)
+            timed(now);
         }
     }
 
-    async fn bind(&self, name: &str, port: u16) -> io::Result<TcpListener> {
-        if name.is_empty() {
-            return TcpListener::bind_all_interfaces(port);
-        }
-        let addresses = self.resolve(name).await?;
-        TcpListener::bind(&addresses, port)
+    fn bind<'a>(&'a self, name: &'a str, port: u16) -> BoxFuture<'a, io::Result<Listener>> {
+        Box::pin(async move {
+            if name.is_empty() {
+                return TcpListener::bind_all_interfaces(port).map(Listener::Real);
+            }
+            let addresses = self.resolve(name).await?;
+            TcpListener::bind(&addresses, port).map(Listener::Real)
+        })
     }
 
-    async fn connect(&self, name: &str, port: u16) -> io::Result<TcpTransport> {
-        TcpTransport::connect(&self.resolve(name).await?, port).await
+    fn connect<'a>(&'a self, name: &'a str, port: u16) -> BoxFuture<'a, io::Result<Socket>> {
+        Box::pin(
+            async move { TcpTransport::connect(&self.resolve(name).await?, port).await.map(Socket::Real) },
+        )
     }
 
-    async fn resolve(&self, name: &str) -> io::Result<Vec<IpAddr>> {
-        Ok(tokio::net::lookup_host((name, 0)).await?.map(|address| address.ip()).collect())
+    fn resolve<'a>(&'a self, name: &'a str) -> BoxFuture<'a, io::Result<Vec<IpAddr>>> {
+        Box::pin(async move {
+            Ok(tokio::net::lookup_host((name, 0)).await?.map(|address| address.ip()).collect())
+        })
     }
 }
 
@@ -243,14 +217,16 @@ fn is_current_thread_runtime() -> bool {
 #[cfg(test)]
 mod tests {
     use bytes::{Bytes, BytesMut};
+    use klamm_log::disk::RealDisk;
 
     use super::*;
+    use crate::host::Host;
     use crate::out_queue::{OutPart, OutQueue};
-    use crate::transport::{Interest, Listener as _, Transport as _};
+    use crate::transport::{Interest, Transport as _};
 
     #[tokio::test]
     async fn maybe_slow_works_on_a_current_thread_runtime() {
-        let host = RealHost::new();
+        let host = Host::real();
         let pressure = DirPressure::default();
         pressure.record_write(host.mono(), host.mono().plus_ms(3_600_000), Some(true));
         assert_eq!(host.maybe_slow(&pressure, || 7), 7);
@@ -263,18 +239,18 @@ mod tests {
             all_running.wait();
             2 * number
         };
-        assert_eq!(RealHost::new().map_parallel((0..8).collect(), 4, double), [0, 2, 4, 6, 8, 10, 12, 14]);
+        assert_eq!(Host::real().map_parallel((0..8).collect(), 4, double), [0, 2, 4, 6, 8, 10, 12, 14]);
     }
 
     #[tokio::test]
     #[should_panic(expected = "the third item")]
     async fn a_panic_in_any_item_reaches_the_caller() {
-        RealHost::new().map_parallel(vec![1, 2, 3, 4], 4, |number| assert_ne!(number, 3, "the third item"));
+        Host::real().map_parallel(vec![1, 2, 3, 4], 4, |number| assert_ne!(number, 3, "the third item"));
     }
 
     #[tokio::test]
     async fn a_connection_carries_bytes_both_ways() {
-        let host = RealHost::new();
+        let host = Host::real();
         let mut listener = host.bind("127.0.0.1", 0).await.unwrap();
         let port = listener.local_address().unwrap().port();
         let refused = host.connect("127.0.0.1", port).await.err().unwrap();
@@ -296,7 +272,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_flush_runs_however_many_cold_reads_wait_for_the_disk() {
-        let host = RealHost::new();
+        let machine = Arc::new(RealMachine::new(Arc::new(RealDisk)));
+        let host = Host(machine.clone());
         let (unblock_disk, disk) = mpsc::channel::<()>();
         let disk = Arc::new(std::sync::Mutex::new(disk));
         let reads: Vec<_> = (0..600)
@@ -309,7 +286,7 @@ mod tests {
                 })
             })
             .collect();
-        while host.cold_reads.available_permits() > 0 {
+        while machine.cold_reads.available_permits() > 0 {
             tokio::task::yield_now().await;
         }
         assert!(host.offload(Pool::Flush, || true).await);

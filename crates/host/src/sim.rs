@@ -10,28 +10,23 @@
 //! simulated disk.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "implements Host on simulated time")]
 
-mod connection;
 mod job;
-mod network;
 mod node;
 mod task;
-mod timeline;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use klamm_log::disk::{MemoryDisk, simulate_waits};
 use klamm_util::sync::Poison;
 
-pub use self::connection::SimTransport;
 use self::job::{Worker, WorkerWaits};
-pub use self::network::SimListener;
-use self::network::{Interface, Network};
 pub use self::node::{SimHost, WALL_START_MS};
-use self::timeline::Timeline;
+use crate::sim_net::{Interface, Network, Timeline};
 
 /// Runs `scenario` on one host in a new simulation, and returns its result and the event trace.
 pub fn run<T, F: Future<Output = T>>(seed: u64, scenario: impl FnOnce(SimHost) -> F) -> (T, Vec<String>) {
@@ -78,6 +73,20 @@ fn run_with<T, F: Future<Output = T>>(
     interleaves_jobs: bool,
     scenario: impl FnOnce(SimWorld) -> F,
 ) -> (T, Vec<String>) {
+    let mut result = None;
+    let slot = &mut result;
+    let trace = run_erased(
+        seed,
+        interleaves_jobs,
+        Box::new(|world| Box::pin(async { *slot = Some(scenario(world).await) })),
+    );
+    (result.expect("the scenario has run to its end"), trace)
+}
+
+/// A scenario without its type, so that the runtime is compiled once instead of once for each test.
+type Scenario<'a> = Box<dyn FnOnce(SimWorld) -> Pin<Box<dyn Future<Output = ()> + 'a>> + 'a>;
+
+fn run_erased(seed: u64, interleaves_jobs: bool, scenario: Scenario<'_>) -> Vec<String> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .start_paused(true)
@@ -95,15 +104,12 @@ fn run_with<T, F: Future<Output = T>>(
     drop(entered);
 
     simulate_waits(Some(Rc::new(WorkerWaits(world.0.worker.clone()))));
-    let run = async { scenario(world.clone()).await };
-    let result = match catch_unwind(AssertUnwindSafe(|| runtime.block_on(run))) {
-        Ok(result) => result,
-        Err(panic) => {
-            // Leak the tasks instead of dropping them, because a job may hold a lock on their data.
-            std::mem::forget(runtime);
-            resume_unwind(panic);
-        }
-    };
+    let run = scenario(world.clone());
+    if let Err(panic) = catch_unwind(AssertUnwindSafe(|| runtime.block_on(run))) {
+        // Leak the tasks instead of dropping them, because a job may hold a lock on their data.
+        std::mem::forget(runtime);
+        resume_unwind(panic);
+    }
 
     let trace = world.0.timeline.take_trace();
     for host in world.hosts().values() {
@@ -111,7 +117,7 @@ fn run_with<T, F: Future<Output = T>>(
     }
     drop(runtime);
     simulate_waits(None);
-    (result, trace)
+    trace
 }
 
 /// A network of simulated machines, each with a name, an address, a disk and one process. Clones share the

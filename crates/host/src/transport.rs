@@ -1,8 +1,7 @@
-//! The socket traits: listeners and non-blocking connections.
+//! The interface of a non-blocking connection, with or without TLS.
 
 use std::future::Future;
 use std::io;
-use std::net::SocketAddr;
 
 use bytes::BytesMut;
 
@@ -11,20 +10,6 @@ use crate::out_queue::OutQueue;
 /// The connect timeout for one address, like Kafka's `socket.connection.setup.timeout.ms`. The operating
 /// system alone would keep trying for minutes.
 pub(crate) const CONNECT_MS_MAX: u64 = 10_000;
-
-/// A bound port, which refuses connections until [`Listener::listen`] is called.
-pub trait Listener: Send + 'static {
-    /// The type of accepted connections.
-    type Transport: Transport;
-    /// The bound address. It differs from the requested one if that had port 0.
-    fn local_address(&self) -> io::Result<SocketAddr>;
-    /// Starts accepting connections.
-    fn listen(&mut self) -> io::Result<()>;
-    /// Waits for the next connection.
-    fn accept(&mut self) -> impl Future<Output = io::Result<(Self::Transport, SocketAddr)>> + Send;
-    /// Ends the accepted connections, even those whose task is blocked in a system call. A simulated task never is.
-    fn disconnect_all(&mut self) {}
-}
 
 /// A non-blocking byte stream.
 pub trait Transport: Send + 'static {

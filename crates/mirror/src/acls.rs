@@ -11,6 +11,8 @@ use klamm_client::{Admin, Error, NewTopic, Position, TopicPartition};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::mirror_link::LinkState;
 use klamm_protocol::records::BatchBuilder;
+use klamm_util::ordered::CollectOrdered;
+use klamm_util::sort::SharedSort;
 use tokio::time::{Instant, sleep};
 
 use crate::clusters::{Clusters, Sides, has_code, now_ms};
@@ -69,7 +71,7 @@ impl Comparison {
         // After a reversal, the source lists the ACLs that it once got from the target.
         let was_copy = layout.pairs.iter().any(|pair| pair.source.link.is_some());
         let given = if was_copy { read_recorded(source).await.unwrap_or_default() } else { BTreeSet::new() };
-        let on_source: BTreeSet<Acl> = originals.iter().map(|acl| renamed(acl, clusters)).collect();
+        let on_source: BTreeSet<Acl> = originals.iter().map(|acl| renamed(acl, clusters)).collect_ordered();
         let extra = existing.difference(&on_source).filter(|acl| !is_detached(acl)).cloned();
         (comparison.revoked, comparison.only_on_target) = extra.partition(|acl| {
             comparison.recorded.contains(&key(acl, clusters))
@@ -94,7 +96,7 @@ pub(crate) async fn copy(clusters: &Clusters, layout: &Layout) -> Result<Vec<Fin
         error => error,
     };
 
-    missing.sort_by_key(|acl| acl.permission != Permission::Deny);
+    missing.shared_sort_by_key(|acl| acl.permission != Permission::Deny);
     for acls in missing.chunks(ACLS_PER_REQUEST) {
         target.create_acls(acls.to_vec()).await?.all()?;
     }
@@ -106,7 +108,7 @@ pub(crate) async fn copy(clusters: &Clusters, layout: &Layout) -> Result<Vec<Fin
     let is_intact = layout.mirroring().next().is_some() && (lost_count == 0 || !wanted.is_empty());
     revoked.retain(|_| is_intact);
     revoked.iter().for_each(|acl| tracing::warn!("deleting an ACL that the source no longer has: {acl}"));
-    revoked.sort_by_key(|acl| acl.permission == Permission::Deny);
+    revoked.shared_sort_by_key(|acl| acl.permission == Permission::Deny);
     for acls in revoked.chunks(ACLS_PER_REQUEST) {
         target.delete_acls(acls.iter().cloned().map(AclFilter::from)).await?.all()?;
         record(target, acls.iter().map(|acl| key(acl, clusters)).collect(), None).await?;

@@ -8,6 +8,7 @@ use klamm_client::{Admin, Error, Position};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::mirror_link::LinkState;
 use klamm_protocol::schedule::{ENABLE_SETTING, RETRY_BACKOFF_SETTING};
+use klamm_util::ordered::CollectOrdered;
 
 use crate::acls::Comparison;
 use crate::clusters::{Bounds, Clusters, Sides, bounds, has_code};
@@ -243,7 +244,7 @@ impl<'a> Cutover<'a> {
                 "the group reads these topics but is not selected, so its offsets are not copied",
             ));
         }
-        let target_names: BTreeSet<_> = copies.values().map(|(name, _)| name).collect();
+        let target_names: BTreeSet<_> = copies.values().map(|(name, _)| name).collect_ordered();
         for id in Snapshot::read(target, "target", &|id| selected.contains(id))
             .await?
             .absent_from(&self.snapshot, |name| target_names.contains(name))

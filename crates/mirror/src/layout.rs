@@ -8,6 +8,7 @@ use klamm_client::{Admin, Error, TopicPartition};
 use klamm_protocol::ids::Uuid;
 use klamm_protocol::mirror_link::{LINK_SETTING, LinkState, MIRROR_SETTINGS, MirrorLink, NOTES_SETTING};
 use klamm_protocol::schedule::{ENABLE_SETTING, MARKER_SETTING, schedule_topic_of};
+use klamm_util::ordered::CollectOrdered;
 
 use crate::clusters::{Clusters, Sides, now_ms};
 use crate::findings::{Finding, Kind};
@@ -315,7 +316,7 @@ impl Layout {
             .into_values()
             .partition(|topic| !topic.is_internal && selection.has_topic(&topic.name));
         let source_ids: BTreeSet<Uuid> =
-            selected.iter().chain(&unselected).map(id_of).filter(|id| *id != Uuid::ZERO).collect();
+            selected.iter().chain(&unselected).map(id_of).filter(|id| *id != Uuid::ZERO).collect_ordered();
         layout.unselected = unselected.into_iter().map(|topic| topic.name).collect();
         layout.brokers.source = admins.source.describe_cluster().await?.brokers;
         let sources = Topic::read_all(&admins.source, selected).await?;
@@ -331,14 +332,14 @@ impl Layout {
         // The target is read last, so that a slow source cannot make its links out of date. A copy is paired with its original, whatever
         // their names.
         let origin = |source: &Topic| source.link.as_ref().map(|link| link.source_topic);
-        let origins: BTreeSet<Uuid> = sources.values().flatten().filter_map(origin).collect();
+        let origins: BTreeSet<Uuid> = sources.values().flatten().filter_map(origin).collect_ordered();
         let mut listed: Vec<_> = admins.target.list_topics().await?.into_values().collect();
         listed.retain(|topic| {
             origins.contains(&id_of(topic))
                 || topic.name.strip_prefix(&selection.prefix).is_some_and(|name| selection.has_topic(name))
         });
         let names: BTreeMap<Uuid, String> =
-            listed.iter().map(|topic| (id_of(topic), topic.name.clone())).collect();
+            listed.iter().map(|topic| (id_of(topic), topic.name.clone())).collect_ordered();
         layout.brokers.target = admins.target.describe_cluster().await?.brokers;
         let mut targets = Topic::read_all(&admins.target, listed).await?;
 

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use futures_util::{StreamExt as _, stream};
 use klamm_client::{Admin, Error, TopicPartition};
 use klamm_protocol::mirror_link::{LinkState, MirrorLink};
+use klamm_util::sort::SharedSort;
 
 use crate::clusters::CONCURRENT_ITEMS_MAX;
 use crate::findings::{Finding, Kind};
@@ -125,7 +126,7 @@ impl Standby {
                 .map(|finding| Finding { kind: Kind::Warning, ..finding }),
         );
 
-        findings.sort();
+        findings.shared_sort();
         findings.dedup();
         findings
     }

@@ -13,6 +13,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use klamm_client::admin::ConfigChange;
 use klamm_client::{Admin, Error, Offsets, TopicPartition};
 use klamm_protocol::mirror_link::{LinkState, MirrorLink, NOTES_SETTING};
+use klamm_util::ordered::CollectOrdered;
 
 use crate::clusters::{Bounds, CONCURRENT_ITEMS_MAX, Clusters, Sides};
 use crate::compare::{Reader, common_end};
@@ -353,7 +354,7 @@ impl TopicPlan {
     /// Waits until the topic is read-only, and returns whether no producer has written to it since the plan was made.
     async fn is_current(&self, target: &Admin, link: &MirrorLink) -> Result<bool, Error> {
         let epochs: BTreeMap<_, _> =
-            self.cuts.iter().map(|cut| (cut.partition.clone(), link.epoch)).collect();
+            self.cuts.iter().map(|cut| (cut.partition.clone(), link.epoch)).collect_ordered();
         if let Some(name) = wait_for_leaders(target, epochs.clone(), LinkState::Rewinding).await.first() {
             return Err(Error::Invalid(format!("{name} has no leader with enough in-sync replicas")));
         }

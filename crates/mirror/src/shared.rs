@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use klamm_client::TopicPartition;
+use klamm_util::ordered::CollectOrdered;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -98,7 +99,7 @@ impl Shared {
             (finding.subject.clone(), finding.message.replace(is_variable, ""))
         };
         let mut all = self.findings.borrow_mut();
-        let known: BTreeSet<_> = all.remove(&reporter).iter().flatten().map(identity).collect();
+        let known: BTreeSet<_> = all.remove(&reporter).iter().flatten().map(identity).collect_ordered();
 
         for finding in findings.iter().filter(|finding| !known.contains(&identity(finding))) {
             match finding.kind {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use futures_util::{StreamExt as _, stream};
 use klamm_client::{Error, TopicPartition};
 use klamm_protocol::mirror_link::LinkState;
+use klamm_util::sort::SharedSort;
 
 use crate::clusters::{CONCURRENT_ITEMS_MAX, Clusters, Sides, bounds, now_ms};
 use crate::findings::{Finding, Kind};
@@ -170,7 +171,7 @@ impl Survey {
             self.findings.extend(heartbeat.and_then(Heartbeat::other_finding));
         }
 
-        self.findings.sort();
+        self.findings.shared_sort();
         self.findings.dedup();
     }
 

@@ -9,6 +9,7 @@ use klamm_client::{Admin, Error, NewTopic, TopicPartition};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::mirror_link::{LINK_SETTING, NOTES_SETTING};
 use klamm_protocol::schedule::{ENABLE_SETTING, MARKER_SETTING, is_fixed};
+use klamm_util::ordered::CollectOrdered;
 
 use crate::clusters::{CONCURRENT_ITEMS_MAX, Clusters, has_code};
 use crate::findings::{Finding, Kind};
@@ -219,7 +220,7 @@ async fn apply_overrides(target: &Admin, pair: &Pair, options: &Options) -> Resu
     let values: BTreeMap<&String, &OverrideValue> = matching
         .filter(|entry| !is_schedule || !is_fixed(&entry.key))
         .map(|entry| (&entry.key, &entry.value))
-        .collect();
+        .collect_ordered();
     let mut changes = Changes::new();
     let mut begun = Vec::new();
     let mut ended = Vec::new();

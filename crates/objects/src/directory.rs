@@ -23,22 +23,22 @@ const WRITE_BYTES: usize = 512 << 10;
 
 /// A directory that is used as an object store. It is created by the first write.
 #[derive(Clone)]
-pub struct Directory<H: Host> {
-    host: H,
+pub struct Directory {
+    host: Host,
     root: Arc<Path>,
     jobs: Arc<Semaphore>,
 }
 
-struct FileUpload<H: Host> {
-    directory: Directory<H>,
+struct FileUpload {
+    directory: Directory,
     key: String,
     file: Arc<dyn DiskFile>,
     position: u64,
 }
 
-impl<H: Host> Directory<H> {
+impl Directory {
     /// Returns the store in `root` on the host's disk.
-    pub fn new(host: H, root: &Path) -> Self {
+    pub fn new(host: Host, root: &Path) -> Self {
         Self { host, root: root.into(), jobs: Arc::new(Semaphore::new(JOBS_MAX)) }
     }
 
@@ -109,7 +109,7 @@ fn parent(path: &Path) -> &Path {
     path.parent().unwrap_or(path)
 }
 
-impl<H: Host> ObjectStore for Directory<H> {
+impl ObjectStore for Directory {
     fn put<'a>(&'a self, key: &'a str, bytes: Bytes) -> StoreFuture<'a, ()> {
         // Several brokers can write the same document at once, and must not share a temporary file.
         let is_shared = key.ends_with(".json");
@@ -201,7 +201,7 @@ impl<H: Host> ObjectStore for Directory<H> {
     }
 }
 
-impl<H: Host> Upload for FileUpload<H> {
+impl Upload for FileUpload {
     fn put_part(&mut self, bytes: Bytes) -> StoreFuture<'static, ()> {
         let file = self.file.clone();
         let position = self.position;

@@ -12,7 +12,7 @@ use crate::log_dir::ChangeFlag;
 use crate::partition::{ErrorThrottle, Readers};
 use crate::rejected_batches;
 use crate::storage::Storage;
-use klamm_host::{Host, Pool};
+use klamm_host::Pool;
 
 /// The longest interval between checkpoints. `log.flush.offset.checkpoint.interval.ms` can only shorten it,
 /// because Kafka's default of 60 s would leave too much to scan.
@@ -24,7 +24,7 @@ const INTERVAL_MS_MIN: u64 = 100;
 const EXPIRATION_INTERVAL_MS: u64 = 600_000;
 
 /// Prepares the logs that have grown, so that recovery can start quickly at the checkpointed offsets.
-async fn prepare_recovery_points<H: Host>(storage: &Storage<H>, error_throttle: &Arc<ErrorThrottle>) {
+async fn prepare_recovery_points(storage: &Storage, error_throttle: &Arc<ErrorThrottle>) {
     if !ChangeFlag::take_all(storage.dirs.states().map(|dir| &dir.has_appended)) {
         return;
     }
@@ -58,7 +58,7 @@ async fn prepare_recovery_points<H: Host>(storage: &Storage<H>, error_throttle: 
 }
 
 /// Writes checkpoints and expires producers until the broker stops.
-pub async fn run<H: Host>(storage: Arc<Storage<H>>, mut stop: watch::Receiver<bool>) {
+pub async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) {
     let configured_ms = |name, default_ms| match storage.layers.load().integer(name) {
         Some(ms) => u64::try_from(ms).unwrap_or(0),
         None => default_ms,

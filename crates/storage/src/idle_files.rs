@@ -14,7 +14,6 @@ use tokio::sync::watch;
 
 use crate::partition::Readers;
 use crate::storage::Storage;
-use klamm_host::Host;
 
 /// The interval between checks of every partition.
 const INTERVAL_MS: u64 = 30_000;
@@ -24,7 +23,7 @@ const SHORT_INTERVAL_MS: u64 = 1_000;
 const WARNING_INTERVAL_MS: u64 = 3_600_000;
 
 /// Closes idle files periodically until the broker stops.
-pub async fn run<H: Host>(storage: Arc<Storage<H>>, mut stop: watch::Receiver<bool>) {
+pub async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) {
     let disk = storage.host.disk();
     let mut checked_at = storage.host.mono();
     let mut next_warning_at = checked_at;

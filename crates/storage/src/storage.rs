@@ -12,9 +12,9 @@ use crate::partition::registry::TopicIndex;
 use crate::removals::Removals;
 
 /// One node's logs, and everything that is needed to maintain them.
-pub struct Storage<H: Host> {
+pub struct Storage {
     /// The host, which provides clocks, tasks and the disk.
-    pub host: H,
+    pub host: Host,
     /// The log directories.
     pub dirs: Arc<LogDirs>,
     /// The topics and partitions that this node serves.

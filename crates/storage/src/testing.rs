@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use klamm_cluster::config::{Durability, TopicConfig};
-use klamm_host::{DirPressure, Host as _, RealHost};
+use klamm_host::{DirPressure, Host};
 use klamm_log::disk::MemoryDisk;
 use klamm_log::{AppendOrigin, JournaledBatches, Log, LogConfig, OpenLogOptions, Reserve, trusted_batch};
 use klamm_protocol::ids::{DirectoryId, LeaderEpoch, Offset, PartitionIndex, TopicId, Uuid};
@@ -19,7 +19,7 @@ use crate::partition::waker::ProduceWaker;
 use crate::partition::{AppendGroup, AppendOutcome, FlushPolicy, Partition, Role, Ticket};
 
 /// Marks the directory as slow for longer than any test runs.
-pub fn slow_down(dir: &DirState, host: &RealHost) {
+pub fn slow_down(dir: &DirState, host: &Host) {
     let now = host.mono();
     dir.pressure.record_write(now, now.plus_ms(3_600_000), Some(true));
     assert!(dir.is_slow(host));
@@ -69,13 +69,13 @@ pub fn partition_in(
 }
 
 /// Appends one batch with `acks=all`. Returns true if its acknowledgement is waiting for a flush.
-pub fn append_one(host: &RealHost, partition: &Arc<Partition>, waker: &Arc<ProduceWaker>) -> bool {
+pub fn append_one(host: &Host, partition: &Arc<Partition>, waker: &Arc<ProduceWaker>) -> bool {
     append_value(host, partition, waker, b"one")
 }
 
 /// Like [`append_one`], with the given record value.
 pub fn append_value(
-    host: &RealHost,
+    host: &Host,
     partition: &Arc<Partition>,
     waker: &Arc<ProduceWaker>,
     value: &[u8],

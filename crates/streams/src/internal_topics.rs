@@ -9,6 +9,7 @@ use klamm_protocol::messages::streams_group_records::{
     CopartitionGroup, Subtopology, TopicConfig, TopicInfo,
 };
 use klamm_util::ordered::CollectOrdered;
+use klamm_util::sort::SharedSort;
 
 use crate::config::Settings;
 use crate::error::{Error, TopologyError};
@@ -53,7 +54,7 @@ fn hash_topics(app: &Application, with_changelogs: bool) -> u64 {
         // A global store has a number too, and so moves the numbers of the tasks after it.
         text.extend(std::iter::repeat_n(';', id as usize - text.matches(';').count()));
         let mut names: Vec<&Arc<str>> = sources.chain(changelogs.filter(|_| with_changelogs)).collect();
-        names.sort_unstable();
+        names.shared_sort();
         text.extend(names.into_iter().flat_map(|name| [&**name, ","]).chain([";"]));
     }
     xxhash_rust::xxh3::xxh3_64(text.as_bytes())
@@ -86,7 +87,7 @@ pub(crate) fn describe(app: &Application, settings: &Settings) -> Vec<Subtopolog
     let graph = &app.graph;
     let describe_one = |(id, subtopology): (u32, &Arc<graph::Subtopology>)| {
         let sorted = |mut topics: Vec<TopicId>| {
-            topics.sort_by_key(|topic| &app.topics[*topic]);
+            topics.shared_sort_by_key(|topic| &app.topics[*topic]);
             topics
         };
         let sources = sorted(subtopology.sources.iter().map(|(topic, _)| *topic).collect());
@@ -97,7 +98,7 @@ pub(crate) fn describe(app: &Application, settings: &Settings) -> Vec<Subtopolog
             Role::Source(_) | Role::Processor => None,
         });
         let mut stores: Vec<usize> = logged_stores(app, subtopology).collect();
-        stores.sort_by_key(|store| &app.changelogs[*store]);
+        stores.shared_sort_by_key(|store| &app.changelogs[*store]);
 
         let name = |topic: TopicId| app.topics[topic].to_string().into();
         Subtopology {
@@ -118,7 +119,7 @@ pub(crate) fn describe(app: &Application, settings: &Settings) -> Vec<Subtopolog
     };
 
     let mut subtopologies: Vec<Subtopology> = graph.partitioned_subtopologies().map(describe_one).collect();
-    subtopologies.sort_by(|one, other| one.subtopology_id.cmp(&other.subtopology_id));
+    subtopologies.shared_sort_by(|one, other| one.subtopology_id.cmp(&other.subtopology_id));
     subtopologies
 }
 

@@ -4,6 +4,7 @@ use std::fmt::{self, Write};
 use std::sync::Arc;
 
 use klamm_assignment::java_order::sort_as_hash_table;
+use klamm_util::sort::SharedSort;
 
 use crate::graph::{Graph, NodeId, Role, Subtopology};
 
@@ -27,7 +28,7 @@ impl Topology {
             _ = writeln!(text, "  Sub-topology: {id}{note}");
             let order = DisplayOrder::new(&self.0, subtopology);
             let mut nodes = subtopology.nodes.clone();
-            nodes.sort_by(|one, other| order.compare(*one, *other));
+            nodes.shared_sort_by(|one, other| order.compare(*one, *other));
             for node in nodes {
                 self.describe_node(&mut text, node, &order);
             }

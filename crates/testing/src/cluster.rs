@@ -5,11 +5,11 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use futures_util::future::join_all;
+use futures_util::future::{LocalBoxFuture, join_all};
 use klamm_client::runtime::{Runtime, TokioRuntime};
 use klamm_client::{Admin, Bootstrap};
+use klamm_host::Host;
 use klamm_host::sim::{self, SimWorld};
-use klamm_host::{Host, RealHost};
 use klamm_util::sync::Poison;
 
 use crate::node::{Environment, Node, ProcessGuard, ProcessMain};
@@ -83,7 +83,7 @@ impl Builder {
         let port = node.port.clone();
         let listener_proxy = proxy.clone();
         let listener_process = Environment::Real.spawn(async move || {
-            let host = RealHost::new();
+            let host = Host::real();
             let listener =
                 tokio::net::TcpListener::from_std(listener).expect("the listener was created by tokio");
             while let Ok((client, _)) = listener.accept().await {
@@ -132,6 +132,15 @@ impl Builder {
     /// # }
     /// ```
     pub fn simulate(self, seed: u64, test: impl AsyncFnOnce(Cluster)) -> Vec<String> {
+        self.simulate_boxed(seed, Box::new(|cluster| Box::pin(test(cluster))))
+    }
+
+    /// This is not generic, so that it is not compiled again for each test.
+    fn simulate_boxed<'a>(
+        self,
+        seed: u64,
+        test: Box<dyn FnOnce(Cluster) -> LocalBoxFuture<'a, ()> + 'a>,
+    ) -> Vec<String> {
         let join_nodes =
             |text: fn(i32) -> String| (1..=self.broker_count).map(text).collect::<Vec<_>>().join(",");
         let listeners = match self.broker_count {
@@ -156,7 +165,7 @@ impl Builder {
                 join_nodes(|id| format!("n{id}:9092")),
             )
             .await;
-            let result = tokio::time::timeout(SIMULATED_TIME_MAX, Box::pin(test(cluster.clone()))).await;
+            let result = tokio::time::timeout(SIMULATED_TIME_MAX, test(cluster.clone())).await;
             assert!(result.is_ok(), "the test did not finish within six hours of virtual time (seed {seed})");
             for id in 1..=self.broker_count {
                 cluster.kill(id);

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering::Relaxed};
 
 use futures_util::future::{LocalBoxFuture, select};
-use klamm_broker::config::{self, Sources};
-use klamm_broker::{BrokerServer, SimulatedBroker, StartError, StartupProgress};
+use klamm_broker::config::{self, BrokerConfig, Sources};
+use klamm_broker::{BrokerServer, StartupProgress};
+use klamm_host::Host;
 use klamm_host::sim::{SimHost, SimWorld};
-use klamm_host::{Host, RealHost};
 use klamm_log::disk::MemoryDisk;
 use tokio::sync::{mpsc, oneshot};
 
@@ -77,28 +77,14 @@ impl Node {
 
             let disk = self.disk.clone();
             let port = self.port.clone();
-            self.process = Some(match environment {
-                Environment::Simulated(sim_world, _) => {
-                    let host = sim_world.start(&self.name, disk.clone());
-                    let process = Some(host.clone());
-                    let main = async move || {
-                        let broker = SimulatedBroker::start(host.clone(), config).await;
-                        let started = broker.map(|broker| (broker.addresses()[0].1.port(), broker));
-                        run_broker(host, started, disk, port, error_sender).await;
-                    };
-                    (process, environment.spawn(main))
-                }
-                Environment::Real => {
-                    let main = async move || {
-                        let host = RealHost::with_disk(disk.clone());
-                        let broker =
-                            BrokerServer::start(host.clone(), config, &StartupProgress::default()).await;
-                        let started = broker.map(|broker| (broker.addresses()[0].1.port(), broker));
-                        run_broker(host, started, disk, port, error_sender).await;
-                    };
-                    (None, environment.spawn(main))
-                }
-            });
+            let simulated = match environment {
+                Environment::Simulated(sim_world, _) => Some(sim_world.start(&self.name, disk.clone())),
+                Environment::Real => None,
+            };
+            let host =
+                simulated.as_ref().map_or_else(|| Host::real_with_disk(disk.clone()), SimHost::to_host);
+            let main = move || run_broker(host, config, disk, port, error_sender);
+            self.process = Some((simulated, environment.spawn(main)));
         }
 
         async {
@@ -129,23 +115,23 @@ impl Node {
     }
 }
 
-/// Publishes the port of a started broker and keeps the broker running. `failure` receives the start error,
+/// Starts a broker, publishes its port and keeps it running. `failure` receives the start error,
 /// or is dropped once the broker is serving.
-async fn run_broker<H: Host, B>(
-    host: H,
-    started: Result<(u16, B), StartError>,
+async fn run_broker(
+    host: Host,
+    config: BrokerConfig,
     disk: Arc<MemoryDisk>,
     port: Arc<AtomicU16>,
     failure: oneshot::Sender<String>,
 ) {
-    let (bound_port, _broker) = match started {
-        Ok(started) => started,
+    let broker = match BrokerServer::start(host.clone(), config, &StartupProgress::default()).await {
+        Ok(broker) => broker,
         Err(error) => {
             drop(failure.send(error.to_string()));
             return;
         }
     };
-    port.store(bound_port, Relaxed);
+    port.store(broker.addresses()[0].1.port(), Relaxed);
     drop(failure);
     loop {
         // The disk records every operation in a journal. Nothing reads it here, so discard it regularly.

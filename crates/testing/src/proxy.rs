@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use bytes::{Bytes, BytesMut};
 use klamm_client::runtime::{BoxFuture, Runtime, SocketBuffers, Stream};
 use klamm_host::sim::SimHost;
-use klamm_host::{Host, Interest, OutPart, OutQueue, Transport};
+use klamm_host::{Host, Interest, OutPart, OutQueue, Socket, Transport};
 use klamm_protocol::time::{MonoMs, WallMs};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::Notify;
@@ -22,12 +22,7 @@ pub(crate) struct Proxy {
 
 impl Proxy {
     /// Forwards bytes in both directions until either side closes or `disconnect` is notified.
-    pub(crate) async fn forward<H: Host>(
-        self: Arc<Self>,
-        host: H,
-        client: impl Stream,
-        broker: H::Transport,
-    ) {
+    pub(crate) async fn forward(self: Arc<Self>, host: Host, client: impl Stream, broker: Socket) {
         tokio::select! {
             biased;
             () = self.disconnect.notified() => {}
@@ -35,12 +30,7 @@ impl Proxy {
         }
     }
 
-    async fn copy<H: Host>(
-        &self,
-        host: &H,
-        mut client: impl Stream,
-        mut broker: H::Transport,
-    ) -> io::Result<()> {
+    async fn copy(&self, host: &Host, mut client: impl Stream, mut broker: Socket) -> io::Result<()> {
         let mut from_client = vec![0; CHUNK_BYTES];
         let mut from_broker = BytesMut::new();
         let mut out = OutQueue::default();
@@ -114,7 +104,7 @@ impl Runtime for SimulatedRuntime {
         Box::pin(async move {
             let broker = self.0.connect(host, port).await?;
             let (client_end, proxy_end) = tokio::io::duplex(CHUNK_BYTES);
-            tokio::spawn(self.1.clone().forward(self.0.clone(), proxy_end, broker));
+            tokio::spawn(self.1.clone().forward(self.0.to_host(), proxy_end, broker));
             Ok(Box::new(client_end) as Box<dyn Stream>)
         })
     }

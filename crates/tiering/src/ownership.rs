@@ -8,6 +8,7 @@
 //! A copy can still have the current token if it starts seconds after a snapshot. The original then finds that its generation was
 //! succeeded by a stranger, and takes the store back. The copy deletes nothing in the meantime.
 
+use klamm_util::sort::SharedSort;
 use serde::{Deserialize, Serialize};
 
 use crate::documents::{Marker, Member, Succession};
@@ -75,7 +76,7 @@ impl Claimant {
             // This broker's view of the cluster may be older than the last writer's.
             let mut marker = found.clone();
             marker.brokers.extend_from_slice(brokers);
-            marker.brokers.sort_by_key(|member| (member.node, std::cmp::Reverse(member.epoch)));
+            marker.brokers.shared_sort_by_key(|member| (member.node, std::cmp::Reverse(member.epoch)));
             marker.brokers.dedup_by_key(|member| member.node);
             return Some(marker);
         }

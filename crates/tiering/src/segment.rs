@@ -6,6 +6,7 @@ use std::sync::Arc;
 use klamm_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, TopicId, Uuid};
 use klamm_protocol::murmur::murmur2;
 use klamm_protocol::time::WallMs;
+use klamm_util::sort::SharedSort;
 
 /// A copy that has not finished after this long is considered abandoned. Until then, its broker may still be writing
 /// objects, which an earlier deletion would miss.
@@ -127,7 +128,7 @@ pub(crate) fn checked_offsets(
     let used = epochs.filter(|(_, start)| *start <= last);
     let mut epochs: Box<[EpochEntry]> =
         used.map(|(epoch, start)| EpochEntry { epoch: LeaderEpoch(epoch), start: Offset(start) }).collect();
-    epochs.sort_unstable();
+    epochs.shared_sort();
     if epochs.is_empty() || !epochs.is_sorted_by_key(|entry| entry.start) {
         return Err(InvalidOffsets::Epochs);
     }

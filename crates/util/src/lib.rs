@@ -11,4 +11,5 @@ pub mod properties;
 pub mod providers;
 pub mod random;
 pub mod size;
+pub mod sort;
 pub mod sync;

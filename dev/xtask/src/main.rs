@@ -3,6 +3,7 @@
 //! None of this is part of the product. Each command has its own module, and this file only parses the
 //! arguments.
 
+mod code_size;
 mod generate;
 mod metadata;
 mod package;
@@ -32,6 +33,8 @@ enum Command {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<OsString>,
     },
+    /// Compare the size of the compiled code with its budget
+    CodeSize(code_size::Options),
     /// Generate the message code from crates/protocol/schema
     Gen {
         /// Only report the files that are out of date
@@ -76,6 +79,7 @@ fn main() -> Result<ExitCode> {
     match Arguments::parse().command {
         Command::Bench { arguments } => Err(python::exec(&root.join("dev/bench/runner"), &arguments)),
         Command::Qualify { arguments } => Err(python::exec(&root.join("dev/qualify"), &arguments)),
+        Command::CodeSize(options) => code_size::run(&root, &options),
         Command::Gen { check } => generate::run(&root, check).map(|()| ExitCode::SUCCESS),
         Command::Package { binary, kerberos, to } => {
             let linking = if kerberos { package::Linking::Dynamic } else { package::Linking::Static };

@@ -21,6 +21,7 @@ use bytes::Bytes;
 use klamm_client::{Admin, Bootstrap, TopicPartition};
 use klamm_declaration::Export;
 use klamm_mirror::NameFilter;
+use klamm_util::sort::SharedSort;
 use tokio::sync::SetOnce;
 
 use self::base::Base;
@@ -187,7 +188,7 @@ impl Run<'_> {
             work.extend((0..).map(|index| TopicPartition::new(&name, index)).zip(goals));
         }
 
-        work.sort_by_key(|(name, _)| !is_short_lived(&name.topic));
+        work.shared_sort_by_key(|(name, _)| !is_short_lived(&name.topic));
         for (_, goal) in &work {
             self.job.progress.add_work(goal.offsets.end - goal.offsets.start);
         }

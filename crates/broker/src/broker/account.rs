@@ -106,7 +106,7 @@ impl QuotaAccount {
     }
 
     /// Charges the thread time since `began_us` to the request quota. The client's next request pays for it.
-    pub(crate) fn charge_thread_time(&self, host: &impl Host, began_us: u64) {
+    pub(crate) fn charge_thread_time(&self, host: &Host, began_us: u64) {
         if let Some(bucket) = self.bucket(Quota::Request) {
             let now_us = host.mono_us();
             bucket.spend((now_us - began_us) as f64, MonoMs(now_us / 1_000));
@@ -114,7 +114,7 @@ impl QuotaAccount {
     }
 
     /// Runs `work` outside the connection's task, and charges its time to the client.
-    pub(crate) fn timed<T>(&self, host: &impl Host, work: impl FnOnce() -> T) -> T {
+    pub(crate) fn timed<T>(&self, host: &Host, work: impl FnOnce() -> T) -> T {
         let began_us = self.bucket(Quota::Request).map(|_| host.mono_us());
         let result = work();
         if let Some(began_us) = began_us {
@@ -126,7 +126,7 @@ impl QuotaAccount {
     /// Like [`QuotaAccount::timed`], but runs `work` on a thread of `pool`.
     pub(crate) async fn offload<T: Send + 'static>(
         self: &Arc<Self>,
-        host: &impl Host,
+        host: &Host,
         pool: Pool,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> T {
@@ -137,7 +137,7 @@ impl QuotaAccount {
 
     /// Returns how many bytes a fetch can take and still pay for within one window. The result is at least 1,
     /// which is enough to get one batch.
-    pub(crate) fn fetch_bytes_max(&self, host: &impl Host) -> u64 {
+    pub(crate) fn fetch_bytes_max(&self, host: &Host) -> u64 {
         let window_end = || host.mono().plus_ms(self.window_ms.into());
         self.bucket(Quota::Fetch).map_or(u64::MAX, |bucket| (bucket.credit(window_end()) as u64).max(1))
     }
@@ -167,7 +167,7 @@ impl QuotaAccount {
 
     /// Like [`QuotaAccount::fetch_bytes_max`], but for a ShareFetch. Returns 0 until the previous ShareFetch
     /// is paid for.
-    pub(crate) fn acquired_bytes_max(&self, host: &impl Host) -> u64 {
+    pub(crate) fn acquired_bytes_max(&self, host: &Host) -> u64 {
         if let Some(bucket) = self.bucket(Quota::Fetch)
             && !self.has_fetched.swap(true, Ordering::Relaxed)
         {

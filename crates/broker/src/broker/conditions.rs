@@ -4,13 +4,12 @@
 
 use klamm_cluster::config::validate_cordons;
 use klamm_cluster::config::{ConfigLayers, broker_synonyms};
-use klamm_host::Host;
+use klamm_config::BrokerConfig;
 use klamm_protocol::ids::PartitionIndex;
 use klamm_storage::log_dirs::{DiskState, LogDirs};
 use klamm_storage::partition::registry::LocalReplica;
 
 use super::Broker;
-use crate::config::BrokerConfig;
 use crate::observability::exposition::Exposition;
 
 /// Compaction waits for a few seconds in every healthy cluster.
@@ -96,7 +95,7 @@ struct Limit {
     setting: &'static str,
 }
 
-impl<H: Host> Broker<H> {
+impl Broker {
     pub(crate) fn conditions(&self) -> Vec<Condition> {
         let mut conditions = self.replica_conditions();
         conditions.extend(disk_conditions(&self.dirs));

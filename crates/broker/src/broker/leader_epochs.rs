@@ -2,7 +2,6 @@
 
 use klamm_cluster::controller::{AlterPartitions, BrokerIdentity, IsrRequest, requests};
 use klamm_cluster::image::RecoveryState;
-use klamm_host::Host;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::LeaderEpoch;
 use klamm_protocol::messages::alter_partition::{
@@ -12,7 +11,7 @@ use klamm_storage::partition::Partition;
 
 use super::Broker;
 
-impl<H: Host> Broker<H> {
+impl Broker {
     /// Moves a partition from `leader_epoch` and `partition_epoch` to `next`, and waits until this broker has applied that.
     pub(crate) async fn raise_leader_epoch(
         &self,

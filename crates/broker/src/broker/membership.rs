@@ -8,13 +8,13 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use klamm_cluster::controller::{BrokerIdentity, RegisterBroker, requests};
+use klamm_config::ControllerQuorum;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::DirectoryId;
 use klamm_protocol::messages::broker_heartbeat::{BrokerHeartbeatRequest, BrokerHeartbeatResponse};
 use klamm_protocol::time::{MonoMs, WallMs};
 use tokio::sync::watch;
 
-use crate::config::ControllerQuorum;
 use crate::kraft::client::ControllerClient;
 use crate::kraft::error::ControllerCallError;
 use crate::kraft::follower::FollowerHandle;
@@ -76,9 +76,9 @@ pub(crate) struct Membership {
 
 impl Membership {
     /// Starts sending heartbeats. The broker stays fenced until [`Self::unfence`] is called.
-    pub(crate) fn start<H: Host>(
-        host: &H,
-        controller: Arc<RemoteController<H>>,
+    pub(crate) fn start(
+        host: &Host,
+        controller: Arc<RemoteController>,
         follower: FollowerHandle,
         dirs: Arc<LogDirs>,
         registration: RegisterBroker,
@@ -127,7 +127,7 @@ impl Membership {
 
     /// Performs a controlled shutdown. Waits until leadership of all partitions has been handed over, or
     /// until no controller is reachable to confirm it.
-    pub(crate) async fn controlled_shutdown<H: Host>(&self, host: &H) {
+    pub(crate) async fn controlled_shutdown(&self, host: &Host) {
         self.desired_state.send_replace(DesiredState::ShutDown);
         let mut status = self.status.clone();
         loop {
@@ -181,9 +181,9 @@ impl Membership {
     }
 }
 
-struct HeartbeatTask<H: Host> {
-    host: H,
-    controller: Arc<RemoteController<H>>,
+struct HeartbeatTask {
+    host: Host,
+    controller: Arc<RemoteController>,
     follower: FollowerHandle,
     dirs: Arc<LogDirs>,
     registration: RegisterBroker,
@@ -197,7 +197,7 @@ struct HeartbeatTask<H: Host> {
     status_sender: watch::Sender<MembershipStatus>,
 }
 
-impl<H: Host> HeartbeatTask<H> {
+impl HeartbeatTask {
     async fn run(mut self) {
         let mut observed = self.controller.observed().clone();
         loop {

@@ -21,6 +21,7 @@ use std::sync::{Arc, Mutex};
 use arc_swap::ArcSwap;
 use klamm_cluster::config::ConfigLayers;
 use klamm_cluster::image::{MetadataImage, PartitionImage};
+use klamm_config::BrokerConfig;
 use klamm_protocol::ids::NodeId;
 use klamm_protocol::time::MonoMs;
 use klamm_quorum::member::ReplicaKey;
@@ -34,7 +35,6 @@ use crate::broker::remote_storage::RemoteStorage;
 use crate::broker::schedules::Schedules;
 use crate::broker::share_partitions::SharePartitionManager;
 use crate::broker::throttles::ReplicationBudgets;
-use crate::config::BrokerConfig;
 use crate::coordinator::BrokerCoordinators;
 use crate::kraft::client::ControllerClient;
 use crate::kraft::follower::FollowerHandle;
@@ -76,19 +76,19 @@ const FOLLOWED_MS_MAX: u64 = 3_000;
 const CONFIRMATION_POLL_MS: u64 = 100;
 
 /// The state that all parts of a broker share.
-pub struct Broker<H: Host> {
-    pub(crate) host: H,
+pub struct Broker {
+    pub(crate) host: Host,
     pub(crate) config: Arc<BrokerConfig>,
     pub(crate) cluster_id: String,
     pub(crate) image: Arc<ArcSwap<MetadataImage>>,
     pub(crate) topics: Arc<ArcSwap<TopicIndex>>,
     pub(crate) config_layers: Arc<ArcSwap<ConfigLayers>>,
-    pub(crate) controller: ControllerClient<H>,
+    pub(crate) controller: ControllerClient,
     pub(crate) security: Arc<NodeSecurity>,
     /// `None` if authorization is disabled.
     pub(crate) authorizer: Option<AuthorizerCache>,
-    pub(crate) brokers: Arc<BrokerClient<H>>,
-    pub(crate) transaction_peers: TransactionClient<H>,
+    pub(crate) brokers: Arc<BrokerClient>,
+    pub(crate) transaction_peers: TransactionClient,
     /// Present if the cluster's controllers are other nodes.
     pub(crate) membership: Option<Membership>,
     pub(crate) follower: FollowerHandle,
@@ -120,7 +120,7 @@ pub struct Broker<H: Host> {
     pub(crate) replicated_partitions: Arc<ReplicatedPartitions>,
     pub(crate) replication_budgets: ReplicationBudgets,
     pub(crate) isr_changes: IsrChanges,
-    pub(crate) coordinators: Arc<BrokerCoordinators<H>>,
+    pub(crate) coordinators: Arc<BrokerCoordinators>,
     /// Rate-limits log messages about topics that clients request but that cannot be created.
     pub(crate) creation_log_throttle: ErrorThrottle,
     /// Rate-limits log messages about long IDs that are omitted from list responses.
@@ -128,7 +128,7 @@ pub struct Broker<H: Host> {
     pub(crate) is_stopping: AtomicBool,
 }
 
-impl<H: Host> Broker<H> {
+impl Broker {
     /// Renders the body of a `/metrics` response. This queries the file systems and may block.
     #[must_use]
     pub fn render_metrics(&self) -> String {

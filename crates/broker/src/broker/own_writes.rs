@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use klamm_cluster::controller::{ApiError, CreateTopics, NewTopic, requests};
-use klamm_host::{Host, Pool};
+use klamm_host::Pool;
 use klamm_log::{AppendOrigin, LogError};
 use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::error_code::ErrorCode;
@@ -33,7 +33,7 @@ pub(crate) fn new_topic(name: &str, configs: &[(&str, &str)]) -> NewTopic {
     }
 }
 
-impl<H: Host> Broker<H> {
+impl Broker {
     /// Creates a topic unless it exists. A failure is only logged.
     pub(crate) async fn create_topic(&self, topic: NewTopic) {
         if self.image.load().topic_by_name(&topic.name).is_some() {
@@ -110,8 +110,8 @@ impl<H: Host> Broker<H> {
     }
 }
 
-async fn produce<H: Host>(
-    broker: &Broker<H>,
+async fn produce(
+    broker: &Broker,
     leader: NodeId,
     topic: &Topic,
     index: PartitionIndex,

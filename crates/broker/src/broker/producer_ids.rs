@@ -9,7 +9,6 @@ use tokio::sync::Mutex;
 
 use crate::kraft::client::ControllerClient;
 use crate::kraft::error::ControllerCallError;
-use klamm_host::Host;
 
 /// The remaining IDs of the current block.
 pub(crate) struct ProducerIds {
@@ -30,9 +29,9 @@ impl ProducerIds {
     }
 
     /// Returns a producer ID that has never been issued before.
-    pub(crate) async fn next<H: Host>(
+    pub(crate) async fn next(
         &self,
-        controller: &ControllerClient<H>,
+        controller: &ControllerClient,
     ) -> Result<ProducerId, ControllerCallError> {
         let mut block = self.block.lock().await;
         if block.next == block.end {

@@ -1,7 +1,6 @@
 //! The reasons why scheduled records are not being delivered, as conditions of the broker.
 
 use klamm_cluster::features::KLAMM_DELAYED_DELIVERY;
-use klamm_host::Host;
 use klamm_protocol::schedule::target_of;
 use klamm_protocol::time::MonoMs;
 
@@ -14,7 +13,7 @@ const FAILING_MS_MIN: u64 = 30_000;
 /// Longer than it takes to abort a transaction with the default timeout.
 const OPEN_TRANSACTION_MS_MIN: u64 = 90_000;
 
-impl<H: Host> Broker<H> {
+impl Broker {
     pub(crate) fn schedule_conditions(&self) -> Vec<Condition> {
         let now = self.host.mono();
         let mut conditions =

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 
 use klamm_cluster::config::ConfigLayers;
 use klamm_cluster::image::MetadataImage;
-use klamm_host::Host;
+use klamm_config::balancer_rate;
 use klamm_protocol::ids::NodeId;
 use klamm_protocol::time::MonoMs;
 use klamm_replication::throttle::{Budget, Rate};
@@ -17,7 +17,6 @@ use klamm_storage::partition::registry::TopicIndex;
 use klamm_util::sync::Poison;
 
 use super::Broker;
-use crate::config::balancer_rate;
 
 /// This broker's part in a transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,7 +68,7 @@ pub(crate) struct Throttles {
     budgets: Arc<Mutex<SideBudgets>>,
 }
 
-impl<H: Host> Broker<H> {
+impl Broker {
     /// Returns the throttles of `side`, or `None` if no rate is set.
     pub(crate) fn throttles(&self, side: Side) -> Option<Throttles> {
         let (setting, budgets) = match side {

@@ -17,7 +17,6 @@ use crate::handlers::describe_configs::configs_response;
 use crate::handlers::{ADMIN_APIS, run_handler, sasl};
 use crate::request::{CloseReason, Frame, HandlerOutcome};
 use crate::security::Access;
-use klamm_host::Host;
 
 /// Maps each API to its handler. Every API listed here is both advertised and dispatched. The handlers in the second
 /// group respond with addresses, so they also take the name of the listener on which the request arrived.
@@ -25,17 +24,18 @@ macro_rules! serve {
     ({ $($api:ident => $handler:path;)* } { $($listener_api:ident => $listener_handler:path;)* }) => {
         const CONTROLLER_APIS: &[ApiKey] = &[ApiKey::ApiVersions, ApiKey::Envelope, ApiKey::DescribeQuorum, $(ApiKey::$api,)* $(ApiKey::$listener_api),*];
 
-        pub(super) fn handle<H: Host>(node: &Arc<ControllerNode<H>>, listener: &Arc<str>, client: &Arc<ClientIdentity>, access: Option<Access>, frame: Frame) -> HandlerOutcome {
+        pub(super) fn handle(node: &Arc<ControllerNode>, listener: &Arc<str>, client: &Arc<ClientIdentity>, access: Option<Access>, frame: Frame) -> HandlerOutcome {
             match frame.api {
                 ApiKey::ApiVersions => api_versions(node, frame),
                 ApiKey::Envelope => envelope::handle(node, listener, access, frame),
                 ApiKey::DescribeQuorum => {
                     let version = frame.header.api_version;
-                    run_handler(node.clone(), access, frame, |node, request| quorum::describe::<H>(node, request, version))
+                    run_handler(node.clone(), access, frame, move |node, request| quorum::describe(node, request, version))
                 }
                 $(ApiKey::$api => run_handler(node.clone(), access, frame, $handler),)*
                 $(ApiKey::$listener_api => {
-                    run_handler(node.clone(), access, frame, |node: Arc<ControllerNode<H>>, request| $listener_handler(node, listener.clone(), request))
+                    let listener = listener.clone();
+                    run_handler(node.clone(), access, frame, |node: Arc<ControllerNode>, request| $listener_handler(node, listener, request))
                 })*
                 api if ADMIN_APIS.contains(&api) => match envelope::administer(node, client, access, frame, false) {
                     Some(handled) => handled,
@@ -49,8 +49,8 @@ macro_rules! serve {
 
 serve! {
     {
-        SaslHandshake => sasl::handshake::<Arc<ControllerNode<H>>>;
-        SaslAuthenticate => sasl::authenticate::<Arc<ControllerNode<H>>>;
+        SaslHandshake => sasl::handshake::<Arc<ControllerNode>>;
+        SaslAuthenticate => sasl::authenticate::<Arc<ControllerNode>>;
         Vote => quorum::vote;
         BeginQuorumEpoch => quorum::begin_epoch;
         EndQuorumEpoch => quorum::end_epoch;
@@ -74,8 +74,8 @@ serve! {
     }
 }
 
-async fn describe_configs<H: Host>(
-    node: Arc<ControllerNode<H>>,
+async fn describe_configs(
+    node: Arc<ControllerNode>,
     request: DescribeConfigsRequest,
 ) -> DescribeConfigsResponse {
     let image = node.observed.borrow().image.clone();
@@ -89,7 +89,7 @@ pub(super) fn served_apis() -> &'static [ApiKey] {
     &ALL
 }
 
-pub(super) fn api_versions<H: Host>(node: &ControllerNode<H>, mut frame: Frame) -> HandlerOutcome {
+pub(super) fn api_versions(node: &ControllerNode, mut frame: Frame) -> HandlerOutcome {
     let mut meta = frame.meta();
     if !ApiKey::ApiVersions.versions().contains(&meta.version) {
         meta.version = 0;

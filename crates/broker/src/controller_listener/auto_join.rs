@@ -21,7 +21,6 @@ use super::ControllerNode;
 use crate::kraft::error::ControllerCallError;
 use crate::kraft::observed::ObservedCluster;
 use crate::kraft::remote::RemoteController;
-use klamm_host::Host;
 
 /// The retry delay. It is short because a conflicting change by another node commits quickly.
 const RETRY_MS: u64 = 100;
@@ -48,7 +47,7 @@ enum VoterRequestError {
 }
 
 /// Runs until the node stops.
-pub(super) async fn run<H: Host>(node: Arc<ControllerNode<H>>, mut auto_join: bool) {
+pub(super) async fn run(node: Arc<ControllerNode>, mut auto_join: bool) {
     let local_voter = &node.voter;
     let leader = node.remote_controller(CHANGE_TIMEOUT_MS);
     let mut observed = node.observed.clone();
@@ -134,8 +133,8 @@ fn required_change(
     }
 }
 
-async fn send<H: Host>(
-    leader: &RemoteController<H>,
+async fn send(
+    leader: &RemoteController,
     cluster_id: &str,
     local_voter: &Voter,
     change: VoterRequest,

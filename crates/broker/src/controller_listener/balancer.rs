@@ -11,18 +11,18 @@ use std::sync::Arc;
 
 use klamm_balance::Move;
 use klamm_cluster::controller::{ElectLeaders, ReassignPartitions, requests};
-use klamm_host::{Host, Pool};
+use klamm_config::BalancerSettings;
+use klamm_host::Pool;
 use klamm_protocol::ids::{LeaderEpoch, NodeId, PartitionIndex};
 
 use self::policy::{PauseReason, Policy, Starts};
 use super::ControllerNode;
-use crate::config::BalancerSettings;
 use crate::kraft::active::ActiveController;
 
 /// How often the balancer looks at the metadata. It plans only when [`Policy::observe`] asks for it.
 const CHECK_INTERVAL_MS: u64 = 1_000;
 
-pub(super) async fn run<H: Host>(node: Arc<ControllerNode<H>>) {
+pub(super) async fn run(node: Arc<ControllerNode>) {
     let mut balancer: Option<Balancer> = None;
     loop {
         tokio::select! { biased;
@@ -54,12 +54,7 @@ impl Balancer {
         Self { epoch, policy: Policy::default(), warning: None }
     }
 
-    async fn check<H: Host>(
-        &mut self,
-        node: &ControllerNode<H>,
-        active: &ActiveController,
-        settings: BalancerSettings,
-    ) {
+    async fn check(&mut self, node: &ControllerNode, active: &ActiveController, settings: BalancerSettings) {
         let image = node.observed.borrow().image.clone();
         let finished = self.policy.take_finished(&image);
         if !finished.is_empty() {
@@ -93,9 +88,9 @@ impl Balancer {
     }
 
     /// Returns the moves to start, or the reason why the balancer pauses.
-    async fn plan<H: Host>(
+    async fn plan(
         &mut self,
-        node: &ControllerNode<H>,
+        node: &ControllerNode,
         settings: BalancerSettings,
     ) -> Result<Starts, PauseReason> {
         let image = node.observed.borrow().image.clone();

@@ -48,7 +48,7 @@ struct MembershipSnapshot {
 }
 
 impl MembershipSnapshot {
-    fn capture<H: Host>(node: &ControllerNode<H>, controller_epoch: LeaderEpoch) -> Self {
+    fn capture(node: &ControllerNode, controller_epoch: LeaderEpoch) -> Self {
         let image = node.observed.borrow().image.clone();
         let brokers = image.brokers().values().map(|broker| (broker.epoch, image.is_active(broker.id)));
         Self { controller_epoch, brokers: brokers.collect(), silent: node.silent_brokers() }
@@ -57,7 +57,7 @@ impl MembershipSnapshot {
 
 /// Fences dead brokers while this node is the active controller. Standby controllers only record which
 /// listeners they can reach.
-pub(super) async fn run<H: Host>(node: Arc<ControllerNode<H>>) {
+pub(super) async fn run(node: Arc<ControllerNode>) {
     let mut probes = ProbeHistory::new();
     let mut last_checked: Option<MembershipSnapshot> = None;
     loop {
@@ -106,11 +106,7 @@ pub(super) async fn run<H: Host>(node: Arc<ControllerNode<H>>) {
 
 /// Probes the listeners of broker processes that have not been reached yet, up to [`ATTEMPTS_MAX`] times
 /// each.
-async fn probe_new_brokers<H: Host>(
-    node: &ControllerNode<H>,
-    image: &MetadataImage,
-    probes: &mut ProbeHistory,
-) {
+async fn probe_new_brokers(node: &ControllerNode, image: &MetadataImage, probes: &mut ProbeHistory) {
     let key = |broker: &BrokerRegistration| (broker.id, broker.epoch);
     let unfenced: Vec<_> = image.brokers().values().filter(|broker| !broker.is_fenced).collect();
     probes.retain(|process, _| unfenced.iter().any(|broker| key(broker) == *process));
@@ -124,7 +120,7 @@ async fn probe_new_brokers<H: Host>(
 }
 
 /// Tries to connect to a broker's first listener.
-pub(super) async fn probe<H: Host>(host: &H, broker: &BrokerRegistration) -> ProbeResult {
+pub(super) async fn probe(host: &Host, broker: &BrokerRegistration) -> ProbeResult {
     let Some(endpoint) = broker.endpoints.first() else { return ProbeResult::Inconclusive };
     tokio::select! { biased;
         connected = host.connect(&endpoint.host, endpoint.port) => match connected {

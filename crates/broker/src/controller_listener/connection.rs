@@ -23,10 +23,10 @@ use crate::request::limits::unfinished::{RequestEviction, UnfinishedRequest};
 use crate::request::limits::{EVICT_AFTER_MS, RETRY_MS, UNCHARGED_BYTES_MAX};
 use crate::request::{CloseReason, Frame, HandlerOutcome};
 use crate::security::{Authenticator, Channel, ClientSession, SaslSession};
-use klamm_host::{Host, Interest, Listener, OutQueue, Transport};
+use klamm_host::{Interest, Listener, OutQueue, Socket, Transport};
 
 /// Accepts connections until the node stops.
-pub(super) async fn accept<H: Host>(node: Arc<ControllerNode<H>>, name: Arc<str>, mut listener: H::Listener) {
+pub(super) async fn accept(node: Arc<ControllerNode>, name: Arc<str>, mut listener: Listener) {
     loop {
         let accepted = tokio::select! { biased;
             () = node.member_commands.closed() => return,
@@ -52,7 +52,7 @@ pub(super) async fn accept<H: Host>(node: Arc<ControllerNode<H>>, name: Arc<str>
     }
 }
 
-fn take_slot<H: Host>(node: &ControllerNode<H>, owner: Arc<str>) -> Result<Holding, CloseReason> {
+fn take_slot(node: &ControllerNode, owner: Arc<str>) -> Result<Holding, CloseReason> {
     let mut slot = node.connection_slots.holding(owner);
     if slot.try_grow(1, node.host.mono(), true) {
         Ok(slot)
@@ -75,10 +75,10 @@ fn unless_evicted<T, F: Future<Output = Result<T, CloseReason>>>(
     }
 }
 
-async fn serve<H: Host>(
-    node: &Arc<ControllerNode<H>>,
+async fn serve(
+    node: &Arc<ControllerNode>,
     listener: Arc<str>,
-    socket: H::Transport,
+    socket: Socket,
     peer: PeerAddress,
     slot: Holding,
 ) {
@@ -137,11 +137,11 @@ async fn serve<H: Host>(
     tracing::debug!(%peer, %reason, "connection to the controller closed");
 }
 
-struct Connection<'a, H: Host> {
-    node: &'a Arc<ControllerNode<H>>,
+struct Connection<'a> {
+    node: &'a Arc<ControllerNode>,
     /// The name of the listener that accepted the connection.
     listener: Arc<str>,
-    channel: Channel<H::Transport>,
+    channel: Channel,
     input: InputBuffer,
     /// This connection's share of the response memory budget.
     memory: Holding,
@@ -152,12 +152,12 @@ struct Connection<'a, H: Host> {
     is_node: bool,
 }
 
-impl<H: Host> Connection<'_, H> {
+impl Connection<'_> {
     /// Serves requests until the peer disconnects. Sets `heartbeat_broker` to the broker whose heartbeats
     /// arrive on this connection.
     async fn serve_requests(
         &mut self,
-        authenticator: &Authenticator<'_, H>,
+        authenticator: &Authenticator<'_>,
         heartbeat_broker: &mut Option<NodeId>,
     ) -> Result<(), CloseReason> {
         let node = self.node;

@@ -3,12 +3,11 @@
 //! The quorum's state machine knows only the first controller listener. A node that connects to another one expects
 //! addresses on that listener, and Kafka shuts down if it is given a leader without an address.
 
-use klamm_host::Host;
 use klamm_protocol::ids::NodeId;
 
 use super::ControllerNode;
 
-impl<H: Host> ControllerNode<H> {
+impl ControllerNode {
     pub(super) fn is_first_listener(&self, listener: &str) -> bool {
         self.config.controller_listeners[0].name == listener
     }

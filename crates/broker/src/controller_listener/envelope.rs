@@ -20,10 +20,9 @@ use crate::handlers::{ADMIN_APIS, FORWARDED, handle_admin as run_admin_handler};
 use crate::kraft::client::ControllerClient;
 use crate::request::{Frame, HandlerOutcome};
 use crate::security::Access;
-use klamm_host::Host;
 
-pub(super) fn handle<H: Host>(
-    node: &Arc<ControllerNode<H>>,
+pub(super) fn handle(
+    node: &Arc<ControllerNode>,
     listener: &Arc<str>,
     access: Option<Access>,
     mut frame: Frame,
@@ -82,8 +81,8 @@ pub(super) fn handle<H: Host>(
 }
 
 /// Handles a client's admin request on the active controller. Returns `None` if that is on another node.
-pub(super) fn administer<H: Host>(
-    node: &ControllerNode<H>,
+pub(super) fn administer(
+    node: &ControllerNode,
     client: &Arc<ClientIdentity>,
     access: Option<Access>,
     frame: Frame,
@@ -102,7 +101,7 @@ pub(super) fn administer<H: Host>(
         account = QuotaAccount::default();
     }
 
-    let cx = AdminContext::<H> {
+    let cx = AdminContext {
         host: node.host.clone(),
         security: node.security.clone(),
         identity: client.clone(),

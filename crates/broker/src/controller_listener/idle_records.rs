@@ -7,13 +7,12 @@ use std::sync::Arc;
 
 use klamm_cluster::controller::requests;
 use klamm_cluster::features::KLAMM_BROKER;
-use klamm_host::Host;
 
 use super::ControllerNode;
 
 const SETTING: &str = "metadata.max.idle.interval.ms";
 
-pub(super) async fn run<H: Host>(node: Arc<ControllerNode<H>>) {
+pub(super) async fn run(node: Arc<ControllerNode>) {
     let layers = &node.config.layers;
     let Some(interval_ms) = layers.integer(SETTING).filter(|ms| *ms > 0) else { return };
     let is_configured = layers.text(SETTING).is_some();

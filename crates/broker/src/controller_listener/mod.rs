@@ -25,13 +25,13 @@ use klamm_cluster::controller::liveness::Liveness;
 use klamm_cluster::controller::{NodeRegistration, requests};
 use klamm_cluster::image::{ConfigResource, MetadataImage};
 use klamm_cluster::metadata_log::control::Voter;
+use klamm_config::BrokerConfig;
 use klamm_protocol::ids::{LeaderEpoch, NodeId};
 use klamm_security::acl::ClientIdentity;
 use klamm_security::quota::Quotas;
 use klamm_util::sync::Poison;
 use tokio::sync::{Notify, mpsc, watch};
 
-use crate::config::BrokerConfig;
 use crate::kraft::active::ActiveController;
 use crate::kraft::applier::dynamic_configs;
 use crate::kraft::member::{MemberCommand, MemberHandle};
@@ -42,7 +42,7 @@ use crate::request::limits::memory::MemoryBudget;
 use crate::request::limits::unfinished::UnfinishedRequests;
 use crate::request::{CloseReason, Frame};
 use crate::security::{Access, AuthorizerCache, NodeSecurity, OutboundIdentity};
-use klamm_host::Host;
+use klamm_host::{Host, Listener};
 
 /// The delay after a failed accept, as on the other listeners.
 const ACCEPT_RETRY_MS: u64 = 100;
@@ -62,8 +62,8 @@ pub(crate) struct QuorumIdentity {
 }
 
 /// The state that the listener's connections and tasks share.
-pub(crate) struct ControllerNode<H: Host> {
-    host: H,
+pub(crate) struct ControllerNode {
+    host: Host,
     cluster_id: String,
     /// This node's identity and endpoints as a voter.
     voter: Voter,
@@ -86,16 +86,16 @@ pub(crate) struct ControllerNode<H: Host> {
     connection_closed: Notify,
 }
 
-impl<H: Host> ControllerNode<H> {
+impl ControllerNode {
     /// Serves `listeners`, which are in the order of the configuration, until `member` stops. Also registers this
     /// process and starts the controller's periodic tasks.
     pub(crate) fn start(
-        host: &H,
+        host: &Host,
         config: Arc<BrokerConfig>,
         quorum: QuorumIdentity,
         member: &MemberHandle,
         observed: watch::Receiver<ObservedCluster>,
-        listeners: Vec<H::Listener>,
+        listeners: Vec<Listener>,
     ) {
         let QuorumIdentity { cluster_id, voter, auto_join, registration, security } = quorum;
         let node = Arc::new(Self {
@@ -207,7 +207,7 @@ impl<H: Host> ControllerNode<H> {
     }
 
     /// Returns a client for the active controller, like the one that brokers use.
-    fn remote_controller(&self, request_timeout_ms: u64) -> RemoteController<H> {
+    fn remote_controller(&self, request_timeout_ms: u64) -> RemoteController {
         let cluster_id = self.cluster_id.clone();
         let observed = self.observed.clone();
         RemoteController::new(

@@ -35,9 +35,8 @@ use klamm_util::ordered::CollectOrdered;
 use super::ControllerNode;
 use super::broker_liveness::{ProbeResult, probe};
 use crate::kraft::withdrawal;
-use klamm_host::Host;
 
-impl<H: Host> ControllerNode<H> {
+impl ControllerNode {
     /// Calls the active controller. Fails with NOT_CONTROLLER if the sender must try another node.
     pub(super) async fn call_active<A>(&self, controller_request: TypedRequest<A>) -> Result<A, ErrorCode> {
         let active = self.active().ok_or(ErrorCode::NotController)?;
@@ -74,8 +73,8 @@ fn to_error_code<A>(result: &Result<A, ErrorCode>) -> i16 {
     result.as_ref().err().map_or(ErrorCode::None, |error| *error).code()
 }
 
-pub(super) async fn register_broker<H: Host>(
-    node: Arc<ControllerNode<H>>,
+pub(super) async fn register_broker(
+    node: Arc<ControllerNode>,
     request: BrokerRegistrationRequest,
 ) -> BrokerRegistrationResponse {
     let error_response =
@@ -124,8 +123,8 @@ pub(super) async fn register_broker<H: Host>(
     }
 }
 
-pub(super) async fn register_controller<H: Host>(
-    node: Arc<ControllerNode<H>>,
+pub(super) async fn register_controller(
+    node: Arc<ControllerNode>,
     request: ControllerRegistrationRequest,
 ) -> ControllerRegistrationResponse {
     let endpoints = request.listeners.iter().map(|listener| Endpoint {
@@ -154,8 +153,8 @@ pub(super) async fn register_controller<H: Host>(
     ControllerRegistrationResponse { error_code: to_error_code(&result), ..Default::default() }
 }
 
-pub(super) async fn heartbeat<H: Host>(
-    node: Arc<ControllerNode<H>>,
+pub(super) async fn heartbeat(
+    node: Arc<ControllerNode>,
     request: BrokerHeartbeatRequest,
 ) -> BrokerHeartbeatResponse {
     let error_response =
@@ -210,8 +209,8 @@ pub(super) async fn heartbeat<H: Host>(
 }
 
 /// Returns the changes to the metadata that a heartbeat calls for, in the order in which they are made.
-fn heartbeat_changes<H: Host>(
-    node: &ControllerNode<H>,
+fn heartbeat_changes(
+    node: &ControllerNode,
     image: &MetadataImage,
     registration: &BrokerRegistration,
     request: &BrokerHeartbeatRequest,
@@ -256,8 +255,8 @@ fn heartbeat_changes<H: Host>(
     controller_requests
 }
 
-pub(super) async fn alter_partition<H: Host>(
-    node: Arc<ControllerNode<H>>,
+pub(super) async fn alter_partition(
+    node: Arc<ControllerNode>,
     request: AlterPartitionRequest,
 ) -> AlterPartitionResponse {
     let broker = BrokerIdentity { node: NodeId(request.broker_id), epoch: BrokerEpoch(request.broker_epoch) };
@@ -321,8 +320,8 @@ pub(super) async fn alter_partition<H: Host>(
     AlterPartitionResponse { topics: topics.collect(), ..Default::default() }
 }
 
-pub(super) async fn assign_replicas<H: Host>(
-    node: Arc<ControllerNode<H>>,
+pub(super) async fn assign_replicas(
+    node: Arc<ControllerNode>,
     request: AssignReplicasToDirsRequest,
 ) -> AssignReplicasToDirsResponse {
     let broker = BrokerIdentity { node: NodeId(request.broker_id), epoch: BrokerEpoch(request.broker_epoch) };
@@ -374,8 +373,8 @@ pub(super) async fn assign_replicas<H: Host>(
     }
 }
 
-pub(super) async fn allocate_producer_ids<H: Host>(
-    node: Arc<ControllerNode<H>>,
+pub(super) async fn allocate_producer_ids(
+    node: Arc<ControllerNode>,
     request: AllocateProducerIdsRequest,
 ) -> AllocateProducerIdsResponse {
     let broker = BrokerIdentity { node: NodeId(request.broker_id), epoch: BrokerEpoch(request.broker_epoch) };

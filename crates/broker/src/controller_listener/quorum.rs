@@ -24,14 +24,13 @@ use tokio::sync::oneshot;
 use super::ControllerNode;
 use crate::kraft::member::{MemberCommand, QuorumReplicaStatus};
 use crate::request::CloseReason;
-use klamm_host::Host;
 
 /// The endpoint type of a controller's listener.
 const ENDPOINT_CONTROLLER: i8 = 2;
 /// The first DescribeQuorum version whose response has directory IDs and endpoints.
 const DESCRIBE_ENDPOINTS_VERSION_MIN: i16 = 2;
 
-impl<H: Host> ControllerNode<H> {
+impl ControllerNode {
     async fn call_member(&self, request: Request) -> Result<Response, CloseReason> {
         let (reply_to, receiver) = oneshot::channel();
         let stopped =
@@ -54,22 +53,22 @@ macro_rules! reply {
     };
 }
 
-pub(super) async fn vote<H: Host>(
-    node: Arc<ControllerNode<H>>,
+pub(super) async fn vote(
+    node: Arc<ControllerNode>,
     request: VoteRequest,
 ) -> Result<VoteResponse, CloseReason> {
     reply!(node, request, Vote, Vote, VoteResponse)
 }
 
-pub(super) async fn begin_epoch<H: Host>(
-    node: Arc<ControllerNode<H>>,
+pub(super) async fn begin_epoch(
+    node: Arc<ControllerNode>,
     request: BeginQuorumEpochRequest,
 ) -> Result<BeginQuorumEpochResponse, CloseReason> {
     reply!(node, request, BeginEpoch, BeginEpoch, BeginQuorumEpochResponse)
 }
 
-pub(super) async fn end_epoch<H: Host>(
-    node: Arc<ControllerNode<H>>,
+pub(super) async fn end_epoch(
+    node: Arc<ControllerNode>,
     request: EndQuorumEpochRequest,
 ) -> Result<EndQuorumEpochResponse, CloseReason> {
     reply!(node, request, EndEpoch, EndEpoch, EndQuorumEpochResponse)
@@ -97,8 +96,8 @@ macro_rules! use_listener {
     };
 }
 
-pub(super) async fn fetch<H: Host>(
-    node: Arc<ControllerNode<H>>,
+pub(super) async fn fetch(
+    node: Arc<ControllerNode>,
     listener: Arc<str>,
     request: FetchRequest,
 ) -> Result<FetchResponse, CloseReason> {
@@ -111,8 +110,8 @@ pub(super) async fn fetch<H: Host>(
     }
 }
 
-pub(super) async fn fetch_snapshot<H: Host>(
-    node: Arc<ControllerNode<H>>,
+pub(super) async fn fetch_snapshot(
+    node: Arc<ControllerNode>,
     listener: Arc<str>,
     request: FetchSnapshotRequest,
 ) -> Result<FetchSnapshotResponse, CloseReason> {
@@ -126,8 +125,8 @@ pub(super) async fn fetch_snapshot<H: Host>(
 }
 
 /// Handles DescribeQuorum, which only the leader can serve.
-pub(super) async fn describe<H: Host>(
-    node: Arc<ControllerNode<H>>,
+pub(super) async fn describe(
+    node: Arc<ControllerNode>,
     request: DescribeQuorumRequest,
     version: i16,
 ) -> Result<DescribeQuorumResponse, CloseReason> {
@@ -189,8 +188,8 @@ pub(super) async fn describe<H: Host>(
 }
 
 /// Handles DescribeCluster: returns the controllers and the cluster ID.
-pub(super) async fn describe_cluster<H: Host>(
-    node: Arc<ControllerNode<H>>,
+pub(super) async fn describe_cluster(
+    node: Arc<ControllerNode>,
     listener: Arc<str>,
     request: DescribeClusterRequest,
 ) -> DescribeClusterResponse {

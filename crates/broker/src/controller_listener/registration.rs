@@ -7,14 +7,13 @@ use klamm_protocol::messages::controller_registration::{ControllerRegistrationRe
 
 use super::ControllerNode;
 use crate::kraft::observed::ObservedCluster;
-use klamm_host::Host;
 
 /// The delay between attempts, and the timeout of each.
 const RETRY_MS: u64 = 1_000;
 
 /// Registers this process once the metadata version supports it, and again whenever its registration is
 /// missing.
-pub(super) async fn run<H: Host>(node: Arc<ControllerNode<H>>, registration: NodeRegistration) {
+pub(super) async fn run(node: Arc<ControllerNode>, registration: NodeRegistration) {
     let controller = node.remote_controller(RETRY_MS);
     let mut observed = node.observed.clone();
     loop {

@@ -28,12 +28,11 @@ use crate::kraft::member::MemberCommand;
 use crate::kraft::observed::ObservedCluster;
 use crate::peers::connection::{Peer, with_timeout};
 use crate::request::error_code_and_message;
-use klamm_host::Host;
 
 /// The time that a prospective voter has to respond.
 const PROBE_TIMEOUT_MS: u64 = 2_000;
 
-impl<H: Host> ControllerNode<H> {
+impl ControllerNode {
     /// Changes the voter set. If the change cannot reach a majority, this returns when the leader resigns.
     async fn change_voters(&self, cluster_id: Option<WireStr>, change: VoterChange) -> Result<(), ApiError> {
         if let Some(other) = cluster_id.filter(|id| **id != *self.cluster_id) {
@@ -115,10 +114,7 @@ impl<H: Host> ControllerNode<H> {
     }
 }
 
-pub(super) async fn add<H: Host>(
-    node: Arc<ControllerNode<H>>,
-    request: AddRaftVoterRequest,
-) -> AddRaftVoterResponse {
+pub(super) async fn add(node: Arc<ControllerNode>, request: AddRaftVoterRequest) -> AddRaftVoterResponse {
     let voter = Voter {
         node: NodeId(request.voter_id),
         directory: DirectoryId(request.voter_directory_id),
@@ -137,8 +133,8 @@ pub(super) async fn add<H: Host>(
     AddRaftVoterResponse { error_code, error_message, ..Default::default() }
 }
 
-pub(super) async fn remove<H: Host>(
-    node: Arc<ControllerNode<H>>,
+pub(super) async fn remove(
+    node: Arc<ControllerNode>,
     request: RemoveRaftVoterRequest,
 ) -> RemoveRaftVoterResponse {
     let key =
@@ -148,8 +144,8 @@ pub(super) async fn remove<H: Host>(
     RemoveRaftVoterResponse { error_code, error_message, ..Default::default() }
 }
 
-pub(super) async fn update<H: Host>(
-    node: Arc<ControllerNode<H>>,
+pub(super) async fn update(
+    node: Arc<ControllerNode>,
     listener: Arc<str>,
     request: UpdateRaftVoterRequest,
 ) -> UpdateRaftVoterResponse {
@@ -178,8 +174,8 @@ pub(super) async fn update<H: Host>(
     UpdateRaftVoterResponse { error_code, current_leader, ..Default::default() }
 }
 
-pub(super) async fn unregister<H: Host>(
-    node: Arc<ControllerNode<H>>,
+pub(super) async fn unregister(
+    node: Arc<ControllerNode>,
     request: UnregisterControllerRequest,
 ) -> UnregisterControllerResponse {
     let (error_code, error_message) =
@@ -187,8 +183,8 @@ pub(super) async fn unregister<H: Host>(
     UnregisterControllerResponse { error_code, error_message, ..Default::default() }
 }
 
-pub(super) async fn update_features<H: Host>(
-    node: Arc<ControllerNode<H>>,
+pub(super) async fn update_features(
+    node: Arc<ControllerNode>,
     request: UpdateFeaturesRequest,
 ) -> UpdateFeaturesResponse {
     let voters = node.observed.borrow().voters.all.iter().map(|voter| voter.node).collect();

@@ -18,11 +18,11 @@ use tokio::sync::watch;
 
 use super::effects::EffectQueue;
 use super::{CoordinatorUnavailable, Shard, ShardShared};
-use klamm_host::RealHost;
+use klamm_host::Host;
 use klamm_storage::partition::Partition;
 use klamm_storage::testing::{directory_on, partition_in};
 
-type GroupShard = Arc<Shard<RealHost, GroupCoordinator>>;
+type GroupShard = Arc<Shard<GroupCoordinator>>;
 
 fn commit(offset: i64) -> GroupCommand {
     let partition = OffsetCommitRequestPartition { committed_offset: offset, ..Default::default() };
@@ -63,7 +63,7 @@ async fn with_shard<F: Future<Output = ()>>(test: impl FnOnce(MemoryDisk, Arc<Pa
     let partition = partition_in(&directory_on(&disk), &disk, 0, Durability::PageCache);
     let shared = Arc::new(ShardShared {
         stored: Arc::default(),
-        host: RealHost::new(),
+        host: Host::real(),
         image: Arc::default(),
         settings: ArcSwap::from_pointee((&ConfigLayers::default()).into()),
         effects: Arc::new(EffectQueue::new()),
@@ -83,7 +83,7 @@ async fn with_shard<F: Future<Output = ()>>(test: impl FnOnce(MemoryDisk, Arc<Pa
 #[tokio::test]
 async fn a_queued_marker_that_hits_a_full_disk_does_not_reload_the_coordinator() {
     with_shard(|disk, partition, shard| async move {
-        let host = RealHost::new();
+        let host = Host::real();
         let log = partition.take_free_log();
         let task_shard = shard.clone();
         let ended = tokio::spawn(async move { task_shard.end_transaction(marker(), 1, true).await });
@@ -103,7 +103,7 @@ async fn a_queued_marker_that_hits_a_full_disk_does_not_reload_the_coordinator()
 #[tokio::test]
 async fn a_queued_commit_that_fails_makes_the_coordinator_reload() {
     with_shard(|disk, partition, shard| async move {
-        let host = RealHost::new();
+        let host = Host::real();
         let log = partition.take_free_log();
         let task_shard = shard.clone();
         let queued = tokio::spawn(async move { task_shard.execute(commit(2)).await.map(|_| ()) });
@@ -132,7 +132,7 @@ async fn a_queued_commit_that_fails_makes_the_coordinator_reload() {
 #[tokio::test]
 async fn a_cancelled_marker_does_not_advance_the_end_offset() {
     with_shard(|_disk, partition, shard| async move {
-        let host = RealHost::new();
+        let host = Host::real();
         let log = partition.take_free_log();
         let task_shard = shard.clone();
         let ended = tokio::spawn(async move { task_shard.end_transaction(marker(), 1, true).await });

@@ -55,11 +55,11 @@ pub(crate) const SHARE_STATE_TOPIC: &str = "__share_group_state";
 const SKIP_CORRUPT: &str = "klamm.coordinator.load.skip.corrupt";
 
 /// The group coordinator of this broker.
-pub(crate) type GroupCoordinators<H> = Coordinators<H, GroupCoordinator>;
+pub(crate) type GroupCoordinators = Coordinators<GroupCoordinator>;
 /// The transaction coordinator of this broker.
-pub(crate) type TransactionCoordinators<H> = Coordinators<H, TransactionCoordinator>;
+pub(crate) type TransactionCoordinators = Coordinators<TransactionCoordinator>;
 /// The share coordinator of this broker.
-pub(crate) type ShareCoordinators<H> = Coordinators<H, ShareCoordinator>;
+pub(crate) type ShareCoordinators = Coordinators<ShareCoordinator>;
 
 /// Returns `transaction.partition.verification.enable`. The log and the code that requests verification must
 /// agree on it, so both use this function.
@@ -68,13 +68,13 @@ pub(crate) fn are_transactions_verified(layers: &ConfigLayers) -> bool {
 }
 
 /// The coordinators of this broker.
-pub(crate) struct BrokerCoordinators<H: Host> {
-    pub(crate) groups: GroupCoordinators<H>,
-    pub(crate) transactions: TransactionCoordinators<H>,
-    pub(crate) shares: ShareCoordinators<H>,
+pub(crate) struct BrokerCoordinators {
+    pub(crate) groups: GroupCoordinators,
+    pub(crate) transactions: TransactionCoordinators,
+    pub(crate) shares: ShareCoordinators,
 }
 
-impl<H: Host> BrokerCoordinators<H> {
+impl BrokerCoordinators {
     /// Applies newly published metadata to all coordinators.
     pub(crate) fn apply_metadata(
         &self,
@@ -133,8 +133,8 @@ impl CoordinatorUnavailable {
 }
 
 /// The state that all shards of one kind of coordinator share.
-struct ShardShared<H: Host, C: Coordinator> {
-    host: H,
+struct ShardShared<C: Coordinator> {
+    host: Host,
     image: Arc<ArcSwap<MetadataImage>>,
     settings: ArcSwap<C::Settings>,
     effects: Arc<EffectQueue<C::Effect>>,
@@ -189,25 +189,25 @@ fn buffer_bytes(layers: &ConfigLayers, name: &str) -> u32 {
 }
 
 /// The shards by partition index, with `None` for a partition that this broker does not lead.
-type Shards<H, C> = Vec<Option<Arc<Shard<H, C>>>>;
+type Shards<C> = Vec<Option<Arc<Shard<C>>>>;
 
 /// All shards of one internal topic.
-pub(crate) struct Coordinators<H: Host, C: Coordinator> {
+pub(crate) struct Coordinators<C: Coordinator> {
     topic: &'static str,
-    shared: Arc<ShardShared<H, C>>,
+    shared: Arc<ShardShared<C>>,
     /// Indexed by partition. Only the task that applies metadata writes it.
-    shards: ArcSwap<Shards<H, C>>,
+    shards: ArcSwap<Shards<C>>,
     /// The partitions from which `shards` was built.
     partitions: ArcSwapOption<Vec<LocalReplica>>,
     stop: watch::Sender<bool>,
 }
 
-impl<H: Host, C: Coordinator + Default> Coordinators<H, C>
+impl<C: Coordinator + Default> Coordinators<C>
 where
     C::Settings: for<'a> From<&'a ConfigLayers>,
 {
     pub(crate) fn new(
-        host: H,
+        host: Host,
         internal_topic: &InternalTopic,
         image: Arc<ArcSwap<MetadataImage>>,
         layers: &ConfigLayers,
@@ -270,7 +270,7 @@ where
             let shard = before.get(index)?.as_ref()?;
             Arc::ptr_eq(partition, &shard.partition).then(|| shard.clone())
         };
-        let shards: Shards<H, C> = partitions
+        let shards: Shards<C> = partitions
             .iter()
             .enumerate()
             .map(|(index, partition)| {
@@ -300,17 +300,17 @@ where
     }
 
     /// Returns the shard that `key` belongs to, if this broker leads its partition.
-    pub(crate) fn shard_for_key(&self, key: &str) -> Option<Arc<Shard<H, C>>> {
+    pub(crate) fn shard_for_key(&self, key: &str) -> Option<Arc<Shard<C>>> {
         self.shard_for_partition(self.partition_for_key(key)?)
     }
 
     /// Returns the shard of `partition`, if this broker leads it.
-    pub(crate) fn shard_for_partition(&self, partition: PartitionIndex) -> Option<Arc<Shard<H, C>>> {
+    pub(crate) fn shard_for_partition(&self, partition: PartitionIndex) -> Option<Arc<Shard<C>>> {
         self.shards.load().get(usize::try_from(partition.0).ok()?)?.clone()
     }
 
     /// Returns all shards.
-    pub(crate) fn all(&self) -> Vec<Arc<Shard<H, C>>> {
+    pub(crate) fn all(&self) -> Vec<Arc<Shard<C>>> {
         self.shards.load().iter().flatten().cloned().collect()
     }
 

@@ -49,8 +49,8 @@ const ROUNDS_MAX: usize = 4;
 type ReplyReceiver<C> = oneshot::Receiver<Result<<C as Coordinator>::Reply, CoordinatorUnavailable>>;
 
 /// The coordinator for one partition.
-pub(crate) struct Shard<H: Host, C: Coordinator> {
-    shared: Arc<ShardShared<H, C>>,
+pub(crate) struct Shard<C: Coordinator> {
+    shared: Arc<ShardShared<C>>,
     pub(super) partition: Arc<Partition>,
     /// Closed while the shard is loading, and after it has shut down.
     lock: CombiningLock<Box<ActiveState<C>>, ShardWork<C>>,
@@ -77,7 +77,7 @@ pub(crate) struct PendingReply<C: Coordinator> {
 
 impl<C: Coordinator> PendingReply<C> {
     /// Waits for the response. This may flush on the current thread.
-    pub(crate) async fn wait<H: Host>(self, host: &H) -> Result<C::Reply, CoordinatorUnavailable> {
+    pub(crate) async fn wait(self, host: &Host) -> Result<C::Reply, CoordinatorUnavailable> {
         commit_and_wait(host, self.dirty, self.receiver)
             .await
             .unwrap_or(Err(CoordinatorUnavailable::NotCoordinator))
@@ -86,11 +86,7 @@ impl<C: Coordinator> PendingReply<C> {
 
 /// Awaits `reply` while flushing the log directory `dirty`. Either this thread or another one does the flush,
 /// whichever starts first.
-async fn commit_and_wait<H: Host, T>(
-    host: &H,
-    dirty: Option<Arc<DirState>>,
-    reply: impl Future<Output = T>,
-) -> T {
+async fn commit_and_wait<T>(host: &Host, dirty: Option<Arc<DirState>>, reply: impl Future<Output = T>) -> T {
     let commit = async {
         if let Some(dir) = dirty {
             dir.commit(host).await;
@@ -130,9 +126,9 @@ impl<C: Coordinator> ActiveState<C> {
 
 /// Held while a thread works with the state machine. If the thread panics, the shard reloads from the log,
 /// which still has all records.
-struct PanicGuard<'a, H: Host, C: Coordinator>(&'a Shard<H, C>);
+struct PanicGuard<'a, C: Coordinator>(&'a Shard<C>);
 
-impl<H: Host, C: Coordinator> Drop for PanicGuard<'_, H, C> {
+impl<C: Coordinator> Drop for PanicGuard<'_, C> {
     fn drop(&mut self) {
         if std::thread::panicking() {
             drop(self.0.lock.close());
@@ -142,10 +138,10 @@ impl<H: Host, C: Coordinator> Drop for PanicGuard<'_, H, C> {
     }
 }
 
-impl<H: Host, C: Coordinator + Default> Shard<H, C> {
+impl<C: Coordinator + Default> Shard<C> {
     /// Creates a shard and starts loading it.
     pub(super) fn start(
-        shared: Arc<ShardShared<H, C>>,
+        shared: Arc<ShardShared<C>>,
         partition: Arc<Partition>,
         stop: watch::Receiver<bool>,
     ) -> Arc<Self> {

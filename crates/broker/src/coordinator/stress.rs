@@ -21,7 +21,7 @@ use tokio::sync::watch;
 use super::effects::EffectQueue;
 use super::shard::Submitted;
 use super::{CoordinatorUnavailable, Shard, ShardShared};
-use klamm_host::RealHost;
+use klamm_host::Host;
 use klamm_storage::testing::{directory_on, partition_in, slow_down};
 
 const CALLERS: usize = 8;
@@ -37,7 +37,7 @@ fn on_threads(test: impl Future<Output = ()>) {
     runtime.block_on(test);
 }
 
-fn shard_shared<C: Coordinator<Settings = ()>>(host: RealHost) -> Arc<ShardShared<RealHost, C>> {
+fn shard_shared<C: Coordinator<Settings = ()>>(host: Host) -> Arc<ShardShared<C>> {
     Arc::new(ShardShared {
         stored: Arc::default(),
         host,
@@ -94,8 +94,7 @@ fn no_timer_is_lost_under_contention() {
         let disk = MemoryDisk::new();
         let partition = partition_in(&directory_on(&disk), &disk, 0, Durability::PageCache);
         let (_stop, stopped) = watch::channel(false);
-        let shard =
-            Shard::<RealHost, TimerCoordinator>::start(shard_shared(RealHost::new()), partition, stopped);
+        let shard = Shard::<TimerCoordinator>::start(shard_shared(Host::real()), partition, stopped);
 
         for round in 0..ROUNDS {
             let callers: Vec<_> = (0..CALLERS)
@@ -164,13 +163,10 @@ fn submit_never_flushes_and_is_pending_only_if_a_flush_is_needed() {
         for durability in [Durability::PageCache, Durability::Flushed] {
             let disk = MemoryDisk::new();
             let partition = partition_in(&directory_on(&disk), &disk, 0, durability);
-            let host = RealHost::new();
+            let host = Host::real();
             let (_stop, stopped) = watch::channel(false);
-            let shard = Shard::<RealHost, WritingCoordinator>::start(
-                shard_shared(host.clone()),
-                partition.clone(),
-                stopped,
-            );
+            let shard =
+                Shard::<WritingCoordinator>::start(shard_shared(host.clone()), partition.clone(), stopped);
             while shard.execute(false).await == Err(CoordinatorUnavailable::Loading) {
                 tokio::task::yield_now().await;
             }
@@ -205,16 +201,13 @@ fn contend(is_slow: bool) {
         let disk = MemoryDisk::new();
         let dir = directory_on(&disk);
         let partition = partition_in(&dir, &disk, 0, Durability::PageCache);
-        let host = RealHost::new();
+        let host = Host::real();
         if is_slow {
             slow_down(&dir, &host);
         }
         let (_stop, stopped) = watch::channel(false);
-        let shard = Shard::<RealHost, WritingCoordinator>::start(
-            shard_shared(host.clone()),
-            partition.clone(),
-            stopped,
-        );
+        let shard =
+            Shard::<WritingCoordinator>::start(shard_shared(host.clone()), partition.clone(), stopped);
         while shard.execute(false).await == Err(CoordinatorUnavailable::Loading) {
             tokio::task::yield_now().await;
         }

@@ -16,7 +16,6 @@ use klamm_protocol::messages::describe_acls::{
 
 use super::context::AdminContext;
 use crate::request::{CloseReason, error_code_and_message};
-use klamm_host::Host;
 
 /// Builds an `AclFilter` from a DescribeAcls request or a DeleteAcls filter, which have the same fields.
 macro_rules! filter {
@@ -33,10 +32,7 @@ macro_rules! filter {
     };
 }
 
-pub(super) async fn describe<H: Host>(
-    cx: AdminContext<H>,
-    request: DescribeAclsRequest,
-) -> DescribeAclsResponse {
+pub(super) async fn describe(cx: AdminContext, request: DescribeAclsRequest) -> DescribeAclsResponse {
     if !cx.config.has_authorizer {
         return DescribeAclsResponse {
             error_code: ErrorCode::SecurityDisabled.code(),
@@ -72,8 +68,8 @@ pub(super) async fn describe<H: Host>(
     DescribeAclsResponse { resources: resources.collect(), ..Default::default() }
 }
 
-pub(super) async fn create<H: Host>(
-    cx: AdminContext<H>,
+pub(super) async fn create(
+    cx: AdminContext,
     request: CreateAclsRequest,
 ) -> Result<CreateAclsResponse, CloseReason> {
     let acls = request.creations.iter().map(|creation| AclEntry {
@@ -98,8 +94,8 @@ pub(super) async fn create<H: Host>(
     Ok(CreateAclsResponse { results: results.collect(), ..Default::default() })
 }
 
-pub(super) async fn delete<H: Host>(
-    cx: AdminContext<H>,
+pub(super) async fn delete(
+    cx: AdminContext,
     request: DeleteAclsRequest,
 ) -> Result<DeleteAclsResponse, CloseReason> {
     let command = requests::delete_acls(request.filters.iter().map(|entry| filter!(entry)).collect());

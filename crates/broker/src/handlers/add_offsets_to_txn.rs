@@ -19,21 +19,17 @@ use super::find_coordinator;
 use crate::broker::Broker;
 use crate::coordinator::OFFSETS_TOPIC;
 use crate::transactions;
-use klamm_host::Host;
 
 /// The first version that supports `PRODUCER_FENCED`.
 const FENCED_VERSION_MIN: i16 = 2;
 
-pub(super) async fn handle<H: Host>(
-    cx: RequestContext<H>,
-    request: AddOffsetsToTxnRequest,
-) -> AddOffsetsToTxnResponse {
+pub(super) async fn handle(cx: RequestContext, request: AddOffsetsToTxnRequest) -> AddOffsetsToTxnResponse {
     let error = add(&cx.broker, &request).await.err().unwrap_or(ErrorCode::None);
     let error_code = error.downgrade_producer_fenced(cx.version < FENCED_VERSION_MIN).code();
     AddOffsetsToTxnResponse { error_code, ..Default::default() }
 }
 
-async fn add<H: Host>(broker: &Arc<Broker<H>>, request: &AddOffsetsToTxnRequest) -> Result<(), ErrorCode> {
+async fn add(broker: &Arc<Broker>, request: &AddOffsetsToTxnRequest) -> Result<(), ErrorCode> {
     // Finding the group's coordinator would create the topic, but some clients only do that after this
     // request.
     find_coordinator::create_offsets_topic(broker).await;

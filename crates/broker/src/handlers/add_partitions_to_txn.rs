@@ -36,15 +36,14 @@ use super::context::RequestContext;
 use crate::broker::Broker;
 use crate::transactions::chunks::run_transactions;
 use crate::transactions::{add, verify};
-use klamm_host::Host;
 
 /// The first version that supports `PRODUCER_FENCED`.
 const FENCED_VERSION_MIN: i16 = 2;
 /// The first version in which a request can contain several transactions.
 const BATCH_VERSION_MIN: i16 = 4;
 
-pub(super) async fn handle<H: Host>(
-    cx: RequestContext<H>,
+pub(super) async fn handle(
+    cx: RequestContext,
     request: AddPartitionsToTxnRequest,
 ) -> AddPartitionsToTxnResponse {
     if cx.version >= BATCH_VERSION_MIN {
@@ -78,8 +77,8 @@ pub(super) async fn handle<H: Host>(
     AddPartitionsToTxnResponse { results_by_topic_v3_and_below, ..Default::default() }
 }
 
-async fn add_all<H: Host>(
-    broker: &Broker<H>,
+async fn add_all(
+    broker: &Broker,
     transaction: &AddPartitionsToTxnTransaction,
     version: i16,
 ) -> Vec<AddPartitionsToTxnTopicResult> {
@@ -138,8 +137,8 @@ fn validate_partitions(
 }
 
 /// Adds or verifies the partitions. Returns those that were to be verified but are not in the transaction.
-async fn add_or_verify<H: Host>(
-    broker: &Broker<H>,
+async fn add_or_verify(
+    broker: &Broker,
     transaction: &AddPartitionsToTxnTransaction,
     version: i16,
 ) -> Result<Partitions, ErrorCode> {

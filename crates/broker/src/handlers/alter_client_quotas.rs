@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use klamm_cluster::controller::{QuotaChange, requests};
-use klamm_host::Host;
 use klamm_protocol::messages::alter_client_quotas::{
     AlterClientQuotasRequest, AlterClientQuotasResponse, ResponseEntityData, ResponseEntryData,
 };
@@ -12,8 +11,8 @@ use klamm_util::ordered::CollectOrdered;
 use super::context::AdminContext;
 use crate::request::{CloseReason, error_code_and_message};
 
-pub(super) async fn handle<H: Host>(
-    cx: AdminContext<H>,
+pub(super) async fn handle(
+    cx: AdminContext,
     request: AlterClientQuotasRequest,
 ) -> Result<AlterClientQuotasResponse, CloseReason> {
     let changes = request.entries.iter().map(|entry| {

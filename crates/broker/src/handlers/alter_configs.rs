@@ -23,12 +23,11 @@ use klamm_util::ordered::CollectOrdered;
 use super::context::AdminContext;
 use crate::kraft::client::ControllerClient;
 use crate::request::error_code_and_message;
-use klamm_host::Host;
 
 type ResourceResult = (ConfigResource, Result<(), ApiError>);
 
-pub(super) async fn handle_incremental<H: Host>(
-    cx: AdminContext<H>,
+pub(super) async fn handle_incremental(
+    cx: AdminContext,
     request: IncrementalAlterConfigsRequest,
 ) -> IncrementalAlterConfigsResponse {
     let mut alterations = Alterations::new(&cx);
@@ -66,10 +65,7 @@ pub(super) async fn handle_incremental<H: Host>(
     IncrementalAlterConfigsResponse { responses: responses.collect(), ..Default::default() }
 }
 
-pub(super) async fn handle_full<H: Host>(
-    cx: AdminContext<H>,
-    request: AlterConfigsRequest,
-) -> AlterConfigsResponse {
+pub(super) async fn handle_full(cx: AdminContext, request: AlterConfigsRequest) -> AlterConfigsResponse {
     let mut alterations = Alterations::new(&cx);
     for resource in &request.resources {
         let values = resource
@@ -115,7 +111,7 @@ struct Alterations<C> {
 }
 
 impl<C> Alterations<C> {
-    fn new<H: Host>(cx: &AdminContext<H>) -> Self {
+    fn new(cx: &AdminContext) -> Self {
         let is_controller = matches!(cx.controller, ControllerClient::Active(_));
         let node = (!is_controller).then_some(cx.config.node_id);
         Self { node, by_resource: BTreeMap::new(), ignored_keys: Vec::new() }
@@ -197,8 +193,8 @@ fn warn_about_ignored_keys(ignored_keys: &[(ConfigResource, String)], outcomes: 
     }
 }
 
-async fn send_to_controller<H: Host, C>(
-    controller: &ControllerClient<H>,
+async fn send_to_controller<C>(
+    controller: &ControllerClient,
     mut outcomes: Vec<ResourceResult>,
     command: AlterConfigs<C>,
     to_request: fn(AlterConfigs<C>) -> TypedRequest<Vec<ResourceResult>>,

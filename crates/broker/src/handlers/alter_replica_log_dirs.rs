@@ -23,12 +23,11 @@ use klamm_protocol::messages::alter_replica_log_dirs::{
 
 use super::context::RequestContext;
 use crate::broker::Broker;
-use klamm_host::Host;
 use klamm_storage::log_dirs::MoveRejection;
 use klamm_storage::partition::registry::PartitionUnavailable;
 
-pub(super) async fn handle<H: Host>(
-    cx: RequestContext<H>,
+pub(super) async fn handle(
+    cx: RequestContext,
     request: AlterReplicaLogDirsRequest,
 ) -> AlterReplicaLogDirsResponse {
     let mut results: Vec<AlterReplicaLogDirTopicResult> = Vec::new();
@@ -53,12 +52,7 @@ pub(super) async fn handle<H: Host>(
     AlterReplicaLogDirsResponse { results, ..Default::default() }
 }
 
-fn request_move<H: Host>(
-    broker: &Arc<Broker<H>>,
-    path: &str,
-    topic: &str,
-    index: PartitionIndex,
-) -> ErrorCode {
+fn request_move(broker: &Arc<Broker>, path: &str, topic: &str, index: PartitionIndex) -> ErrorCode {
     let target = match broker.dirs.move_target(path) {
         Ok(target) => target,
         Err(MoveRejection::NoSuchDirectory) => return ErrorCode::LogDirNotFound,

@@ -9,10 +9,9 @@ use klamm_security::scram::Hash;
 
 use super::context::AdminContext;
 use crate::request::{CloseReason, error_code_and_message};
-use klamm_host::Host;
 
-pub(super) async fn handle<H: Host>(
-    cx: AdminContext<H>,
+pub(super) async fn handle(
+    cx: AdminContext,
     request: AlterUserScramCredentialsRequest,
 ) -> Result<AlterUserScramCredentialsResponse, CloseReason> {
     let deleted = request.deletions.iter().map(|deletion| ScramChange {

@@ -25,12 +25,11 @@ use crate::broker::Broker;
 use crate::observability::exposition::label;
 use crate::observability::telemetry;
 use crate::request::{Frame, HandlerOutcome, RequestMeta};
-use klamm_host::Host;
 
 /// The node ID from a client that does not know yet which node it is connected to.
 const NO_NODE: i32 = -1;
 
-pub(crate) fn handle<H: Host>(cx: RequestContext<H>, mut frame: Frame) -> HandlerOutcome {
+pub(crate) fn handle(cx: RequestContext, mut frame: Frame) -> HandlerOutcome {
     let broker = &cx.broker;
     let mut meta = frame.meta();
     if !ApiKey::ApiVersions.versions().contains(&meta.version) {
@@ -63,7 +62,7 @@ pub(crate) fn handle<H: Host>(cx: RequestContext<H>, mut frame: Frame) -> Handle
     meta.reply(&response(broker, meta, error))
 }
 
-fn response<H: Host>(broker: &Broker<H>, meta: RequestMeta, error: ErrorCode) -> ApiVersionsResponse {
+fn response(broker: &Broker, meta: RequestMeta, error: ErrorCode) -> ApiVersionsResponse {
     if matches!(error, ErrorCode::InvalidRequest | ErrorCode::RebootstrapRequired) {
         return ApiVersionsResponse { error_code: error.code(), ..Default::default() };
     }

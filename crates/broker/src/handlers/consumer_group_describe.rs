@@ -15,10 +15,9 @@ use super::authorized_operations;
 use super::context::RequestContext;
 use super::distinct::distinct_groups;
 use super::group_requests::consumer_groups_enabled;
-use klamm_host::Host;
 
-pub(super) async fn handle<H: Host>(
-    cx: RequestContext<H>,
+pub(super) async fn handle(
+    cx: RequestContext,
     request: ConsumerGroupDescribeRequest,
 ) -> ConsumerGroupDescribeResponse {
     let is_enabled = consumer_groups_enabled(&cx.broker);

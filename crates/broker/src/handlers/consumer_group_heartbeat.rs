@@ -14,10 +14,9 @@ use klamm_protocol::messages::consumer_group_heartbeat::{
 
 use super::context::RequestContext;
 use super::group_requests::{client, consumer_groups_enabled};
-use klamm_host::Host;
 
-pub(super) async fn handle<H: Host>(
-    cx: RequestContext<H>,
+pub(super) async fn handle(
+    cx: RequestContext,
     request: ConsumerGroupHeartbeatRequest,
 ) -> ConsumerGroupHeartbeatResponse {
     let failed =

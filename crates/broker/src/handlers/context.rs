@@ -9,6 +9,7 @@ use std::sync::{Arc, OnceLock};
 use klamm_cluster::config::ConfigLayers;
 use klamm_cluster::controller::requests::TypedRequest;
 use klamm_cluster::image::MetadataImage;
+use klamm_config::BrokerConfig;
 use klamm_protocol::wire::WireStr;
 use klamm_security::acl::ClientIdentity;
 use tokio::sync::OwnedSemaphorePermit;
@@ -16,7 +17,6 @@ use tokio::sync::OwnedSemaphorePermit;
 use crate::broker::Broker;
 use crate::broker::account::QuotaAccount;
 use crate::broker::share_partitions::ShareSessionGuard;
-use crate::config::BrokerConfig;
 use crate::kraft::client::ControllerClient;
 use crate::request::limits::fair::Holding;
 use crate::request::limits::{EVICT_AFTER_MS, RETRY_MS};
@@ -26,8 +26,8 @@ use klamm_host::Host;
 
 /// The state that all requests on one connection share.
 #[derive(Clone)]
-pub(crate) struct ConnectionContext<H: Host> {
-    pub(crate) broker: Arc<Broker<H>>,
+pub(crate) struct ConnectionContext {
+    pub(crate) broker: Arc<Broker>,
     pub(crate) listener_name: Arc<str>,
     pub(crate) session: ClientSession,
     /// The peer's address in Java's format, such as `/127.0.0.1`.
@@ -41,8 +41,8 @@ pub(crate) struct ConnectionContext<H: Host> {
     pub(crate) share_sessions: Arc<ShareSessionGuard>,
 }
 
-impl<H: Host> ConnectionContext<H> {
-    pub(crate) fn new(broker: Arc<Broker<H>>, listener_name: Arc<str>, session: ClientSession) -> Self {
+impl ConnectionContext {
+    pub(crate) fn new(broker: Arc<Broker>, listener_name: Arc<str>, session: ClientSession) -> Self {
         let client_host = format!("/{}", session.identity.host()).into();
         Self {
             broker,
@@ -76,17 +76,17 @@ impl<H: Host> ConnectionContext<H> {
 }
 
 /// The context of one request.
-pub(crate) struct RequestContext<H: Host> {
-    connection: Arc<ConnectionContext<H>>,
+pub(crate) struct RequestContext {
+    connection: Arc<ConnectionContext>,
     /// `None` if authorization is disabled.
     pub(crate) access: Option<Access>,
     /// The API version of the request and its response.
     pub(crate) version: i16,
 }
 
-impl<H: Host> RequestContext<H> {
+impl RequestContext {
     /// Creates the context for `frame`, which arrived on `connection`.
-    pub(crate) fn new(connection: &Arc<ConnectionContext<H>>, frame: &Frame) -> Self {
+    pub(crate) fn new(connection: &Arc<ConnectionContext>, frame: &Frame) -> Self {
         let ConnectionContext { broker, session, .. } = &**connection;
         let access = broker
             .authorizer
@@ -116,8 +116,8 @@ impl<H: Host> RequestContext<H> {
     }
 }
 
-impl<H: Host> Deref for RequestContext<H> {
-    type Target = ConnectionContext<H>;
+impl Deref for RequestContext {
+    type Target = ConnectionContext;
 
     fn deref(&self) -> &Self::Target {
         &self.connection
@@ -126,14 +126,14 @@ impl<H: Host> Deref for RequestContext<H> {
 
 /// The context for the admin requests that a controller handles. It is used on a standalone broker, and on a
 /// quorum controller to which brokers forward those requests.
-pub(crate) struct AdminContext<H: Host> {
-    pub(crate) host: H,
+pub(crate) struct AdminContext {
+    pub(crate) host: Host,
     pub(crate) security: Arc<NodeSecurity>,
     pub(crate) identity: Arc<ClientIdentity>,
     /// `None` if authorization is disabled.
     pub(crate) access: Option<Access>,
     pub(crate) account: Arc<QuotaAccount>,
-    pub(crate) controller: ControllerClient<H>,
+    pub(crate) controller: ControllerClient,
     pub(crate) config: Arc<BrokerConfig>,
     pub(crate) layers: Arc<ConfigLayers>,
     pub(crate) image: Arc<MetadataImage>,
@@ -141,7 +141,7 @@ pub(crate) struct AdminContext<H: Host> {
     pub(crate) version: i16,
 }
 
-impl<H: Host> AdminContext<H> {
+impl AdminContext {
     /// Sends a request to the controller. If there is no response, the connection is closed and the client
     /// retries.
     pub(super) async fn call_controller<A>(&self, request: TypedRequest<A>) -> Result<A, CloseReason> {
@@ -149,8 +149,8 @@ impl<H: Host> AdminContext<H> {
     }
 }
 
-impl<H: Host> From<RequestContext<H>> for AdminContext<H> {
-    fn from(cx: RequestContext<H>) -> Self {
+impl From<RequestContext> for AdminContext {
+    fn from(cx: RequestContext) -> Self {
         let broker = &cx.broker;
         Self {
             host: broker.host.clone(),

@@ -12,12 +12,8 @@ use klamm_util::ordered::CollectOrdered;
 
 use super::context::AdminContext;
 use super::create_topics::chargeable_count;
-use klamm_host::Host;
 
-pub(super) async fn handle<H: Host>(
-    cx: AdminContext<H>,
-    request: CreatePartitionsRequest,
-) -> CreatePartitionsResponse {
+pub(super) async fn handle(cx: AdminContext, request: CreatePartitionsRequest) -> CreatePartitionsResponse {
     let topics: Vec<_> = request
         .topics
         .iter()

@@ -22,12 +22,8 @@ use klamm_protocol::messages::create_topics::{
 use super::context::AdminContext;
 use crate::broker::Broker;
 use crate::kraft::client::ControllerClient;
-use klamm_host::Host;
 
-pub(super) async fn handle<H: Host>(
-    cx: AdminContext<H>,
-    request: CreateTopicsRequest,
-) -> CreateTopicsResponse {
+pub(super) async fn handle(cx: AdminContext, request: CreateTopicsRequest) -> CreateTopicsResponse {
     let validate_only = request.validate_only;
     let mut mutations = cx.account.mutations(cx.version >= 6, cx.host.mono());
     let (topics, throttled): (Vec<_>, _) =
@@ -70,7 +66,7 @@ pub(super) struct AutoCreated {
 }
 
 /// Auto-creates topics that a client has referred to. The response cannot carry the cause of a failure, so it is logged.
-pub(super) async fn auto_create<H: Host>(broker: &Arc<Broker<H>>, topics: Vec<NewTopic>) -> AutoCreated {
+pub(super) async fn auto_create(broker: &Arc<Broker>, topics: Vec<NewTopic>) -> AutoCreated {
     let mut created = AutoCreated::default();
     for (topic, result) in create(&broker.controller, CreateTopics { topics, validate_only: false }).await {
         created.partition_count += result.as_ref().map_or(0, |topic| topic.partition_count.max(0) as u64);
@@ -90,8 +86,8 @@ pub(super) async fn auto_create<H: Host>(broker: &Arc<Broker<H>>, topics: Vec<Ne
     created
 }
 
-pub(super) async fn create<H: Host>(
-    controller: &ControllerClient<H>,
+pub(super) async fn create(
+    controller: &ControllerClient,
     command: CreateTopics,
 ) -> Vec<(String, Result<CreatedTopic, ApiError>)> {
     let names: Vec<String> = command.topics.iter().map(|topic| topic.name.clone()).collect();

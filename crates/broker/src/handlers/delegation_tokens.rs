@@ -35,7 +35,7 @@ use tokio::sync::watch;
 use super::context::AdminContext;
 use crate::broker::Broker;
 use crate::request::CloseReason;
-use klamm_host::{Host, Pool};
+use klamm_host::Pool;
 
 const REQUESTER_VERSION_MIN: i16 = 3;
 /// The value of a timestamp or duration that is not set.
@@ -45,8 +45,8 @@ const UNSET: i64 = -1;
 const NAMES_BYTES_MAX: usize = 16 << 10;
 const EXPIRY_MS: &str = "delegation.token.expiry.time.ms";
 
-pub(super) async fn create<H: Host>(
-    cx: AdminContext<H>,
+pub(super) async fn create(
+    cx: AdminContext,
     request: CreateDelegationTokenRequest,
 ) -> Result<CreateDelegationTokenResponse, CloseReason> {
     let owner = match request.owner_principal_name.as_deref() {
@@ -113,8 +113,8 @@ pub(super) async fn create<H: Host>(
     })
 }
 
-pub(super) async fn renew<H: Host>(
-    cx: AdminContext<H>,
+pub(super) async fn renew(
+    cx: AdminContext,
     request: RenewDelegationTokenRequest,
 ) -> Result<RenewDelegationTokenResponse, CloseReason> {
     let renewal = TokenChange::Renew(
@@ -125,8 +125,8 @@ pub(super) async fn renew<H: Host>(
     Ok(RenewDelegationTokenResponse { error_code, expiry_timestamp_ms, ..Default::default() })
 }
 
-pub(super) async fn expire<H: Host>(
-    cx: AdminContext<H>,
+pub(super) async fn expire(
+    cx: AdminContext,
     request: ExpireDelegationTokenRequest,
 ) -> Result<ExpireDelegationTokenResponse, CloseReason> {
     let expiry = TokenChange::Expire(cx.identity.principal.clone(), request.expiry_time_period_ms);
@@ -134,8 +134,8 @@ pub(super) async fn expire<H: Host>(
     Ok(ExpireDelegationTokenResponse { error_code, expiry_timestamp_ms, ..Default::default() })
 }
 
-pub(super) async fn describe<H: Host>(
-    cx: AdminContext<H>,
+pub(super) async fn describe(
+    cx: AdminContext,
     request: DescribeDelegationTokenRequest,
 ) -> DescribeDelegationTokenResponse {
     let key = match token_key(&cx) {
@@ -168,8 +168,8 @@ pub(super) async fn describe<H: Host>(
 }
 
 /// Periodically removes expired tokens on a standalone node, until the node stops.
-pub(crate) async fn remove_expired_tokens<H: Host>(
-    broker: Arc<Broker<H>>,
+pub(crate) async fn remove_expired_tokens(
+    broker: Arc<Broker>,
     interval_ms: u64,
     mut stop: watch::Receiver<bool>,
 ) {
@@ -201,12 +201,12 @@ fn check_requester(identity: &ClientIdentity) -> Result<(), ErrorCode> {
     }
 }
 
-fn token_key<H: Host>(cx: &AdminContext<H>) -> Result<&Arc<TokenKey>, ErrorCode> {
+fn token_key(cx: &AdminContext) -> Result<&Arc<TokenKey>, ErrorCode> {
     check_requester(&cx.identity)?;
     cx.security.token_key.as_ref().ok_or(ErrorCode::DelegationTokenAuthDisabled)
 }
 
-fn validate_new_token<H: Host>(cx: &AdminContext<H>, token: &DelegationToken) -> Result<(), ErrorCode> {
+fn validate_new_token(cx: &AdminContext, token: &DelegationToken) -> Result<(), ErrorCode> {
     check_requester(&cx.identity)?;
     if token.owner != token.requester
         && let Some(access) = &cx.access
@@ -226,14 +226,14 @@ fn validate_new_token<H: Host>(cx: &AdminContext<H>, token: &DelegationToken) ->
 
 /// Returns the requested duration, capped by the setting `key`. If none was requested, returns the value of
 /// the setting.
-fn capped_duration_ms<H: Host>(cx: &AdminContext<H>, key: &str, requested_ms: i64) -> i64 {
+fn capped_duration_ms(cx: &AdminContext, key: &str, requested_ms: i64) -> i64 {
     let allowed_ms = cx.layers.integer(key).unwrap_or(0);
     if requested_ms > 0 { requested_ms.min(allowed_ms) } else { allowed_ms }
 }
 
 /// Renews or expires the token with `hmac`. Returns the error code and the token's expiry timestamp.
-async fn change_by_hmac<H: Host>(
-    cx: &AdminContext<H>,
+async fn change_by_hmac(
+    cx: &AdminContext,
     hmac: &[u8],
     change: TokenChange,
 ) -> Result<(i16, i64), CloseReason> {
@@ -270,7 +270,7 @@ async fn change_by_hmac<H: Host>(
 
 /// Writes an audit line with the token ID. The request's own audit line cannot identify the token, because
 /// the request contains only the HMAC, or nothing at all.
-fn audit<H: Host>(cx: &AdminContext<H>, id: &str, expiry: WallMs) {
+fn audit(cx: &AdminContext, id: &str, expiry: WallMs) {
     tracing::info!(target: "klamm::audit", principal = cx.identity.principal, id, expiry_ms = expiry.0, "token");
 }
 

@@ -8,15 +8,12 @@ use klamm_coordinator::group::requests;
 use klamm_protocol::messages::delete_groups::{
     DeletableGroupResult, DeleteGroupsRequest, DeleteGroupsResponse,
 };
+use klamm_util::sort::SharedSort;
 
 use super::context::RequestContext;
-use klamm_host::Host;
 
-pub(super) async fn handle<H: Host>(
-    cx: RequestContext<H>,
-    mut request: DeleteGroupsRequest,
-) -> DeleteGroupsResponse {
-    request.groups_names.sort();
+pub(super) async fn handle(cx: RequestContext, mut request: DeleteGroupsRequest) -> DeleteGroupsResponse {
+    request.groups_names.shared_sort();
     request.groups_names.dedup();
     let mut results = Vec::with_capacity(request.groups_names.len());
     for group_id in request.groups_names {

@@ -29,7 +29,7 @@ use super::context::RequestContext;
 use super::mirror_links::{self, NO_MIRROR_EPOCH, accepts_mirror};
 use crate::broker::Broker;
 use crate::remote::Remote;
-use klamm_host::{Host, Pool};
+use klamm_host::Pool;
 use klamm_storage::partition::Partition;
 use klamm_storage::partition::registry::PartitionUnavailable;
 use klamm_storage::retention::delete_delay_ms;
@@ -41,10 +41,7 @@ const LIVENESS_CHECK_MS: u64 = 250;
 
 type DeletionResult = Result<(Arc<Partition>, Offset), ErrorCode>;
 
-pub(super) async fn handle<H: Host>(
-    cx: RequestContext<H>,
-    request: DeleteRecordsRequest,
-) -> DeleteRecordsResponse {
+pub(super) async fn handle(cx: RequestContext, request: DeleteRecordsRequest) -> DeleteRecordsResponse {
     let requested = request
         .topics
         .iter()
@@ -82,11 +79,7 @@ pub(super) async fn handle<H: Host>(
     DeleteRecordsResponse { topics: topics.collect(), ..Default::default() }
 }
 
-async fn rewind<H: Host>(
-    broker: &Broker<H>,
-    topic: &str,
-    request: &DeleteRecordsPartition,
-) -> DeletionResult {
+async fn rewind(broker: &Broker, topic: &str, request: &DeleteRecordsPartition) -> DeletionResult {
     let topic = broker.topics.load().by_name(topic).cloned().ok_or(ErrorCode::UnknownTopicOrPartition)?;
     let partition =
         topic.partition(PartitionIndex(request.partition_index)).map_err(PartitionUnavailable::error_code)?;
@@ -101,11 +94,7 @@ async fn rewind<H: Host>(
 
 /// Advances the log start offset and removes the segments below it from the log. Their files are deleted
 /// later, as for retention.
-async fn delete<H: Host>(
-    broker: &Arc<Broker<H>>,
-    topic: &str,
-    request: &DeleteRecordsPartition,
-) -> DeletionResult {
+async fn delete(broker: &Arc<Broker>, topic: &str, request: &DeleteRecordsPartition) -> DeletionResult {
     let index = PartitionIndex(request.partition_index);
     let offset = request.offset;
     let topic = broker.topics.load().by_name(topic).cloned().ok_or(ErrorCode::UnknownTopicOrPartition)?;
@@ -163,11 +152,7 @@ async fn delete<H: Host>(
 }
 
 /// Waits until every replica that is alive or could be elected has deleted the records, or until the timeout expires.
-async fn wait_for_replicas<H: Host>(
-    broker: &Arc<Broker<H>>,
-    results: &mut [DeletionResult],
-    timeout_ms: i32,
-) {
+async fn wait_for_replicas(broker: &Arc<Broker>, results: &mut [DeletionResult], timeout_ms: i32) {
     let deadline = broker.host.mono().plus_ms(u64::try_from(timeout_ms).unwrap_or(0));
     for result in results {
         let Ok((partition, start)) = &*result else { continue };
@@ -177,8 +162,8 @@ async fn wait_for_replicas<H: Host>(
     }
 }
 
-async fn wait_for_followers<H: Host>(
-    broker: &Broker<H>,
+async fn wait_for_followers(
+    broker: &Broker,
     partition: &Partition,
     start: Offset,
     deadline: MonoMs,
@@ -213,8 +198,8 @@ async fn wait_for_followers<H: Host>(
 
 /// Checkpoints the new log start offsets, so that a restart cannot bring the records back. This takes one
 /// write per log directory.
-async fn checkpoint_log_starts<H: Host>(
-    broker: &Arc<Broker<H>>,
+async fn checkpoint_log_starts(
+    broker: &Arc<Broker>,
     mut results: Vec<DeletionResult>,
 ) -> Vec<DeletionResult> {
     let moved: Vec<_> = results.iter().flatten().map(|(partition, _)| partition.clone()).collect();

@@ -11,12 +11,8 @@ use klamm_protocol::messages::delete_topics::{
 };
 
 use super::context::AdminContext;
-use klamm_host::Host;
 
-pub(super) async fn handle<H: Host>(
-    cx: AdminContext<H>,
-    request: DeleteTopicsRequest,
-) -> DeleteTopicsResponse {
+pub(super) async fn handle(cx: AdminContext, request: DeleteTopicsRequest) -> DeleteTopicsResponse {
     let by_state = request.topics.iter().map(to_topic_ref);
     let by_name = request.topic_names.iter().map(|name| Ok(TopicRef::Name(name.to_string())));
     let requested: Vec<Result<TopicRef, DeletableTopicResult>> = by_state.chain(by_name).collect();

@@ -11,7 +11,6 @@ use klamm_protocol::messages::describe_client_quotas::{
 };
 
 use super::context::RequestContext;
-use klamm_host::Host;
 
 const ENTITY_TYPES: [&str; 3] = [USER, CLIENT_ID, IP];
 
@@ -28,8 +27,8 @@ enum NameMatch {
     Any,
 }
 
-pub(super) async fn handle<H: Host>(
-    cx: RequestContext<H>,
+pub(super) async fn handle(
+    cx: RequestContext,
     request: DescribeClientQuotasRequest,
 ) -> DescribeClientQuotasResponse {
     let filter = match parse_filter(&request.components) {

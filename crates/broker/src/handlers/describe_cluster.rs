@@ -10,16 +10,12 @@ use klamm_protocol::messages::describe_cluster::{
 
 use super::authorized_operations;
 use super::context::RequestContext;
-use klamm_host::Host;
 
 /// The endpoint type of a broker's listener, as opposed to a controller's.
 const ENDPOINT_BROKER: i8 = 1;
 const ENDPOINT_CONTROLLER: i8 = 2;
 
-pub(super) async fn handle<H: Host>(
-    cx: RequestContext<H>,
-    request: DescribeClusterRequest,
-) -> DescribeClusterResponse {
+pub(super) async fn handle(cx: RequestContext, request: DescribeClusterRequest) -> DescribeClusterResponse {
     if request.endpoint_type != ENDPOINT_BROKER {
         let (error, message) = match request.endpoint_type {
             ENDPOINT_CONTROLLER => (

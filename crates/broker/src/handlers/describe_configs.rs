@@ -16,6 +16,7 @@ use klamm_cluster::config::{
     describe_client_metrics, describe_group, describe_topic,
 };
 use klamm_cluster::image::{ConfigResource, ConfigResourceType, MetadataImage};
+use klamm_config::BrokerConfig;
 use klamm_protocol::cost::ITEM_COST_BYTES;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::NodeId;
@@ -28,20 +29,15 @@ use klamm_protocol::topics::check_topic_name;
 use klamm_util::ordered::CollectOrdered;
 
 use super::context::RequestContext;
-use crate::config::BrokerConfig;
 use crate::kraft::applier::dynamic_configs;
 use crate::observability::loggers;
-use klamm_host::Host;
 
 /// The resource type of a broker's loggers.
 pub(super) const BROKER_LOGGER: i8 = 8;
 const RESPONSE_TOO_LARGE: &str =
     "The response would exceed klamm.response.max.bytes; describe fewer resources at once.";
 
-pub(super) async fn handle<H: Host>(
-    cx: RequestContext<H>,
-    request: DescribeConfigsRequest,
-) -> DescribeConfigsResponse {
+pub(super) async fn handle(cx: RequestContext, request: DescribeConfigsRequest) -> DescribeConfigsResponse {
     configs_response(&cx.broker.config, &cx.broker.config_layers.load(), &cx.broker.image.load(), &request)
 }
 

@@ -14,12 +14,8 @@ use klamm_protocol::messages::describe_groups::{
 use super::authorized_operations;
 use super::context::RequestContext;
 use super::distinct::distinct_groups;
-use klamm_host::Host;
 
-pub(super) async fn handle<H: Host>(
-    cx: RequestContext<H>,
-    request: DescribeGroupsRequest,
-) -> DescribeGroupsResponse {
+pub(super) async fn handle(cx: RequestContext, request: DescribeGroupsRequest) -> DescribeGroupsResponse {
     let group_ids = distinct_groups(request.groups);
     let mut groups = Vec::with_capacity(group_ids.len());
     for group_id in group_ids {

@@ -25,14 +25,11 @@ use klamm_protocol::messages::describe_log_dirs::{
 use super::context::RequestContext;
 use super::distinct::distinct_partitions;
 use crate::broker::conditions::{Condition, ConditionKind};
-use klamm_host::{Host, Pool};
+use klamm_host::Pool;
 use klamm_storage::log_dirs::{LogDirDescription, LogDirs};
 use klamm_storage::partition::registry::Topic;
 
-pub(super) async fn handle<H: Host>(
-    cx: RequestContext<H>,
-    request: DescribeLogDirsRequest,
-) -> DescribeLogDirsResponse {
+pub(super) async fn handle(cx: RequestContext, request: DescribeLogDirsRequest) -> DescribeLogDirsResponse {
     let dirs = cx.broker.dirs.clone();
     // The threads for cold reads may all be waiting for a hanging disk, which this response must report.
     let pool = if dirs.node.is_stalled() { Pool::Flush } else { Pool::ColdRead };

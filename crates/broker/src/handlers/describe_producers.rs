@@ -23,11 +23,10 @@ use klamm_protocol::wire::WireStr;
 use super::context::RequestContext;
 use super::distinct::distinct_partitions;
 use crate::broker::Broker;
-use klamm_host::Host;
 use klamm_storage::partition::registry::PartitionUnavailable;
 
-pub(super) async fn handle<H: Host>(
-    cx: RequestContext<H>,
+pub(super) async fn handle(
+    cx: RequestContext,
     request: DescribeProducersRequest,
 ) -> DescribeProducersResponse {
     let mut response = DescribeProducersResponse::default();
@@ -50,8 +49,8 @@ pub(super) async fn handle<H: Host>(
     response
 }
 
-async fn producers<H: Host>(
-    broker: &Broker<H>,
+async fn producers(
+    broker: &Broker,
     topic: &str,
     index: PartitionIndex,
 ) -> Result<Vec<ProducerState>, (ErrorCode, String)> {

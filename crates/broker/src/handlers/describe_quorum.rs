@@ -14,15 +14,11 @@ use klamm_protocol::messages::describe_quorum::{
 use klamm_protocol::topics::METADATA_TOPIC;
 
 use super::context::RequestContext;
-use klamm_host::Host;
 
 /// The first version with fields for directory IDs and endpoints.
 const ENDPOINT_VERSION_MIN: i16 = 2;
 
-pub(super) async fn handle<H: Host>(
-    cx: RequestContext<H>,
-    request: DescribeQuorumRequest,
-) -> DescribeQuorumResponse {
+pub(super) async fn handle(cx: RequestContext, request: DescribeQuorumRequest) -> DescribeQuorumResponse {
     let Some(quorum) = cx.broker.controller.leadership() else {
         // On a node that is not standalone, the request is forwarded instead.
         return DescribeQuorumResponse { error_code: ErrorCode::NotController.code(), ..Default::default() };

@@ -13,7 +13,6 @@ use klamm_cluster::image::{MetadataImage, TopicImage};
 use klamm_coordinator::group::requests;
 use klamm_coordinator::group::share::is_enabled;
 use klamm_coordinator::share_state::{NO_START, Operation, OperationResult, ShareKey, ShareState};
-use klamm_host::Host;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{NodeId, Offset, PartitionIndex};
 use klamm_protocol::messages::describe_share_group_offsets::{
@@ -37,8 +36,8 @@ use crate::transactions::chunks::in_chunks;
 const CONSUMER_ID: i32 = -1;
 const UNKNOWN_LAG: i64 = -1;
 
-pub(super) async fn handle<H: Host>(
-    cx: RequestContext<H>,
+pub(super) async fn handle(
+    cx: RequestContext,
     request: DescribeShareGroupOffsetsRequest,
 ) -> DescribeShareGroupOffsetsResponse {
     let mut groups = Vec::new();
@@ -55,10 +54,7 @@ pub(super) async fn handle<H: Host>(
     DescribeShareGroupOffsetsResponse { groups, ..Default::default() }
 }
 
-async fn describe_group<H: Host>(
-    broker: &Arc<Broker<H>>,
-    requested: RequestedGroup,
-) -> Result<Vec<Topic>, ErrorCode> {
+async fn describe_group(broker: &Arc<Broker>, requested: RequestedGroup) -> Result<Vec<Topic>, ErrorCode> {
     let image = broker.image.load_full();
     let group = Arc::from(&*requested.group_id);
     if !is_enabled(&image) {
@@ -101,8 +97,8 @@ async fn describe_group<H: Host>(
     Ok(topics)
 }
 
-async fn describe_topic<H: Host>(
-    broker: &Arc<Broker<H>>,
+async fn describe_topic(
+    broker: &Arc<Broker>,
     image: &MetadataImage,
     group: &Arc<str>,
     topic: &TopicImage,
@@ -158,8 +154,8 @@ fn partition_response(
 }
 
 /// Returns the high watermarks of those partitions whose leaders respond.
-async fn high_watermarks<H: Host>(
-    broker: &Broker<H>,
+async fn high_watermarks(
+    broker: &Broker,
     image: &MetadataImage,
     topic: &TopicImage,
     indexes: &[i32],

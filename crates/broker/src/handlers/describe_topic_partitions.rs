@@ -16,13 +16,12 @@ use klamm_protocol::topics::check_topic_name;
 use super::authorized_operations;
 use super::context::RequestContext;
 use crate::request::CloseReason;
-use klamm_host::Host;
 
 /// Kafka's `max.request.partition.size.limit`.
 const PARTITIONS_MAX: usize = 2_000;
 
-pub(super) async fn handle<H: Host>(
-    cx: RequestContext<H>,
+pub(super) async fn handle(
+    cx: RequestContext,
     request: DescribeTopicPartitionsRequest,
 ) -> Result<DescribeTopicPartitionsResponse, CloseReason> {
     if request.cursor.as_ref().is_some_and(|cursor| cursor.partition_index < 0) {

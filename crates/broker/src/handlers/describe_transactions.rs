@@ -20,10 +20,9 @@ use klamm_protocol::wire::WireStr;
 
 use super::context::RequestContext;
 use crate::broker::Broker;
-use klamm_host::Host;
 
-pub(super) async fn handle<H: Host>(
-    cx: RequestContext<H>,
+pub(super) async fn handle(
+    cx: RequestContext,
     request: DescribeTransactionsRequest,
 ) -> DescribeTransactionsResponse {
     let mut transactional_ids = request.transactional_ids;
@@ -41,7 +40,7 @@ pub(super) async fn handle<H: Host>(
     DescribeTransactionsResponse { transaction_states, ..Default::default() }
 }
 
-async fn describe<H: Host>(broker: &Broker<H>, transactional_id: &str) -> Result<Transaction, ErrorCode> {
+async fn describe(broker: &Broker, transactional_id: &str) -> Result<Transaction, ErrorCode> {
     if transactional_id.is_empty() {
         return Err(ErrorCode::InvalidRequest);
     }

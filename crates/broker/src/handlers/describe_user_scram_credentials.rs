@@ -11,10 +11,9 @@ use klamm_protocol::messages::describe_user_scram_credentials::{
 use klamm_util::ordered::CollectOrdered;
 
 use super::context::RequestContext;
-use klamm_host::Host;
 
-pub(super) async fn handle<H: Host>(
-    cx: RequestContext<H>,
+pub(super) async fn handle(
+    cx: RequestContext,
     request: DescribeUserScramCredentialsRequest,
 ) -> DescribeUserScramCredentialsResponse {
     let image = cx.broker.image.load();

@@ -21,17 +21,13 @@ use klamm_util::ordered::CollectOrdered;
 
 use super::context::AdminContext;
 use crate::peers::log_dirs::describe;
-use klamm_host::Host;
 
 const PREFERRED: i8 = 0;
 const UNCLEAN: i8 = 1;
 /// How long a broker has to describe its logs. It is well below the time for which clients wait for the election.
 const DESCRIBE_TIMEOUT_MS: u64 = 3_000;
 
-pub(super) async fn handle<H: Host>(
-    cx: AdminContext<H>,
-    request: ElectLeadersRequest,
-) -> ElectLeadersResponse {
+pub(super) async fn handle(cx: AdminContext, request: ElectLeadersRequest) -> ElectLeadersResponse {
     let failed = |error: ErrorCode| ElectLeadersResponse { error_code: error.code(), ..Default::default() };
     if ![PREFERRED, UNCLEAN].contains(&request.election_type) {
         return failed(ErrorCode::InvalidRequest);
@@ -99,8 +95,8 @@ fn contested_partitions(
 /// in Kafka, because a controller without access to the brokers could otherwise never hold an election.
 ///
 /// Returns `None` if some brokers respond while others are too slow, so that the client tries again.
-async fn choose_leaders<H: Host>(
-    cx: &AdminContext<H>,
+async fn choose_leaders(
+    cx: &AdminContext,
     candidates: BTreeMap<NamedPartition, Vec<NodeId>>,
 ) -> Option<BTreeMap<NamedPartition, NodeId>> {
     let deadline = cx.host.mono().plus_ms(DESCRIBE_TIMEOUT_MS);
@@ -121,10 +117,7 @@ async fn choose_leaders<H: Host>(
     Some(choices.collect_ordered())
 }
 
-async fn describe_logs<H: Host>(
-    cx: &AdminContext<H>,
-    node: NodeId,
-) -> Option<BTreeMap<NamedPartition, ReplicaLog>> {
+async fn describe_logs(cx: &AdminContext, node: NodeId) -> Option<BTreeMap<NamedPartition, ReplicaLog>> {
     let request = DescribeLogDirsRequest { topics: None, include_log_ends: true, ..Default::default() };
     let broker = cx.image.broker(node)?;
     let response = describe(&cx.host, &cx.config, &cx.security, broker, &request, DESCRIBE_TIMEOUT_MS).await;

@@ -24,14 +24,13 @@ use klamm_protocol::messages::end_txn::{EndTxnRequest, EndTxnResponse};
 use super::context::RequestContext;
 use crate::broker::Broker;
 use crate::transactions::call_with_fresh_id;
-use klamm_host::Host;
 
 /// The first version that supports `PRODUCER_FENCED`.
 const FENCED_VERSION_MIN: i16 = 2;
 /// The first version that bumps the producer epoch.
 const BUMP_VERSION_MIN: i16 = 5;
 
-pub(super) async fn handle<H: Host>(cx: RequestContext<H>, request: EndTxnRequest) -> EndTxnResponse {
+pub(super) async fn handle(cx: RequestContext, request: EndTxnRequest) -> EndTxnResponse {
     match end_transaction(&cx.broker, &request, cx.version).await {
         Ok(producer) => EndTxnResponse {
             producer_id: producer.id.0,
@@ -45,8 +44,8 @@ pub(super) async fn handle<H: Host>(cx: RequestContext<H>, request: EndTxnReques
     }
 }
 
-async fn end_transaction<H: Host>(
-    broker: &Broker<H>,
+async fn end_transaction(
+    broker: &Broker,
     request: &EndTxnRequest,
     version: i16,
 ) -> Result<Producer, ErrorCode> {

@@ -34,6 +34,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::OptionFuture;
 use klamm_cluster::acl::Operation;
+use klamm_config::FetchCheckCrcs;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{BrokerEpoch, NodeId, PartitionIndex, TopicId};
 use klamm_protocol::messages::fetch::{
@@ -52,13 +53,12 @@ use crate::broker::fetch_sessions::{
     FetchContext, FollowerId, PartitionFetchSummary, SessionError, SessionRequest, UNKNOWN_PARTITIONS_MAX,
     dedup_partitions,
 };
-use crate::config::FetchCheckCrcs;
 use crate::remote;
 use crate::request::limits::UNCHARGED_BYTES_MAX;
 use crate::request::limits::fair::Holding;
 use crate::request::{DEBUGGING_CONSUMER_ID, Frame, HandlerOutcome, RequestMeta};
 use crate::security::authorization;
-use klamm_host::{Host, OutPart, Pool};
+use klamm_host::{OutPart, Pool};
 use klamm_storage::partition::waiters::{FetchWait, WakeList};
 use klamm_storage::read::plan::{
     self, COPY_BYTES_MAX, FetchKey, FetchParams, Isolation, PartitionRead, ReadLimits, ReadResult,
@@ -74,7 +74,7 @@ const UNRESERVED_WAIT_MS_MAX: u64 = 100;
 /// lets them rest.
 const WOKEN_COUNT_MAX: usize = 64;
 
-pub(crate) fn handle<H: Host>(cx: RequestContext<H>, mut frame: Frame) -> HandlerOutcome {
+pub(crate) fn handle(cx: RequestContext, mut frame: Frame) -> HandlerOutcome {
     let broker = &cx.broker;
     let request: FetchRequest = match frame.decode() {
         Ok(request) => request,
@@ -114,7 +114,7 @@ pub(crate) fn handle<H: Host>(cx: RequestContext<H>, mut frame: Frame) -> Handle
 }
 
 /// Returns how far, how much and from which replicas the sender of a request may read.
-fn read_limits<H: Host>(cx: &RequestContext<H>, request: &FetchRequest, replica_id: i32) -> ReadLimits {
+fn read_limits(cx: &RequestContext, request: &FetchRequest, replica_id: i32) -> ReadLimits {
     let broker = &cx.broker;
     let is_replica = replica_id >= 0;
     let is_debugging = replica_id == DEBUGGING_CONSUMER_ID;
@@ -174,11 +174,7 @@ struct PendingFetch {
 
 impl PendingFetch {
     /// Finds the partitions that a request reads, and decides which of them fail, wait or go to another replica.
-    fn new<H: Host>(
-        cx: &RequestContext<H>,
-        request: &FetchRequest,
-        meta: RequestMeta,
-    ) -> Result<Self, SessionError> {
+    fn new(cx: &RequestContext, request: &FetchRequest, meta: RequestMeta) -> Result<Self, SessionError> {
         let broker = &cx.broker;
         let replica_id = if cx.version >= 15 { request.replica_state.replica_id } else { request.replica_id };
         let is_replica = replica_id >= 0;
@@ -246,7 +242,7 @@ impl PendingFetch {
     }
 
     /// Finds the records to send, without waiting for the disk.
-    fn read<H: Host>(&mut self, broker: &Broker<H>) -> ReadResult {
+    fn read(&mut self, broker: &Broker) -> ReadResult {
         if let Some(throttle) = &mut self.throttle {
             throttle.release(broker.host.mono(), &mut self.partitions, &mut self.limits);
         }
@@ -280,13 +276,13 @@ impl PendingFetch {
     }
 
     /// Reads again, including the records that must come from disk.
-    async fn read_again<H: Host>(&mut self, cx: &RequestContext<H>) -> ReadResult {
+    async fn read_again(&mut self, cx: &RequestContext) -> ReadResult {
         let result = self.read(&cx.broker);
         self.read_cold(cx, result).await
     }
 
     /// Registers `wait` with every partition whose growth can complete this fetch.
-    fn register<H: Host>(&self, broker: &Broker<H>, wait: &Arc<FetchWait>) {
+    fn register(&self, broker: &Broker, wait: &Arc<FetchWait>) {
         let index = broker.topics.load();
         for (key, _) in self.partitions.iter().filter(|(_, params)| !params.omits_records) {
             let Ok(partition) = plan::find(&index, key, self.limits) else { continue };
@@ -303,7 +299,7 @@ impl PendingFetch {
     }
 
     /// Completes `result` by reading the records that must come from disk.
-    async fn read_cold<H: Host>(&self, cx: &RequestContext<H>, result: ReadResult) -> ReadResult {
+    async fn read_cold(&self, cx: &RequestContext, result: ReadResult) -> ReadResult {
         if result.from_disk.is_empty() {
             return result;
         }
@@ -314,9 +310,9 @@ impl PendingFetch {
     }
 
     /// Reads until the fetch is satisfied or `deadline` has passed, and then responds.
-    async fn wait<H: Host>(
+    async fn wait(
         mut self,
-        cx: &RequestContext<H>,
+        cx: &RequestContext,
         result: ReadResult,
         mut deadline: MonoMs,
         reservation: Option<Holding>,
@@ -367,7 +363,7 @@ impl PendingFetch {
     }
 
     /// Adds the resting partitions that have changed.
-    fn add_woken<H: Host>(&mut self, broker: &Broker<H>) {
+    fn add_woken(&mut self, broker: &Broker) {
         if self.wake_list.is_none() {
             return;
         }
@@ -388,13 +384,7 @@ impl PendingFetch {
     }
 
     /// Lets a partition rest if the follower has been sent all that there is.
-    fn rest_if_idle<H: Host>(
-        &self,
-        broker: &Broker<H>,
-        key: &FetchKey,
-        params: &FetchParams,
-        read: &PartitionRead,
-    ) {
+    fn rest_if_idle(&self, broker: &Broker, key: &FetchKey, params: &FetchParams, read: &PartitionRead) {
         if read.error == ErrorCode::None
             && read.diverging.is_none()
             && let Some(sent) = read.limits.filter(|limits| limits.end.offset.0 == params.fetch_offset)
@@ -409,7 +399,7 @@ impl PendingFetch {
     }
 
     /// Charges the quotas, updates the session and encodes the response.
-    fn respond<H: Host>(&self, cx: &RequestContext<H>, mut result: ReadResult) -> HandlerOutcome {
+    fn respond(&self, cx: &RequestContext, mut result: ReadResult) -> HandlerOutcome {
         let broker = &cx.broker;
         if self.is_replica {
             replica_fetch::drop_partial_batches(&self.partitions, &mut result);
@@ -494,7 +484,7 @@ impl PendingFetch {
         }
     }
 
-    fn count_reads<H: Host>(&self, broker: &Broker<H>, result: &ReadResult) {
+    fn count_reads(&self, broker: &Broker, result: &ReadResult) {
         let index = broker.topics.load();
         for ((key, _), read) in self.partitions.iter().zip(&result.partitions) {
             let Ok(partition) = plan::find(&index, key, self.limits) else { continue };
@@ -508,7 +498,7 @@ impl PendingFetch {
     }
 
     /// Sends Kafka's response to a throttled fetch, which has no partitions and opens no session.
-    fn respond_throttled<H: Host>(&self, broker: &Broker<H>, throttle_ms: u32) -> HandlerOutcome {
+    fn respond_throttled(&self, broker: &Broker, throttle_ms: u32) -> HandlerOutcome {
         let mut session_id = self.context.session_id();
         if let FetchContext::Full { .. } = self.context {
             broker.fetch_sessions.close(std::mem::take(&mut session_id));
@@ -521,8 +511,8 @@ impl PendingFetch {
     }
 }
 
-fn session_request<H: Host>(
-    broker: &Broker<H>,
+fn session_request(
+    broker: &Broker,
     request: &FetchRequest,
     version: i16,
     follower: Option<FollowerId>,

@@ -16,6 +16,7 @@
 use std::sync::Arc;
 
 use klamm_cluster::controller::NewTopic;
+use klamm_config::{BrokerConfig, InternalTopicConfig};
 use klamm_coordinator::share_state::ShareKey;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::find_coordinator::{
@@ -26,10 +27,8 @@ use klamm_protocol::wire::WireStr;
 use super::context::RequestContext;
 use super::create_topics;
 use crate::broker::Broker;
-use crate::config::{BrokerConfig, InternalTopicConfig};
 use crate::coordinator::{OFFSETS_TOPIC, SHARE_STATE_TOPIC, TRANSACTION_STATE_TOPIC};
 use crate::share::persister::state_topic;
-use klamm_host::Host;
 
 /// The first version in which a request can have several keys.
 const KEYS_VERSION_MIN: i16 = 4;
@@ -44,10 +43,7 @@ const SHARE_VERSION_MIN: i16 = 6;
 /// The node ID and port that mean "no broker".
 const NO_NODE: i32 = -1;
 
-pub(super) async fn handle<H: Host>(
-    cx: RequestContext<H>,
-    request: FindCoordinatorRequest,
-) -> FindCoordinatorResponse {
+pub(super) async fn handle(cx: RequestContext, request: FindCoordinatorRequest) -> FindCoordinatorResponse {
     let broker = &cx.broker;
     let keys = match cx.version {
         KEYS_VERSION_MIN.. => request.coordinator_keys,
@@ -88,7 +84,7 @@ fn response(version: i16, coordinators: Vec<Coordinator>) -> FindCoordinatorResp
     }
 }
 
-fn find<H: Host>(cx: &RequestContext<H>, key_type: i8, key: WireStr) -> Coordinator {
+fn find(cx: &RequestContext, key_type: i8, key: WireStr) -> Coordinator {
     let broker = &cx.broker;
     let listener = &cx.listener_name;
     let failed = |error: ErrorCode, message: &'static str| Coordinator {
@@ -140,13 +136,13 @@ fn find<H: Host>(cx: &RequestContext<H>, key_type: i8, key: WireStr) -> Coordina
 }
 
 /// Creates `__consumer_offsets` unless it exists.
-pub(super) async fn create_offsets_topic<H: Host>(broker: &Arc<Broker<H>>) {
+pub(super) async fn create_offsets_topic(broker: &Arc<Broker>) {
     if broker.image.load().topic_by_name(OFFSETS_TOPIC).is_none() {
         Box::pin(create_topics::auto_create(broker, vec![offsets_topic(&broker.config)])).await;
     }
 }
 
-async fn create_topic<H: Host>(broker: &Arc<Broker<H>>, topic: NewTopic) {
+async fn create_topic(broker: &Arc<Broker>, topic: NewTopic) {
     if broker.image.load().topic_by_name(&topic.name).is_some() {
         return;
     }

@@ -9,7 +9,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use klamm_cluster::quota::Quota;
-use klamm_host::Host;
 use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::envelope::EnvelopeRequest;
@@ -61,9 +60,9 @@ forwarded! {
 }
 
 /// Forwards the request to `controller`.
-pub(super) fn forward<H: Host>(
-    cx: RequestContext<H>,
-    controller: Arc<RemoteController<H>>,
+pub(super) fn forward(
+    cx: RequestContext,
+    controller: Arc<RemoteController>,
     mut frame: Frame,
 ) -> HandlerOutcome {
     let identity = &cx.session.identity;

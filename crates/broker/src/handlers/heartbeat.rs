@@ -11,9 +11,8 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::heartbeat::{HeartbeatRequest, HeartbeatResponse};
 
 use super::context::RequestContext;
-use klamm_host::Host;
 
-pub(super) async fn handle<H: Host>(cx: RequestContext<H>, request: HeartbeatRequest) -> HeartbeatResponse {
+pub(super) async fn handle(cx: RequestContext, request: HeartbeatRequest) -> HeartbeatResponse {
     let group_id = request.group_id.clone();
     match cx.broker.coordinators.groups.call(&group_id, requests::heartbeat(request)).await {
         Ok(response) => response,

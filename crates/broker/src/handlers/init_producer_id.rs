@@ -24,15 +24,11 @@ use klamm_protocol::messages::init_producer_id::{InitProducerIdRequest, InitProd
 use super::context::RequestContext;
 use crate::broker::Broker;
 use crate::transactions::call_with_fresh_id;
-use klamm_host::Host;
 
 /// The first version that supports `PRODUCER_FENCED`.
 const FENCED_VERSION_MIN: i16 = 4;
 
-pub(super) async fn handle<H: Host>(
-    cx: RequestContext<H>,
-    request: InitProducerIdRequest,
-) -> InitProducerIdResponse {
+pub(super) async fn handle(cx: RequestContext, request: InitProducerIdRequest) -> InitProducerIdResponse {
     match init(&cx.broker, &request).await {
         Ok(producer) => InitProducerIdResponse {
             producer_id: producer.id.0,
@@ -48,7 +44,7 @@ pub(super) async fn handle<H: Host>(
     }
 }
 
-async fn init<H: Host>(broker: &Broker<H>, request: &InitProducerIdRequest) -> Result<Producer, ErrorCode> {
+async fn init(broker: &Broker, request: &InitProducerIdRequest) -> Result<Producer, ErrorCode> {
     let previous =
         Producer { id: ProducerId(request.producer_id), epoch: ProducerEpoch(request.producer_epoch) };
     let unset = Producer::default();

@@ -16,12 +16,11 @@ use klamm_protocol::wire::WireStr;
 
 use super::context::RequestContext;
 use super::group_requests::client;
-use klamm_host::Host;
 
 /// The first version in which the selected protocol may be null.
 const NULL_PROTOCOL_VERSION_MIN: i16 = 7;
 
-pub(super) async fn handle<H: Host>(cx: RequestContext<H>, request: JoinGroupRequest) -> JoinGroupResponse {
+pub(super) async fn handle(cx: RequestContext, request: JoinGroupRequest) -> JoinGroupResponse {
     // Copy the ID. The request may wait for a long time, and a slice would keep its whole frame in memory.
     let group_id = String::from(&request.group_id);
     let command = requests::join_group(request, cx.version, client(&cx));

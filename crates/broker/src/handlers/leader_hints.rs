@@ -9,7 +9,6 @@ use klamm_protocol::ids::{LeaderEpoch, NodeId, PartitionIndex, TopicId, Uuid};
 use klamm_protocol::messages::{fetch, produce, share_acknowledge, share_fetch};
 
 use crate::broker::Broker;
-use klamm_host::Host;
 
 /// The first Produce version with leader hints.
 const PRODUCE_VERSION_MIN: i16 = 10;
@@ -17,8 +16,8 @@ const PRODUCE_VERSION_MIN: i16 = 10;
 const FETCH_VERSION_MIN: i16 = 16;
 
 /// Adds hints to the partitions of a Produce response that failed with a leadership error.
-pub(super) fn add_to_produce<H: Host>(
-    broker: &Broker<H>,
+pub(super) fn add_to_produce(
+    broker: &Broker,
     listener: &str,
     version: i16,
     response: &mut produce::ProduceResponse,
@@ -54,8 +53,8 @@ pub(super) fn add_to_produce<H: Host>(
 }
 
 /// Adds hints to the partitions of a Fetch response that failed with a leadership error.
-pub(super) fn add_to_fetch<H: Host>(
-    broker: &Broker<H>,
+pub(super) fn add_to_fetch(
+    broker: &Broker,
     listener: &str,
     version: i16,
     response: &mut fetch::FetchResponse,
@@ -91,7 +90,7 @@ pub(super) fn add_to_fetch<H: Host>(
 /// partition's errors.
 macro_rules! add_to_share {
     ($name:ident, $api:ident::$response:ident, $($error:ident),+) => {
-        pub(super) fn $name<H: Host>(broker: &Broker<H>, listener: &str, response: &mut $api::$response) {
+        pub(super) fn $name(broker: &Broker, listener: &str, response: &mut $api::$response) {
             let mut image = None;
             let mut leaders = BTreeSet::new();
             let error = ErrorCode::NotLeaderOrFollower.code();
@@ -144,7 +143,7 @@ fn endpoints<'a>(
 
 /// Returns the most recent metadata. A partition fails its waiting requests as soon as it learns of a new
 /// leader, which is before the broker's own image shows the change.
-fn newest_image<H: Host>(broker: &Broker<H>) -> MetadataImage {
+fn newest_image(broker: &Broker) -> MetadataImage {
     match broker.controller.remote() {
         Some(controller) => controller.observed().borrow().image.clone(),
         None => MetadataImage::clone(&broker.image.load()),

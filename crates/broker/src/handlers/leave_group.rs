@@ -7,15 +7,11 @@ use klamm_coordinator::group::requests;
 use klamm_protocol::messages::leave_group::{LeaveGroupRequest, LeaveGroupResponse, MemberIdentity};
 
 use super::context::RequestContext;
-use klamm_host::Host;
 
 /// The first version in which a request can have several members.
 const MEMBERS_VERSION_MIN: i16 = 3;
 
-pub(super) async fn handle<H: Host>(
-    cx: RequestContext<H>,
-    mut request: LeaveGroupRequest,
-) -> LeaveGroupResponse {
+pub(super) async fn handle(cx: RequestContext, mut request: LeaveGroupRequest) -> LeaveGroupResponse {
     if cx.version < MEMBERS_VERSION_MIN {
         request.members =
             vec![MemberIdentity { member_id: std::mem::take(&mut request.member_id), ..Default::default() }];

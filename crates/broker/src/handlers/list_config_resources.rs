@@ -14,10 +14,9 @@ use klamm_util::ordered::CollectOrdered;
 
 use super::context::RequestContext;
 use super::describe_configs::BROKER_LOGGER;
-use klamm_host::Host;
 
-pub(super) async fn handle<H: Host>(
-    cx: RequestContext<H>,
+pub(super) async fn handle(
+    cx: RequestContext,
     request: ListConfigResourcesRequest,
 ) -> ListConfigResourcesResponse {
     let supported = [

@@ -16,9 +16,8 @@ use klamm_util::ordered::CollectOrdered;
 use super::context::RequestContext;
 use super::long_ids::LongIdBudget;
 use crate::coordinator::CoordinatorUnavailable;
-use klamm_host::Host;
 
-pub(super) async fn handle<H: Host>(cx: RequestContext<H>, request: ListGroupsRequest) -> ListGroupsResponse {
+pub(super) async fn handle(cx: RequestContext, request: ListGroupsRequest) -> ListGroupsResponse {
     let states = NameFilter::new(&request.states_filter);
     let types = NameFilter::new(&request.types_filter);
     let mut long_ids = LongIdBudget::new(cx.broker.config.response_bytes_max);

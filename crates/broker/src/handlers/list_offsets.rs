@@ -29,7 +29,7 @@ use crate::broker::Broker;
 use crate::remote::Remote;
 use crate::remote::timestamps::TimeQuery;
 use crate::request::DEBUGGING_CONSUMER_ID;
-use klamm_host::{Host, Pool};
+use klamm_host::Pool;
 use klamm_storage::partition::Partition;
 use klamm_storage::partition::registry::{PartitionUnavailable, TopicIndex};
 use klamm_storage::read::plan::check_leader_epoch;
@@ -58,10 +58,7 @@ struct TieredSearch {
     up_to: LogPosition,
 }
 
-pub(super) async fn handle<H: Host>(
-    cx: RequestContext<H>,
-    request: ListOffsetsRequest,
-) -> ListOffsetsResponse {
+pub(super) async fn handle(cx: RequestContext, request: ListOffsetsRequest) -> ListOffsetsResponse {
     // A timestamp lookup reads the log, possibly from disk, so it must not run on a network worker.
     let has_lookup = request
         .topics
@@ -114,10 +111,7 @@ pub(super) async fn handle<H: Host>(
 }
 
 /// Adds Klamm's tagged fields for the partitions of schedule topics.
-fn with_scheduled_counts<H: Host>(
-    broker: &Broker<H>,
-    mut response: ListOffsetsResponse,
-) -> ListOffsetsResponse {
+fn with_scheduled_counts(broker: &Broker, mut response: ListOffsetsResponse) -> ListOffsetsResponse {
     for topic in response.topics.iter_mut().filter(|topic| topic.name.ends_with(TOPIC_SUFFIX)) {
         let Some(id) = broker.topics.load().by_name(&topic.name).map(|topic| topic.id) else { continue };
         for entry in &mut topic.partitions {
@@ -134,8 +128,8 @@ fn with_scheduled_counts<H: Host>(
 }
 
 /// Runs the searches, and puts their results into `response`, whose topics and partitions are sorted.
-async fn search_tiered<H: Host>(
-    broker: &Arc<Broker<H>>,
+async fn search_tiered(
+    broker: &Arc<Broker>,
     searches: Vec<TieredSearch>,
     timeout_ms: i32,
     version: i16,

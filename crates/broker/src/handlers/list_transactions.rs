@@ -21,12 +21,9 @@ use super::context::RequestContext;
 use super::long_ids::LongIdBudget;
 use crate::broker::Broker;
 use crate::coordinator::CoordinatorUnavailable;
-use klamm_host::{Host, Pool};
+use klamm_host::Pool;
 
-pub(super) async fn handle<H: Host>(
-    cx: RequestContext<H>,
-    request: ListTransactionsRequest,
-) -> ListTransactionsResponse {
+pub(super) async fn handle(cx: RequestContext, request: ListTransactionsRequest) -> ListTransactionsResponse {
     let parse_state =
         |name: &WireStr| TransactionState::ALL.into_iter().find(|state| state.name() == &**name);
     let (known, unknown): (Vec<_>, Vec<_>) =
@@ -71,10 +68,7 @@ fn build_filter(
     })
 }
 
-async fn list<H: Host>(
-    broker: &Broker<H>,
-    filter: &TransactionFilter,
-) -> Result<Vec<ListedTransaction>, ErrorCode> {
+async fn list(broker: &Broker, filter: &TransactionFilter) -> Result<Vec<ListedTransaction>, ErrorCode> {
     let mut transactions = Vec::new();
     let mut long_ids = LongIdBudget::new(broker.config.response_bytes_max);
     for shard in broker.coordinators.transactions.all() {

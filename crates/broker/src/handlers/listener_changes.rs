@@ -16,13 +16,12 @@ use klamm_protocol::messages::incremental_alter_configs::{
 
 use super::context::RequestContext;
 use crate::request::{Frame, HandlerOutcome};
-use klamm_host::Host;
 
 /// Passes the request to `alter`, unless a listener could not apply the change.
-pub(super) fn intercept<H: Host>(
-    cx: RequestContext<H>,
+pub(super) fn intercept(
+    cx: RequestContext,
     frame: Frame,
-    alter: fn(RequestContext<H>, Frame) -> HandlerOutcome,
+    alter: fn(RequestContext, Frame) -> HandlerOutcome,
 ) -> HandlerOutcome {
     // No file is opened for an unauthorized client (CVE-2026-112375).
     let is_authorized =
@@ -58,10 +57,7 @@ pub(super) fn intercept<H: Host>(
 
 /// Returns the configuration as it would be after the request, or `None` if the request changes none of this
 /// broker's listeners.
-fn layers_after<H: Host>(
-    cx: &RequestContext<H>,
-    request: &IncrementalAlterConfigsRequest,
-) -> Option<ConfigLayers> {
+fn layers_after(cx: &RequestContext, request: &IncrementalAlterConfigsRequest) -> Option<ConfigLayers> {
     let local_broker = ConfigResource::broker(cx.broker.config.node_id);
     let resources = request.resources.iter().filter(|resource| {
         ConfigResource::new(ConfigResourceType::from_code(resource.resource_type), &*resource.resource_name)

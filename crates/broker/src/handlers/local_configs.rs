@@ -12,7 +12,6 @@ use klamm_cluster::config::{
 };
 use klamm_cluster::controller::ApiError;
 use klamm_cluster::image::{ConfigResource, ConfigResourceType};
-use klamm_host::Host;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::{alter_configs as full, incremental_alter_configs as incremental};
 use klamm_util::ordered::CollectOrdered;
@@ -28,10 +27,10 @@ type Values = BTreeMap<String, String>;
 macro_rules! interceptor {
     ($name:ident, $api:ident, $request:ident, $response:ident, $check:ident) => {
         /// Rejects the resources that do not fit this broker, and passes the others to `alter`.
-        pub(super) fn $name<H: Host>(
-            cx: RequestContext<H>,
+        pub(super) fn $name(
+            cx: RequestContext,
             frame: Frame,
-            alter: fn(RequestContext<H>, Frame) -> HandlerOutcome,
+            alter: fn(RequestContext, Frame) -> HandlerOutcome,
         ) -> HandlerOutcome {
             let Ok(mut request) = frame.clone().decode::<$api::$request>() else { return alter(cx, frame) };
             let key = |entry: &$api::AlterConfigsResource| {
@@ -82,8 +81,8 @@ interceptor!(
     check_incremental
 );
 
-fn check_full<H: Host>(
-    cx: &RequestContext<H>,
+fn check_full(
+    cx: &RequestContext,
     resource: &ConfigResource,
     configs: &[full::AlterableConfig],
 ) -> Option<ApiError> {
@@ -96,8 +95,8 @@ fn check_full<H: Host>(
     check(cx, resource, scope, Values::new(), &Vec::from_iter(changes))
 }
 
-fn check_incremental<H: Host>(
-    cx: &RequestContext<H>,
+fn check_incremental(
+    cx: &RequestContext,
     resource: &ConfigResource,
     configs: &[incremental::AlterableConfig],
 ) -> Option<ApiError> {
@@ -107,7 +106,7 @@ fn check_incremental<H: Host>(
 }
 
 /// Returns the scope of a resource that is checked here. An unauthorized client must not learn this broker's settings.
-fn authorized_scope<H: Host>(cx: &RequestContext<H>, resource: &ConfigResource) -> Option<ConfigScope> {
+fn authorized_scope(cx: &RequestContext, resource: &ConfigResource) -> Option<ConfigScope> {
     let access = cx.access.as_ref();
     match resource.resource_type {
         ConfigResourceType::Broker => access
@@ -121,8 +120,8 @@ fn authorized_scope<H: Host>(cx: &RequestContext<H>, resource: &ConfigResource) 
 }
 
 /// Returns why `changes` to `values` do not fit this broker. An error that the controller finds too is left to it.
-fn check<H: Host>(
-    cx: &RequestContext<H>,
+fn check(
+    cx: &RequestContext,
     resource: &ConfigResource,
     scope: ConfigScope,
     mut values: Values,

@@ -4,7 +4,6 @@
 use klamm_cluster::acl::Operation;
 use klamm_cluster::config::AlterOp;
 use klamm_cluster::controller::ApiError;
-use klamm_host::Host;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::incremental_alter_configs::{
     AlterConfigsResource, AlterConfigsResourceResponse, IncrementalAlterConfigsRequest,
@@ -18,10 +17,10 @@ use crate::request::{Frame, HandlerOutcome, error_code_and_message};
 
 /// Handles the logger resources, even while no controller is available, and passes the other resources to
 /// `alter`.
-pub(super) fn intercept<H: Host>(
-    cx: RequestContext<H>,
+pub(super) fn intercept(
+    cx: RequestContext,
     frame: Frame,
-    alter: fn(RequestContext<H>, Frame) -> HandlerOutcome,
+    alter: fn(RequestContext, Frame) -> HandlerOutcome,
 ) -> HandlerOutcome {
     let Ok(mut request) = frame.clone().decode::<IncrementalAlterConfigsRequest>() else {
         return alter(cx, frame);
@@ -60,8 +59,8 @@ pub(super) fn intercept<H: Host>(
     }))
 }
 
-fn alter_levels<H: Host>(
-    cx: &RequestContext<H>,
+fn alter_levels(
+    cx: &RequestContext,
     resource: &AlterConfigsResource,
     validate_only: bool,
 ) -> Result<(), ApiError> {

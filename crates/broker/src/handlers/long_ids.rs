@@ -1,8 +1,6 @@
 //! Prevents one user's very long IDs from making a list response too large for all users. The list APIs have
 //! no pagination.
 
-use klamm_host::Host;
-
 use crate::broker::Broker;
 
 /// An ID up to this length is always listed.
@@ -34,7 +32,7 @@ impl LongIdBudget {
     }
 
     /// Logs a warning if any ID was omitted.
-    pub(super) fn finish<H: Host>(self, broker: &Broker<H>) {
+    pub(super) fn finish(self, broker: &Broker) {
         if let Some(example) = self.example
             && broker.listing_log_throttle.should_log_error(broker.host.mono())
         {

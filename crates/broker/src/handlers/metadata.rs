@@ -30,14 +30,13 @@ use super::context::RequestContext;
 use super::{authorized_operations, create_topics, find_coordinator};
 use crate::broker::Broker;
 use crate::broker::own_writes::new_topic;
-use klamm_host::Host;
 
 /// The first version that supports `LISTENER_NOT_FOUND`.
 const LISTENER_VERSION_MIN: i16 = 6;
 /// The leader ID of a partition that has no leader.
 const NO_LEADER: i32 = -1;
 
-pub(super) async fn handle<H: Host>(cx: RequestContext<H>, mut request: MetadataRequest) -> MetadataResponse {
+pub(super) async fn handle(cx: RequestContext, mut request: MetadataRequest) -> MetadataResponse {
     if let Some(topics) = &mut request.topics {
         let mut seen = BTreeSet::new();
         // A topic with an ID is looked up by that ID, and its name is ignored.
@@ -93,11 +92,7 @@ pub(super) async fn handle<H: Host>(cx: RequestContext<H>, mut request: Metadata
     response
 }
 
-fn topics_to_create<H: Host>(
-    broker: &Broker<H>,
-    image: &MetadataImage,
-    request: &MetadataRequest,
-) -> Vec<NewTopic> {
+fn topics_to_create(broker: &Broker, image: &MetadataImage, request: &MetadataRequest) -> Vec<NewTopic> {
     if !request.allow_auto_topic_creation || !broker.config.auto_create_topics_enable {
         return Vec::new();
     }
@@ -121,8 +116,8 @@ fn topics_to_create<H: Host>(
         .collect()
 }
 
-fn build_response<H: Host>(
-    broker: &Broker<H>,
+fn build_response(
+    broker: &Broker,
     image: &MetadataImage,
     listener: &str,
     request: &MetadataRequest,

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use klamm_cluster::config::TopicConfig;
 use klamm_cluster::image::RecoveryState;
-use klamm_host::Host;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{LeaderEpoch, Offset};
 use klamm_protocol::mirror_link::LinkState;
@@ -24,7 +23,7 @@ pub(super) fn accepts_mirror(config: &TopicConfig, epoch: i64) -> bool {
 }
 
 /// Returns whether a mirror must leave the group offsets in `topic` alone.
-pub(super) fn is_promoted<H: Host>(broker: &Broker<H>, topic: &str) -> bool {
+pub(super) fn is_promoted(broker: &Broker, topic: &str) -> bool {
     let index = broker.topics.load();
     let state = index
         .by_name(topic)
@@ -33,8 +32,8 @@ pub(super) fn is_promoted<H: Host>(broker: &Broker<H>, topic: &str) -> bool {
 }
 
 /// Removes the batch that contains `offset` and all later ones from a leader's log, and returns the log's new end.
-pub(super) async fn rewind<H: Host>(
-    broker: &Broker<H>,
+pub(super) async fn rewind(
+    broker: &Broker,
     partition: &Arc<Partition>,
     offset: Offset,
 ) -> Result<Offset, ErrorCode> {
@@ -58,7 +57,7 @@ pub(super) async fn rewind<H: Host>(
     Ok(end)
 }
 
-async fn next_epoch<H: Host>(broker: &Broker<H>, partition: &Partition) -> Result<LeaderEpoch, ErrorCode> {
+async fn next_epoch(broker: &Broker, partition: &Partition) -> Result<LeaderEpoch, ErrorCode> {
     let image = broker.image.load_full();
     let state =
         image.partition(partition.topic_id, partition.index).ok_or(ErrorCode::UnknownTopicOrPartition)?;

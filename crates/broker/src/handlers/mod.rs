@@ -86,6 +86,7 @@ use std::future::Future;
 use std::sync::LazyLock;
 use std::task::{self, Poll, Waker};
 
+use futures_util::future::BoxFuture;
 use klamm_cluster::acl::Operation;
 use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::wire::Message;
@@ -97,7 +98,6 @@ use crate::security::Access;
 use crate::security::authorization::Guarded;
 use context::{AdminContext, RequestContext};
 pub(crate) use forwarding::FORWARDED;
-use klamm_host::Host;
 
 /// A broker with a hanging disk cannot follow the metadata. It closes the connection on any other request, so that the client
 /// turns to another broker.
@@ -114,7 +114,7 @@ const SERVED_WHILE_STALLED: [ApiKey; 9] = [
 ];
 
 /// Starts handling a barrier request, which is any request except Produce.
-pub(crate) fn handle<H: Host>(cx: RequestContext<H>, frame: Frame) -> HandlerOutcome {
+pub(crate) fn handle(cx: RequestContext, frame: Frame) -> HandlerOutcome {
     if is_inter_broker(&frame)
         && cx.access.as_ref().is_none_or(|access| access.allows_on_cluster(Operation::ClusterAction))
     {
@@ -158,7 +158,7 @@ macro_rules! serve {
         /// Every API that a standalone node handles itself.
         pub(crate) const SERVED: &[ApiKey] = &[ApiKey::Produce, $(ApiKey::$api),*];
 
-        fn dispatch<H: Host>(cx: RequestContext<H>, frame: Frame) -> HandlerOutcome {
+        fn dispatch(cx: RequestContext, frame: Frame) -> HandlerOutcome {
             if let Some(controller) = cx.broker.controller.remote()
                 && FORWARDED.contains(&frame.api)
                 && !delegation_tokens::is_rejected_before_forwarding(frame.api, &cx.session.identity)
@@ -180,7 +180,7 @@ macro_rules! serve {
     // `request::limits`.
     (@start $cx:ident, $frame:ident, $handler:path, limited) => {{
         let access = $cx.access.clone();
-        run_handler($cx, access, $frame, |cx: RequestContext<H>, request| async move {
+        run_handler($cx, access, $frame, |cx: RequestContext, request| async move {
             let _permit = cx.acquire_response_permit().await;
             $handler(cx, request).await
         })
@@ -201,7 +201,7 @@ serve! {
     SyncGroup => sync_group::handle;
     DescribeGroups => describe_groups::handle, limited;
     ListGroups => list_groups::handle, limited;
-    SaslHandshake => sasl::handshake::<RequestContext<H>>;
+    SaslHandshake => sasl::handshake::<RequestContext>;
     ApiVersions => api_versions::handle, raw;
     CreateTopics => create_topics::handle;
     DeleteTopics => delete_topics::handle;
@@ -220,7 +220,7 @@ serve! {
     AlterConfigs => alter_configs::handle_full;
     AlterReplicaLogDirs => alter_replica_log_dirs::handle;
     DescribeLogDirs => describe_log_dirs::handle;
-    SaslAuthenticate => sasl::authenticate::<RequestContext<H>>;
+    SaslAuthenticate => sasl::authenticate::<RequestContext>;
     CreatePartitions => create_partitions::handle;
     CreateDelegationToken => delegation_tokens::create;
     RenewDelegationToken => delegation_tokens::renew;
@@ -287,7 +287,7 @@ pub(crate) const ADMIN_APIS: &[ApiKey] = &[
 ];
 
 /// Starts handling a request for one of the [`ADMIN_APIS`].
-pub(crate) fn handle_admin<H: Host>(cx: AdminContext<H>, frame: Frame) -> HandlerOutcome {
+pub(crate) fn handle_admin(cx: AdminContext, frame: Frame) -> HandlerOutcome {
     let access = cx.access.clone();
     match frame.api {
         ApiKey::CreateTopics => run_handler(cx, access, frame, create_topics::handle),
@@ -314,7 +314,7 @@ pub(crate) fn handle_admin<H: Host>(cx: AdminContext<H>, frame: Frame) -> Handle
 }
 
 /// Returns every API that this broker serves, and therefore advertises.
-pub(crate) fn served_apis<H: Host>(broker: &Broker<H>) -> &'static [ApiKey] {
+pub(crate) fn served_apis(broker: &Broker) -> &'static [ApiKey] {
     static WITH_FORWARDED: LazyLock<Vec<ApiKey>> = LazyLock::new(|| {
         let others = FORWARDED.iter().filter(|api| !SERVED.contains(api));
         SERVED.iter().chain(others).copied().collect()
@@ -344,9 +344,10 @@ pub(crate) fn run_handler<C, R, F>(
     cx: impl Into<C>,
     access: Option<Access>,
     mut frame: Frame,
-    handler: impl FnOnce(C, R) -> F,
+    handler: impl FnOnce(C, R) -> F + Send + 'static,
 ) -> HandlerOutcome
 where
+    C: Send + 'static,
     R: Guarded,
     F: Future<Output: HandlerOutput<R::Response>> + Send + 'static,
 {
@@ -371,26 +372,23 @@ where
         Err(reason) => HandlerOutcome::Close(reason),
     };
 
-    match poll_once(handler(cx.into(), request)) {
-        Ok(output) => encode(output),
-        Err(pending) => HandlerOutcome::Pending(Box::pin(async move { encode(pending.await) })),
-    }
+    let cx = cx.into();
+    start(Box::pin(async move { encode(handler(cx, request).await) }))
 }
 
-/// Polls `work` once. Returns its output if it is ready, and otherwise a future for the connection to await.
+/// Polls `work` once. Returns its outcome if it is ready, and otherwise a future for the connection to await.
 ///
 /// Most handlers are ready immediately, which lets a connection send the responses to pipelined requests in
 /// one write.
-fn poll_once<F: Future + Send + 'static>(work: F) -> Result<F::Output, impl Future<Output = F::Output>> {
-    let mut work = Box::pin(work);
+fn start(mut work: BoxFuture<'static, HandlerOutcome>) -> HandlerOutcome {
     match work.as_mut().poll(&mut task::Context::from_waker(Waker::noop())) {
-        Poll::Ready(output) => Ok(output),
-        Poll::Pending => Err(async move {
+        Poll::Ready(outcome) => outcome,
+        Poll::Pending => HandlerOutcome::Pending(Box::pin(async move {
             // A task yields before it flushes, so that other tasks can append first (`DirState::commit`). The
             // poll above consumed that yield without letting any other task run, so it is repeated here.
             tokio::task::yield_now().await;
             work.await
-        }),
+        })),
     }
 }
 
@@ -411,17 +409,18 @@ mod tests {
             host.spawn("other", async move { other.store(true, Ordering::SeqCst) });
             let flush = async move {
                 tokio::task::yield_now().await;
-                seen.load(Ordering::SeqCst)
+                assert!(seen.load(Ordering::SeqCst), "the future resumed before the other task ran");
+                HandlerOutcome::Close(CloseReason::Stalled)
             };
-            match poll_once(flush) {
-                Ok(_) => panic!("the future should be pending"),
-                Err(rest) => assert!(rest.await, "the future resumed before the other task ran"),
-            }
+            let outcome = start(Box::pin(flush));
+            assert!(matches!(outcome, HandlerOutcome::Pending(_)));
+            assert!(matches!(outcome.finish().await, Err(CloseReason::Stalled)));
         });
     }
 
     #[test]
     fn a_ready_future_completes_immediately() {
-        assert_eq!(poll_once(async { 1 }).ok(), Some(1));
+        let ready = start(Box::pin(async { HandlerOutcome::Close(CloseReason::Stalled) }));
+        assert!(matches!(ready, HandlerOutcome::Close(_)));
     }
 }

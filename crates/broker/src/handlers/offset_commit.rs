@@ -31,15 +31,11 @@ use klamm_protocol::wire::WireStr;
 
 use super::context::RequestContext;
 use super::mirror_links::is_promoted;
-use klamm_host::Host;
 
 /// The first version that identifies topics by ID.
 const TOPIC_ID_VERSION_MIN: i16 = 10;
 
-pub(super) async fn handle<H: Host>(
-    cx: RequestContext<H>,
-    mut request: OffsetCommitRequest,
-) -> OffsetCommitResponse {
+pub(super) async fn handle(cx: RequestContext, mut request: OffsetCommitRequest) -> OffsetCommitResponse {
     let requested = request.topics.clone();
     let rejected = take_unknown(&cx.broker.image.load(), &mut request, cx.version);
     if request.topics.is_empty() {

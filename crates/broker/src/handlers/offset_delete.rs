@@ -12,12 +12,8 @@ use klamm_protocol::messages::offset_delete::{OffsetDeleteResponsePartition, Off
 use klamm_util::ordered::CollectOrdered;
 
 use super::context::RequestContext;
-use klamm_host::Host;
 
-pub(super) async fn handle<H: Host>(
-    cx: RequestContext<H>,
-    mut request: OffsetDeleteRequest,
-) -> OffsetDeleteResponse {
+pub(super) async fn handle(cx: RequestContext, mut request: OffsetDeleteRequest) -> OffsetDeleteResponse {
     let unknown = take_unknown(&cx.broker.image.load(), &mut request);
     let group_id = request.group_id.clone();
     let result = cx.broker.coordinators.groups.call(&group_id, requests::offset_delete(request)).await;

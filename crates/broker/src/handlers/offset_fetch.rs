@@ -30,7 +30,6 @@ use klamm_protocol::wire::WireStr;
 
 use super::context::RequestContext;
 use crate::broker::Broker;
-use klamm_host::Host;
 
 /// The first version in which a request can name several groups.
 const GROUPS_VERSION_MIN: i16 = 8;
@@ -39,10 +38,7 @@ const TOPIC_ID_VERSION_MIN: i16 = 10;
 /// The first version with a group-level error code. Older versions report the error for each partition.
 const GROUP_ERROR_VERSION_MIN: i16 = 2;
 
-pub(super) async fn handle<H: Host>(
-    cx: RequestContext<H>,
-    request: OffsetFetchRequest,
-) -> OffsetFetchResponse {
+pub(super) async fn handle(cx: RequestContext, request: OffsetFetchRequest) -> OffsetFetchResponse {
     let version = cx.version;
     let wants_all = match version {
         GROUPS_VERSION_MIN.. => request.groups.iter().any(|group| group.topics.is_none()),
@@ -72,8 +68,8 @@ pub(super) async fn handle<H: Host>(
 
 /// Fetches the offsets of one group. `stable_since` is the request's arrival time if it requires stable
 /// offsets.
-async fn fetch<H: Host>(
-    broker: &Broker<H>,
+async fn fetch(
+    broker: &Broker,
     mut group: OffsetFetchRequestGroup,
     stable_since: Option<MonoMs>,
     version: i16,

@@ -12,12 +12,11 @@ use klamm_protocol::messages::offset_for_leader_epoch::{
 };
 
 use super::context::RequestContext;
-use klamm_host::Host;
 use klamm_storage::partition::registry::{PartitionUnavailable, TopicIndex};
 use klamm_storage::read::plan::check_leader_epoch;
 
-pub(super) async fn handle<H: Host>(
-    cx: RequestContext<H>,
+pub(super) async fn handle(
+    cx: RequestContext,
     request: OffsetForLeaderEpochRequest,
 ) -> OffsetForLeaderEpochResponse {
     let index = cx.broker.topics.load();

@@ -17,10 +17,9 @@ use klamm_protocol::messages::list_partition_reassignments::{
 };
 
 use super::context::AdminContext;
-use klamm_host::Host;
 
-pub(super) async fn alter<H: Host>(
-    cx: AdminContext<H>,
+pub(super) async fn alter(
+    cx: AdminContext,
     request: AlterPartitionReassignmentsRequest,
 ) -> AlterPartitionReassignmentsResponse {
     let allow_replication_factor_change = request.allow_replication_factor_change;
@@ -66,8 +65,8 @@ pub(super) async fn alter<H: Host>(
     }
 }
 
-pub(super) async fn list<H: Host>(
-    cx: AdminContext<H>,
+pub(super) async fn list(
+    cx: AdminContext,
     request: ListPartitionReassignmentsRequest,
 ) -> ListPartitionReassignmentsResponse {
     let is_requested = |topic: &TopicImage, index: &PartitionIndex| match &request.topics {

@@ -40,7 +40,6 @@ mod transactional;
 use std::cell::RefCell;
 use std::sync::Arc;
 
-use klamm_host::Host;
 use klamm_log::AppendOrigin;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{PartitionIndex, TopicId};
@@ -156,8 +155,8 @@ impl PartitionRejection {
 
 /// Appends the collected batches, with one append per partition. Adds to `uncommitted` the log directories
 /// that must be flushed before the appends complete.
-pub(crate) fn append<H: Host>(
-    cx: &ConnectionContext<H>,
+pub(crate) fn append(
+    cx: &ConnectionContext,
     group: &mut ProduceGroup,
     slots: &mut Slots<ParkedProduce, Response>,
     waker: &Arc<ProduceWaker>,
@@ -180,8 +179,8 @@ pub(crate) fn append<H: Host>(
 }
 
 /// Hands each partition its batches, and records the results that are known immediately.
-fn append_by_partition<H: Host>(
-    broker: &Broker<H>,
+fn append_by_partition(
+    broker: &Broker,
     group: &mut ProduceGroup,
     slots: &mut Slots<ParkedProduce, Response>,
     waker: &Arc<ProduceWaker>,
@@ -242,8 +241,8 @@ fn append_by_partition<H: Host>(
 }
 
 /// Stores an append result that arrived from another thread in its response slot.
-pub(crate) fn complete<H: Host>(
-    cx: &ConnectionContext<H>,
+pub(crate) fn complete(
+    cx: &ConnectionContext,
     slots: &mut Slots<ParkedProduce, Response>,
     completion: Completion,
 ) -> Result<(), CloseReason> {
@@ -256,8 +255,8 @@ pub(crate) fn complete<H: Host>(
 }
 
 /// Encodes the response in `slot` once all its batches have a result.
-fn respond_if_complete<H: Host>(
-    cx: &ConnectionContext<H>,
+fn respond_if_complete(
+    cx: &ConnectionContext,
     slots: &mut Slots<ParkedProduce, Response>,
     slot: u64,
 ) -> Result<(), CloseReason> {
@@ -305,7 +304,7 @@ fn write_result(response: &mut PartitionProduceResponse, result: AppendResult) {
 }
 
 impl ParkedProduce {
-    fn encode<H: Host>(mut self, cx: &ConnectionContext<H>) -> Result<Response, CloseReason> {
+    fn encode(mut self, cx: &ConnectionContext) -> Result<Response, CloseReason> {
         let mut partitions = self.response.responses.iter().flat_map(|topic| &topic.partition_responses);
         if partitions.any(|partition| partition.error_code != ErrorCode::None.code()) {
             count_failures(&cx.broker, &self.response);
@@ -321,7 +320,7 @@ impl ParkedProduce {
 }
 
 /// Counts the errors that Kafka's metrics count as failed produce requests.
-fn count_failures<H: Host>(broker: &Broker<H>, response: &ProduceResponse) {
+fn count_failures(broker: &Broker, response: &ProduceResponse) {
     let index = broker.topics.load();
     for data in &response.responses {
         let Some(topic) = index.by_id(TopicId(data.topic_id)).or(index.by_name(&data.name)) else { continue };

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use klamm_cluster::features::KLAMM_BROKER;
-use klamm_host::Host;
 use klamm_protocol::ids::{NodeId, Offset};
 use klamm_storage::read::plan::{self, FetchKey, FetchParams, ReadLimits, check_leader_epoch};
 
@@ -11,8 +10,8 @@ use super::context::RequestContext;
 
 /// Chooses a follower in `rack` for each partition that this broker leads, and omits the records of the partitions that
 /// have one. Returns the followers, keyed by the index in `requested`.
-pub(super) fn redirect<H: Host>(
-    cx: &RequestContext<H>,
+pub(super) fn redirect(
+    cx: &RequestContext,
     rack: &str,
     requested: &mut [(FetchKey, FetchParams)],
     limits: ReadLimits,

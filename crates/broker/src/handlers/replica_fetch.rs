@@ -15,7 +15,6 @@ use klamm_replication::leader::ReplicaFetch;
 use crate::broker::Broker;
 use crate::broker::fetch_sessions::FollowerId;
 use crate::broker::throttles::{Limit, Side, Throttles};
-use klamm_host::Host;
 use klamm_storage::partition::Partition;
 use klamm_storage::read::plan::{self, FetchKey, FetchParams, ReadLimits, ReadResult, check_leader_epoch};
 
@@ -29,8 +28,8 @@ pub(super) fn is_stale(image: &MetadataImage, (node, epoch): FollowerId) -> bool
 
 /// Records the fetch offsets of a follower. Returns the errors of rejected partitions, keyed by their
 /// index in `partitions`.
-pub(super) fn record_positions<H: Host>(
-    broker: &Arc<Broker<H>>,
+pub(super) fn record_positions(
+    broker: &Arc<Broker>,
     (node, epoch): FollowerId,
     partitions: &[(FetchKey, FetchParams)],
     limits: ReadLimits,
@@ -106,8 +105,8 @@ struct ThrottledPartition {
 
 impl FetchThrottle {
     /// Holds back the throttled partitions of a request from `follower`. Returns `None` if no rate is set.
-    pub(super) fn hold<H: Host>(
-        broker: &Broker<H>,
+    pub(super) fn hold(
+        broker: &Broker,
         follower: NodeId,
         requested: &mut [(FetchKey, FetchParams)],
         limits: ReadLimits,

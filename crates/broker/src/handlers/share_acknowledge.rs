@@ -14,7 +14,6 @@
 //! The top-level errors are the same as for [`super::share_fetch`], except that this request never opens a
 //! session.
 
-use klamm_host::Host;
 use klamm_protocol::messages::share_acknowledge::{
     PartitionData, ShareAcknowledgeRequest, ShareAcknowledgeResponse, ShareAcknowledgeTopicResponse,
 };
@@ -25,8 +24,8 @@ use super::share_requests::{by_topic, member, take_acknowledgements};
 use crate::request::error_code_and_message;
 use crate::share::lookup;
 
-pub(super) async fn handle<H: Host>(
-    cx: RequestContext<H>,
+pub(super) async fn handle(
+    cx: RequestContext,
     mut request: ShareAcknowledgeRequest,
 ) -> ShareAcknowledgeResponse {
     let broker = &cx.broker;

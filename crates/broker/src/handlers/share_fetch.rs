@@ -17,7 +17,6 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use klamm_cluster::controller::ApiError;
 use klamm_coordinator::share_partition::{AcquireLimits, Acquired};
-use klamm_host::Host;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{PartitionIndex, TopicId};
 use klamm_protocol::messages::share_fetch::{
@@ -42,7 +41,7 @@ use crate::share::lookup;
 const BATCH_OPTIMIZED: i8 = 0;
 const RECORD_LIMIT: i8 = 1;
 
-pub(super) fn handle<H: Host>(cx: RequestContext<H>, mut frame: Frame) -> HandlerOutcome {
+pub(super) fn handle(cx: RequestContext, mut frame: Frame) -> HandlerOutcome {
     let mut request: ShareFetchRequest = match frame.decode() {
         Ok(request) => request,
         Err(reason) => return HandlerOutcome::Close(reason),
@@ -89,7 +88,7 @@ pub(super) fn handle<H: Host>(cx: RequestContext<H>, mut frame: Frame) -> Handle
 
 /// Computes how much the request may acquire. All limits are applied here, including the quota, because every
 /// record that is locked must also be sent.
-fn fetch_limits<H: Host>(cx: &RequestContext<H>, request: &ShareFetchRequest) -> ShareFetchLimits {
+fn fetch_limits(cx: &RequestContext, request: &ShareFetchRequest) -> ShareFetchLimits {
     let non_negative = |number: i32| u64::try_from(number).unwrap_or(0);
     let bytes_max = non_negative(request.max_bytes.min(cx.broker.config.fetch_max_bytes))
         .min(cx.account.acquired_bytes_max(&cx.broker.host));
@@ -105,8 +104,8 @@ fn fetch_limits<H: Host>(cx: &RequestContext<H>, request: &ShareFetchRequest) ->
     }
 }
 
-fn enter_session<H: Host>(
-    cx: &RequestContext<H>,
+fn enter_session(
+    cx: &RequestContext,
     mut request: ShareFetchRequest,
 ) -> Result<(ShareMember, ResolvedSession, RequestAcknowledgements), ErrorCode> {
     let broker = &cx.broker;
@@ -145,8 +144,8 @@ fn enter_session<H: Host>(
 
 /// Builds the response. It includes only partitions that are new in the session or have acknowledgements,
 /// records or an error.
-fn build_response<H: Host>(
-    cx: &RequestContext<H>,
+fn build_response(
+    cx: &RequestContext,
     meta: RequestMeta,
     session: &ResolvedSession,
     acknowledged: Vec<(TopicPartition, Result<(), ApiError>)>,

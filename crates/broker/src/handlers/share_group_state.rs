@@ -13,7 +13,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use klamm_coordinator::share_state::{DeliveryProgress, Operation, OperationResult, ShareKey, ShareState};
-use klamm_host::Host;
 use klamm_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, TopicId};
 use klamm_protocol::messages::{
     delete_share_group_state as delete, initialize_share_group_state as initialize,
@@ -34,8 +33,8 @@ use crate::transactions::chunks::in_chunks;
 macro_rules! handlers {
     ($($api:ident::{$request:ident, $topic:ident}: |$requested:pat_param| $operation:expr,
         |$state:pat_param| { $($field:ident: $value:expr),* };)*) => {$(
-        pub(super) async fn $api<H: Host>(
-            cx: RequestContext<H>,
+        pub(super) async fn $api(
+            cx: RequestContext,
             request: $api::$request,
         ) -> <$api::$request as Request>::Response {
             let mut operations = Vec::new();
@@ -98,8 +97,8 @@ handlers! {
 ///
 /// Kafka can put several writes for one partition into a request. All of them are applied, and the
 /// partition's result is an error if any of them fails.
-async fn execute_all<H: Host>(
-    cx: &RequestContext<H>,
+async fn execute_all(
+    cx: &RequestContext,
     group: Arc<str>,
     mut operations: Vec<(TopicPartition, Operation)>,
 ) -> BTreeMap<TopicPartition, OperationResult> {

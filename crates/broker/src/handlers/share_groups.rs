@@ -10,7 +10,6 @@
 use klamm_coordinator::contract::CoordinatorRequest;
 use klamm_coordinator::group::share::is_enabled;
 use klamm_coordinator::group::{GroupCoordinator, requests};
-use klamm_host::Host;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::alter_share_group_offsets::{
     AlterShareGroupOffsetsRequest, AlterShareGroupOffsetsResponse,
@@ -31,8 +30,8 @@ use super::distinct::distinct_groups;
 use super::group_requests::client;
 use super::mirror_links::is_promoted;
 
-pub(super) async fn heartbeat<H: Host>(
-    cx: RequestContext<H>,
+pub(super) async fn heartbeat(
+    cx: RequestContext,
     request: ShareGroupHeartbeatRequest,
 ) -> ShareGroupHeartbeatResponse {
     let group_id = request.group_id.clone();
@@ -44,8 +43,8 @@ pub(super) async fn heartbeat<H: Host>(
     })
 }
 
-pub(super) async fn describe<H: Host>(
-    cx: RequestContext<H>,
+pub(super) async fn describe(
+    cx: RequestContext,
     request: ShareGroupDescribeRequest,
 ) -> ShareGroupDescribeResponse {
     let mut groups = Vec::new();
@@ -65,8 +64,8 @@ pub(super) async fn describe<H: Host>(
     ShareGroupDescribeResponse { groups, ..Default::default() }
 }
 
-pub(super) async fn alter_offsets<H: Host>(
-    cx: RequestContext<H>,
+pub(super) async fn alter_offsets(
+    cx: RequestContext,
     request: AlterShareGroupOffsetsRequest,
 ) -> AlterShareGroupOffsetsResponse {
     if request.is_from_mirror && request.topics.iter().any(|topic| is_promoted(&cx.broker, &topic.topic_name))
@@ -91,8 +90,8 @@ pub(super) async fn alter_offsets<H: Host>(
     })
 }
 
-pub(super) async fn delete_offsets<H: Host>(
-    cx: RequestContext<H>,
+pub(super) async fn delete_offsets(
+    cx: RequestContext,
     request: DeleteShareGroupOffsetsRequest,
 ) -> DeleteShareGroupOffsetsResponse {
     let group_id = request.group_id.clone();
@@ -111,8 +110,8 @@ pub(super) async fn delete_offsets<H: Host>(
 
 /// Sends a request to the group coordinator. Errors that every broker would return take precedence over
 /// NOT_COORDINATOR.
-async fn call_coordinator<H: Host, A>(
-    cx: &RequestContext<H>,
+async fn call_coordinator<A>(
+    cx: &RequestContext,
     group_id: &str,
     empty_id_error: ErrorCode,
     coordinator_request: CoordinatorRequest<GroupCoordinator, A>,

@@ -1,7 +1,6 @@
 //! Helpers shared by the share group request handlers.
 
 use klamm_coordinator::group::share::is_enabled;
-use klamm_host::Host;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::Uuid;
 
@@ -12,8 +11,8 @@ use crate::broker::share_partitions::sessions::{ShareMember, TopicPartition};
 const MEMBER_ID_LENGTH_MAX: usize = 36;
 
 /// Validates and returns the member that sent a ShareFetch or ShareAcknowledge request.
-pub(super) fn member<H: Host>(
-    broker: &Broker<H>,
+pub(super) fn member(
+    broker: &Broker,
     group: Option<&str>,
     id: Option<&str>,
 ) -> Result<ShareMember, ErrorCode> {

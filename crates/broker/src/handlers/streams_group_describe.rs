@@ -14,13 +14,12 @@ use super::authorized_operations;
 use super::context::RequestContext;
 use super::distinct::distinct_groups;
 use super::group_requests::streams_groups_enabled;
-use klamm_host::Host;
 
 /// The status code which says that no topology description is stored.
 const NOT_STORED: i8 = 1;
 
-pub(super) async fn handle<H: Host>(
-    cx: RequestContext<H>,
+pub(super) async fn handle(
+    cx: RequestContext,
     request: StreamsGroupDescribeRequest,
 ) -> StreamsGroupDescribeResponse {
     let is_enabled = streams_groups_enabled(&cx.broker);

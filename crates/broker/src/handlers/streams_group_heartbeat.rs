@@ -21,13 +21,12 @@ use klamm_protocol::wire::WireStr;
 use super::context::RequestContext;
 use super::create_topics;
 use super::group_requests::{client, streams_groups_enabled};
-use klamm_host::Host;
 
 /// The maximum number of failed topics that a status message lists.
 const LISTED_FAILURES_MAX: usize = 3;
 
-pub(super) async fn handle<H: Host>(
-    cx: RequestContext<H>,
+pub(super) async fn handle(
+    cx: RequestContext,
     request: StreamsGroupHeartbeatRequest,
 ) -> StreamsGroupHeartbeatResponse {
     let failed =
@@ -74,8 +73,8 @@ fn list_failures(failures: &[String]) -> String {
 ///
 /// An authorization or quota failure is reported only to this member. A rejection by the controller is
 /// reported to the whole group.
-async fn create_internal_topics<H: Host>(
-    cx: &RequestContext<H>,
+async fn create_internal_topics(
+    cx: &RequestContext,
     group_id: &WireStr,
     mut topics: Vec<NewTopic>,
 ) -> Result<(), CreationError> {

@@ -15,12 +15,11 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::sync_group::{SyncGroupRequest, SyncGroupResponse};
 
 use super::context::RequestContext;
-use klamm_host::Host;
 
 /// The first version in which a member must send the protocol type and name.
 const PROTOCOL_VERSION_MIN: i16 = 5;
 
-pub(super) async fn handle<H: Host>(cx: RequestContext<H>, request: SyncGroupRequest) -> SyncGroupResponse {
+pub(super) async fn handle(cx: RequestContext, request: SyncGroupRequest) -> SyncGroupResponse {
     let failed = |error: ErrorCode| SyncGroupResponse { error_code: error.code(), ..Default::default() };
     let lacks_protocol = request.protocol_type.is_none() || request.protocol_name.is_none();
     if cx.version >= PROTOCOL_VERSION_MIN && lacks_protocol {

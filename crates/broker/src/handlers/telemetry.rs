@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use klamm_host::{Host, Pool};
+use klamm_host::Pool;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::Uuid;
 use klamm_protocol::messages::get_telemetry_subscriptions::{
@@ -20,8 +20,8 @@ use crate::observability::telemetry::{ClientSubscription, PushedMetrics};
 /// The accepted codecs, in order of preference.
 const CODECS: [Codec; 4] = [Codec::Zstd, Codec::Lz4, Codec::Gzip, Codec::Snappy];
 
-pub(super) async fn subscriptions<H: Host>(
-    cx: RequestContext<H>,
+pub(super) async fn subscriptions(
+    cx: RequestContext,
     request: GetTelemetrySubscriptionsRequest,
 ) -> GetTelemetrySubscriptionsResponse {
     let id = match request.client_instance_id {
@@ -47,20 +47,14 @@ pub(super) async fn subscriptions<H: Host>(
     }
 }
 
-pub(super) async fn push<H: Host>(
-    cx: RequestContext<H>,
-    request: PushTelemetryRequest,
-) -> PushTelemetryResponse {
+pub(super) async fn push(cx: RequestContext, request: PushTelemetryRequest) -> PushTelemetryResponse {
     PushTelemetryResponse {
         error_code: record_metrics(&cx, request).await.err().map_or(0, ErrorCode::code),
         ..Default::default()
     }
 }
 
-async fn record_metrics<H: Host>(
-    cx: &RequestContext<H>,
-    request: PushTelemetryRequest,
-) -> Result<(), ErrorCode> {
+async fn record_metrics(cx: &RequestContext, request: PushTelemetryRequest) -> Result<(), ErrorCode> {
     let id = request.client_instance_id;
     let broker = &cx.broker;
     let bytes_max = bytes_max(cx);
@@ -96,7 +90,7 @@ async fn record_metrics<H: Host>(
     Ok(())
 }
 
-fn subscription_for<H: Host>(cx: &RequestContext<H>, id: Uuid) -> ClientSubscription {
+fn subscription_for(cx: &RequestContext, id: Uuid) -> ClientSubscription {
     let [name, version] = client_software(cx);
     let port = cx.client_port.to_string();
     cx.broker.telemetry.subscription_for(
@@ -105,10 +99,10 @@ fn subscription_for<H: Host>(cx: &RequestContext<H>, id: Uuid) -> ClientSubscrip
     )
 }
 
-fn client_software<H: Host>(cx: &RequestContext<H>) -> [&str; 2] {
+fn client_software(cx: &RequestContext) -> [&str; 2] {
     cx.client_software.get().map_or(["unknown"; 2], |reported| reported.each_ref().map(String::as_str))
 }
 
-fn bytes_max<H: Host>(cx: &RequestContext<H>) -> usize {
+fn bytes_max(cx: &RequestContext) -> usize {
     cx.broker.config.layers.integer("telemetry.max.bytes").unwrap_or(0) as usize
 }

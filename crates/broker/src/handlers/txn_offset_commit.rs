@@ -44,7 +44,6 @@ use crate::broker::Broker;
 use crate::coordinator::CoordinatorUnavailable;
 use crate::request;
 use crate::transactions::admission::{Claim, ClientLevel, admit};
-use klamm_host::Host;
 
 /// The first version in which clients understand COORDINATOR_LOAD_IN_PROGRESS.
 const LOADING_VERSION_MIN: i16 = 2;
@@ -53,8 +52,8 @@ const TOPIC_ID_VERSION_MIN: i16 = 6;
 /// Records written by a coordinator have no sequence number.
 const NO_SEQUENCE: i32 = -1;
 
-pub(super) async fn handle<H: Host>(
-    cx: RequestContext<H>,
+pub(super) async fn handle(
+    cx: RequestContext,
     mut request: TxnOffsetCommitRequest,
 ) -> TxnOffsetCommitResponse {
     let requested = {
@@ -82,8 +81,8 @@ pub(super) async fn handle<H: Host>(
     response(&requested, &results, cx.version)
 }
 
-async fn commit<H: Host>(
-    broker: &Broker<H>,
+async fn commit(
+    broker: &Broker,
     request: TxnOffsetCommitRequest,
     version: i16,
 ) -> Result<Vec<TxnOffsetCommitResponseTopic>, ErrorCode> {

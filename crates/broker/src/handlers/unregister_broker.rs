@@ -6,12 +6,8 @@ use klamm_protocol::ids::NodeId;
 use klamm_protocol::messages::unregister_broker::{UnregisterBrokerRequest, UnregisterBrokerResponse};
 
 use super::context::AdminContext;
-use klamm_host::Host;
 
-pub(super) async fn handle<H: Host>(
-    cx: AdminContext<H>,
-    request: UnregisterBrokerRequest,
-) -> UnregisterBrokerResponse {
+pub(super) async fn handle(cx: AdminContext, request: UnregisterBrokerRequest) -> UnregisterBrokerResponse {
     let error_response = |error: ErrorCode, message: Option<String>| UnregisterBrokerResponse {
         error_code: error.code(),
         error_message: message.map(Into::into),

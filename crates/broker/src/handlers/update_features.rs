@@ -2,7 +2,6 @@
 
 use klamm_cluster::controller::{ApiError, FeatureUpdate, UpdateFeatures, requests};
 use klamm_cluster::features::KRAFT_VERSION;
-use klamm_host::Host;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::NodeId;
 use klamm_protocol::messages::update_features::{
@@ -16,8 +15,8 @@ use crate::request::{CloseReason, error_code_and_message};
 const DOWNGRADES: [i8; 2] = [2, 3];
 
 /// Handles the request on a standalone node, which is its own controller.
-pub(super) async fn handle_standalone<H: Host>(
-    cx: AdminContext<H>,
+pub(super) async fn handle_standalone(
+    cx: AdminContext,
     request: UpdateFeaturesRequest,
 ) -> Result<UpdateFeaturesResponse, CloseReason> {
     let command = command(&request, vec![cx.config.node_id]);

@@ -32,12 +32,8 @@ use super::context::RequestContext;
 use super::distinct::distinct_partitions;
 use crate::transactions::chunks::run_transactions;
 use crate::transactions::markers::{Marker, MarkerError, write_marker};
-use klamm_host::Host;
 
-pub(super) async fn handle<H: Host>(
-    cx: RequestContext<H>,
-    request: WriteTxnMarkersRequest,
-) -> WriteTxnMarkersResponse {
+pub(super) async fn handle(cx: RequestContext, request: WriteTxnMarkersRequest) -> WriteTxnMarkersResponse {
     let entries: Vec<MarkerEntry> = request.markers.into_iter().map(MarkerEntry::from).collect();
     let partitions = entries.clone().into_iter().flat_map(MarkerEntry::partitions);
     let broker = &cx.broker;

@@ -34,8 +34,8 @@ impl ActiveController {
     ///
     /// A cluster that has never had a leader is initialized with the `bootstrap` records or, if there are
     /// none, with the records that formatting would have written.
-    pub(super) fn start<H: Host>(
-        host: &H,
+    pub(super) fn start(
+        host: &Host,
         controller: Controller,
         epoch: LeaderEpoch,
         end: Offset,

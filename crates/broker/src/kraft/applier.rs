@@ -47,24 +47,24 @@ pub(crate) struct PublishedMetadata {
 }
 
 /// Applies metadata images to this broker.
-pub(crate) struct Applier<H: Host> {
-    host: H,
+pub(crate) struct Applier {
+    host: Host,
     node: NodeId,
     dirs: Arc<LogDirs>,
     published: PublishedMetadata,
-    coordinators: Arc<BrokerCoordinators<H>>,
+    coordinators: Arc<BrokerCoordinators>,
     deletions: DeletionQueue,
     /// Set if a replica that is about to be published is damaged, incomplete or did not open.
     has_opened_faulty: ChangeFlag,
 }
 
-impl<H: Host> Applier<H> {
+impl Applier {
     pub(crate) fn new(
-        host: H,
+        host: Host,
         node: NodeId,
         dirs: Arc<LogDirs>,
         published: PublishedMetadata,
-        coordinators: Arc<BrokerCoordinators<H>>,
+        coordinators: Arc<BrokerCoordinators>,
     ) -> Self {
         Self {
             host,

@@ -19,17 +19,17 @@ use klamm_host::Host;
 
 /// A client for the controller.
 #[derive(Clone)]
-pub(crate) enum ControllerClient<H: Host> {
+pub(crate) enum ControllerClient {
     /// The controller of a standalone node, which is called directly instead of through a listener.
     Local(LocalController),
     /// The controller of the cluster that this broker has joined. The broker uses it to report its own state
     /// and to auto-create topics. Admin requests from clients are forwarded instead.
-    Remote(Arc<RemoteController<H>>),
+    Remote(Arc<RemoteController>),
     /// The active controller in this process. It serves the requests that arrive on the controller listener.
     Active(ActiveController),
 }
 
-impl<H: Host> ControllerClient<H> {
+impl ControllerClient {
     /// Sends a request to the controller and returns its response.
     pub(crate) async fn call<A>(&self, request: TypedRequest<A>) -> Result<A, ControllerCallError> {
         let reply = match self {
@@ -43,7 +43,7 @@ impl<H: Host> ControllerClient<H> {
     /// Like [`Self::call`], but stops waiting at `deadline`. The request may still take effect.
     pub(crate) async fn call_with_deadline<A>(
         &self,
-        host: &H,
+        host: &Host,
         deadline: MonoMs,
         request: TypedRequest<A>,
     ) -> Result<A, ControllerCallError> {
@@ -63,7 +63,7 @@ impl<H: Host> ControllerClient<H> {
     }
 
     /// Returns the remote controller, if this client calls it over the network.
-    pub(crate) fn remote(&self) -> Option<&Arc<RemoteController<H>>> {
+    pub(crate) fn remote(&self) -> Option<&Arc<RemoteController>> {
         match self {
             Self::Local(_) | Self::Active(_) => None,
             Self::Remote(controller) => Some(controller),

@@ -39,8 +39,8 @@ pub(super) struct CommandOutcome {
 }
 
 /// The controller and the commands that wait for their records to commit.
-pub(super) struct ControllerHost<H: Host> {
-    host: H,
+pub(super) struct ControllerHost {
+    host: Host,
     log: MetadataLog,
     controller: Controller,
     /// Uncommitted commands, in the order in which they were decided.
@@ -57,9 +57,9 @@ struct PendingCommand {
     decided_us: Option<u64>,
 }
 
-impl<H: Host> ControllerHost<H> {
+impl ControllerHost {
     pub(super) fn new(
-        host: H,
+        host: Host,
         log: MetadataLog,
         controller: Controller,
         metrics: Arc<QuorumMetrics>,

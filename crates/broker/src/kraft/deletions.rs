@@ -31,13 +31,7 @@ struct PendingDeletions {
 
 impl DeletionQueue {
     /// Schedules the files of `marked` for removal at `due`, or earlier if disk space is low.
-    pub(super) fn add<H: Host>(
-        &self,
-        host: &H,
-        dirs: &Arc<LogDirs>,
-        marked: Vec<PendingDeletion>,
-        due: MonoMs,
-    ) {
+    pub(super) fn add(&self, host: &Host, dirs: &Arc<LogDirs>, marked: Vec<PendingDeletion>, due: MonoMs) {
         let mut pending = self.pending.lock().unpoisoned();
         pending.entries.extend(marked.into_iter().map(|deletion| (due, deletion)));
         if pending.entries.is_empty() || std::mem::replace(&mut pending.has_task, true) {

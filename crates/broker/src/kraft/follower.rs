@@ -76,9 +76,9 @@ impl FollowerHandle {
 
 /// Spawns the follower task, which applies the images from `observed`. `applier` must already have applied
 /// `image`. The task ends when the sender of `observed` is dropped.
-pub(crate) fn spawn_follower<H: Host>(
-    host: &H,
-    applier: Applier<H>,
+pub(crate) fn spawn_follower(
+    host: &Host,
+    applier: Applier,
     image: &MetadataImage,
     mut observed: watch::Receiver<ObservedCluster>,
 ) -> FollowerHandle {

@@ -33,6 +33,7 @@ use klamm_log::disk::{Disk, OpenMode, ReadAt, read_full_at};
 use klamm_log::{LeaderEpochs, TailKind, examine_tail};
 use klamm_protocol::ids::{LeaderEpoch, Offset};
 use klamm_protocol::records::ScanError;
+use klamm_util::sort::SharedSort;
 
 use super::error::{MetadataError, io_error};
 use super::snapshots::{file_names, newest_checkpoint, read_checkpoint};
@@ -347,7 +348,7 @@ fn segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<(Offset, PathBuf)>, Metad
             Some((Offset(base), dir.join(name)))
         })
         .collect();
-    segments.sort();
+    segments.shared_sort();
     Ok(segments)
 }
 

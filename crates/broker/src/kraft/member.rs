@@ -27,6 +27,7 @@ use klamm_cluster::metadata_log::batches::{BatchContent, DecodedBatch};
 use klamm_cluster::metadata_log::control::Voter;
 use klamm_cluster::record::MetadataRecord;
 use klamm_cluster::replay::Replay;
+use klamm_config::MetadataLogLimits;
 use klamm_log::Reserve;
 use klamm_protocol::ids::{LeaderEpoch, Offset};
 use klamm_protocol::time::WallMs;
@@ -43,7 +44,6 @@ use super::history;
 use super::observed::ObservedCluster;
 use super::replica::MetadataReplica;
 pub(crate) use super::replica::SoleCopy;
-use crate::config::MetadataLogLimits;
 use crate::observability::quorum::QuorumMetrics;
 use crate::peers::connection::IdlePeers;
 use crate::security::OutboundIdentity;
@@ -100,8 +100,8 @@ pub(crate) struct StandaloneOptions {
 ///
 /// # Errors
 /// Returns [`MetadataError`] if the log cannot be opened.
-pub async fn observe<H: Host>(
-    host: &H,
+pub async fn observe(
+    host: &Host,
     settings: ObserverSettings,
     dir: PathBuf,
     snapshot_after_bytes: u64,
@@ -120,7 +120,7 @@ pub async fn observe<H: Host>(
     let task_host = host.clone();
     let (_, commands) = mpsc::channel(1);
     host.spawn("metadata observer", async move {
-        let Ok(replica) = member.run(commands, published.closed()).await else { return };
+        let Ok(replica) = Box::pin(member.run(commands, published.closed())).await else { return };
         if let Err(error) = task_host.offload(Pool::Flush, move || replica.close()).await {
             tracing::error!(%error, "failed to close the metadata log");
         }
@@ -155,8 +155,8 @@ pub(crate) struct MemberHandle {
 }
 
 impl MemberHandle {
-    pub(crate) async fn start<H: Host>(
-        host: &H,
+    pub(crate) async fn start(
+        host: &Host,
         settings: MemberSettings,
         log: MetadataLogSettings,
         controller: Option<ControllerOptions>,
@@ -169,7 +169,7 @@ impl MemberHandle {
         let (commands, command_receiver) = mpsc::channel(QUEUE_LEN_MAX);
         host.spawn("metadata log", async move {
             let stopped = async move { drop(stopped.await) };
-            let _ = result_sender.send(member.run(command_receiver, stopped).await);
+            let _ = result_sender.send(Box::pin(member.run(command_receiver, stopped)).await);
         });
         Ok((Self { stop, replica, commands, active, metrics }, observed))
     }
@@ -198,8 +198,8 @@ impl MemberHandle {
 /// The result of a request to another node.
 type CompletedRequest = (RequestId, Address, Result<Response, QuorumRequestError>);
 
-struct MemberTask<H: Host> {
-    host: H,
+struct MemberTask {
+    host: Host,
     member: Member,
     replica: MetadataReplica,
     replay: Replay,
@@ -213,7 +213,7 @@ struct MemberTask<H: Host> {
     controller: Option<ControllerOptions>,
     bootstrap: Option<Vec<MetadataRecord>>,
     active: watch::Sender<Option<ActiveController>>,
-    peers: Arc<IdlePeers<H::Transport>>,
+    peers: Arc<IdlePeers>,
     response_sender: mpsc::Sender<CompletedRequest>,
     responses: mpsc::Receiver<CompletedRequest>,
     pending_requests: BTreeMap<CallerId, oneshot::Sender<Response>>,
@@ -247,9 +247,9 @@ enum OutboundMessage {
     ReportInvalidResponse(String),
 }
 
-impl<H: Host> MemberTask<H> {
+impl MemberTask {
     async fn open(
-        host: &H,
+        host: &Host,
         settings: MemberSettings,
         log: MetadataLogSettings,
         controller: Option<ControllerOptions>,

@@ -30,7 +30,7 @@ use klamm_protocol::messages::envelope::{EnvelopeRequest, EnvelopeResponse};
 use klamm_protocol::messages::remove_raft_voter::{RemoveRaftVoterRequest, RemoveRaftVoterResponse};
 use klamm_protocol::messages::update_raft_voter::{UpdateRaftVoterRequest, UpdateRaftVoterResponse};
 use klamm_protocol::time::MonoMs;
-use klamm_protocol::wire::Request;
+use klamm_protocol::wire::{AnyRequest, AnyResponse, Request};
 use klamm_quorum::observer::Address;
 use tokio::sync::{Notify, watch};
 
@@ -80,21 +80,21 @@ impl ControllerRequest for CreateTopicsRequest {
 }
 
 /// Sends requests to the current leader of the quorum.
-pub(crate) struct RemoteController<H: Host> {
-    host: H,
+pub(crate) struct RemoteController {
+    host: Host,
     caller: OutboundIdentity,
     cluster_id: String,
     request_timeout_ms: u64,
     observed: watch::Receiver<ObservedCluster>,
-    idle: IdlePeers<H::Transport>,
+    idle: IdlePeers,
     supported_versions: ArcSwap<ServedVersions>,
     /// Notified when the state of a log directory changes, so that the next heartbeat reports it.
     pub(crate) directories_changed: Notify,
 }
 
-impl<H: Host> RemoteController<H> {
+impl RemoteController {
     pub(crate) fn new(
-        host: H,
+        host: Host,
         node: NodeId,
         caller: &OutboundIdentity,
         cluster_id: String,
@@ -140,16 +140,27 @@ impl<H: Host> RemoteController<H> {
         deadline: MonoMs,
         request: &R,
     ) -> Result<R::Response, ControllerCallError> {
+        let error_code = |response: &mut AnyResponse| R::error_code(response.typed::<R>());
+        self.send_until(deadline, request, error_code).await.map(AnyResponse::into_typed::<R>)
+    }
+
+    async fn send_until(
+        &self,
+        deadline: MonoMs,
+        request: &dyn AnyRequest,
+        error_code: fn(&mut AnyResponse) -> i16,
+    ) -> Result<AnyResponse, ControllerCallError> {
         tokio::select! { biased;
-            response = self.send_with_retries(request) => response,
+            response = self.send_with_retries(request, error_code) => response,
             () = self.host.sleep_until(deadline) => Err(ControllerCallError::TimedOut),
         }
     }
 
-    async fn send_with_retries<R: ControllerRequest>(
+    async fn send_with_retries(
         &self,
-        request: &R,
-    ) -> Result<R::Response, ControllerCallError> {
+        request: &dyn AnyRequest,
+        error_code: fn(&mut AnyResponse) -> i16,
+    ) -> Result<AnyResponse, ControllerCallError> {
         loop {
             let address = self.wait_for_leader().await?;
             let mut observed = self.observed.clone();
@@ -162,10 +173,11 @@ impl<H: Host> RemoteController<H> {
             };
 
             match response {
-                Ok(response) if R::error_code(&response) != ErrorCode::NotController.code() => {
-                    return Ok(response);
+                Ok(mut response) => {
+                    if error_code(&mut response) != ErrorCode::NotController.code() {
+                        return Ok(response);
+                    }
                 }
-                Ok(_) => {}
                 Err(error @ (PeerError::NoCommonVersion { .. } | PeerError::Encode(_))) => {
                     tracing::error!(%error, "cannot send the request to the controller");
                     return Err(ControllerCallError::NotController);
@@ -189,11 +201,7 @@ impl<H: Host> RemoteController<H> {
         result.ok().and_then(|observed| observed.leader_address.clone()).ok_or(ControllerCallError::Stopped)
     }
 
-    async fn send_to<R: ControllerRequest>(
-        &self,
-        address: &Address,
-        request: &R,
-    ) -> Result<R::Response, PeerError> {
+    async fn send_to(&self, address: &Address, request: &dyn AnyRequest) -> Result<AnyResponse, PeerError> {
         let endpoint = (address.host.clone(), address.port);
         let peer = match self.idle.take(&endpoint) {
             Some(peer) => peer,
@@ -203,7 +211,7 @@ impl<H: Host> RemoteController<H> {
                 peer
             }
         };
-        let (peer, response) = peer.send(request, 0).await?;
+        let (peer, response) = peer.send_any(request, 0).await?;
         self.idle.put(endpoint, peer, self.host.mono());
         Ok(response)
     }

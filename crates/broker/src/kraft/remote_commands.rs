@@ -24,12 +24,11 @@ use klamm_protocol::time::MonoMs;
 use super::error::ControllerCallError;
 use super::remote::RemoteController;
 use crate::kraft::withdrawal;
-use klamm_host::Host;
 
 /// The maximum number of directory assignments in one request, as in Kafka.
 const ASSIGNMENTS_PER_REQUEST_MAX: usize = 2_250;
 
-impl<H: Host> RemoteController<H> {
+impl RemoteController {
     /// Sends one of this broker's own commands to the controller, and returns the reply.
     pub(super) async fn execute(
         &self,

@@ -26,6 +26,7 @@ use klamm_cluster::metadata_log::control::{ControlRecord, Voter};
 use klamm_cluster::metadata_log::quorum::Quorum;
 use klamm_cluster::record::MetadataRecord;
 use klamm_cluster::snapshot;
+use klamm_config::MetadataLogLimits;
 use klamm_log::disk::{Disk, OpenMode, write_all_at};
 use klamm_log::{
     AppendContext, AppendError, AppendOrigin, JournaledBatches, Log, LogConfig, LogError, OpenLogOptions,
@@ -40,7 +41,6 @@ use klamm_quorum::observer::LogChange;
 use super::error::{MetadataError, io_error};
 use super::inspect::read_bootstrap;
 use super::snapshots::{self, SNAPSHOT_BYTES_MAX, Snapshot, file_names, newest_checkpoint, read_checkpoint};
-use crate::config::MetadataLogLimits;
 use klamm_storage::log_dirs::log_report;
 
 mod leader;

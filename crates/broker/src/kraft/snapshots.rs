@@ -10,13 +10,14 @@ use klamm_cluster::metadata_log::batches::BatchDecodeError;
 use klamm_cluster::metadata_log::checkpoint::{Checkpoint, CheckpointError, CheckpointId};
 use klamm_cluster::metadata_log::quorum::Quorum;
 use klamm_cluster::snapshot;
+use klamm_config::MetadataLogLimits;
 use klamm_log::Log;
 use klamm_log::disk::Disk;
 use klamm_protocol::ids::Offset;
 use klamm_protocol::time::WallMs;
+use klamm_util::sort::SharedSort;
 
 use super::error::{MetadataError, io_error};
-use crate::config::MetadataLogLimits;
 
 /// The maximum size of a snapshot that is read. A million partitions take a tenth of this.
 pub(super) const SNAPSHOT_BYTES_MAX: u64 = 2 << 30;
@@ -93,7 +94,7 @@ pub(super) fn is_fallback_expired(
 fn checkpoints(disk: &dyn Disk, dir: &Path) -> Result<Vec<CheckpointId>, MetadataError> {
     let mut ids: Vec<_> =
         file_names(disk, dir)?.iter().filter_map(|name| CheckpointId::parse(name)).collect();
-    ids.sort();
+    ids.shared_sort();
     Ok(ids)
 }
 

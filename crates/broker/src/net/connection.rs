@@ -47,7 +47,7 @@ use crate::request::limits::unfinished::{RequestEviction, UnfinishedRequest};
 use crate::request::slots::Slots;
 use crate::request::{Frame, HandlerOutcome, Response};
 use crate::security::{Authenticator, Channel, ClientSession, SaslSession};
-use klamm_host::{Host, Interest, OutPart, OutQueue, Transport};
+use klamm_host::{Interest, OutPart, OutQueue, Socket, Transport};
 use klamm_storage::log_dir::DirState;
 use klamm_storage::partition::waker::ProduceWaker;
 
@@ -87,9 +87,9 @@ type OffloadResult = (ProduceGroup, Result<ProduceOutcome, CloseReason>, MemoryC
 
 /// Serves a connection until it closes. A connection without `permits` comes from this process, on behalf of
 /// `peer`.
-pub(crate) async fn serve<H: Host>(
-    broker: Arc<Broker<H>>,
-    transport: H::Transport,
+pub(crate) async fn serve(
+    broker: Arc<Broker>,
+    transport: Socket,
     peer: SocketAddr,
     listener_name: Arc<str>,
     mut stop: watch::Receiver<bool>,
@@ -142,10 +142,10 @@ pub(crate) async fn serve<H: Host>(
 
 /// Serves this process's lag monitor or schema registry. The connection does not authenticate and does not
 /// count against the connection limits.
-pub(crate) async fn serve_in_process<H: Host>(
+pub(crate) async fn serve_in_process(
     principal: &str,
-    broker: Arc<Broker<H>>,
-    transport: H::Transport,
+    broker: Arc<Broker>,
+    transport: Socket,
     listener_name: Arc<str>,
     stop: watch::Receiver<bool>,
 ) {
@@ -154,12 +154,12 @@ pub(crate) async fn serve_in_process<H: Host>(
     new_connection(Channel::plain(transport), context, None, stop).run().await;
 }
 
-fn new_connection<H: Host>(
-    transport: Channel<H::Transport>,
-    context: Arc<ConnectionContext<H>>,
+fn new_connection(
+    transport: Channel,
+    context: Arc<ConnectionContext>,
     sasl_session: Option<Box<SaslSession>>,
     mut stop: watch::Receiver<bool>,
-) -> Connection<H> {
+) -> Connection {
     let broker = context.broker.clone();
     let now = broker.host.mono();
     let input = InputBuffer::new(
@@ -211,10 +211,10 @@ fn new_connection<H: Host>(
     connection
 }
 
-struct Connection<H: Host> {
-    broker: Arc<Broker<H>>,
-    transport: Channel<H::Transport>,
-    context: Arc<ConnectionContext<H>>,
+struct Connection {
+    broker: Arc<Broker>,
+    transport: Channel,
+    context: Arc<ConnectionContext>,
     /// Receives the results of appends that complete later.
     waker: Arc<ProduceWaker>,
     input: InputBuffer,
@@ -295,7 +295,7 @@ enum RareEvent {
     Stop,
 }
 
-impl<H: Host> Connection<H> {
+impl Connection {
     async fn run(&mut self) -> CloseReason {
         match self.run_turns().await {
             Ok(never) => match never {},

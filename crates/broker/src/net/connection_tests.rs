@@ -13,12 +13,11 @@ use klamm_protocol::wire::{self, Request};
 use crate::node::running::RunningBroker;
 use crate::request::slots::SLOTS_MAX;
 use crate::simulation::{Client, batch, fetch_request, produce_request, start, start_with, values};
-use klamm_host::Host;
 use klamm_host::sim::{self, SimHost};
 use klamm_storage::partition::Partition;
 use std::sync::Arc;
 
-fn partition(running: &RunningBroker<SimHost>) -> Arc<Partition> {
+fn partition(running: &RunningBroker) -> Arc<Partition> {
     let topics = running.broker().topics.load();
     topics
         .by_name("t")
@@ -39,7 +38,7 @@ fn frame<R: Request>(request: &R, version: i16) -> Bytes {
     wire::encode_request(request, version, 1, Some("sim")).expect("the request encodes")
 }
 
-async fn stored_values(host: &SimHost, running: &RunningBroker<SimHost>) -> Vec<String> {
+async fn stored_values(host: &SimHost, running: &RunningBroker) -> Vec<String> {
     sleep_ms(host, 10).await;
     let mut client = Client::connect(host, running);
     values(&client.call(&fetch_request("t", 0, 0, 0), 11).await)

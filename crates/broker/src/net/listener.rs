@@ -25,7 +25,7 @@ use crate::request::limits::connections::{
     ConnectionCaps, ConnectionLimits, ConnectionPermit, LimitExceeded,
 };
 use crate::request::limits::descriptors::{Probation, Probations};
-use klamm_host::{Host, Listener};
+use klamm_host::{Host, Listener, Socket};
 use klamm_storage::throttle::Throttle;
 
 /// The delay after a failed accept. It is long enough to avoid spinning, and too short for clients to notice.
@@ -35,9 +35,9 @@ const ACCEPT_RETRY_MS: u64 = 100;
 const LIMIT_CHECK_INTERVAL_MS: u64 = 1_000;
 
 /// Accepts connections until the broker stops.
-pub(crate) async fn accept_loop<H: Host>(
-    broker: Arc<Broker<H>>,
-    mut socket: H::Listener,
+pub(crate) async fn accept_loop(
+    broker: Arc<Broker>,
+    mut socket: Listener,
     listener_name: Arc<str>,
     mut stop: watch::Receiver<bool>,
 ) {
@@ -120,9 +120,9 @@ pub(crate) async fn accept_loop<H: Host>(
 }
 
 /// Holds a connection and its permits until its IP's quota has recovered, and then closes it.
-fn close_throttled<H: Host>(
-    broker: &Broker<H>,
-    transport: H::Transport,
+fn close_throttled(
+    broker: &Broker,
+    transport: Socket,
     peer: SocketAddr,
     permits: [ConnectionPermit; 2],
     until: MonoMs,
@@ -137,15 +137,11 @@ fn close_throttled<H: Host>(
     });
 }
 
-fn has_room<H: Host>(broker: &Broker<H>) -> bool {
+fn has_room(broker: &Broker) -> bool {
     broker.connection_limits.count() <= broker.connections_max()
 }
 
-async fn serve_on_probation<H: Host>(
-    broker: Arc<Broker<H>>,
-    probation: Arc<Probation>,
-    serving: BoxFuture<'static, ()>,
-) {
+async fn serve_on_probation(broker: Arc<Broker>, probation: Arc<Probation>, serving: BoxFuture<'static, ()>) {
     tokio::select! { biased;
         () = probation.failed(&broker.host, || has_room(&broker)) => drop(broker.metrics.connections_refused.inc()),
         () = serving => {}
@@ -154,7 +150,7 @@ async fn serve_on_probation<H: Host>(
 
 /// Returns the time until which `ip` is throttled, or `None` if its quota allows another connection. A
 /// rejected connection is not charged.
-fn throttled_until<H: Host>(broker: &Broker<H>, ip: IpAddr) -> Option<MonoMs> {
+fn throttled_until(broker: &Broker, ip: IpAddr) -> Option<MonoMs> {
     let now = broker.host.mono();
     let bucket = broker.quotas.ip_bucket(&broker.image.load(), ip, now)?;
     let throttle_ms = bucket.spend(1.0, now);
@@ -165,15 +161,15 @@ fn throttled_until<H: Host>(broker: &Broker<H>, ip: IpAddr) -> Option<MonoMs> {
 }
 
 /// Returns the limit `listener.name.<listener>.<key>`, which applies in addition to the broker-wide `<key>`.
-fn listener_setting<H: Host>(broker: &Broker<H>, listener: &str, key: &str) -> usize {
+fn listener_setting(broker: &Broker, listener: &str, key: &str) -> usize {
     let key = format!("listener.name.{}.{key}", listener.to_lowercase());
     broker.config_layers.load().text(&key).and_then(|text| text.trim().parse().ok()).unwrap_or(usize::MAX)
 }
 
 /// Waits for a permit from both the listener and the broker. Returns `None` if the address has reached its
 /// limit.
-async fn admit<H: Host>(
-    broker: &Broker<H>,
+async fn admit(
+    broker: &Broker,
     listener_limits: &Arc<ConnectionLimits>,
     listener: &str,
     ip: IpAddr,
@@ -189,8 +185,8 @@ async fn admit<H: Host>(
     ])
 }
 
-async fn acquire_permit<H: Host>(
-    host: &H,
+async fn acquire_permit(
+    host: &Host,
     limits: &Arc<ConnectionLimits>,
     ip: IpAddr,
     caps: impl Fn() -> ConnectionCaps,

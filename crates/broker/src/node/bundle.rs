@@ -8,13 +8,13 @@ use std::path::Path;
 
 use klamm_cluster::image::{ConfigResourceType, MetadataImage};
 use klamm_cluster::metadata_log::METADATA_DIRECTORY;
+use klamm_config::secrets::{Secrets, redacted_setting};
+use klamm_config::{BrokerConfig, decode_text};
 use klamm_host::Host;
 use klamm_log::disk::Disk;
 use klamm_util::ordered::CollectOrdered;
 
 use crate::broker::Broker;
-use crate::config::secrets::{Secrets, redacted_setting};
-use crate::config::{BrokerConfig, decode_text};
 use crate::kraft::inspect::InspectedLog;
 use crate::observability::loggers;
 use crate::observability::process;
@@ -24,7 +24,7 @@ const LINES_MAX: usize = 50_000;
 const JAAS_BYTES_MAX: u64 = 8 << 20;
 
 /// Builds the bundle of a running broker. `log` holds the last lines of its log. This may block.
-pub fn from_running_broker<H: Host>(broker: &Broker<H>, log: &[String]) -> String {
+pub fn from_running_broker(broker: &Broker, log: &[String]) -> String {
     let state =
         format!("{}, in cluster {}", broker.not_ready_reason().unwrap_or("serving"), broker.cluster_id);
     let mut bundle = Bundle::begin(&broker.host, &broker.config, &broker.image.load_full(), &state);
@@ -39,7 +39,7 @@ pub fn from_running_broker<H: Host>(broker: &Broker<H>, log: &[String]) -> Strin
 
 /// Builds a bundle from a node's configuration and directories, without locking or writing them. This may
 /// block.
-pub fn from_files<H: Host>(host: &H, config: &BrokerConfig) -> String {
+pub fn from_files(host: &Host, config: &BrokerConfig) -> String {
     let (image, state) =
         match InspectedLog::read_unchecked(&*host.disk(), config.metadata_log_dir.join(METADATA_DIRECTORY)) {
             Ok(inspected) => (inspected.image().clone(), "read from its files".to_owned()),
@@ -55,7 +55,7 @@ struct Bundle {
 }
 
 impl Bundle {
-    fn begin<H: Host>(host: &H, config: &BrokerConfig, image: &MetadataImage, state: &str) -> Self {
+    fn begin(host: &Host, config: &BrokerConfig, image: &MetadataImage, state: &str) -> Self {
         let disk = host.disk();
         let mut secrets = Secrets::default();
         let static_configs = || config.layers.static_config.iter();

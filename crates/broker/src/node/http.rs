@@ -28,7 +28,7 @@ use klamm_host::{Host, Pool};
 const METRICS_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 /// Returns the routes of a running broker.
-pub(crate) fn router<H: Host>(broker: Arc<Broker<H>>) -> Router {
+pub(crate) fn router(broker: Arc<Broker>) -> Router {
     let for_metrics = Arc::new(Mutex::new(broker.clone()));
     let for_page = broker.clone();
     let for_synced = broker.clone();
@@ -58,7 +58,7 @@ pub fn starting_router(startup_progress: impl Fn() -> String + Clone + Send + Sy
 
 /// Renders the metrics on a blocking thread, because with many topics this takes milliseconds, which is too
 /// long for a network worker. Only one rendering runs at a time, because the endpoint is unauthenticated.
-async fn metrics<H: Host>(broker: Arc<Mutex<Arc<Broker<H>>>>) -> String {
+async fn metrics(broker: Arc<Mutex<Arc<Broker>>>) -> String {
     let broker = broker.lock_owned().await;
     broker.host.clone().offload(Pool::Flush, move || process::metrics() + &broker.render_metrics()).await
 }
@@ -78,8 +78,8 @@ fn sync_state(not_synced_reason: Option<&str>) -> (StatusCode, String) {
 }
 
 /// Returns the routes of a dedicated controller.
-pub(crate) fn controller_router<H: Host>(
-    host: H,
+pub(crate) fn controller_router(
+    host: Host,
     dirs: &Arc<LogDirs>,
     observed: watch::Receiver<ObservedCluster>,
     voter: ReplicaKey,
@@ -123,8 +123,8 @@ pub(crate) fn controller_router<H: Host>(
 }
 
 /// The sources of a dedicated controller's metrics.
-struct ControllerMetrics<H> {
-    host: H,
+struct ControllerMetrics {
+    host: Host,
     node: NodeId,
     quorum: Arc<QuorumMetrics>,
     observed: watch::Receiver<ObservedCluster>,
@@ -133,7 +133,7 @@ struct ControllerMetrics<H> {
 }
 
 /// Renders the metrics of a dedicated controller in the same way as [`metrics`], and under the same names.
-async fn controller_metrics<H: Host>(sources: Arc<Mutex<ControllerMetrics<H>>>) -> String {
+async fn controller_metrics(sources: Arc<Mutex<ControllerMetrics>>) -> String {
     let sources = sources.lock_owned().await;
     let host = sources.host.clone();
     let render = move || {
@@ -187,7 +187,7 @@ fn quorum_metrics(observed: &ObservedCluster, node: NodeId) -> String {
 }
 
 /// Returns the names and values that `/` shows about the node.
-pub(crate) fn status_fields<H: Host>(broker: &Broker<H>) -> Vec<(&'static str, String)> {
+pub(crate) fn status_fields(broker: &Broker) -> Vec<(&'static str, String)> {
     let image = broker.image.load();
     let endpoints = image.broker(broker.config.node_id).into_iter().flat_map(|node| &node.endpoints);
     let endpoints: Vec<String> = endpoints
@@ -204,7 +204,7 @@ pub(crate) fn status_fields<H: Host>(broker: &Broker<H>) -> Vec<(&'static str, S
     ]
 }
 
-fn page<H: Host>(broker: &Broker<H>) -> String {
+fn page(broker: &Broker) -> String {
     let rows: String = status_fields(broker)
         .iter()
         .map(|(name, value)| format!("<tr><th>{name}<td>{}\n", escaped(value)))

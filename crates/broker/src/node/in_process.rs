@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use bytes::BytesMut;
 use futures_util::future::{BoxFuture, OptionFuture};
-use klamm_host::{Host, Interest, OutPart, OutQueue, RealHost, Transport};
+use klamm_host::{Interest, OutPart, OutQueue, Socket, Transport};
 use klamm_protocol::api_key::ApiKey;
 use klamm_security::acl::ClientIdentity;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
@@ -76,7 +76,7 @@ const CONNECT_MS_MAX: u64 = 10_000;
 /// Opens connections for the lag monitor. They use plaintext and need no authentication.
 #[derive(Clone)]
 pub struct MonitorConnector {
-    pub(crate) broker: Arc<Broker<RealHost>>,
+    pub(crate) broker: Arc<Broker>,
     pub(crate) stop: watch::Receiver<bool>,
 }
 
@@ -112,7 +112,7 @@ impl MonitorConnector {
             .name;
 
         if is_this_node(&broker, &name, port) {
-            let (outer, inner) = RealHost::pair()?;
+            let (outer, inner) = Socket::real_pair()?;
             host.spawn_isolated(
                 "connection",
                 connection::serve_in_process(
@@ -186,7 +186,7 @@ impl SetupConnector {
 /// The returned streams use plaintext. The connector adds TLS where the listener requires it.
 #[derive(Clone)]
 pub struct UserConnector {
-    pub(crate) broker: Arc<Broker<RealHost>>,
+    pub(crate) broker: Arc<Broker>,
     pub(crate) stop: watch::Receiver<bool>,
     pub(crate) listener: Arc<str>,
 }
@@ -226,7 +226,7 @@ impl UserConnector {
             let host = &broker.host;
 
             let channel = if is_this_node(&broker, &name, port) {
-                let (outer, inner) = RealHost::pair()?;
+                let (outer, inner) = Socket::real_pair()?;
                 host.spawn_isolated(
                     "connection",
                     connection::serve(
@@ -259,7 +259,7 @@ impl UserConnector {
     }
 }
 
-fn is_this_node(broker: &Broker<RealHost>, name: &str, port: u16) -> bool {
+fn is_this_node(broker: &Broker, name: &str, port: u16) -> bool {
     name == MonitorConnector::LOCAL_HOST
         || broker.image.load().broker(broker.config.node_id).is_some_and(|registration| {
             registration.endpoints.iter().any(|endpoint| *endpoint.host == *name && endpoint.port == port)
@@ -313,7 +313,7 @@ mod tests {
     async fn a_mutating_request_closes_the_connection() {
         for (api, is_allowed) in [(ApiKey::ListGroups, true), (ApiKey::DeleteTopics, false)] {
             let (mut monitor, far) = tokio::io::duplex(64);
-            let (outer, _broker) = RealHost::pair().unwrap();
+            let (outer, _broker) = Socket::real_pair().unwrap();
             monitor.write_all(&[0, 0, 0, 2, 0, api.code() as u8]).await.unwrap();
             drop(monitor);
             assert_eq!(relay(far, outer, Some(&MONITOR_APIS)).await.is_ok(), is_allowed);

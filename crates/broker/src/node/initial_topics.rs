@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use klamm_cluster::controller::{CreateTopics, NewTopic, requests};
-use klamm_host::Host;
 use klamm_protocol::error_code::ErrorCode;
 use tokio::sync::watch;
 
@@ -14,7 +13,7 @@ const REQUEST_MS_MAX: u64 = 30_000;
 
 /// Creates the topics before any client can have them created with the default settings. In a cluster, a task goes on trying for
 /// those that need more brokers.
-pub(super) async fn create<H: Host>(broker: &Arc<Broker<H>>, mut stop: watch::Receiver<bool>) {
+pub(super) async fn create(broker: &Arc<Broker>, mut stop: watch::Receiver<bool>) {
     let mut waiting = attempt(broker, broker.config.initial_topics.clone()).await;
     let Some(first) = waiting.first() else { return };
     tracing::warn!(
@@ -36,7 +35,7 @@ pub(super) async fn create<H: Host>(broker: &Arc<Broker<H>>, mut stop: watch::Re
 }
 
 /// Returns the topics for which a later attempt may succeed.
-async fn attempt<H: Host>(broker: &Broker<H>, mut topics: Vec<NewTopic>) -> Vec<NewTopic> {
+async fn attempt(broker: &Broker, mut topics: Vec<NewTopic>) -> Vec<NewTopic> {
     topics.retain(|topic| !broker.image.load().topic_ids().contains_key(topic.name.as_str()));
     if topics.is_empty() {
         return topics;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use klamm_coordinator::group::requests;
-use klamm_host::{Host, RealHost, process};
+use klamm_host::{Host, process};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
@@ -41,7 +41,7 @@ type GroupCounts = BTreeMap<String, BTreeMap<String, usize>>;
 
 /// The source of a node's MBeans.
 pub struct KafkaMetrics {
-    host: RealHost,
+    host: Host,
     node: Node,
     quorum: Arc<QuorumMetrics>,
     runtime: Handle,
@@ -52,20 +52,20 @@ pub struct KafkaMetrics {
 }
 
 enum Node {
-    Broker(Arc<Broker<RealHost>>),
+    Broker(Arc<Broker>),
     Controller(watch::Receiver<ObservedCluster>),
 }
 
 impl KafkaMetrics {
-    pub(super) fn of_broker(broker: Arc<Broker<RealHost>>) -> Self {
+    pub(super) fn of_broker(broker: Arc<Broker>) -> Self {
         Self::new(broker.host.clone(), broker.quorum_metrics.clone(), Node::Broker(broker))
     }
 
-    pub(super) fn of_controller(controller: &RunningController<RealHost>) -> Self {
+    pub(super) fn of_controller(controller: &RunningController) -> Self {
         Self::new(controller.host.clone(), controller.metrics(), Node::Controller(controller.observed()))
     }
 
-    fn new(host: RealHost, quorum: Arc<QuorumMetrics>, node: Node) -> Self {
+    fn new(host: Host, quorum: Arc<QuorumMetrics>, node: Node) -> Self {
         let runtime = Handle::current();
         let busy_at_start = busy_time(&runtime);
         Self {
@@ -137,7 +137,7 @@ fn busy_time(runtime: &Handle) -> Duration {
     total / metrics.num_workers() as u32
 }
 
-fn describe_broker(out: &mut MBeans<'_>, broker: &Broker<RealHost>) {
+fn describe_broker(out: &mut MBeans<'_>, broker: &Broker) {
     let state = if broker.is_stopping() {
         BrokerState::ShuttingDown
     } else if broker.dirs.node.is_stalled() || broker.controller.has_failed() {
@@ -185,7 +185,7 @@ fn describe_disk_traffic(out: &mut MBeans<'_>, server: &str) {
     out.gauge(mbean!("kafka.server", server, "linux-disk-write-bytes"), written_bytes);
 }
 
-async fn count_groups(broker: &Broker<RealHost>) -> Option<GroupCounts> {
+async fn count_groups(broker: &Broker) -> Option<GroupCounts> {
     let deadline = broker.host.mono().plus_ms(GROUPS_WAIT_MS_MAX);
     let mut counts = GroupCounts::new();
     for shard in broker.coordinators.groups.all() {

@@ -8,18 +8,20 @@ use klamm_cluster::config::{parse_value, topic_definitions};
 use klamm_cluster::features::check_level;
 use klamm_cluster::metadata_log::METADATA_DIRECTORY;
 use klamm_cluster::metadata_log::control::Voter;
-use klamm_host::{Host, RealHost};
+use klamm_config::remote::{AIVEN_PLUGIN, PLUGIN_CLASS, SYSTEM_ENABLE, kafka_problem};
+use klamm_host::Host;
 use klamm_log::JOURNAL;
 use klamm_log::directory::{LOCK, meta_properties};
 use klamm_log::disk::Disk;
 use klamm_protocol::ids::DirectoryId;
 
 use super::boot::unsupported_reason;
-use crate::config::remote::{AIVEN_PLUGIN, PLUGIN_CLASS, SYSTEM_ENABLE, kafka_problem};
-use crate::config::{self, BrokerConfig, ConfigProblem, ConfigProblems, LoadedConfig, Origin, Sources};
 use crate::kraft::NOT_JOINED;
 use crate::kraft::inspect::InspectedLog;
 use crate::security::unsupported_security;
+use klamm_config::{
+    self as config, BrokerConfig, ConfigProblem, ConfigProblems, LoadedConfig, Origin, Sources,
+};
 
 /// The settings that Kafka requires and Klamm has defaults for.
 const REQUIRED_BY_KAFKA: [&str; 3] = ["process.roles", "node.id", "controller.listener.names"];
@@ -143,7 +145,7 @@ fn obsolete_settings(config: &BrokerConfig) -> impl Iterator<Item = String> {
 /// Checks that Klamm can start with `config` on the directories that Kafka has used. This may block.
 #[must_use]
 pub fn check_start_of_klamm(config: &BrokerConfig) -> Findings {
-    let disk = RealHost::new().disk();
+    let disk = Host::real().disk();
     let mut blockers = foreign_directories(&*disk, config);
     if blockers.is_empty() {
         blockers.extend(unsupported_metadata(&*disk, config));
@@ -192,7 +194,7 @@ fn unsupported_metadata(disk: &dyn Disk, config: &BrokerConfig) -> Option<String
 /// Checks that Kafka can start in place of the stopped Klamm node that has `config`. This may block.
 #[must_use]
 pub fn check_start_of_kafka(config: &BrokerConfig) -> Findings {
-    let disk = RealHost::new().disk();
+    let disk = Host::real().disk();
     let mut findings = Findings { blockers: foreign_directories(&*disk, config), warnings: Vec::new() };
     let lock = config.metadata_log_dir.join(LOCK);
     if disk.exists(&lock).unwrap_or(false)

@@ -1,7 +1,7 @@
 //! Starts and stops a node, and holds the crate's entry points.
 //!
 //! [`boot`] opens the directories and joins the cluster, [`running`] starts and stops the broker's tasks, and
-//! [`server`] wraps both in non-generic types. This is the only module that depends on all the others.
+//! [`server`] wraps both in the public types. This is the only module that depends on all the others.
 
 pub(crate) mod boot;
 pub(crate) mod bundle;
@@ -13,6 +13,4 @@ pub(crate) mod kafka_metrics;
 pub mod migration;
 pub(crate) mod running;
 pub(crate) mod server;
-#[cfg(feature = "sim")]
-pub(crate) mod simulated_server;
 mod warnings;

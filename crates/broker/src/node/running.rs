@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex};
 use futures_util::future::OptionFuture;
 use klamm_cluster::config::{ConfigLayers, Durability, TopicConfig};
 use klamm_cluster::controller::{BrokerIdentity, requests};
+use klamm_config::BrokerConfig;
 use klamm_protocol::ids::NodeId;
 use klamm_security::quota::Quotas;
 use tokio::sync::watch;
@@ -22,7 +23,6 @@ use crate::broker::fetch_sessions::FetchSessions;
 use crate::broker::membership::Membership;
 use crate::broker::producer_ids::ProducerIds;
 use crate::broker::remote_storage::RemoteStorage;
-use crate::config::BrokerConfig;
 use crate::handlers::delegation_tokens;
 use crate::kraft::applier::PublishedMetadata;
 use crate::kraft::member::MemberHandle;
@@ -41,7 +41,7 @@ use crate::request::limits::memory::MemoryBudget;
 use crate::security::{AuthorizerCache, NodeSecurity};
 use crate::share;
 use crate::transactions;
-use klamm_host::{Host, Listener, Pool};
+use klamm_host::{Host, Pool};
 use klamm_storage::checkpoints;
 use klamm_storage::cleaner;
 use klamm_storage::idle_files;
@@ -58,8 +58,8 @@ const CONTROLLED_SHUTDOWN_MS_MAX: u64 = 300_000;
 const DRAIN_POLL_MS: u64 = 5;
 
 /// A broker that is serving requests. [`RunningBroker::stop`] shuts it down.
-pub struct RunningBroker<H: Host> {
-    broker: Arc<Broker<H>>,
+pub struct RunningBroker {
+    broker: Arc<Broker>,
     addresses: Vec<(String, SocketAddr)>,
     identity: BrokerIdentity,
     stop: watch::Sender<bool>,
@@ -67,13 +67,13 @@ pub struct RunningBroker<H: Host> {
     fatal_error: watch::Receiver<Option<String>>,
 }
 
-impl<H: Host> Broker<H> {
+impl Broker {
     /// Starts a broker. The broker is serving when this returns.
     ///
     /// # Errors
     /// [`StartError`] says what is wrong and what to do.
     #[cfg(test)]
-    pub async fn start(host: H, config: BrokerConfig) -> Result<RunningBroker<H>, StartError> {
+    pub async fn start(host: Host, config: BrokerConfig) -> Result<RunningBroker, StartError> {
         Self::start_with(host, config, &StartupProgress::default()).await
     }
 
@@ -82,10 +82,10 @@ impl<H: Host> Broker<H> {
     /// # Errors
     /// [`StartError`] says what is wrong and what to do.
     pub async fn start_with(
-        host: H,
+        host: Host,
         config: BrokerConfig,
         progress: &StartupProgress,
-    ) -> Result<RunningBroker<H>, StartError> {
+    ) -> Result<RunningBroker, StartError> {
         let config = Arc::new(config);
         let security = NodeSecurity::open(&host, &config).await?;
         let remote_storage =
@@ -163,11 +163,11 @@ impl<H: Host> Broker<H> {
 
     /// Builds the broker's shared state. Also returns the quorum member, which is stopped separately.
     fn assemble(
-        host: H,
+        host: Host,
         config: Arc<BrokerConfig>,
         security: Arc<NodeSecurity>,
         remote_storage: Option<Arc<RemoteStorage>>,
-        booted: BootedNode<H>,
+        booted: BootedNode,
     ) -> (Arc<Self>, MemberHandle) {
         let BootedNode { published, member, follower, controller, identity, dirs, coordinators, membership } =
             booted;
@@ -301,10 +301,10 @@ impl<H: Host> Broker<H> {
     }
 }
 
-impl<H: Host> RunningBroker<H> {
+impl RunningBroker {
     /// Returns the broker.
     #[must_use]
-    pub fn broker(&self) -> &Arc<Broker<H>> {
+    pub fn broker(&self) -> &Arc<Broker> {
         &self.broker
     }
 

@@ -1,8 +1,7 @@
-//! The crate's entry points: a broker or a controller on the real machine.
+//! The crate's entry points: a broker or a controller.
 //!
-//! The rest of the crate is generic over its [`Host`](klamm_host::Host), and generic or `async` code is compiled in the
-//! crate that calls it. Nothing here is generic, and every future is boxed, so the broker's machine code is generated
-//! once, in this crate, and an edit in a caller does not compile it again.
+//! An `async` function is compiled in the crate that awaits it. Every future here is boxed, so the broker's machine code is
+//! generated once, in this crate, and an edit in a caller does not compile it again.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -11,14 +10,14 @@ use std::sync::Arc;
 use axum::Router;
 use futures_util::future::LocalBoxFuture;
 use klamm_cluster::config::Durability;
-use klamm_host::{Host, RealHost};
+use klamm_config::BrokerConfig;
+use klamm_host::Host;
 use klamm_protocol::ids::NodeId;
 use klamm_quorum::observer::ObserverSettings;
 use tokio::sync::watch;
 
 use super::kafka_metrics::KafkaMetrics;
 use crate::broker::Broker;
-use crate::config::BrokerConfig;
 use crate::kraft::error::MetadataError;
 use crate::kraft::member;
 use crate::kraft::observed::ObservedCluster;
@@ -40,7 +39,7 @@ pub struct Health {
 }
 
 /// A running broker. [`BrokerServer::stop`] shuts it down.
-pub struct BrokerServer(RunningBroker<RealHost>);
+pub struct BrokerServer(RunningBroker);
 
 impl BrokerServer {
     /// Starts a broker, and reports to `progress` what it is waiting for. The broker is serving when the future resolves.
@@ -48,7 +47,7 @@ impl BrokerServer {
     /// # Errors
     /// [`StartError`] says what is wrong and how to fix it.
     pub fn start(
-        host: RealHost,
+        host: Host,
         config: BrokerConfig,
         progress: &StartupProgress,
     ) -> LocalBoxFuture<'_, Result<Self, StartError>> {
@@ -148,7 +147,7 @@ impl BrokerServer {
 
 /// Reports the state of a running broker to the HTTP port.
 #[derive(Clone)]
-pub struct BrokerStatus(Arc<Broker<RealHost>>);
+pub struct BrokerStatus(Arc<Broker>);
 
 impl BrokerStatus {
     /// Returns what `/readyz` and `/syncedz` report.
@@ -179,7 +178,7 @@ impl BrokerStatus {
 }
 
 /// A running dedicated controller. [`ControllerServer::stop`] shuts it down.
-pub struct ControllerServer(RunningController<RealHost>);
+pub struct ControllerServer(RunningController);
 
 impl ControllerServer {
     /// Starts a controller. It is serving when the future resolves, whether or not its quorum has a majority.
@@ -193,7 +192,7 @@ impl ControllerServer {
         config: &'a BrokerConfig,
         progress: &'a StartupProgress,
     ) -> LocalBoxFuture<'a, Result<Self, StartError>> {
-        Box::pin(async move { RunningController::start(RealHost::new(), config, progress).await.map(Self) })
+        Box::pin(async move { RunningController::start(Host::real(), config, progress).await.map(Self) })
     }
 
     /// The cluster's ID.
@@ -263,7 +262,7 @@ pub fn format_directories(
     cluster_id: &str,
     features: &[(String, i16)],
 ) -> Result<Formatting, StartError> {
-    boot::format(&RealHost::new(), config, cluster_id, features)
+    boot::format(&Host::real(), config, cluster_id, features)
 }
 
 /// Opens the key stores and checks the listeners as startup would, and returns the warnings. This may block.
@@ -271,14 +270,14 @@ pub fn format_directories(
 /// # Errors
 /// Returns the [`SecurityError`] that would stop the node from starting.
 pub fn check_security(config: &BrokerConfig) -> Result<Vec<String>, SecurityError> {
-    security::check_security(&RealHost::new(), config)
+    security::check_security(&Host::real(), config)
 }
 
 /// Builds the support bundle of a node that is not running, without locking or writing its directories. This
 /// may block.
 #[must_use]
 pub fn debug_bundle_from_files(config: &BrokerConfig) -> String {
-    bundle::from_files(&RealHost::new(), config)
+    bundle::from_files(&Host::real(), config)
 }
 
 /// Plans to make the stopped controller described by `config` the only voter. The metadata comes from the log
@@ -290,7 +289,7 @@ pub fn plan_quorum_recovery<'a>(
     config: &'a BrokerConfig,
     from: Option<&'a Path>,
 ) -> LocalBoxFuture<'a, Result<QuorumRecovery, RecoveryError>> {
-    Box::pin(async move { QuorumRecovery::plan_on(&RealHost::new(), config, from).await })
+    Box::pin(async move { QuorumRecovery::plan_on(&Host::real(), config, from).await })
 }
 
 /// Follows the metadata quorum given in `settings` as an observer, storing its log in `dir`, until the last
@@ -303,5 +302,5 @@ pub fn observe(
     dir: PathBuf,
     snapshot_after_bytes: u64,
 ) -> LocalBoxFuture<'static, Result<watch::Receiver<ObservedCluster>, MetadataError>> {
-    Box::pin(async move { member::observe(&RealHost::new(), settings, dir, snapshot_after_bytes).await })
+    Box::pin(async move { member::observe(&Host::real(), settings, dir, snapshot_after_bytes).await })
 }

@@ -3,7 +3,6 @@
 
 use std::sync::Arc;
 
-use klamm_host::Host;
 use klamm_protocol::time::MonoMs;
 use tokio::sync::watch;
 
@@ -13,7 +12,7 @@ const CHECK_INTERVAL_MS: u64 = 5_000;
 const REPEAT_MS: u64 = 3_600_000;
 
 /// Runs until the broker stops.
-pub(super) async fn run<H: Host>(broker: Arc<Broker<H>>, mut stop: watch::Receiver<bool>) {
+pub(super) async fn run(broker: Arc<Broker>, mut stop: watch::Receiver<bool>) {
     let mut logged_kinds = Vec::new();
     let mut repeat_at = MonoMs(0);
     loop {

@@ -12,6 +12,7 @@ use klamm_cluster::quota::Quota;
 use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::time::MonoMs;
+use klamm_util::sort::SharedSort;
 use klamm_util::sync::Poison;
 
 use crate::observability::exposition::{Exposition, OTHER, label};
@@ -125,7 +126,7 @@ impl ClientActivity {
         );
         for (user, client, counts) in per_client() {
             let mut errors: Vec<_> = counts.errors.iter().collect();
-            errors.sort_by_key(|((_, error), count)| {
+            errors.shared_sort_by_key(|((_, error), count)| {
                 (!error.ends_with("AUTHORIZATION_FAILED"), std::cmp::Reverse(**count))
             });
             for ((api, error), count) in errors.into_iter().take(ERRORS_MAX) {

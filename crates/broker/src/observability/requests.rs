@@ -8,6 +8,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, OnceLock};
 
+use klamm_config::Listener;
 use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_util::ordered::CollectOrdered;
@@ -16,7 +17,6 @@ use klamm_util::sync::Poison;
 use super::exposition::OTHER;
 use super::histogram::{BUCKET_COUNT, Buckets, Histogram};
 use super::mbeans::{MBeans, mbean};
-use crate::config::Listener;
 use crate::request::RequestMeta;
 
 const PHASES: [&str; 4] = ["LocalTimeMs", "RemoteTimeMs", "ResponseSendTimeMs", "TotalTimeMs"];

@@ -50,9 +50,9 @@ impl<T: Item> Default for Batches<T> {
 
 impl<T: Item> Batches<T> {
     /// Sends `item` to `node`, and returns its reply. All callers must pass an equivalent `send`, which makes one request.
-    pub(crate) async fn call<H: Host>(
+    pub(crate) async fn call(
         &self,
-        host: &H,
+        host: &Host,
         node: NodeId,
         item: T,
         send: impl Fn(Vec<T>) -> BoxFuture<'static, Replies<T>> + Send + 'static,
@@ -71,9 +71,9 @@ impl<T: Item> Batches<T> {
         receiver.await.unwrap_or(Err(ErrorCode::NetworkException))
     }
 
-    async fn send_queued<H: Host>(
+    async fn send_queued(
         self,
-        host: H,
+        host: Host,
         node: NodeId,
         send: impl Fn(Vec<T>) -> BoxFuture<'static, Replies<T>>,
     ) {

@@ -5,26 +5,26 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::NodeId;
 use klamm_protocol::messages::fetch::{FetchRequest, FetchResponse};
 use klamm_protocol::messages::produce::{ProduceRequest, ProduceResponse};
-use klamm_protocol::wire::Request;
+use klamm_protocol::wire::{AnyRequest, AnyResponse, Request};
 
 use crate::peers::connection::{IdlePeers, Peer, PeerError};
 use crate::security::OutboundIdentity;
 use klamm_host::Host;
 
 /// A client for the other brokers of the cluster.
-pub(crate) struct BrokerClient<H: Host> {
-    host: H,
+pub(crate) struct BrokerClient {
+    host: Host,
     /// The name of the inter-broker listener.
     listener: String,
     caller: OutboundIdentity,
     /// `request.timeout.ms`.
     request_timeout_ms: u64,
-    idle: IdlePeers<H::Transport>,
+    idle: IdlePeers,
 }
 
-impl<H: Host> BrokerClient<H> {
+impl BrokerClient {
     pub(crate) fn new(
-        host: H,
+        host: Host,
         node: NodeId,
         listener: String,
         caller: OutboundIdentity,
@@ -35,11 +35,7 @@ impl<H: Host> BrokerClient<H> {
     }
 
     /// Opens a dedicated connection to `node`, for a caller that sends requests continuously.
-    pub(crate) async fn connect(
-        &self,
-        image: &MetadataImage,
-        node: NodeId,
-    ) -> Result<Peer<H::Transport>, PeerError> {
+    pub(crate) async fn connect(&self, image: &MetadataImage, node: NodeId) -> Result<Peer, PeerError> {
         let (host, port) = self.address(image, node)?;
         Peer::connect(&self.host, &host, port, &self.caller).await
     }
@@ -52,7 +48,7 @@ impl<H: Host> BrokerClient<H> {
         request: &R,
         version_min: i16,
     ) -> Result<R::Response, ErrorCode> {
-        self.exchange(image, node, request, version_min, |_| true).await
+        self.exchange(image, node, request, version_min, |_| true).await.map(AnyResponse::into_typed::<R>)
     }
 
     /// Sends a Produce request to `node`. Quotas apply to these requests, so a throttled connection is not
@@ -63,7 +59,11 @@ impl<H: Host> BrokerClient<H> {
         node: NodeId,
         request: &ProduceRequest,
     ) -> Result<ProduceResponse, ErrorCode> {
-        self.exchange(image, node, request, 0, |response| response.throttle_time_ms <= 0).await
+        let is_unthrottled =
+            |response: &mut AnyResponse| response.typed::<ProduceRequest>().throttle_time_ms <= 0;
+        self.exchange(image, node, request, 0, is_unthrottled)
+            .await
+            .map(AnyResponse::into_typed::<ProduceRequest>)
     }
 
     /// Sends a Fetch request as a consumer. Quotas apply as for [`Self::produce`].
@@ -73,27 +73,31 @@ impl<H: Host> BrokerClient<H> {
         node: NodeId,
         request: &FetchRequest,
     ) -> Result<FetchResponse, ErrorCode> {
-        self.exchange(image, node, request, 0, |response| response.throttle_time_ms <= 0).await
+        let is_unthrottled =
+            |response: &mut AnyResponse| response.typed::<FetchRequest>().throttle_time_ms <= 0;
+        self.exchange(image, node, request, 0, is_unthrottled)
+            .await
+            .map(AnyResponse::into_typed::<FetchRequest>)
     }
 
-    async fn exchange<R: Request>(
+    async fn exchange(
         &self,
         image: &MetadataImage,
         node: NodeId,
-        request: &R,
+        request: &dyn AnyRequest,
         version_min: i16,
-        should_keep_connection: fn(&R::Response) -> bool,
-    ) -> Result<R::Response, ErrorCode> {
+        should_keep_connection: fn(&mut AnyResponse) -> bool,
+    ) -> Result<AnyResponse, ErrorCode> {
         let round_trip = async {
             let address = self.address(image, node)?;
             // A pooled connection may have been closed since its last use.
             if let Some(pooled) = self.idle.take(&address)
-                && let Ok((peer, response)) = pooled.send(request, version_min).await
+                && let Ok((peer, response)) = pooled.send_any(request, version_min).await
             {
                 return Ok((address, peer, response));
             }
             let peer = Peer::connect(&self.host, &address.0, address.1, &self.caller).await?;
-            let (peer, response) = peer.send(request, version_min).await?;
+            let (peer, response) = peer.send_any(request, version_min).await?;
             Ok::<_, PeerError>((address, peer, response))
         };
 
@@ -105,8 +109,8 @@ impl<H: Host> BrokerClient<H> {
         };
 
         match result {
-            Ok((address, peer, response)) => {
-                if should_keep_connection(&response) {
+            Ok((address, peer, mut response)) => {
+                if should_keep_connection(&mut response) {
                     self.idle.put(address, peer, self.host.mono());
                 }
                 Ok(response)

@@ -9,7 +9,6 @@ use std::collections::BTreeMap;
 use std::io;
 
 use bytes::{Bytes, BytesMut};
-use futures_util::future::BoxFuture;
 use klamm_host::{Host, OutPart, OutQueue, Pool, Transport};
 use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::error_code::ErrorCode;
@@ -17,8 +16,9 @@ use klamm_protocol::messages::api_versions::ApiVersionsRequest;
 use klamm_protocol::messages::sasl_authenticate::{SaslAuthenticateRequest, SaslAuthenticateResponse};
 use klamm_protocol::messages::sasl_handshake::SaslHandshakeRequest;
 use klamm_protocol::time::MonoMs;
-use klamm_protocol::wire::{DecodeError, EncodeError, Request, decode_response, encode_request};
-use klamm_security::kerberos::KerberosError;
+use klamm_protocol::wire::{
+    AnyRequest, AnyResponse, DecodeError, EncodeError, Request, decode_response_with, encode_request,
+};
 use klamm_security::sasl::{ClientStep, SaslClient};
 use klamm_util::ordered::CollectOrdered;
 
@@ -77,11 +77,11 @@ pub(crate) enum PeerError {
 pub(crate) type ServedVersions = BTreeMap<i16, (i16, i16)>;
 
 /// A pool of idle connections to other nodes.
-pub(crate) type IdlePeers<T> = super::pool::Pool<Peer<T>>;
+pub(crate) type IdlePeers = super::pool::Pool<Peer>;
 
 /// An authenticated connection to another node.
-pub(crate) struct Peer<T> {
-    transport: Channel<T>,
+pub(crate) struct Peer {
+    transport: Channel,
     client_id: String,
     /// The API versions that the peer supports.
     versions: ServedVersions,
@@ -93,39 +93,22 @@ pub(crate) struct Peer<T> {
     pub(crate) sent_bytes: u64,
     pub(crate) received_bytes: u64,
     /// If the SASL session expires: when to re-authenticate (KIP-368), and the client to do it with.
-    reauthentication: Option<(MonoMs, Box<dyn Login>)>,
+    reauthentication: Option<(MonoMs, Box<Login>)>,
 }
 
-/// The parts of a `Host` and an `OutboundIdentity` that SASL authentication needs, for a connection that does
-/// not know its host's type.
-trait Login: Send + Sync {
-    fn now(&self) -> MonoMs;
-    /// Starts an authentication with the current credentials, if the listener uses SASL.
-    fn start(&self) -> BoxFuture<'_, Result<Option<SaslClient>, KerberosError>>;
-    fn step(&self, client: SaslClient, response: Bytes) -> BoxFuture<'_, ClientStep>;
-    fn rejection(&self, reason: String) -> PeerError;
-}
-
-struct HostLogin<H> {
-    host: H,
+/// What a connection needs to authenticate with SASL.
+struct Login {
+    host: Host,
     identity: OutboundIdentity,
     /// The other node's host name, which is part of its Kerberos principal.
     peer: String,
 }
 
-impl<H: Host> Login for HostLogin<H> {
-    fn now(&self) -> MonoMs {
-        self.host.mono()
-    }
-
-    fn start(&self) -> BoxFuture<'_, Result<Option<SaslClient>, KerberosError>> {
-        Box::pin(self.identity.start_sasl(&self.host, &self.peer))
-    }
-
-    fn step(&self, client: SaslClient, response: Bytes) -> BoxFuture<'_, ClientStep> {
+impl Login {
+    async fn step(&self, client: SaslClient, response: Bytes) -> ClientStep {
         let is_slow = client.is_slow();
         let step = move || client.step(&response);
-        Box::pin(async move { if is_slow { self.host.offload(Pool::Cpu, step).await } else { step() } })
+        if is_slow { self.host.offload(Pool::Cpu, step).await } else { step() }
     }
 
     fn rejection(&self, reason: String) -> PeerError {
@@ -134,8 +117,8 @@ impl<H: Host> Login for HostLogin<H> {
 }
 
 /// Runs `work` against another node, and fails with [`PeerError::TimedOut`] after `timeout_ms`.
-pub(crate) async fn with_timeout<H: Host, A>(
-    host: &H,
+pub(crate) async fn with_timeout<A>(
+    host: &Host,
     timeout_ms: u64,
     work: impl Future<Output = Result<A, PeerError>>,
 ) -> Result<A, PeerError> {
@@ -145,9 +128,9 @@ pub(crate) async fn with_timeout<H: Host, A>(
     }
 }
 
-impl<T: Transport> Peer<T> {
+impl Peer {
     /// Returns the authenticated channel, for a caller that sends its own frames.
-    pub(crate) fn into_transport(self) -> Channel<T> {
+    pub(crate) fn into_transport(self) -> Channel {
         self.transport
     }
 
@@ -157,8 +140,8 @@ impl<T: Transport> Peer<T> {
     }
 
     /// Connects, fetches the supported API versions, and authenticates.
-    pub(crate) async fn connect<H: Host<Transport = T>>(
-        host: &H,
+    pub(crate) async fn connect(
+        host: &Host,
         name: &str,
         port: u16,
         caller: &OutboundIdentity,
@@ -199,13 +182,14 @@ impl<T: Transport> Peer<T> {
             .map(|feature| (feature.name.to_string(), feature.max_version_level));
         this.features = supported.chain(finalized).collect_ordered();
 
-        let login = HostLogin { host: host.clone(), identity: caller.clone(), peer: name.to_owned() };
+        let login = Login { host: host.clone(), identity: caller.clone(), peer: name.to_owned() };
         Box::pin(this.authenticate(Box::new(login))).await?;
         Ok(this)
     }
 
-    async fn authenticate(&mut self, login: Box<dyn Login>) -> Result<(), PeerError> {
-        let client = login.start().await.map_err(|error| PeerError::Authentication(error.to_string()))?;
+    async fn authenticate(&mut self, login: Box<Login>) -> Result<(), PeerError> {
+        let client = login.identity.start_sasl(&login.host, &login.peer).await;
+        let client = client.map_err(|error| PeerError::Authentication(error.to_string()))?;
         let Some(mut client) = client else { return Ok(()) };
         let mechanism = client.mechanism();
         let handshake = self
@@ -238,7 +222,7 @@ impl<T: Transport> Peer<T> {
                 }
             };
         };
-        self.reauthentication = session_ms.map(|ms| (login.now().plus_ms(ms - ms / 5), login));
+        self.reauthentication = session_ms.map(|ms| (login.host.mono().plus_ms(ms - ms / 5), login));
         Ok(())
     }
 
@@ -259,21 +243,31 @@ impl<T: Transport> Peer<T> {
     /// Sends `request` in the newest common version, which must be at least `version_min`, and returns the
     /// response.
     pub(crate) async fn send<R: Request>(
-        mut self,
+        self,
         request: &R,
         version_min: i16,
     ) -> Result<(Self, R::Response), PeerError> {
-        let api = R::API_KEY;
+        let (this, response) = self.send_any(request, version_min).await?;
+        Ok((this, response.into_typed::<R>()))
+    }
+
+    /// Like [`Peer::send`], for a caller that handles all requests alike.
+    pub(crate) async fn send_any(
+        mut self,
+        request: &dyn AnyRequest,
+        version_min: i16,
+    ) -> Result<(Self, AnyResponse), PeerError> {
+        let api = request.api();
         let supported = api.versions();
         let (peer_min, peer_max) = self.versions.get(&api.code()).copied().unwrap_or((0, -1));
         let version = peer_max.min(*supported.end());
         if version < peer_min.max(*supported.start()).max(version_min) {
             return Err(PeerError::NoCommonVersion { api });
         }
-        if let Some((_, login)) = self.reauthentication.take_if(|(due, login)| login.now() >= *due) {
+        if let Some((_, login)) = self.reauthentication.take_if(|(due, login)| login.host.mono() >= *due) {
             Box::pin(self.authenticate(login)).await?;
         }
-        let response = self.round_trip(request, version).await?;
+        let response = self.round_trip_any(request, version).await?;
         Ok((self, response))
     }
 
@@ -289,18 +283,28 @@ impl<T: Transport> Peer<T> {
     }
 
     async fn round_trip<R: Request>(&mut self, request: &R, version: i16) -> Result<R::Response, PeerError> {
+        self.round_trip_any(request, version).await.map(AnyResponse::into_typed::<R>)
+    }
+
+    async fn round_trip_any(
+        &mut self,
+        request: &dyn AnyRequest,
+        version: i16,
+    ) -> Result<AnyResponse, PeerError> {
+        let api = request.api();
         self.correlation_id = self.correlation_id.wrapping_add(1);
         let frame = encode_request(request, version, self.correlation_id, Some(&self.client_id))?;
         self.sent_bytes += frame.len() as u64;
         let mut output = OutQueue::default();
         output.push(OutPart::Bytes(frame));
         send_all(&mut self.transport, output).await?;
-        let bytes_max =
-            if R::API_KEY == ApiKey::Fetch { FETCH_RESPONSE_BYTES_MAX } else { RESPONSE_BYTES_MAX };
+
+        let bytes_max = if api == ApiKey::Fetch { FETCH_RESPONSE_BYTES_MAX } else { RESPONSE_BYTES_MAX };
         let frame = read_frame(&mut self.transport, &mut self.input, bytes_max).await?;
         let frame = frame.ok_or(PeerError::Closed)?;
         self.received_bytes += (size_of::<i32>() + frame.len()) as u64;
-        let (correlation_id, response) = decode_response(frame.freeze(), R::API_KEY, version)?;
+        let (correlation_id, response) =
+            decode_response_with(frame.freeze(), api, version, request.response_decoder())?;
         if correlation_id != self.correlation_id {
             return Err(PeerError::UnexpectedResponse);
         }

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use klamm_cluster::image::{BrokerRegistration, Endpoint};
+use klamm_config::{BrokerConfig, SecurityProtocol};
 use klamm_host::Host;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::describe_log_dirs::{DescribeLogDirsRequest, DescribeLogDirsResponse};
 
 use super::connection::{Peer, PeerError, with_timeout};
-use crate::config::{BrokerConfig, SecurityProtocol};
 use crate::security::{NodeSecurity, OutboundIdentity};
 
 /// The first version with the sizes of the volumes (KIP-827).
@@ -32,8 +32,8 @@ pub(crate) enum DescribeError {
     Rejected(ErrorCode),
 }
 
-pub(crate) async fn describe<H: Host>(
-    host: &H,
+pub(crate) async fn describe(
+    host: &Host,
     config: &BrokerConfig,
     security: &Arc<NodeSecurity>,
     broker: &BrokerRegistration,

@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 use klamm_cluster::image::MetadataImage;
-use klamm_host::Host;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{LeaderEpoch, NodeId, Offset, PartitionIndex, TopicId};
 use klamm_protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
@@ -25,7 +24,7 @@ pub(crate) struct Source {
     pub(crate) leader_epoch: LeaderEpoch,
 }
 
-impl<H: Host> BrokerClient<H> {
+impl BrokerClient {
     /// Returns the offset for `timestamp`, or -1 if there is none.
     pub(crate) async fn list_offset(
         &self,

@@ -25,21 +25,21 @@ const ADD_VERSION_MIN: i16 = 4;
 const MARKERS_VERSION_MIN: i16 = 1;
 
 /// A client for the transaction APIs of the other brokers.
-pub(crate) struct TransactionClient<H: Host> {
-    host: H,
-    sender: Sender<H>,
+pub(crate) struct TransactionClient {
+    host: Host,
+    sender: Sender,
     additions: Batches<AddPartitionsToTxnTransaction>,
     markers: Batches<WritableTxnMarker>,
 }
 
 #[derive(Clone)]
-struct Sender<H: Host> {
-    brokers: Arc<BrokerClient<H>>,
+struct Sender {
+    brokers: Arc<BrokerClient>,
     image: Arc<ArcSwap<MetadataImage>>,
 }
 
-impl<H: Host> TransactionClient<H> {
-    pub(crate) fn new(host: H, brokers: Arc<BrokerClient<H>>, image: Arc<ArcSwap<MetadataImage>>) -> Self {
+impl TransactionClient {
+    pub(crate) fn new(host: Host, brokers: Arc<BrokerClient>, image: Arc<ArcSwap<MetadataImage>>) -> Self {
         Self {
             host,
             sender: Sender { brokers, image },
@@ -82,7 +82,7 @@ impl<H: Host> TransactionClient<H> {
     }
 }
 
-impl<H: Host> Sender<H> {
+impl Sender {
     async fn add_partitions(
         self,
         node: NodeId,

@@ -5,8 +5,8 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use klamm_host::Host;
 use klamm_protocol::ids::Offset;
+use klamm_util::sort::SharedSort;
 
 use super::context::Remote;
 use super::error::RemoteError;
@@ -27,7 +27,7 @@ pub(super) enum Unmarked {
     Wrong,
 }
 
-impl<H: Host> Remote<H> {
+impl Remote {
     pub(super) async fn examine_unmarked(&self) -> Result<Unmarked, RemoteError> {
         let mut catalogs = Vec::new();
         let mut completeness = Ok(());
@@ -51,7 +51,7 @@ impl<H: Host> Remote<H> {
             return Ok(Unmarked::Ahead);
         }
 
-        catalogs.sort_by_key(|catalog| {
+        catalogs.shared_sort_by_key(|catalog| {
             Reverse(catalog.finished_from(Offset(0)).next_back().map(|last| last.started_at))
         });
         let mut expected_count = 0;

@@ -6,7 +6,6 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use klamm_host::Host;
 use klamm_log::tiered::{StoredBatch, position_before};
 use klamm_protocol::ids::Offset;
 use klamm_protocol::records::BATCH_HEADER_BYTES;
@@ -19,8 +18,8 @@ use super::objects::SegmentObjects;
 const BATCH_BYTES_MAX: usize = 256 << 20;
 
 /// A position in a remote segment.
-pub(super) struct Batches<'a, H: Host> {
-    objects: &'a SegmentObjects<'a, H>,
+pub(super) struct Batches<'a> {
+    objects: &'a SegmentObjects<'a>,
     manifest: &'a Manifest,
     /// The block that was used last, and its byte range.
     block: Bytes,
@@ -29,9 +28,9 @@ pub(super) struct Batches<'a, H: Host> {
     current: Option<StoredBatch>,
 }
 
-impl<'a, H: Host> Batches<'a, H> {
+impl<'a> Batches<'a> {
     /// Moves to the first batch that has an offset at or above `from`.
-    pub(super) async fn seek(objects: &'a SegmentObjects<'a, H>, from: Offset) -> Result<Self, RemoteError> {
+    pub(super) async fn seek(objects: &'a SegmentObjects<'a>, from: Offset) -> Result<Self, RemoteError> {
         let manifest = objects.manifest().await?;
         let base = objects.segment.offsets.start;
         let position = if from > base {

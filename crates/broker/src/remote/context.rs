@@ -5,7 +5,6 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use klamm_cluster::features::KLAMM_STORE_OWNERSHIP;
-use klamm_host::Host;
 use klamm_objects::StoreError;
 use klamm_protocol::ids::Uuid;
 use klamm_protocol::time::MonoMs;
@@ -26,8 +25,8 @@ const CHECK_AGE_MS_MAX: u64 = 1_000;
 
 /// A broker that has remote storage.
 #[derive(Clone)]
-pub(crate) struct Remote<H: Host> {
-    pub(super) broker: Arc<Broker<H>>,
+pub(crate) struct Remote {
+    pub(super) broker: Arc<Broker>,
     pub(super) storage: Arc<RemoteStorage>,
 }
 
@@ -35,9 +34,9 @@ pub(crate) fn partition_id(partition: &Partition) -> PartitionId {
     PartitionId { topic: partition.topic.clone(), topic_id: partition.topic_id, index: partition.index }
 }
 
-impl<H: Host> Remote<H> {
+impl Remote {
     /// Returns `None` if remote storage is disabled, in which case no log is tiered.
-    pub(crate) fn of(broker: &Arc<Broker<H>>) -> Option<Self> {
+    pub(crate) fn of(broker: &Arc<Broker>) -> Option<Self> {
         Some(Self { storage: broker.remote_storage.clone()?, broker: broker.clone() })
     }
 

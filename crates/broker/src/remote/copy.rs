@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use futures_util::{TryStreamExt, stream};
-use klamm_host::{Host, Pool};
+use klamm_host::Pool;
 use klamm_log::Segment;
 use klamm_log::tiered::{ExportedIndexes, SegmentExport};
 use klamm_objects::{PART_BYTES, Upload};
@@ -25,8 +25,8 @@ const PARTS_IN_FLIGHT_MAX: usize = 4;
 const CANCEL_CHECK_MS: u64 = 3_000;
 
 /// A copy that has not finished.
-pub(super) struct SegmentCopy<H: Host> {
-    remote: Remote<H>,
+pub(super) struct SegmentCopy {
+    remote: Remote,
     partition: Arc<Partition>,
     id: PartitionId,
     leader_epoch: LeaderEpoch,
@@ -53,10 +53,10 @@ struct Part {
     permit: OwnedSemaphorePermit,
 }
 
-impl<H: Host> SegmentCopy<H> {
+impl SegmentCopy {
     /// Prepares to copy `local` as `segment`, for as long as the leader of `leader_epoch` stays.
     pub(super) fn new(
-        remote: Remote<H>,
+        remote: Remote,
         partition: Arc<Partition>,
         leader_epoch: LeaderEpoch,
         local: Arc<Segment>,

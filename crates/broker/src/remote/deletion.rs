@@ -6,7 +6,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use klamm_host::Host;
 use klamm_objects::StoreError;
 use klamm_tiering::{Change, PartitionId, RemoteSegment, SegmentState};
 
@@ -16,7 +15,7 @@ use super::error::RemoteError;
 /// How many segments are deleted after one check of their owner.
 const BATCH_SEGMENTS_MAX: usize = 32;
 
-impl<H: Host> Remote<H> {
+impl Remote {
     /// Deletes `segments` for as long as `may_continue` holds. An object that cannot be deleted does not hold up the others.
     pub(super) async fn delete_segments(
         &self,

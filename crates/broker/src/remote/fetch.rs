@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, select_all};
-use klamm_host::Host;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::Offset;
 use klamm_protocol::time::MonoMs;
@@ -31,7 +30,7 @@ const SHARES_MAX: usize = 8;
 const TURN_MS: u64 = 2_000;
 
 /// Returns when a wait for remote storage that starts now must end.
-pub(crate) fn deadline<H: Host>(broker: &Broker<H>) -> MonoMs {
+pub(crate) fn deadline(broker: &Broker) -> MonoMs {
     broker
         .host
         .mono()
@@ -39,8 +38,8 @@ pub(crate) fn deadline<H: Host>(broker: &Broker<H>) -> MonoMs {
 }
 
 /// Replaces every `OFFSET_MOVED_TO_TIERED_STORAGE` in a consumer's result with records, another error, or nothing.
-pub(crate) async fn complete<H: Host>(
-    broker: &Arc<Broker<H>>,
+pub(crate) async fn complete(
+    broker: &Arc<Broker>,
     requested: &[(FetchKey, FetchParams)],
     limits: ReadLimits,
     result: &mut ReadResult,
@@ -101,7 +100,7 @@ struct Read {
 
 impl Read {
     /// Lets the read finish for the next fetch.
-    fn keep<H: Host>(self, remote: &Remote<H>) {
+    fn keep(self, remote: &Remote) {
         let Self { key, bytes_max, outcome, .. } = self;
         let reserved = remote.storage.kept_reads.lock().unpoisoned().reserve(key, bytes_max, remote.now());
         let Some(sender) = reserved else {
@@ -122,8 +121,8 @@ impl Read {
 }
 
 /// Prepares the reads of a limited number of partitions. Those that an earlier fetch has started come first.
-fn choose_reads<H: Host>(
-    remote: &Remote<H>,
+fn choose_reads(
+    remote: &Remote,
     requested: &[(FetchKey, FetchParams)],
     limits: ReadLimits,
     mut positions: Vec<usize>,
@@ -182,8 +181,8 @@ async fn next_finished(reads: &mut Vec<Read>) -> (Read, ReadOutcome) {
 }
 
 /// Reads a span for a share group. Returns `None` if the records are not available yet.
-pub(crate) async fn read_span<H: Host>(
-    broker: &Arc<Broker<H>>,
+pub(crate) async fn read_span(
+    broker: &Arc<Broker>,
     request: &SpanRequest,
     deadline: MonoMs,
 ) -> Option<SpanRead> {

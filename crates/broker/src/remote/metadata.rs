@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use klamm_archive::epoch_entries;
 use klamm_cluster::controller::NewTopic;
-use klamm_host::{Host, Pool};
+use klamm_host::Pool;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::Offset;
 use klamm_protocol::records::{BatchBuilder, BatchRewriter, ScannedEntry, check_crc, scan_batches};
@@ -36,7 +36,7 @@ const DECOMPRESSED_BYTES_MAX: usize = 16 << 20;
 /// An event has at most about 1 KiB, so these fit into the default `max.message.bytes`.
 const EVENTS_PER_BATCH_MAX: usize = 128;
 
-impl<H: Host> Remote<H> {
+impl Remote {
     /// Combines a catalog with the current state of the log.
     pub(super) fn lineage(&self, partition: &Partition, catalog: Arc<PartitionCatalog>) -> Lineage {
         let view = &partition.view;

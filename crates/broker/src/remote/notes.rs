@@ -5,7 +5,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use klamm_cluster::image::ConfigResource;
-use klamm_host::Host;
 use klamm_protocol::ids::TopicId;
 use klamm_protocol::mirror_link::MIRROR_SETTINGS;
 use klamm_protocol::time::MonoMs;
@@ -29,7 +28,7 @@ struct Notes {
 }
 
 /// Runs until the future is dropped.
-pub(super) async fn run<H: Host>(remote: Remote<H>) {
+pub(super) async fn run(remote: Remote) {
     let mut notes = None;
     loop {
         remote.sleep(INTERVAL_MS).await;
@@ -44,7 +43,7 @@ pub(super) async fn run<H: Host>(remote: Remote<H>) {
     }
 }
 
-impl<H: Host> Remote<H> {
+impl Remote {
     async fn update_notes(&self, notes: &mut Option<Notes>) -> Result<(), RemoteError> {
         let Notes { stored, seen, cleanups } = match notes {
             Some(notes) => notes,

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use klamm_host::{Host, Pool};
+use klamm_host::Pool;
 use klamm_log::tiered::RemoteState;
 use klamm_objects::StoreError;
 use klamm_tiering::{Block, IndexKind, MANIFEST_BYTES_MAX, Manifest, ObjectKeys, PartitionId, RemoteSegment};
@@ -19,15 +19,15 @@ use crate::broker::remote_storage::cache::{Loaded, Part};
 const READ_AHEAD_BYTES: u32 = 8 << 20;
 
 /// The three objects of a segment.
-pub(crate) struct SegmentObjects<'a, H: Host> {
-    remote: &'a Remote<H>,
+pub(crate) struct SegmentObjects<'a> {
+    remote: &'a Remote,
     pub(super) segment: Arc<RemoteSegment>,
     pub(super) keys: ObjectKeys,
     manifest: OnceLock<Manifest>,
 }
 
-impl<'a, H: Host> SegmentObjects<'a, H> {
-    pub(crate) fn new(remote: &'a Remote<H>, partition: &PartitionId, segment: Arc<RemoteSegment>) -> Self {
+impl<'a> SegmentObjects<'a> {
+    pub(crate) fn new(remote: &'a Remote, partition: &PartitionId, segment: Arc<RemoteSegment>) -> Self {
         Self { remote, keys: remote.keys(partition, &segment), segment, manifest: OnceLock::new() }
     }
 

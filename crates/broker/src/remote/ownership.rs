@@ -6,7 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
-use klamm_host::{Host, Pool};
+use klamm_host::Pool;
 use klamm_log::disk::{Disk, OpenMode, write_all_at};
 use klamm_protocol::ids::Uuid;
 use klamm_protocol::time::MonoMs;
@@ -29,8 +29,8 @@ const JOINING_POLL_MS: u64 = 200;
 /// The longest time between two checks while this broker is no owner.
 const RETRY_MS_MAX: u64 = 5_000;
 
-struct Ownership<H: Host> {
-    remote: Remote<H>,
+struct Ownership {
+    remote: Remote,
     claimant: Claimant,
     /// The proof that is known to be on the disk.
     saved: Proof,
@@ -47,7 +47,7 @@ struct Ownership<H: Host> {
 }
 
 /// Runs until the future is dropped.
-pub(super) async fn run<H: Host>(remote: Remote<H>) {
+pub(super) async fn run(remote: Remote) {
     let Remote { broker, storage } = &remote;
     let mut task = Ownership::load(remote.clone()).await;
     let mut failure_count = 0_u32;
@@ -80,8 +80,8 @@ pub(super) async fn run<H: Host>(remote: Remote<H>) {
     }
 }
 
-impl<H: Host> Ownership<H> {
-    async fn load(remote: Remote<H>) -> Self {
+impl Ownership {
+    async fn load(remote: Remote) -> Self {
         let broker = &remote.broker;
         let incarnation = broker.image.load().broker(broker.config.node_id).map(|own| own.incarnation_id);
         let incarnation = incarnation.unwrap_or_else(|| Uuid::from_random(broker.host.random())).to_string();
@@ -284,7 +284,7 @@ impl<H: Host> Ownership<H> {
     }
 }
 
-fn proof_path<H: Host>(remote: &Remote<H>) -> PathBuf {
+fn proof_path(remote: &Remote) -> PathBuf {
     remote.broker.config.metadata_log_dir.join(PROOF_FILE)
 }
 

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use klamm_host::{Host, Pool};
+use klamm_host::Pool;
 use klamm_log::disk::BlockingMode;
 use klamm_log::tiered::decode_aborted;
 use klamm_log::{AbortedTransaction, ReadError};
@@ -29,7 +29,7 @@ pub(crate) struct ReadOptions {
     pub(crate) reads_ahead: bool,
 }
 
-impl<H: Host> Remote<H> {
+impl Remote {
     /// Reads the batches that overlap `offsets`, as far as one segment has them. The caller must apply its own timeout.
     pub(crate) fn read<'a>(
         &'a self,

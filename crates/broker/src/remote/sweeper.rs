@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use klamm_host::{Host, Pool};
+use klamm_host::Pool;
 use klamm_log::{Log, LogLimits, RetentionLimits};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{Offset, TopicId};
@@ -31,7 +31,7 @@ const CONTROLLER_CHANGE_MS: u64 = 10_000;
 const METADATA_RETENTION_MS: i64 = 7 * 24 * 3_600_000;
 
 /// Runs until the future is dropped.
-pub(super) async fn run<H: Host>(remote: Remote<H>) {
+pub(super) async fn run(remote: Remote) {
     let mut deleted_since: BTreeMap<TopicId, MonoMs> = BTreeMap::new();
     loop {
         remote.sleep(remote.interval_ms()).await;
@@ -64,7 +64,7 @@ pub(super) async fn run<H: Host>(remote: Remote<H>) {
     }
 }
 
-async fn sweep<H: Host>(remote: &Remote<H>, catalog: &PartitionCatalog) -> Result<(), RemoteError> {
+async fn sweep(remote: &Remote, catalog: &PartitionCatalog) -> Result<(), RemoteError> {
     pass_on_to_readers(remote, catalog).await?;
     let now = remote.broker.host.wall();
     let segments = Vec::from_iter(catalog.segments().filter(|segment| !segment.may_be_copying(now)).cloned());
@@ -82,10 +82,7 @@ async fn sweep<H: Host>(remote: &Remote<H>, catalog: &PartitionCatalog) -> Resul
 }
 
 /// Keeps the objects that a topic which was restored from this one still reads.
-async fn pass_on_to_readers<H: Host>(
-    remote: &Remote<H>,
-    catalog: &PartitionCatalog,
-) -> Result<(), RemoteError> {
+async fn pass_on_to_readers(remote: &Remote, catalog: &PartitionCatalog) -> Result<(), RemoteError> {
     let archive = &remote.storage.archive;
     let own = catalog.id().folder();
     remote.check_ownership().await?;
@@ -102,7 +99,7 @@ async fn pass_on_to_readers<H: Host>(
 }
 
 /// Deletes the old records before the first one that a segment needs. A failure leaves them to the next round.
-async fn trim_metadata<H: Host>(remote: &Remote<H>, partition: Arc<Partition>) -> Option<()> {
+async fn trim_metadata(remote: &Remote, partition: Arc<Partition>) -> Option<()> {
     let host = &remote.broker.host;
     let view = partition.view.clone();
     let LogLimits { log_start, generation, .. } = view.limits();
@@ -125,7 +122,7 @@ async fn trim_metadata<H: Host>(remote: &Remote<H>, partition: Arc<Partition>) -
     partition.with_log_offloaded(host, trim).await
 }
 
-async fn candidates<H: Host>(remote: &Remote<H>) -> Vec<Arc<PartitionCatalog>> {
+async fn candidates(remote: &Remote) -> Vec<Arc<PartitionCatalog>> {
     let mut candidates = Vec::new();
     for source in remote.sources() {
         if source.leader == remote.broker.config.node_id
@@ -139,7 +136,7 @@ async fn candidates<H: Host>(remote: &Remote<H>) -> Vec<Arc<PartitionCatalog>> {
     candidates
 }
 
-fn is_unwanted<H: Host>(remote: &Remote<H>, partition: &PartitionId) -> bool {
+fn is_unwanted(remote: &Remote, partition: &PartitionId) -> bool {
     remote.broker.topics.load().by_id(partition.topic_id).is_none_or(|topic| {
         let config = topic.config.load();
         !config.remote_storage_enable && config.remote_log_delete_on_disable
@@ -147,7 +144,7 @@ fn is_unwanted<H: Host>(remote: &Remote<H>, partition: &PartitionId) -> bool {
 }
 
 /// Waits until this broker has applied all metadata that was committed before the call. Returns false if it cannot tell.
-async fn await_current_metadata<H: Host>(remote: &Remote<H>) -> bool {
+async fn await_current_metadata(remote: &Remote) -> bool {
     let broker = &remote.broker;
     // A single node has applied a topic's creation before it has copied any segment.
     let Some(controller) = broker.controller.remote() else { return true };

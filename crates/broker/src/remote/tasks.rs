@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 
 use futures_util::future::BoxFuture;
-use klamm_host::Host;
 use klamm_protocol::ids::{LeaderEpoch, Offset};
 use klamm_storage::partition::Partition;
 use klamm_storage::partition::tiered::Doubt;
@@ -76,14 +75,14 @@ impl RunningTask {
 
 /// Keeps the tiered logs from serving as leaders until they have been compared with the store. The node may have been restored from
 /// a backup.
-pub(crate) fn hold_opened_logs<H: Host>(broker: &Arc<Broker<H>>) {
+pub(crate) fn hold_opened_logs(broker: &Arc<Broker>) {
     for partition in Remote::of(broker).iter().flat_map(Remote::tiered_replicas) {
         partition.tiered.raise_doubt(Doubt::Opened);
     }
 }
 
 /// Starts the tasks if the broker has remote storage. They run until `stop` is set.
-pub(crate) async fn start<H: Host>(broker: &Arc<Broker<H>>, stop: &watch::Receiver<bool>) {
+pub(crate) async fn start(broker: &Arc<Broker>, stop: &watch::Receiver<bool>) {
     let Some(remote) = Remote::of(broker) else { return };
     spawn(&remote, stop, Box::pin(ownership::run(remote.clone())));
     spawn(&remote, stop, Box::pin(look_after_store(remote.clone())));
@@ -102,7 +101,7 @@ pub(crate) async fn start<H: Host>(broker: &Arc<Broker<H>>, stop: &watch::Receiv
 }
 
 /// Discards the parts of the uploads that the end of the tasks has interrupted.
-pub(crate) async fn abort_uploads<H: Host>(broker: &Arc<Broker<H>>) {
+pub(crate) async fn abort_uploads(broker: &Arc<Broker>) {
     let Some(remote) = Remote::of(broker) else { return };
     let aborted = async {
         let _no_copy_runs = remote.storage.copies.acquire_many(UPLOAD_PARTS_MAX as u32).await;
@@ -114,7 +113,7 @@ pub(crate) async fn abort_uploads<H: Host>(broker: &Arc<Broker<H>>) {
     }
 }
 
-fn spawn<H: Host>(remote: &Remote<H>, stop: &watch::Receiver<bool>, task: BoxFuture<'static, ()>) {
+fn spawn(remote: &Remote, stop: &watch::Receiver<bool>, task: BoxFuture<'static, ()>) {
     let mut stop = stop.clone();
     remote.broker.host.spawn("remote storage", async move {
         tokio::select! { biased;
@@ -124,7 +123,7 @@ fn spawn<H: Host>(remote: &Remote<H>, stop: &watch::Receiver<bool>, task: BoxFut
     });
 }
 
-async fn look_after_store<H: Host>(remote: Remote<H>) {
+async fn look_after_store(remote: Remote) {
     let access = remote
         .storage
         .status
@@ -145,7 +144,7 @@ async fn look_after_store<H: Host>(remote: Remote<H>) {
 }
 
 /// Reports a missing permission at once. It does not stop the broker, which can still serve everything that is local.
-async fn probe<H: Host>(Remote { broker, storage }: Remote<H>) {
+async fn probe(Remote { broker, storage }: Remote) {
     let store = &storage.config.store;
     match klamm_objects::probe(&*storage.store, &store.prefix, &broker.config.node_id.to_string()).await {
         Ok(()) => tracing::info!(%store, "remote storage is available"),
@@ -156,7 +155,7 @@ async fn probe<H: Host>(Remote { broker, storage }: Remote<H>) {
     }
 }
 
-async fn supervise<H: Host>(remote: Remote<H>, stop: watch::Receiver<bool>) {
+async fn supervise(remote: Remote, stop: watch::Receiver<bool>) {
     let mut tasks: BTreeMap<Key, Weak<RunningTask>> = BTreeMap::new();
     loop {
         tasks.values().filter_map(Weak::upgrade).for_each(|task| task.wake_if_needed());

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use klamm_host::{Host, Pool};
+use klamm_host::Pool;
 use klamm_log::tiered::offset_before_timestamp;
 use klamm_log::{LogPosition, TimestampOffset};
 use klamm_protocol::error_code::ErrorCode;
@@ -26,7 +26,7 @@ pub(crate) enum TimeQuery {
     Largest,
 }
 
-impl<H: Host> Remote<H> {
+impl Remote {
     /// Returns the default time limit for [`Self::find_record`].
     pub(crate) fn search_timeout_ms(&self) -> u64 {
         self.setting("remote.list.offsets.request.timeout.ms")

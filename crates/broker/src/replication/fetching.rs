@@ -41,7 +41,7 @@ pub(crate) use self::supervisor::run;
 use crate::broker::Broker;
 use crate::broker::throttles::{Side, Throttles};
 use crate::peers::connection::{Peer, PeerError, with_timeout};
-use klamm_host::{Host, Pool};
+use klamm_host::Pool;
 use klamm_storage::partition::Partition;
 use klamm_storage::shared::{Key, Partitions};
 
@@ -122,13 +122,13 @@ impl Round {
     }
 }
 
-struct Fetcher<H: Host> {
-    broker: Arc<Broker<H>>,
+struct Fetcher {
+    broker: Arc<Broker>,
     identity: BrokerIdentity,
     leader: NodeId,
     lane: Lane,
     lanes: Arc<Lanes>,
-    peer: Option<Peer<H::Transport>>,
+    peer: Option<Peer>,
     session: Session<Key, FetchState>,
     /// Partitions that are not fetched until the given time, unless their leader epoch changes first.
     pauses: BTreeMap<Key, (LeaderEpoch, MonoMs)>,
@@ -144,9 +144,9 @@ struct Fetcher<H: Host> {
     checked_starts: BTreeMap<Key, FetchPosition>,
 }
 
-impl<H: Host> Fetcher<H> {
+impl Fetcher {
     fn new(
-        broker: Arc<Broker<H>>,
+        broker: Arc<Broker>,
         identity: BrokerIdentity,
         leader: NodeId,
         lane: Lane,
@@ -487,7 +487,7 @@ impl<H: Host> Fetcher<H> {
 }
 
 /// Waits until the partitions are flushed, as far as their topics require that, and their log start offsets are durable.
-async fn flush<H: Host>(broker: &Broker<H>, partitions: impl Iterator<Item = &Arc<Partition>>) {
+async fn flush(broker: &Broker, partitions: impl Iterator<Item = &Arc<Partition>>) {
     let mut flushes = Vec::new();
     let mut moved = Vec::new();
     for partition in partitions {
@@ -506,7 +506,7 @@ async fn flush<H: Host>(broker: &Broker<H>, partitions: impl Iterator<Item = &Ar
     }
 }
 
-impl<H: Host> Broker<H> {
+impl Broker {
     /// Resolves when `leader` takes over a partition of `group` that another broker led and that is not in `known`, or
     /// leads a partition in a later epoch than the one in `in_flight`. In the latter case the leader may be a
     /// new process, which never received the request. With `is_long_wait`, this also resolves shortly after a

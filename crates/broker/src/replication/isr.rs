@@ -18,7 +18,6 @@ use tokio::sync::watch;
 
 use crate::broker::Broker;
 use crate::kraft::remote::RemoteController;
-use klamm_host::Host;
 use klamm_storage::partition::Partition;
 
 /// The delay before a change is retried after an error that may be transient.
@@ -28,9 +27,9 @@ const RETRY_MS: u64 = 50;
 type ProposedChanges = BTreeMap<(TopicId, PartitionIndex), (Arc<Partition>, IsrChange)>;
 
 /// Runs until the broker stops.
-pub(crate) async fn run<H: Host>(
-    broker: Arc<Broker<H>>,
-    controller: Arc<RemoteController<H>>,
+pub(crate) async fn run(
+    broker: Arc<Broker>,
+    controller: Arc<RemoteController>,
     identity: BrokerIdentity,
     mut stop: watch::Receiver<bool>,
 ) {
@@ -105,8 +104,8 @@ fn to_request(identity: BrokerIdentity, proposed: &ProposedChanges) -> AlterPart
 }
 
 /// Applies the controller's response. Returns true if any change must be retried.
-fn handle_response<H: Host>(
-    broker: &Broker<H>,
+fn handle_response(
+    broker: &Broker,
     proposed: &ProposedChanges,
     response: Option<&AlterPartitionResponse>,
 ) -> bool {

@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering;
 
 use klamm_cluster::controller::{BrokerIdentity, WithdrawalCause, requests};
 use klamm_cluster::image::PartitionImage;
-use klamm_host::{Host, Pool};
+use klamm_host::Pool;
 use klamm_log::{Corruption, LogError};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{LeaderEpoch, NodeId, Offset, Uuid};
@@ -67,8 +67,8 @@ pub(super) enum RepairError {
 }
 
 /// Requests that these replicas leave their ISRs. The metadata shows which of them did.
-pub(super) async fn withdraw<H: Host>(
-    broker: &Broker<H>,
+pub(super) async fn withdraw(
+    broker: &Broker,
     identity: BrokerIdentity,
     cause: WithdrawalCause,
     partitions: Vec<Key>,
@@ -82,14 +82,14 @@ pub(super) async fn withdraw<H: Host>(
     }
 }
 
-pub(super) struct Repair<H: Host> {
-    pub(super) broker: Arc<Broker<H>>,
+pub(super) struct Repair {
+    pub(super) broker: Arc<Broker>,
     pub(super) identity: BrokerIdentity,
     pub(super) key: Key,
     pub(super) permits: Arc<Semaphore>,
 }
 
-impl<H: Host> Repair<H> {
+impl Repair {
     /// Runs until the replica is intact or gone.
     pub(super) async fn run(&self) {
         let mut replacement_count = 0;

@@ -3,7 +3,6 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use klamm_host::Host;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{LeaderEpoch, NodeId, Offset};
 use klamm_protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic, ReplicaState};
@@ -28,8 +27,8 @@ pub(crate) struct ReplicaRead {
 }
 
 /// Reads the next batches from `offset`.
-pub(crate) async fn read<H: Host>(
-    broker: &Broker<H>,
+pub(crate) async fn read(
+    broker: &Broker,
     node: NodeId,
     (topic, index): Key,
     offset: Offset,
@@ -75,8 +74,8 @@ pub(crate) async fn read<H: Host>(
 }
 
 /// Returns the first offset that `node` has on its disk.
-pub(super) async fn local_start<H: Host>(
-    broker: &Broker<H>,
+pub(super) async fn local_start(
+    broker: &Broker,
     node: NodeId,
     (topic, index): Key,
 ) -> Result<Offset, ErrorCode> {

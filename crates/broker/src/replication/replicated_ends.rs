@@ -5,7 +5,6 @@
 
 use std::sync::{Arc, Weak};
 
-use klamm_host::Host;
 use klamm_protocol::ids::Offset;
 use klamm_storage::partition::Partition;
 use tokio::sync::watch;
@@ -23,9 +22,9 @@ struct Note {
 }
 
 /// Runs until the broker stops.
-pub(crate) async fn run<H: Host>(
-    broker: Arc<Broker<H>>,
-    controller: Arc<RemoteController<H>>,
+pub(crate) async fn run(
+    broker: Arc<Broker>,
+    controller: Arc<RemoteController>,
     mut stop: watch::Receiver<bool>,
 ) {
     let fetch_timeout_ms =
@@ -52,7 +51,7 @@ pub(crate) async fn run<H: Host>(
     }
 }
 
-fn take_notes<H: Host>(broker: &Broker<H>) -> Vec<Note> {
+fn take_notes(broker: &Broker) -> Vec<Note> {
     let image = broker.image.load();
     let mut notes = Vec::new();
     for topic in broker.topics.load().topics().filter(|topic| topic.config.load().cleanup_policy.compact) {

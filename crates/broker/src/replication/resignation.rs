@@ -19,7 +19,6 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use klamm_cluster::controller::{BrokerIdentity, WithdrawalCause};
 use klamm_cluster::image::PartitionImage;
-use klamm_host::Host;
 use klamm_storage::partition::registry::LocalReplica;
 use klamm_storage::shared::Key;
 use tokio::sync::{Semaphore, oneshot, watch};
@@ -46,11 +45,7 @@ struct Faults {
 }
 
 /// Runs until the broker stops.
-pub(crate) async fn run<H: Host>(
-    broker: Arc<Broker<H>>,
-    identity: BrokerIdentity,
-    mut stop: watch::Receiver<bool>,
-) {
+pub(crate) async fn run(broker: Arc<Broker>, identity: BrokerIdentity, mut stop: watch::Receiver<bool>) {
     let permits = Arc::new(Semaphore::new(READING_REPAIRS_MAX));
     let mut in_repair = BTreeSet::new();
     let mut repairs = FuturesUnordered::new();
@@ -100,7 +95,7 @@ pub(crate) async fn run<H: Host>(
 }
 
 impl Faults {
-    fn find<H: Host>(broker: &Broker<H>) -> Self {
+    fn find(broker: &Broker) -> Self {
         let mut faults = Self::default();
         let image = broker.image.load();
         for local in broker.topics.load().topics() {
@@ -112,7 +107,7 @@ impl Faults {
         faults
     }
 
-    fn add<H: Host>(&mut self, broker: &Broker<H>, key: Key, state: &PartitionImage, replica: &LocalReplica) {
+    fn add(&mut self, broker: &Broker, key: Key, state: &PartitionImage, replica: &LocalReplica) {
         let node = broker.config.node_id;
         let may_leave = (state.isr.contains(&node) && state.isr.len() + state.elr.len() > 1).then_some(key);
         match replica {

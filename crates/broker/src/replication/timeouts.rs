@@ -5,7 +5,6 @@
 
 use std::sync::Arc;
 
-use klamm_host::Host;
 use klamm_storage::log_dir::ChangeFlag;
 use tokio::sync::watch;
 
@@ -15,7 +14,7 @@ use crate::broker::Broker;
 const INTERVAL_MS: u64 = 500;
 
 /// Runs until the broker stops.
-pub(crate) async fn run<H: Host>(broker: Arc<Broker<H>>, mut stop: watch::Receiver<bool>) {
+pub(crate) async fn run(broker: Arc<Broker>, mut stop: watch::Receiver<bool>) {
     let write_timeout_ms =
         broker.config_layers.load().integer("offsets.commit.timeout.ms").unwrap_or(0).unsigned_abs();
     let mut swept_version = None;

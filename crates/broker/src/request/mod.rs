@@ -17,7 +17,8 @@ use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::cost::request_cost;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::wire::{
-    self, DecodeError, Decoder, EncodeError, Message, Outcome, Part, Request, RequestHeader, ResponseLimits,
+    self, AnyMessage, DecodeError, Decoder, EncodeError, Message, Outcome, Part, Request, RequestHeader,
+    ResponseLimits,
 };
 
 use crate::request::limits::UNCHARGED_BYTES_MAX;
@@ -170,7 +171,7 @@ impl Frame {
     }
 
     /// Returns the same frame with `request` as its body.
-    pub(crate) fn with_body<R: Request>(self, request: &R) -> Result<Self, CloseReason> {
+    pub(crate) fn with_body(self, request: &dyn AnyMessage) -> Result<Self, CloseReason> {
         let bytes = wire::encode_data(request, self.header.api_version)
             .map_err(|error| CloseReason::Malformed(error.to_string()))?;
         Ok(Self { body: decoder(bytes), ..self })
@@ -271,21 +272,21 @@ impl RequestMeta {
     }
 
     /// Encodes a body without file regions.
-    pub(crate) fn reply<M: Message>(self, body: &M) -> HandlerOutcome {
+    pub(crate) fn reply(self, body: &dyn AnyMessage) -> HandlerOutcome {
         match self.encode(body) {
             Ok(response) => HandlerOutcome::Reply(response),
             Err(reason) => HandlerOutcome::Close(reason),
         }
     }
 
-    pub(crate) fn encode<M: Message>(self, body: &M) -> Result<Response, CloseReason> {
+    pub(crate) fn encode(self, body: &dyn AnyMessage) -> Result<Response, CloseReason> {
         self.encode_with(body, |_| None)
     }
 
     /// Encodes a body. `region` returns the file region for a tag.
-    pub(crate) fn encode_with<M: Message>(
+    pub(crate) fn encode_with(
         self,
-        body: &M,
+        body: &dyn AnyMessage,
         mut region: impl FnMut(u32) -> Option<OutPart>,
     ) -> Result<Response, CloseReason> {
         let throttle_ms = self.throttle_ms.cast_signed();

@@ -4,7 +4,6 @@ use std::io;
 use std::sync::Arc;
 
 use klamm_coordinator::schedule::{UnknownStep, UnreadableBatch};
-use klamm_host::Host;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::Offset;
 use klamm_util::backoff::Backoff;
@@ -39,12 +38,12 @@ pub(super) enum ScheduleError {
     Changed,
 }
 
-pub(super) struct Context<H: Host> {
-    pub broker: Arc<Broker<H>>,
+pub(super) struct Context {
+    pub broker: Arc<Broker>,
     pub live: Arc<LiveSchedule>,
 }
 
-impl<H: Host> Context<H> {
+impl Context {
     /// Repeats `attempt` until it succeeds, or fails in a way that requires reading the log again.
     pub(super) async fn retrying<T, F>(&self, attempt: impl Fn() -> F) -> Result<T, ScheduleError>
     where

@@ -6,7 +6,7 @@
 use std::convert::Infallible;
 
 use klamm_coordinator::schedule::{Entry, Landmark, Progress, Step};
-use klamm_host::{Host, Pool};
+use klamm_host::Pool;
 use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{Offset, ProducerEpoch, ProducerId};
@@ -30,10 +30,7 @@ const SLEEP_MS_MAX: u64 = 1_000;
 const SEQUENCE_MAX: i32 = 1 << 30;
 
 /// Delivers until the log has to be read again. `distrusts_target` says that the target may have lost records.
-pub(super) async fn run<H: Host>(
-    cx: &Context<H>,
-    distrusts_target: bool,
-) -> Result<Infallible, ScheduleError> {
+pub(super) async fn run(cx: &Context, distrusts_target: bool) -> Result<Infallible, ScheduleError> {
     let end = committed_end(cx).await;
     let reader = LogReader::new(&cx.broker, &cx.live.log);
     let found = cx.broker.host.offload(Pool::ColdRead, move || reader.last_step(Offset(0)..end)).await?;
@@ -50,9 +47,9 @@ pub(super) async fn run<H: Host>(
     }
 }
 
-struct Delivery<'a, H: Host> {
-    cx: &'a Context<H>,
-    target: Target<'a, H>,
+struct Delivery<'a> {
+    cx: &'a Context,
+    target: Target<'a>,
     progress: Progress,
     last_step: Option<Step>,
     /// The producer ID and its next sequence number. An earlier leader's are not continued: if its last steps were lost,
@@ -60,7 +57,7 @@ struct Delivery<'a, H: Host> {
     producer: Option<(ProducerId, i32)>,
 }
 
-impl<H: Host> Delivery<'_, H> {
+impl Delivery<'_> {
     /// Reads the pending records, and finishes the step that an earlier leader has begun.
     async fn take_over(&mut self, end: Offset, distrusts_target: bool) -> Result<Pending, ScheduleError> {
         let Self { cx, target, last_step, .. } = &*self;
@@ -219,7 +216,7 @@ impl<H: Host> Delivery<'_, H> {
 }
 
 /// Only counts the pending records, until they may be delivered.
-async fn hold<H: Host>(cx: &Context<H>, progress: Progress) -> Result<Infallible, ScheduleError> {
+async fn hold(cx: &Context, progress: Progress) -> Result<Infallible, ScheduleError> {
     let mut pending = Pending::load(cx, &progress.delivered, &progress.delivered).await?;
     cx.live.status().failure = None;
     while let Err(hold) = Target::find_enabled(cx) {
@@ -231,7 +228,7 @@ async fn hold<H: Host>(cx: &Context<H>, progress: Progress) -> Result<Infallible
 }
 
 /// Waits until everything in the log is committed, including the last step of an earlier leader.
-async fn committed_end<H: Host>(cx: &Context<H>) -> Offset {
+async fn committed_end(cx: &Context) -> Offset {
     let log = &cx.live.log;
     let end = log.view.limits().end.offset;
     while log.view.limits().high_watermark.offset < end {
@@ -243,7 +240,7 @@ async fn committed_end<H: Host>(cx: &Context<H>) -> Offset {
 }
 
 /// Waits until the log grows beyond `end`, the metadata changes, or `due` may have come.
-async fn wait<H: Host>(cx: &Context<H>, end: Offset, due: Option<WallMs>) {
+async fn wait(cx: &Context, end: Offset, due: Option<WallMs>) {
     let log = &cx.live.log;
     let growth = FetchWait::new(1);
     log.waiters.register(&growth);
@@ -261,6 +258,6 @@ async fn wait<H: Host>(cx: &Context<H>, end: Offset, due: Option<WallMs>) {
     }
 }
 
-async fn new_producer_id<H: Host>(cx: &Context<H>) -> Result<ProducerId, ScheduleError> {
+async fn new_producer_id(cx: &Context) -> Result<ProducerId, ScheduleError> {
     cx.broker.producer_ids.next(&cx.broker.controller).await.map_err(|_| ScheduleError::NoProducerId)
 }

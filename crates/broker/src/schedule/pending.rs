@@ -1,7 +1,7 @@
 //! Keeps the index of a partition's pending records up to date with its log.
 
 use klamm_coordinator::schedule::{Cursor, Entry, Index, entries};
-use klamm_host::{Host, Pool};
+use klamm_host::Pool;
 use klamm_protocol::ids::Offset;
 use klamm_protocol::time::WallMs;
 use klamm_storage::read::plan::Isolation;
@@ -29,8 +29,8 @@ pub(super) struct Pending {
 
 impl Pending {
     /// Reads all records that `delivered` does not cover. Those that `begun` covers are taken.
-    pub(super) async fn load<H: Host>(
-        cx: &Context<H>,
+    pub(super) async fn load(
+        cx: &Context,
         delivered: &Cursor,
         begun: &Cursor,
     ) -> Result<Self, ScheduleError> {
@@ -46,11 +46,7 @@ impl Pending {
     }
 
     /// Reads up to the last stable offset.
-    pub(super) async fn catch_up<H: Host>(
-        mut self,
-        cx: &Context<H>,
-        delivered: &Cursor,
-    ) -> Result<Self, ScheduleError> {
+    pub(super) async fn catch_up(mut self, cx: &Context, delivered: &Cursor) -> Result<Self, ScheduleError> {
         let limits = cx.live.log.view.limits();
         if limits.log_start > self.start() {
             // An operator has deleted records.
@@ -59,7 +55,8 @@ impl Pending {
 
         let end = limits.last_stable.offset;
         let share_bytes = HEAPS_BYTES / cx.broker.schedules.partitions().len().max(1);
-        let heap_bytes = share_bytes.clamp(HEAP_BYTES_MIN, HEAP_BYTES_MAX) / H::SCALE_DOWN_FACTOR as usize;
+        let heap_bytes =
+            share_bytes.clamp(HEAP_BYTES_MIN, HEAP_BYTES_MAX) / cx.broker.host.scale_down_factor() as usize;
         while self.end < end {
             let reader = LogReader::new(&cx.broker, &cx.live.log);
             let delivered = delivered.clone();
@@ -75,11 +72,7 @@ impl Pending {
     }
 
     /// Takes as many of the records that are due as fit in `bytes_max`.
-    pub(super) async fn take_due<H: Host>(
-        mut self,
-        cx: &Context<H>,
-        bytes_max: usize,
-    ) -> Result<Self, ScheduleError> {
+    pub(super) async fn take_due(mut self, cx: &Context, bytes_max: usize) -> Result<Self, ScheduleError> {
         assert!(self.taken.is_empty(), "the previous step has not been finished");
         let now = cx.broker.host.wall();
         let take = move || {
@@ -103,7 +96,7 @@ impl Pending {
         first.map(|entry| WallMs(entry.key.due_ms))
     }
 
-    pub(super) fn publish<H: Host>(&self, cx: &Context<H>) {
+    pub(super) fn publish(&self, cx: &Context) {
         let mut status = cx.live.status();
         status.pending_count = Some(self.index.count() + self.taken.len() as u64);
         status.next_due = self.next_due();

@@ -8,7 +8,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use klamm_coordinator::schedule::{Delivered, Landmark, Progress};
-use klamm_host::{Host, Pool};
+use klamm_host::Pool;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::Offset;
 use klamm_protocol::records::{BatchRewriter, BatchSlice, ScannedEntry, check_crc, scan_batches};
@@ -24,9 +24,9 @@ use super::target::Target;
 const CLOCK_SKEW_MS_MAX: i64 = 30_000;
 
 /// Returns the progress of the latest step below `end` that the target has reached.
-pub(super) async fn rewind<H: Host>(
-    cx: &Context<H>,
-    target: &Target<'_, H>,
+pub(super) async fn rewind(
+    cx: &Context,
+    target: &Target<'_>,
     mut end: Offset,
 ) -> Result<Progress, ScheduleError> {
     let log = &cx.live.log;
@@ -57,9 +57,9 @@ pub(super) async fn rewind<H: Host>(
 }
 
 /// Adds the copies that the target has beyond `progress`. None of them was due before `first_due`.
-pub(super) async fn search<H: Host>(
-    cx: &Context<H>,
-    target: &Target<'_, H>,
+pub(super) async fn search(
+    cx: &Context,
+    target: &Target<'_>,
     mut progress: Progress,
     first_due: WallMs,
 ) -> Result<Progress, ScheduleError> {
@@ -83,9 +83,9 @@ pub(super) async fn search<H: Host>(
 }
 
 /// Returns whether the target has or had the record `last`. Since a promotion, its offset may have been given to another.
-async fn has_reached<H: Host>(
-    cx: &Context<H>,
-    target: &Target<'_, H>,
+async fn has_reached(
+    cx: &Context,
+    target: &Target<'_>,
     offsets: &Range<Offset>,
     last: Option<Landmark>,
 ) -> Result<bool, ScheduleError> {

@@ -22,7 +22,7 @@ pub(super) struct ScratchDir {
 }
 
 impl ScratchDir {
-    pub(super) fn new(host: &impl Host, log: &Partition) -> Self {
+    pub(super) fn new(host: &Host, log: &Partition) -> Self {
         let (_, segments) = log.view.load();
         let dir = segments.active().file().path().parent().expect("a segment is in a directory").to_owned();
         Self { disk: host.disk(), dir, tag: host.random() as u32 }

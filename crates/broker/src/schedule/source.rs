@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use klamm_coordinator::schedule::{Delivered, Entry, Step, UnreadableBatch, push_copy};
-use klamm_host::Host;
 use klamm_log::disk::read_full_at;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::Offset;
@@ -40,7 +39,7 @@ pub(super) struct DataBatch<'a> {
 }
 
 impl LogReader {
-    pub(super) fn new<H: Host>(broker: &Broker<H>, log: &Arc<Partition>) -> Self {
+    pub(super) fn new(broker: &Broker, log: &Arc<Partition>) -> Self {
         Self { log: log.clone(), topics: broker.topics.load_full(), buffers: broker.read_buffers.clone() }
     }
 

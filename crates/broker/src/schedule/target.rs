@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use klamm_cluster::config::TopicConfig;
 use klamm_coordinator::schedule::{Incarnation, Step};
-use klamm_host::{Host, Pool};
+use klamm_host::Pool;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::Offset;
 use klamm_protocol::schedule::ENABLE_SETTING;
@@ -33,8 +33,8 @@ pub(super) enum Hold {
     ReadOnly,
 }
 
-pub(super) struct Target<'a, H: Host> {
-    cx: &'a Context<H>,
+pub(super) struct Target<'a> {
+    cx: &'a Context,
     topic: Arc<Topic>,
     pub incarnation: Incarnation,
 }
@@ -44,8 +44,8 @@ enum Leader {
     Other(Source),
 }
 
-impl<'a, H: Host> Target<'a, H> {
-    pub(super) fn find(cx: &'a Context<H>) -> Result<Self, Hold> {
+impl<'a> Target<'a> {
+    pub(super) fn find(cx: &'a Context) -> Result<Self, Hold> {
         let topics = cx.broker.topics.load();
         let log = &cx.live.log;
         let topic = topics.by_name(cx.live.target_name());
@@ -66,7 +66,7 @@ impl<'a, H: Host> Target<'a, H> {
     }
 
     /// Like [`Target::find`], for beginning a step. A step that has begun is finished even if scheduling is turned off.
-    pub(super) fn find_enabled(cx: &'a Context<H>) -> Result<Self, Hold> {
+    pub(super) fn find_enabled(cx: &'a Context) -> Result<Self, Hold> {
         Some(Self::find(cx)?).filter(|target| target.config().schedule_enable).ok_or(Hold::Disabled)
     }
 

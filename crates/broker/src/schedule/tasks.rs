@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use klamm_host::{Host, Pool};
+use klamm_host::Pool;
 use klamm_protocol::schedule::TOPIC_SUFFIX;
 use klamm_storage::partition::registry::{Topic, TopicIndex};
 use klamm_util::backoff::Backoff;
@@ -27,7 +27,7 @@ const CHECK_INTERVAL_MS: u64 = 1_000;
 const RELOAD_BACKOFF: Backoff = Backoff::from_ms(50, 10_000);
 
 /// Runs until the broker stops.
-pub(crate) async fn run<H: Host>(broker: Arc<Broker<H>>, mut stop: watch::Receiver<bool>) {
+pub(crate) async fn run(broker: Arc<Broker>, mut stop: watch::Receiver<bool>) {
     let after = |ms| broker.host.sleep_until(broker.host.mono().plus_ms(ms));
     let supervising = async {
         loop {
@@ -49,7 +49,7 @@ pub(crate) async fn run<H: Host>(broker: Arc<Broker<H>>, mut stop: watch::Receiv
 }
 
 /// Starts, wakes and ends tasks. Returns whether the cluster has a schedule topic.
-fn update<H: Host>(broker: &Arc<Broker<H>>, topics: &TopicIndex) -> bool {
+fn update(broker: &Arc<Broker>, topics: &TopicIndex) -> bool {
     let is_active = |topic: &&Arc<Topic>| {
         topic.name.ends_with(TOPIC_SUFFIX) && {
             let config = topic.config.load();
@@ -97,7 +97,7 @@ fn crowded_dirs(topics: &[&Arc<Topic>]) -> BTreeSet<PathBuf> {
     crowded
 }
 
-async fn lead<H: Host>(cx: Context<H>) {
+async fn lead(cx: Context) {
     tokio::select! { biased;
         () = cx.live.closed.notified() => {}
         () = deliver(&cx) => {}
@@ -110,7 +110,7 @@ async fn lead<H: Host>(cx: Context<H>) {
     cx.broker.schedules.vacated.notify_one();
 }
 
-async fn deliver<H: Host>(cx: &Context<H>) {
+async fn deliver(cx: &Context) {
     let mut distrusts_target = false;
     let mut failure_count = 0;
     while cx.live.is_current() {
@@ -128,7 +128,7 @@ async fn deliver<H: Host>(cx: &Context<H>) {
     }
 }
 
-async fn remove_scratch_files<H: Host>(cx: &Context<H>) {
+async fn remove_scratch_files(cx: &Context) {
     let files = ScratchDir::new(&cx.broker.host, &cx.live.log);
     cx.broker.host.offload(Pool::ColdRead, move || files.clear()).await;
 }

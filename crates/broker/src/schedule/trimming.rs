@@ -3,7 +3,7 @@
 //! The delay is for mirrors and backups. They must be able to read every offset, and a copy of the target that is behind
 //! needs the records again.
 
-use klamm_host::{Host, Pool};
+use klamm_host::Pool;
 use klamm_protocol::ids::Offset;
 
 use super::context::Context;
@@ -12,7 +12,7 @@ use super::source::LogReader;
 const INTERVAL_MS: u64 = 30_000;
 
 /// Runs until the future is dropped. After an error, the next round tries again.
-pub(super) async fn run<H: Host>(cx: &Context<H>) {
+pub(super) async fn run(cx: &Context) {
     let Context { broker, live } = cx;
     let mut searched_to = Offset(0);
     let mut expired_end = Offset(0);

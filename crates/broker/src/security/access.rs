@@ -7,12 +7,12 @@ use arc_swap::ArcSwap;
 use klamm_cluster::acl::{CLUSTER_NAME, Operation, ResourceType};
 use klamm_cluster::config::ConfigValue;
 use klamm_cluster::image::MetadataImage;
+use klamm_config::BrokerConfig;
 use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{TopicId, Uuid};
 use klamm_security::acl::{Authorizer, ClientIdentity};
 
-use crate::config::BrokerConfig;
 use crate::request::Frame;
 
 /// How much of a resource name is logged with a denial. A client can send a name of up to 32 KiB.

@@ -9,7 +9,8 @@ use std::sync::Arc;
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use klamm_cluster::image::MetadataImage;
-use klamm_host::{Host, Interest, OutPart, OutQueue, Transport};
+use klamm_config::SecurityProtocol;
+use klamm_host::{Host, Interest, OutPart, OutQueue, Socket, Transport};
 use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::sasl_authenticate::SaslAuthenticateRequest;
@@ -23,7 +24,6 @@ use super::channel::Channel;
 use super::listener::ListenerSecurity;
 use super::node::{NodeSecurity, SecuredListener};
 use super::sasl_session::SaslSession;
-use crate::config::SecurityProtocol;
 use crate::request::framing::send_all;
 use crate::request::limits::UNCHARGED_BYTES_MAX;
 use crate::request::limits::memory::MemoryClaim;
@@ -46,7 +46,7 @@ pub(crate) struct ClientSession {
 }
 
 /// An authenticated connection, its client's identity, and its SASL session if it has one.
-type Authenticated<T> = (Channel<T>, ClientSession, Option<Box<SaslSession>>);
+type Authenticated = (Channel, ClientSession, Option<Box<SaslSession>>);
 
 impl ClientSession {
     /// Returns the name under which this client's connections share a budget: the principal, or the address
@@ -69,8 +69,8 @@ impl ClientSession {
 }
 
 /// Authenticates one incoming connection on a listener.
-pub(crate) struct Authenticator<'a, H> {
-    pub(crate) host: &'a H,
+pub(crate) struct Authenticator<'a> {
+    pub(crate) host: &'a Host,
     pub(crate) security: &'a Arc<NodeSecurity>,
     pub(crate) listener: &'a str,
     pub(crate) peer: IpAddr,
@@ -82,12 +82,9 @@ pub(crate) struct Authenticator<'a, H> {
     pub(crate) api_versions: &'a (dyn Fn(Frame) -> HandlerOutcome + Sync),
 }
 
-impl<H: Host> Authenticator<'_, H> {
+impl Authenticator<'_> {
     /// Authenticates `socket`, and returns the connection with its client's identity.
-    pub(crate) async fn authenticate(
-        &self,
-        socket: H::Transport,
-    ) -> Result<Authenticated<H::Transport>, CloseReason> {
+    pub(crate) async fn authenticate(&self, socket: Socket) -> Result<Authenticated, CloseReason> {
         let listener = &self.security.listeners[self.listener];
         if listener.usage.protocol == SecurityProtocol::Plaintext {
             return Ok((Channel::plain(socket), ClientSession::anonymous(self.peer), None));
@@ -115,8 +112,8 @@ impl<H: Host> Authenticator<'_, H> {
     async fn handshake(
         &self,
         listener: &Arc<SecuredListener>,
-        socket: H::Transport,
-    ) -> Result<Authenticated<H::Transport>, CloseReason> {
+        socket: Socket,
+    ) -> Result<Authenticated, CloseReason> {
         let settings = listener.current.load_full();
         let mut allowance =
             Allowance { claim: MemoryClaim::new(self.security.unauthenticated_memory.clone()), bytes: 0 };
@@ -174,7 +171,7 @@ impl<H: Host> Authenticator<'_, H> {
     async fn negotiate_mechanism(
         &self,
         settings: &ListenerSecurity,
-        connection: &mut Unauthenticated<H::Transport>,
+        connection: &mut Unauthenticated,
     ) -> Result<(Mechanism, bool), CloseReason> {
         let mut expected = &[ApiKey::ApiVersions, ApiKey::SaslHandshake][..];
         let mut frame = loop {
@@ -203,7 +200,7 @@ impl<H: Host> Authenticator<'_, H> {
         &self,
         listener: &Arc<SecuredListener>,
         settings: &ListenerSecurity,
-        connection: &mut Unauthenticated<H::Transport>,
+        connection: &mut Unauthenticated,
     ) -> Result<(ClientIdentity, SaslSession), CloseReason> {
         let (mechanism, has_requests) = self.negotiate_mechanism(settings, connection).await?;
         let mut sasl_session =
@@ -256,13 +253,13 @@ impl Allowance {
 }
 
 /// A connection that has not authenticated yet.
-struct Unauthenticated<T> {
-    channel: Channel<T>,
+struct Unauthenticated {
+    channel: Channel,
     allowance: Allowance,
     frame_bytes_max: usize,
 }
 
-impl<T: Transport> Unauthenticated<T> {
+impl Unauthenticated {
     async fn read_request(&mut self, expected: &[ApiKey]) -> Result<Frame, CloseReason> {
         let frame = self.read_frame().await?;
         if frame.first() == Some(&GSSAPI_TOKEN_TAG) {

@@ -9,7 +9,7 @@ use std::io::{self, BufRead as _, ErrorKind, IoSlice, Write as _};
 use std::sync::Arc;
 
 use bytes::{Buf as _, BytesMut};
-use klamm_host::{Host, Interest, OutPart, OutQueue, Pool, SendOutcome, Transport};
+use klamm_host::{Host, Interest, OutPart, OutQueue, Pool, SendOutcome, Socket, Transport};
 use klamm_security::rustls::pki_types::ServerName;
 use klamm_security::rustls::{ClientConfig, ClientConnection, Connection};
 
@@ -24,7 +24,7 @@ const TLS_FIRST_BYTES: [u8; 2] = [0x16, 0x15];
 const READ: Interest = Interest { read: true, write: false };
 
 /// A socket, optionally wrapped in TLS.
-pub(crate) struct Channel<T> {
+pub(crate) struct Channel<T = Socket> {
     socket: T,
     tls: Option<Box<Tls>>,
 }
@@ -82,8 +82,8 @@ impl<T: Transport> Channel<T> {
     }
 
     /// Sets up the client side of a connection to the server `name`, with a TLS handshake if `tls` is given.
-    pub(crate) async fn client<H: Host>(
-        host: &H,
+    pub(crate) async fn client(
+        host: &Host,
         socket: T,
         name: &str,
         tls: Option<Arc<ClientConfig>>,
@@ -96,8 +96,8 @@ impl<T: Transport> Channel<T> {
 
     /// Performs the TLS handshake. If `is_signing_slow` is set, the step that signs runs on the CPU pool.
     /// `admit_bytes` is called for each chunk that arrives, and can abort the handshake.
-    pub(crate) async fn handshake<H: Host>(
-        host: &H,
+    pub(crate) async fn handshake(
+        host: &Host,
         mut socket: T,
         connection: Connection,
         is_signing_slow: bool,
@@ -302,7 +302,7 @@ mod tests {
     use std::collections::VecDeque;
     use std::sync::Mutex;
 
-    use klamm_host::{RealHost, sim};
+    use klamm_host::{Host, sim};
     use klamm_security::rustls::ServerConnection;
     use klamm_security::tls::{Ciphers, Identity};
     use klamm_security::{authority, stores::Store};
@@ -368,7 +368,7 @@ mod tests {
     #[test]
     fn records_arrive_intact_however_they_are_split() {
         // rustls validates certificates against the system clock.
-        let now = RealHost::new().wall();
+        let now = Host::real().wall();
         let (key, authority) = authority::create(now).unwrap();
         let issued = authority::issue(&key, "a", vec!["a".to_owned()], now).unwrap();
         let trusted = Store::read(authority.as_bytes(), None, Some("")).unwrap();

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
 use arc_swap::ArcSwap;
+use klamm_config::{KeyFetcher, decode_text};
 use klamm_host::{Host, Pool};
 use klamm_log::disk::Disk;
 use klamm_security::jwt::{ExpectedClaims, KeySet, KeySetError};
@@ -18,7 +19,6 @@ use prometheus_client::metrics::counter::Counter;
 
 use super::keys::{SecurityConfigs, SecurityError, check_provider_url};
 use super::listener::jaas_options;
-use crate::config::{KeyFetcher, decode_text};
 
 const KEYS_BYTES_MAX: usize = 1 << 20;
 const FETCH_MS_MAX: u64 = 10_000;
@@ -142,11 +142,7 @@ impl TokenIssuer {
 
     /// Fetches the initial keys, and refreshes them in the background from then on. Without keys every token
     /// would be rejected, which clients treat as a fatal error.
-    pub(super) async fn start<H: Host>(
-        self: &Arc<Self>,
-        host: &H,
-        failures: Counter,
-    ) -> Result<(), SecurityError> {
+    pub(super) async fn start(self: &Arc<Self>, host: &Host, failures: Counter) -> Result<(), SecurityError> {
         let deadline = host.mono().plus_ms(self.start_timeout_ms);
         let mut failure_count = 0;
         while let Err(reason) = self.refresh(host).await {
@@ -172,7 +168,7 @@ impl TokenIssuer {
         }
     }
 
-    async fn refresh<H: Host>(&self, host: &H) -> Result<(), KeyLoadError> {
+    async fn refresh(&self, host: &Host) -> Result<(), KeyLoadError> {
         self.saw_unknown_key.store(false, Ordering::Relaxed);
         let keys = match &self.source {
             KeySource::None => return Ok(()),
@@ -265,7 +261,7 @@ fn read_key_file(disk: &dyn Disk, path: &std::path::Path) -> Result<KeySet, KeyL
         .map_err(|error| KeyLoadError::InvalidFile { path: path.to_owned(), source: error })
 }
 
-async fn refresh_loop<H: Host>(issuer: Weak<TokenIssuer>, host: H, failures: Counter) {
+async fn refresh_loop(issuer: Weak<TokenIssuer>, host: Host, failures: Counter) {
     let mut last_refresh = host.mono();
     let mut failure_count = 0_u32;
     while let Some(issuer) = issuer.upgrade() {

@@ -89,7 +89,7 @@ impl KerberosService {
     /// Verifies a client's first message, and returns the exchange with its first challenge.
     pub(super) async fn accept(
         &self,
-        host: &impl Host,
+        host: &Host,
         message: Vec<u8>,
     ) -> Result<(TicketExchange, Vec<u8>), KerberosError> {
         let ticket = with_deadline(host, self.acceptor.clone().accept(message)).await?;
@@ -133,8 +133,8 @@ pub(super) fn initiator(
 }
 
 /// Renews the tickets of the listener's identity until `current` returns `None`.
-pub(super) async fn renew<H: Host>(
-    host: H,
+pub(super) async fn renew(
+    host: Host,
     listener: String,
     current: impl Fn() -> Option<Arc<Initiator>>,
     failures: Counter,
@@ -156,7 +156,7 @@ pub(super) async fn renew<H: Host>(
 }
 
 pub(super) async fn with_deadline<T>(
-    host: &impl Host,
+    host: &Host,
     work: impl Future<Output = Result<T, KerberosError>>,
 ) -> Result<T, KerberosError> {
     tokio::select! { biased;

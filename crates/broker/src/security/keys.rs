@@ -7,11 +7,10 @@ use std::path::Path;
 
 use axum::http::Uri;
 use klamm_cluster::config::{ConfigLayers, broker_definitions, split_list};
+use klamm_config::secrets::redact_embedded;
 use klamm_log::disk::Disk;
 use klamm_security::sasl::Mechanism;
 use klamm_util::ordered::CollectOrdered;
-
-use crate::config::secrets::redact_embedded;
 
 /// A system's entire CA bundle is about a twentieth of this size.
 const FILE_BYTES_MAX: u64 = 8 << 20;

@@ -10,6 +10,7 @@ use std::fmt::Display;
 use std::sync::Arc;
 
 use klamm_cluster::image::{Incarnation, ScramCredential};
+use klamm_config::{TokenRequest, decode_text, has_intended_placeholder};
 use klamm_kerberos::Initiator;
 use klamm_protocol::time::WallMs;
 use klamm_security::acl::ClientIdentity;
@@ -27,7 +28,6 @@ use super::kerberos::{self, KerberosService};
 use super::keys::{SecurityConfigs, SecurityError};
 use super::own_token::TokenLogin;
 use super::support::{ListenerUsage, ciphers, enabled_mechanisms, outbound_mechanism, unsupported_settings};
-use crate::config::{TokenRequest, decode_text, has_intended_placeholder};
 
 const CLIENT_AUTH: &str = "ssl.client.auth";
 const JAAS: &str = "sasl.jaas.config";

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 
 use arc_swap::ArcSwap;
 use klamm_cluster::config::ConfigLayers;
+use klamm_config::{BrokerConfig, Listener, SecurityProtocol};
 use klamm_host::{Host, Pool};
 use klamm_protocol::time::{MonoMs, WallMs};
 use klamm_security::delegation::TokenKey;
@@ -24,7 +25,6 @@ use super::keys::{SecurityConfigs, SecurityError};
 use super::listener::ListenerSecurity;
 use super::own_token::OwnToken;
 use super::support::{ListenerUsage, unsupported_settings};
-use crate::config::{BrokerConfig, Listener, SecurityProtocol};
 use crate::observability::exposition::Exposition;
 use crate::request::limits::memory::MemoryBudget;
 
@@ -38,7 +38,7 @@ const WARNING_INTERVAL_MS: u64 = 10_000;
 ///
 /// # Errors
 /// Returns the [`SecurityError`] that would stop the node from starting.
-pub fn check_security<H: Host>(host: &H, config: &BrokerConfig) -> Result<Vec<String>, SecurityError> {
+pub fn check_security(host: &Host, config: &BrokerConfig) -> Result<Vec<String>, SecurityError> {
     NodeSecurity::read(host, config).map(|(_, warnings)| warnings)
 }
 
@@ -123,7 +123,7 @@ impl OutboundIdentity {
     /// Starts an authentication to the node on `peer` with the current credentials, if the listener uses SASL.
     pub(crate) async fn start_sasl(
         &self,
-        host: &impl Host,
+        host: &Host,
         peer: &str,
     ) -> Result<Option<SaslClient>, KerberosError> {
         let Some(listener) = &self.listener else { return Ok(None) };
@@ -160,7 +160,7 @@ impl OutboundIdentity {
 }
 
 impl NodeSecurity {
-    pub(crate) async fn open<H: Host>(host: &H, config: &BrokerConfig) -> Result<Arc<Self>, SecurityError> {
+    pub(crate) async fn open(host: &Host, config: &BrokerConfig) -> Result<Arc<Self>, SecurityError> {
         let (security, warnings) =
             if config.protocols.values().all(|protocol| *protocol == SecurityProtocol::Plaintext) {
                 Self::read(host, config)?
@@ -183,9 +183,9 @@ impl NodeSecurity {
     }
 
     /// Fetches this node's token if it needs one for `listener`, and keeps renewing it.
-    async fn obtain_token<H: Host>(
+    async fn obtain_token(
         &self,
-        host: &H,
+        host: &Host,
         config: &BrokerConfig,
         listener: &Arc<SecuredListener>,
     ) -> Result<(), SecurityError> {
@@ -204,9 +204,9 @@ impl NodeSecurity {
     }
 
     /// Logs in to the KDC if this node uses Kerberos on `listener`, and keeps renewing its tickets.
-    async fn obtain_tickets<H: Host>(
+    async fn obtain_tickets(
         &self,
-        host: &H,
+        host: &Host,
         config: &BrokerConfig,
         listener: &Arc<SecuredListener>,
     ) -> Result<(), SecurityError> {
@@ -297,7 +297,7 @@ impl NodeSecurity {
         }
     }
 
-    pub(super) fn configs<H: Host>(&self, host: &H, name: &str, layers: &ConfigLayers) -> SecurityConfigs {
+    pub(super) fn configs(&self, host: &Host, name: &str, layers: &ConfigLayers) -> SecurityConfigs {
         SecurityConfigs::read(
             name,
             layers,
@@ -307,7 +307,7 @@ impl NodeSecurity {
         )
     }
 
-    fn read<H: Host>(host: &H, config: &BrokerConfig) -> Result<(Self, Vec<String>), SecurityError> {
+    fn read(host: &Host, config: &BrokerConfig) -> Result<(Self, Vec<String>), SecurityError> {
         let secret =
             config.layers.text("delegation.token.secret.key").map(str::trim).filter(|text| !text.is_empty());
         let mut this = Self {
@@ -347,9 +347,9 @@ impl NodeSecurity {
     }
 
     /// Loads and checks the key stores, credentials and token issuer of one listener.
-    fn secure_listener<H: Host>(
+    fn secure_listener(
         &self,
-        host: &H,
+        host: &Host,
         config: &BrokerConfig,
         name: &str,
         usage: ListenerUsage,

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use arc_swap::ArcSwapOption;
+use klamm_config::{TokenFetcher, TokenRequest};
 use klamm_host::Host;
 use klamm_protocol::time::{MonoMs, WallMs};
 use klamm_security::jwt::unverified_identity;
@@ -15,7 +16,6 @@ use klamm_util::backoff::Backoff;
 use prometheus_client::metrics::counter::Counter;
 
 use super::keys::{SecurityConfigs, SecurityError, check_provider_url};
-use crate::config::{TokenFetcher, TokenRequest};
 
 const URL_KEY: &str = "sasl.oauthbearer.token.endpoint.url";
 /// The settings that an HTTP endpoint needs, each with the JAAS option that can replace it.
@@ -126,9 +126,9 @@ impl TokenLogin {
         })
     }
 
-    async fn fetch<H: Host>(
+    async fn fetch(
         &self,
-        host: &H,
+        host: &Host,
         fetcher: Option<TokenFetcher>,
     ) -> Result<Arc<IssuedToken>, FetchError> {
         let TokenFetcher(fetch) = fetcher.ok_or(FetchError::NoFetcher)?;
@@ -151,9 +151,9 @@ impl TokenLogin {
 
 impl OwnToken {
     /// Fetches the first token. A node without one could not reach its cluster.
-    pub(super) async fn fetch_first<H: Host>(
+    pub(super) async fn fetch_first(
         &self,
-        host: &H,
+        host: &Host,
         fetcher: Option<TokenFetcher>,
         login: &TokenLogin,
     ) -> Result<Arc<IssuedToken>, SecurityError> {
@@ -179,9 +179,9 @@ impl OwnToken {
     }
 
     /// Renews the token until `current_login` returns `None`.
-    pub(super) async fn renew<H: Host>(
+    pub(super) async fn renew(
         self: Arc<Self>,
-        host: H,
+        host: Host,
         fetcher: Option<TokenFetcher>,
         current_login: impl Fn() -> Option<Arc<TokenLogin>>,
         failures: Counter,

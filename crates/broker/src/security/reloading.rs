@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use klamm_cluster::config::ConfigLayers;
+use klamm_config::SecurityProtocol;
 use klamm_host::{Host, Pool};
 use klamm_security::sasl::Mechanism;
 use klamm_util::sync::Poison;
@@ -14,7 +15,6 @@ use klamm_util::sync::Poison;
 use super::keys::{SecurityConfigs, SecurityError};
 use super::listener::ListenerSecurity;
 use super::node::{NodeSecurity, SecuredListener};
-use crate::config::SecurityProtocol;
 
 /// How often files and configuration are checked. A single failure may be only a half-finished renewal, so an
 /// error is logged only if the next check fails too.
@@ -32,11 +32,7 @@ impl NodeSecurity {
     }
 
     /// Watches files and configuration until `layers` returns `None`.
-    pub(crate) async fn reload_loop<H: Host>(
-        self: Arc<Self>,
-        host: H,
-        layers: impl Fn() -> Option<ConfigLayers>,
-    ) {
+    pub(crate) async fn reload_loop(self: Arc<Self>, host: Host, layers: impl Fn() -> Option<ConfigLayers>) {
         loop {
             tokio::select! { biased;
                 () = self.reload_requested.notified() => {}
@@ -48,7 +44,7 @@ impl NodeSecurity {
     }
 
     /// Applies any settings that have changed.
-    pub(crate) async fn reload<H: Host>(self: &Arc<Self>, host: &H, layers: ConfigLayers) {
+    pub(crate) async fn reload(self: &Arc<Self>, host: &Host, layers: ConfigLayers) {
         let this = self.clone();
         let job_host = host.clone();
         let reload = move || {
@@ -60,9 +56,9 @@ impl NodeSecurity {
     }
 
     /// Validates `layers` without applying them.
-    pub(crate) async fn check<H: Host>(
+    pub(crate) async fn check(
         self: &Arc<Self>,
-        host: &H,
+        host: &Host,
         layers: ConfigLayers,
     ) -> Result<(), SecurityError> {
         let this = self.clone();
@@ -79,7 +75,7 @@ impl NodeSecurity {
         self.listeners.iter().filter(|(_, listener)| listener.usage.protocol != SecurityProtocol::Plaintext)
     }
 
-    fn reload_one<H: Host>(&self, host: &H, secured: &SecuredListener, configs: SecurityConfigs) {
+    fn reload_one(&self, host: &Host, secured: &SecuredListener, configs: SecurityConfigs) {
         let (attempted, failures) = &mut *secured.last_attempt.lock().unpoisoned();
         if *attempted != configs {
             *attempted = configs;
@@ -106,8 +102,8 @@ impl NodeSecurity {
     }
 }
 
-fn build_replacement<H: Host>(
-    host: &H,
+fn build_replacement(
+    host: &Host,
     secured: &SecuredListener,
     configs: &SecurityConfigs,
 ) -> Result<ListenerSecurity, SecurityError> {

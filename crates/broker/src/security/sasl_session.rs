@@ -138,7 +138,7 @@ impl SaslSession {
     /// connection.
     pub(crate) fn check(
         &self,
-        host: &impl Host,
+        host: &Host,
         api: ApiKey,
         image: Option<&MetadataImage>,
     ) -> Result<(), CloseReason> {
@@ -160,7 +160,7 @@ impl SaslSession {
     }
 
     /// Returns whether a request of `api` must be passed to [`SaslSession::reauthenticate`].
-    pub(crate) fn is_reauthentication(&self, host: &impl Host, api: ApiKey) -> bool {
+    pub(crate) fn is_reauthentication(&self, host: &Host, api: ApiKey) -> bool {
         match (&self.phase, api) {
             (Phase::ValidUntil(Some(_)), ApiKey::SaslHandshake) => host.mono() >= self.may_reauthenticate_at,
             (
@@ -171,9 +171,9 @@ impl SaslSession {
         }
     }
 
-    pub(crate) fn reauthenticate<H: Host>(
+    pub(crate) fn reauthenticate(
         &mut self,
-        host: &H,
+        host: &Host,
         mut frame: Frame,
         image: Option<Arc<MetadataImage>>,
     ) -> Result<HandlerOutcome, CloseReason> {
@@ -199,9 +199,9 @@ impl SaslSession {
     }
 
     /// Processes the client's next SASL token. The response to an invalid token is delayed.
-    pub(super) fn step<H: Host>(
+    pub(super) fn step(
         &mut self,
-        host: &H,
+        host: &Host,
         token: &[u8],
         image: Option<Arc<MetadataImage>>,
     ) -> BoxFuture<'static, Result<SaslAuthenticateResponse, CloseReason>> {
@@ -230,7 +230,7 @@ impl SaslSession {
         })
     }
 
-    fn verify_ticket<H: Host>(&mut self, host: H, token: &[u8]) -> Verdict {
+    fn verify_ticket(&mut self, host: Host, token: &[u8]) -> Verdict {
         let service = match self.listener.current.load().kerberos.clone() {
             _ if token.len() > TICKET_BYTES_MAX => Err("the Kerberos ticket is larger than 64 KiB"),
             service => service.ok_or("GSSAPI has been disabled"),
@@ -262,7 +262,7 @@ impl SaslSession {
 
     fn continue_exchange(
         &mut self,
-        host: &impl Host,
+        host: &Host,
         exchange: Option<TicketExchange>,
         token: &[u8],
     ) -> Option<SaslAuthenticateResponse> {
@@ -288,7 +288,7 @@ impl SaslSession {
 
     fn try_step(
         &mut self,
-        host: &impl Host,
+        host: &Host,
         token: &[u8],
         image: Option<Arc<MetadataImage>>,
     ) -> Option<SaslAuthenticateResponse> {
@@ -352,7 +352,7 @@ impl SaslSession {
     /// the session does not expire.
     fn grant(
         &mut self,
-        host: &impl Host,
+        host: &Host,
         user: &str,
         server: Option<&SaslServer>,
         settings: &ListenerSecurity,
@@ -433,7 +433,7 @@ impl SaslSession {
 
     /// Returns true if the user or token is no longer valid. A controller that has no metadata yet sees no
     /// revocations.
-    fn is_revoked(&self, host: &impl Host, image: Option<&MetadataImage>) -> bool {
+    fn is_revoked(&self, host: &Host, image: Option<&MetadataImage>) -> bool {
         let Some(AuthenticatedPrincipal { user, token_id, incarnation, credential }) = &self.authenticated
         else {
             return true;

@@ -2,12 +2,12 @@
 //! also works on the settings that another node has reported.
 
 use klamm_cluster::config::broker_definition;
+use klamm_config::SecurityProtocol;
 use klamm_security::sasl::Mechanism;
 use klamm_security::tls::Ciphers;
 
 use super::kerberos::name_rules;
 use super::keys::{SecurityConfigs, SecurityError};
-use crate::config::SecurityProtocol;
 
 const ENABLED_MECHANISMS: &str = "sasl.enabled.mechanisms";
 const SUPPORTED_MECHANISMS: &str =

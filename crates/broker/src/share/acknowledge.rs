@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 
 use klamm_cluster::controller::ApiError;
 use klamm_coordinator::share_partition::{Acknowledgement, Acknowledgements, DeliveryRules};
-use klamm_host::Host;
 use klamm_protocol::error_code::ErrorCode;
 
 use super::lookup;
@@ -27,9 +26,9 @@ pub(crate) struct RequestAcknowledgements {
 pub(crate) struct PendingAcknowledgements(Vec<(TopicPartition, Result<Option<WriteReceiver>, ApiError>)>);
 
 impl RequestAcknowledgements {
-    pub(crate) fn apply<H: Host>(
+    pub(crate) fn apply(
         self,
-        broker: &Broker<H>,
+        broker: &Broker,
         access: Option<&Access>,
         member: &ShareMember,
         rules: DeliveryRules,

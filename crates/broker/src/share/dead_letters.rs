@@ -17,7 +17,7 @@ use klamm_cluster::image::ConfigResource;
 use klamm_coordinator::share_partition::{
     ArchiveReason, DeadLetters, DeliveryRules, ShareConfig, SharePartition, WriteSummary,
 };
-use klamm_host::{Host, Pool};
+use klamm_host::Pool;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::PartitionIndex;
 use klamm_protocol::topics::check_topic_name;
@@ -67,7 +67,7 @@ impl From<ErrorCode> for CopyError {
 }
 
 /// Copies dead letters until the future is dropped.
-pub(super) async fn run<H: Host>(broker: &Arc<Broker<H>>, partition: &Arc<LiveSharePartition>) {
+pub(super) async fn run(broker: &Arc<Broker>, partition: &Arc<LiveSharePartition>) {
     loop {
         partition.dead_letters_due.notified().await;
         let taken = partition.with_state(SharePartition::take_dead_letters).unwrap_or_default();
@@ -92,8 +92,8 @@ pub(super) async fn run<H: Host>(broker: &Arc<Broker<H>>, partition: &Arc<LiveSh
 
 /// Warns if `finished` gave up on records while dead letters are disabled, because a user who configured a
 /// dead-letter topic expects to find them there.
-pub(super) fn warn_if_disabled<H: Host>(
-    broker: &Broker<H>,
+pub(super) fn warn_if_disabled(
+    broker: &Broker,
     partition: &LiveSharePartition,
     rules: &DeliveryRules,
     finished: &WriteSummary,
@@ -119,8 +119,8 @@ fn record_count(letters: &VecDeque<DeadLetters>) -> u64 {
 }
 
 /// Copies the dead letters in `remaining`, removing each one once it is copied.
-async fn copy_all<H: Host>(
-    broker: &Arc<Broker<H>>,
+async fn copy_all(
+    broker: &Arc<Broker>,
     partition: &Arc<LiveSharePartition>,
     remaining: &mut VecDeque<DeadLetters>,
 ) -> Result<(), CopyError> {
@@ -163,8 +163,8 @@ async fn copy_all<H: Host>(
 }
 
 /// Copies as many dead letters as fit in one batch, and returns the rest.
-async fn copy_batch<H: Host>(
-    broker: &Arc<Broker<H>>,
+async fn copy_batch(
+    broker: &Arc<Broker>,
     partition: &Arc<LiveSharePartition>,
     remaining: VecDeque<DeadLetters>,
 ) -> Result<VecDeque<DeadLetters>, CopyError> {
@@ -207,8 +207,8 @@ async fn copy_batch<H: Host>(
 }
 
 /// Returns the batch with the first of `letters` if it is only in remote storage. It is empty if it is lost.
-async fn remote_batch<H: Host>(
-    broker: &Arc<Broker<H>>,
+async fn remote_batch(
+    broker: &Arc<Broker>,
     partition: &LiveSharePartition,
     letters: &DeadLetters,
 ) -> Result<Option<Bytes>, ErrorCode> {
@@ -223,7 +223,7 @@ async fn remote_batch<H: Host>(
 }
 
 /// Returns the group's dead-letter topic if brokers may write to it. Creates the topic if that is allowed.
-async fn destination<H: Host>(broker: &Broker<H>, group: &Arc<str>) -> Result<Arc<Topic>, CopyError> {
+async fn destination(broker: &Broker, group: &Arc<str>) -> Result<Arc<Topic>, CopyError> {
     let image = broker.image.load_full();
     let layers = broker.config_layers.load_full();
     let name = ShareConfig::for_group(&image, group).dead_letter_topic().ok_or(CopyError::Unset)?;

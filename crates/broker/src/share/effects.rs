@@ -9,7 +9,6 @@ use std::sync::Arc;
 use klamm_coordinator::group::share::ShareStateOutcome;
 use klamm_coordinator::group::{GroupEffect, requests};
 use klamm_coordinator::share_state::{self, Operation, ShareKey};
-use klamm_host::Host;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{Offset, PartitionIndex};
 use klamm_util::ordered::CollectOrdered;
@@ -20,7 +19,7 @@ use crate::broker::Broker;
 use crate::transactions::chunks::in_chunks;
 
 /// Executes effects until the broker stops, and then closes all share partitions.
-pub(crate) async fn run<H: Host>(broker: Arc<Broker<H>>, mut stop: watch::Receiver<bool>) {
+pub(crate) async fn run(broker: Arc<Broker>, mut stop: watch::Receiver<bool>) {
     let executing = async {
         loop {
             let effect = broker.coordinators.groups.effects().take().await;
@@ -37,7 +36,7 @@ pub(crate) async fn run<H: Host>(broker: Arc<Broker<H>>, mut stop: watch::Receiv
     }
 }
 
-async fn execute<H: Host>(broker: Arc<Broker<H>>, effect: GroupEffect) {
+async fn execute(broker: Arc<Broker>, effect: GroupEffect) {
     // Start operations only in the first half of the interval. After the full interval the group gives up,
     // and may then request the opposite operation.
     let retry_interval_ms =
@@ -80,7 +79,7 @@ async fn execute<H: Host>(broker: Arc<Broker<H>>, effect: GroupEffect) {
     let _ = broker.coordinators.groups.call(group, requests::share_state_changed(outcome)).await;
 }
 
-async fn prune<H: Host>(broker: &Broker<H>) {
+async fn prune(broker: &Broker) {
     let shards = &broker.coordinators.shares;
     // For each partition and leader epoch: the offset below which records can be deleted, and the offset up
     // to which the log must first be durable.

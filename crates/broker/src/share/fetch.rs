@@ -10,8 +10,9 @@
 use std::sync::Arc;
 
 use futures_util::future::join_all;
+use klamm_config::FetchCheckCrcs;
 use klamm_coordinator::share_partition::{AcquireLimits, Acquired, ArchiveReason, DeliveryRules, LogBatch};
-use klamm_host::{Host, OutPart, Pool};
+use klamm_host::{OutPart, Pool};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::Offset;
 use klamm_protocol::time::MonoMs;
@@ -25,7 +26,6 @@ use crate::broker::Broker;
 use crate::broker::account::QuotaAccount;
 use crate::broker::share_partitions::partition::{FetchQueueGuard, LiveSharePartition, isolation};
 use crate::broker::share_partitions::sessions::{ResolvedSession, ShareMember, TopicPartition};
-use crate::config::FetchCheckCrcs;
 use crate::remote;
 use crate::security::Access;
 
@@ -62,8 +62,8 @@ pub(crate) struct ShareFetchResult {
 }
 
 /// One member's fetch.
-pub(crate) struct ShareFetch<'a, H: Host> {
-    pub(crate) broker: &'a Arc<Broker<H>>,
+pub(crate) struct ShareFetch<'a> {
+    pub(crate) broker: &'a Arc<Broker>,
     pub(crate) access: Option<&'a Access>,
     pub(crate) account: &'a Arc<QuotaAccount>,
     pub(crate) member: &'a ShareMember,
@@ -75,7 +75,7 @@ fn topic_partition(live: &LiveSharePartition) -> TopicPartition {
     (live.key.topic, live.key.partition)
 }
 
-impl<H: Host> ShareFetch<'_, H> {
+impl ShareFetch<'_> {
     pub(crate) async fn run(self, rules: DeliveryRules) -> ShareFetchResult {
         let Self { broker, member, session, limits, .. } = self;
         let mut fetched = ShareFetchResult { delivered: Vec::new(), errors: Vec::new(), rules };

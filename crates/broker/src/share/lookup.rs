@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use klamm_cluster::acl::Operation::Read;
 use klamm_coordinator::share_partition::{DeliveryRules, ShareConfig};
-use klamm_host::Host;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_storage::partition::Partition;
 use klamm_storage::partition::registry::PartitionUnavailable;
@@ -14,13 +13,13 @@ use crate::broker::share_partitions::sessions::TopicPartition;
 use crate::security::Access;
 
 /// Returns the current rules of `group`.
-pub(crate) fn delivery_rules<H: Host>(broker: &Broker<H>, group: &Arc<str>) -> DeliveryRules {
+pub(crate) fn delivery_rules(broker: &Broker, group: &Arc<str>) -> DeliveryRules {
     ShareConfig::for_group(&broker.image.load(), group).rules(&broker.config_layers.load())
 }
 
 /// Returns a partition that this broker leads, after checking that the client may read its topic.
-pub(crate) fn leader_partition<H: Host>(
-    broker: &Broker<H>,
+pub(crate) fn leader_partition(
+    broker: &Broker,
     access: Option<&Access>,
     (topic, partition): TopicPartition,
 ) -> Result<Arc<Partition>, ErrorCode> {

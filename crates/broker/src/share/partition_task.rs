@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use klamm_coordinator::share_partition::{Now, OffsetReset, ShareConfig, SharePartition, WriteSummary};
 use klamm_coordinator::share_state::{DeliveryProgress, Operation, ShareState};
-use klamm_host::{Host, Pool};
+use klamm_host::Pool;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::Offset;
 
@@ -28,7 +28,7 @@ const NO_STATE_WARNING: &str = "a member is fetching from a share partition that
      the members and reset the group's offsets";
 
 /// Starts the task for a new share partition.
-pub(super) fn start<H: Host>(broker: &Arc<Broker<H>>, live: &Arc<LiveSharePartition>) {
+pub(super) fn start(broker: &Arc<Broker>, live: &Arc<LiveSharePartition>) {
     let task = SharePartitionTask {
         broker: broker.clone(),
         live: live.clone(),
@@ -46,8 +46,8 @@ pub(super) fn start<H: Host>(broker: &Arc<Broker<H>>, live: &Arc<LiveSharePartit
     });
 }
 
-struct SharePartitionTask<H: Host> {
-    broker: Arc<Broker<H>>,
+struct SharePartitionTask {
+    broker: Arc<Broker>,
     live: Arc<LiveSharePartition>,
     /// The high watermark at the time of the first fetch, so that records produced while the state is being
     /// read are not skipped.
@@ -62,7 +62,7 @@ struct StoredState {
     start_offset_max: Offset,
 }
 
-impl<H: Host> SharePartitionTask<H> {
+impl SharePartitionTask {
     /// Loads the state and writes its changes. Returns when the share partition must be reloaded.
     async fn state_loop(&self) {
         let mut stored = loop {

@@ -6,15 +6,14 @@
 use std::sync::Arc;
 
 use klamm_cluster::controller::NewTopic;
+use klamm_config::BrokerConfig;
 use klamm_coordinator::share_state::{self, Operation, OperationResult, ShareKey, ShareState};
-use klamm_host::Host;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_util::backoff::Backoff;
 
 use super::remote;
 use crate::broker::Broker;
 use crate::broker::own_writes::new_topic;
-use crate::config::BrokerConfig;
 use crate::coordinator::SHARE_STATE_TOPIC;
 
 /// The first delay is short, because a new group's first member is waiting for a shard to load.
@@ -22,11 +21,7 @@ const BACKOFF: Backoff = Backoff::from_ms(2, 250);
 
 /// Executes `operation`, with retries. Returns `COORDINATOR_NOT_AVAILABLE` once
 /// `share.coordinator.write.timeout.ms` has elapsed, in which case the operation may still have taken effect.
-pub(crate) async fn execute<H: Host>(
-    broker: &Arc<Broker<H>>,
-    key: &ShareKey,
-    operation: Operation,
-) -> OperationResult {
+pub(crate) async fn execute(broker: &Arc<Broker>, key: &ShareKey, operation: Operation) -> OperationResult {
     let retrying = async {
         let name = key.to_string();
         let mut failure_count = 0;
@@ -60,11 +55,7 @@ pub(crate) async fn execute<H: Host>(
 
 /// Executes `operation` once, and only if the coordinator is on this broker. This serves requests from other
 /// brokers.
-pub(crate) async fn execute_locally<H: Host>(
-    broker: &Broker<H>,
-    key: ShareKey,
-    operation: Operation,
-) -> OperationResult {
+pub(crate) async fn execute_locally(broker: &Broker, key: ShareKey, operation: Operation) -> OperationResult {
     with_timeout(broker, execute_on_shard(broker, &key.to_string(), &key, operation)).await
 }
 
@@ -84,8 +75,8 @@ pub(crate) fn state_topic(config: &BrokerConfig) -> NewTopic {
     NewTopic { partition_count, replication_factor, ..new_topic(SHARE_STATE_TOPIC, &configs) }
 }
 
-async fn execute_on_shard<H: Host>(
-    broker: &Broker<H>,
+async fn execute_on_shard(
+    broker: &Broker,
     name: &str,
     key: &ShareKey,
     operation: Operation,
@@ -93,10 +84,7 @@ async fn execute_on_shard<H: Host>(
     broker.coordinators.shares.call(name, share_state::operate(key.clone(), operation)).await?
 }
 
-async fn with_timeout<H: Host>(
-    broker: &Broker<H>,
-    work: impl Future<Output = OperationResult>,
-) -> OperationResult {
+async fn with_timeout(broker: &Broker, work: impl Future<Output = OperationResult>) -> OperationResult {
     let timeout = async {
         let timeout_ms = broker.coordinators.shares.settings().write_timeout_ms;
         broker.host.sleep_until(broker.host.mono().plus_ms(timeout_ms)).await;
@@ -107,7 +95,7 @@ async fn with_timeout<H: Host>(
     }
 }
 
-fn is_retriable<H: Host>(broker: &Broker<H>, key: &ShareKey, error: ErrorCode) -> bool {
+fn is_retriable(broker: &Broker, key: &ShareKey, error: ErrorCode) -> bool {
     match error {
         ErrorCode::CoordinatorNotAvailable
         | ErrorCode::CoordinatorLoadInProgress

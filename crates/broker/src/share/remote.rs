@@ -9,7 +9,6 @@ use klamm_cluster::controller::ApiError;
 use klamm_coordinator::share_state::{
     DeliveryProgress, Operation, OperationResult, ShareKey, ShareState, UNKNOWN_COUNT,
 };
-use klamm_host::Host;
 use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{LeaderEpoch, NodeId, Offset, Uuid};
@@ -27,8 +26,8 @@ use crate::broker::share_partitions::outbox::{BatchKey, QueuedOperation};
 type OperationResults = BTreeMap<(Uuid, i32), OperationResult>;
 
 /// Executes `operation` on `node`. Returns `NETWORK_EXCEPTION` if no response arrives.
-pub(super) async fn execute<H: Host>(
-    broker: &Arc<Broker<H>>,
+pub(super) async fn execute(
+    broker: &Arc<Broker>,
     node: NodeId,
     key: &ShareKey,
     operation: Operation,
@@ -56,7 +55,7 @@ pub(super) async fn execute<H: Host>(
     receiver.await.unwrap_or_else(|_| Err(ErrorCode::NetworkException.into()))
 }
 
-async fn send<H: Host>(broker: &Broker<H>, batch_key: &BatchKey) {
+async fn send(broker: &Broker, batch_key: &BatchKey) {
     let mut operations = broker.share_partitions.outbox.take(batch_key);
     // A response lists each partition only once. A second caller for the same partition gets no result, and
     // retries.
@@ -77,8 +76,8 @@ macro_rules! exchange {
     ($($operation:pat => $api:ident::{$request:ident, $topic:ident} { $($field:ident: $value:expr),* },
         |$result:pat_param| $state:expr;)*) => {
         #[allow(unused_variables, reason = "the first operation is matched only to select the API")]
-        async fn exchange<H: Host>(
-            broker: &Broker<H>,
+        async fn exchange(
+            broker: &Broker,
             batch_key: &BatchKey,
             operations: &[QueuedOperation],
         ) -> Option<OperationResults> {

@@ -50,7 +50,7 @@ impl Client {
 }
 
 /// Runs `scenario` with the given session lifetime and a client that is authenticated as user `a`.
-fn with_session_lifetime(ms: i64, scenario: impl AsyncFnOnce(&Broker<SimHost>, Client)) {
+fn with_session_lifetime(ms: i64, scenario: impl AsyncFnOnce(&Broker, Client)) {
     let settings = format!(
         "listeners=SASL_PLAINTEXT://127.0.0.1:9092\nsasl.enabled.mechanisms=PLAIN,SCRAM-SHA-256\n\
         listener.name.sasl_plaintext.plain.sasl.jaas.config={PLAIN_MODULE} required user_a=pw user_b=pw;\n\
@@ -65,7 +65,7 @@ fn with_session_lifetime(ms: i64, scenario: impl AsyncFnOnce(&Broker<SimHost>, C
     });
 }
 
-async fn sleep_ms(broker: &Broker<SimHost>, ms: u64) {
+async fn sleep_ms(broker: &Broker, ms: u64) {
     broker.host.sleep_until(broker.host.mono().plus_ms(ms)).await;
 }
 

@@ -12,7 +12,7 @@ use crate::request::limits::fair::Holding;
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 /// Runs `scenario` against a broker with a small response budget and a topic `t` with two partitions.
-fn with_small_budget(scenario: impl AsyncFnOnce(&Broker<SimHost>, &dyn Fn() -> Client)) {
+fn with_small_budget(scenario: impl AsyncFnOnce(&Broker, &dyn Fn() -> Client)) {
     sim::run(1, |host| async move {
         let running =
             start_with(&host, &[format!("klamm.response.max.bytes={RESPONSE_BYTES_MAX}")]).await.unwrap();
@@ -23,8 +23,8 @@ fn with_small_budget(scenario: impl AsyncFnOnce(&Broker<SimHost>, &dyn Fn() -> C
 
 /// Reserves all response memory under the same owner as the test clients. The holding becomes stale after two
 /// seconds.
-fn take_all_memory(broker: &Broker<SimHost>) -> Holding {
-    let mut holding = broker.response_memory.holding(broker.host.ip().to_string().into());
+fn take_all_memory(broker: &Broker) -> Holding {
+    let mut holding = broker.response_memory.holding("127.0.0.1".into());
     assert!(holding.try_grow(2 * RESPONSE_BYTES_MAX, broker.host.mono(), false));
     holding
 }

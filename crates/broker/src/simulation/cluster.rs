@@ -35,7 +35,6 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex, Weak};
 
-use klamm_host::Host;
 use klamm_host::sim::{self, SimHost, SimWorld};
 use klamm_log::disk::MemoryDisk;
 use tokio::sync::Notify;
@@ -112,7 +111,7 @@ struct ProcessStatus {
     has_sick_disk: Cell<bool>,
     /// The number of changes to `phase` and `is_suspended`.
     changes: Cell<u64>,
-    broker: RefCell<Weak<Broker<SimHost>>>,
+    broker: RefCell<Weak<Broker>>,
 }
 
 impl ProcessStatus {
@@ -170,7 +169,7 @@ async fn run_node(
     status: Rc<ProcessStatus>,
 ) -> String {
     if !config.is_broker {
-        let running = match Box::pin(RunningController::start(host, &config, &progress)).await {
+        let running = match Box::pin(RunningController::start(host.to_host(), &config, &progress)).await {
             Ok(running) => running,
             Err(error) => return error.to_string(),
         };
@@ -181,13 +180,13 @@ async fn run_node(
         return format!("stopped cleanly: {}", running.stop().await);
     }
 
-    let running = match Box::pin(Broker::start_with(host, config, &progress)).await {
+    let running = match Box::pin(Broker::start_with(host.to_host(), config, &progress)).await {
         Ok(running) => running,
         Err(error) => return error.to_string(),
     };
     status.set_phase(Phase::Serving);
     status.broker.replace(Arc::downgrade(running.broker()));
-    check_each_step(running.broker());
+    check_each_step(&host, running.broker());
 
     tokio::select! { biased;
         reason = running.fatal_error() => return reason,
@@ -198,13 +197,13 @@ async fn run_node(
 }
 
 /// Checks the invariants of the metadata and of the replicas. The quorum checks its own with every event.
-fn check_each_step(broker: &Arc<Broker<SimHost>>) {
+fn check_each_step(host: &SimHost, broker: &Arc<Broker>) {
     /// The tests with more partitions are about their cost.
     const PARTITIONS_MAX: usize = 16;
 
     let weak = Arc::downgrade(broker);
     let checked = Mutex::new(broker.image.load_full());
-    broker.host.check_each_step(move || {
+    host.check_each_step(move || {
         let Some(broker) = weak.upgrade() else { return };
         let image = broker.image.load_full();
         let previous = std::mem::replace(&mut *checked.lock().unwrap(), image.clone());
@@ -244,7 +243,7 @@ impl Cluster {
     }
 
     /// Returns the broker of a node that is serving.
-    fn broker(&mut self, node: i32) -> Arc<Broker<SimHost>> {
+    fn broker(&mut self, node: i32) -> Arc<Broker> {
         self.machine(node).status.broker.borrow().upgrade().expect("the node should be serving")
     }
 

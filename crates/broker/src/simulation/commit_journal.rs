@@ -17,7 +17,7 @@ type Acknowledged = Vec<Vec<String>>;
 /// rounds let the segments be flushed.
 async fn produce_concurrently(
     host: &SimHost,
-    running: &RunningBroker<SimHost>,
+    running: &RunningBroker,
     disk: &MemoryDisk,
     power_cut_after: Option<u64>,
 ) -> (Acknowledged, u64) {

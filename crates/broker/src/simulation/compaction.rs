@@ -58,7 +58,7 @@ async fn read_all(client: &mut Client, topic: &str) -> Vec<String> {
     records
 }
 
-fn metric(running: &RunningBroker<SimHost>, name: &str) -> i64 {
+fn metric(running: &RunningBroker, name: &str) -> i64 {
     let text = running.broker().render_metrics();
     let line = text.lines().find(|line| line.split(' ').next() == Some(name));
     line.and_then(|line| line.split(' ').nth(1)?.parse().ok())

@@ -19,7 +19,6 @@ use super::codes::EARLIEST;
 use crate::node::boot::StartError;
 use crate::node::running::RunningBroker;
 use crate::simulation::{Client, batch, fetch_request, produce_request, start, try_start, values};
-use klamm_host::Host;
 use klamm_host::sim::{self, SimHost};
 use klamm_storage::log_dirs::LogDirsError;
 
@@ -50,7 +49,7 @@ async fn log_start_offset(client: &mut Client) -> i64 {
     client.call(&request, 4).await.topics[0].partitions[0].offset
 }
 
-async fn start_and_connect(host: &SimHost) -> (RunningBroker<SimHost>, Client) {
+async fn start_and_connect(host: &SimHost) -> (RunningBroker, Client) {
     let running = start(host).await;
     let client = Client::connect(host, &running);
     (running, client)

@@ -58,7 +58,7 @@ fn disk_with_offsets() -> Arc<MemoryDisk> {
 }
 
 /// Starts a broker and gives its coordinators time to load.
-async fn start_and_load(host: &SimHost, configs: &[String]) -> (RunningBroker<SimHost>, Client) {
+async fn start_and_load(host: &SimHost, configs: &[String]) -> (RunningBroker, Client) {
     let running = start_with(host, configs).await.expect("the broker should start");
     host.sleep_until(host.mono().plus_ms(LOAD_MS)).await;
     let client = Client::connect(host, &running);

@@ -15,11 +15,11 @@ use klamm_storage::log_dirs::LogDirsError;
 const DIRS: &str = "log.dirs=/a,/b";
 const STORAGE_ERROR: i16 = 56;
 
-async fn start_on(host: &SimHost, overrides: &[&str]) -> RunningBroker<SimHost> {
+async fn start_on(host: &SimHost, overrides: &[&str]) -> RunningBroker {
     try_start_on(host, overrides).await.expect("starts")
 }
 
-async fn try_start_on(host: &SimHost, overrides: &[&str]) -> Result<RunningBroker<SimHost>, StartError> {
+async fn try_start_on(host: &SimHost, overrides: &[&str]) -> Result<RunningBroker, StartError> {
     let overrides: Vec<String> =
         [DIRS].iter().chain(overrides).map(|&property| property.to_owned()).collect();
     start_with(host, &overrides).await
@@ -389,7 +389,7 @@ fn cluster_id_from_the_environment_applies_only_to_an_empty_directory() {
                 "{:?}",
                 loaded.warnings
             );
-            let running = Broker::start(host.clone(), loaded.config).await.expect("starts");
+            let running = Broker::start(host.to_host(), loaded.config).await.expect("starts");
             assert_eq!(running.cluster_id(), FIRST);
             assert!(running.stop().await);
         });

@@ -40,7 +40,7 @@ pub(super) fn value(number: i64) -> String {
 
 struct Node {
     host: SimHost,
-    running: RunningBroker<SimHost>,
+    running: RunningBroker,
     client: Client,
 }
 

@@ -8,7 +8,7 @@ use super::*;
 
 const KAFKA_STORAGE_ERROR: i16 = 56;
 
-async fn start_and_connect(host: &SimHost, properties: &[&str]) -> (RunningBroker<SimHost>, Client) {
+async fn start_and_connect(host: &SimHost, properties: &[&str]) -> (RunningBroker, Client) {
     let properties: Vec<_> = properties.iter().map(|property| (*property).to_owned()).collect();
     let running = start_with(host, &properties).await.expect("starts");
     let client = Client::connect(host, &running);

@@ -51,7 +51,7 @@ type SharedLedger = Arc<Mutex<Ledger>>;
 /// Runs transactions until the power cut.
 async fn produce(
     host: &SimHost,
-    running: &RunningBroker<SimHost>,
+    running: &RunningBroker,
     ledger: &SharedLedger,
     producer: usize,
     level: TransactionVersion,

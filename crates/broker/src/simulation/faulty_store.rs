@@ -14,14 +14,14 @@ pub(super) const URL: &str = "klamm.remote.storage.url=file:///remote";
 
 pub(super) struct FaultyStore {
     host: SimHost,
-    directory: Directory<SimHost>,
+    directory: Directory,
     failure_percent: AtomicU64,
     latency_ms: AtomicU64,
 }
 
 impl FaultyStore {
     pub(super) fn new(host: &SimHost) -> Arc<Self> {
-        let directory = Directory::new(host.clone(), "/remote".as_ref());
+        let directory = Directory::new(host.to_host(), "/remote".as_ref());
         Arc::new(Self { host: host.clone(), directory, failure_percent: 0.into(), latency_ms: 0.into() })
     }
 
@@ -39,7 +39,7 @@ impl FaultyStore {
     }
 
     /// Does what `klamm remote take-over` does.
-    pub(super) async fn hand_over_to(&self, broker: &Broker<SimHost>) {
+    pub(super) async fn hand_over_to(&self, broker: &Broker) {
         let incarnation =
             broker.image.load().broker(broker.config.node_id).unwrap().incarnation_id.to_string();
         let brokers =

@@ -54,7 +54,7 @@ const NONE: i16 = 0;
 struct Incarnation {
     host: SimHost,
     disk: Arc<MemoryDisk>,
-    broker: Arc<RunningBroker<SimHost>>,
+    broker: Arc<RunningBroker>,
     run_state: Arc<RunState>,
     tasks: Arc<Tasks>,
 }

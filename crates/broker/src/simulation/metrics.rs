@@ -8,7 +8,7 @@ use klamm_protocol::messages::delete_topics::DeleteTopicsRequest;
 use super::*;
 
 /// Returns the value of a series, which is written without the prefix `klamm_`.
-pub(super) fn sample(broker: &Broker<SimHost>, series: &str) -> Option<u64> {
+pub(super) fn sample(broker: &Broker, series: &str) -> Option<u64> {
     let prefix = format!("klamm_{series} ");
     broker.render_metrics().lines().find_map(|line| line.strip_prefix(&prefix)?.parse().ok())
 }

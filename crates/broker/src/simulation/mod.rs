@@ -70,18 +70,18 @@ use crate::config::{self, Sources};
 use crate::node::boot::StartError;
 use crate::node::running::RunningBroker;
 use crate::simulation::codes::BROKER_RESOURCE;
-use klamm_host::sim::{self, SimHost, SimTransport};
-use klamm_host::{Host, Interest, OutPart, OutQueue, Transport};
+use klamm_host::sim::{self, SimHost};
+use klamm_host::{Interest, OutPart, OutQueue, Socket, Transport};
 
 /// A client of a simulated broker.
 pub(crate) struct Client {
-    transport: SimTransport,
+    transport: Socket,
     inbox: BytesMut,
     next_correlation_id: i32,
 }
 
 impl Client {
-    pub(crate) fn connect(host: &SimHost, running: &RunningBroker<SimHost>) -> Self {
+    pub(crate) fn connect(host: &SimHost, running: &RunningBroker) -> Self {
         let transport =
             host.connect_client(running.addresses()[0].1).expect("the broker should be listening");
         Self { transport, inbox: BytesMut::new(), next_correlation_id: 1 }
@@ -235,24 +235,21 @@ pub(crate) fn values(response: &FetchResponse) -> Vec<String> {
     values
 }
 
-pub(crate) async fn start(host: &SimHost) -> RunningBroker<SimHost> {
+pub(crate) async fn start(host: &SimHost) -> RunningBroker {
     try_start(host).await.expect("the broker should start")
 }
 
-pub(crate) async fn try_start(host: &SimHost) -> Result<RunningBroker<SimHost>, StartError> {
+pub(crate) async fn try_start(host: &SimHost) -> Result<RunningBroker, StartError> {
     start_with(host, &[]).await
 }
 
 /// Starts a broker with `overrides` added to the properties that every simulation uses.
-pub(crate) async fn start_with(
-    host: &SimHost,
-    overrides: &[String],
-) -> Result<RunningBroker<SimHost>, StartError> {
+pub(crate) async fn start_with(host: &SimHost, overrides: &[String]) -> Result<RunningBroker, StartError> {
     let mut set = vec!["klamm.http.listener=".to_owned(), "log.dirs=/data".to_owned()];
     set.extend_from_slice(overrides);
     let sources = Sources { set, ..Default::default() };
     let loaded = config::load(&sources, None).expect("the configuration should be valid");
-    Broker::start(host.clone(), loaded.config).await
+    Broker::start(host.to_host(), loaded.config).await
 }
 
 /// Prints the nodes' logs if `--seeds` has chosen exactly one seed.

@@ -15,7 +15,7 @@ use super::codes::BROKER_RESOURCE;
 use super::retention::{alter, delete_records};
 use super::*;
 
-pub(super) async fn start_on(host: &SimHost) -> RunningBroker<SimHost> {
+pub(super) async fn start_on(host: &SimHost) -> RunningBroker {
     let overrides =
         ["log.dirs=/a,/b", "log.segment.bytes=1048576", "log.segment.delete.delay.ms=0"].map(str::to_owned);
     start_with(host, &overrides).await.expect("starts")

@@ -184,7 +184,7 @@ fn throttled_dead_letters_do_not_delay_other_inter_broker_requests() {
         let image = broker.image.load_full();
         let node = broker.config.node_id;
         let brokers = BrokerClient::new(
-            host.clone(),
+            host.to_host(),
             node,
             "PLAINTEXT".to_owned(),
             OutboundIdentity::plain(String::new()),

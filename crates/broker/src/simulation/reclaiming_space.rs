@@ -31,7 +31,7 @@ enum ReclaimMethod {
     Retention,
 }
 
-async fn start_and_connect(host: &SimHost) -> (RunningBroker<SimHost>, Client) {
+async fn start_and_connect(host: &SimHost) -> (RunningBroker, Client) {
     let frequent_retention =
         ["log.retention.check.interval.ms=1000".to_owned(), "log.initial.task.delay.ms=0".to_owned()];
     let running = start_with(host, &frequent_retention).await.expect("starts");
@@ -72,7 +72,7 @@ async fn delete_data(client: &mut Client, method: ReclaimMethod) {
     }
 }
 
-async fn start_and_fill_disk(host: &SimHost, disk: &MemoryDisk) -> (RunningBroker<SimHost>, Client) {
+async fn start_and_fill_disk(host: &SimHost, disk: &MemoryDisk) -> (RunningBroker, Client) {
     let (running, mut client) = start_and_connect(host).await;
     create(&mut client, &[INFINITE_RETENTION, ("file.delete.delay.ms", "0")]).await;
     client.create_topic("kept", 1).await;

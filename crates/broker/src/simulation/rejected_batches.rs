@@ -3,7 +3,6 @@
 use std::io::ErrorKind;
 use std::sync::Arc;
 
-use klamm_host::Host;
 use klamm_log::disk::{Fault, MemoryDisk};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{ProducerEpoch, ProducerId};

@@ -20,7 +20,7 @@ const KAFKA_STORAGE_ERROR: i16 = 56;
 const SEGMENT_BYTES: (&str, &str) = ("internal.segment.bytes", "150");
 pub(super) const INFINITE_RETENTION: (&str, &str) = ("retention.ms", "-1");
 
-async fn start_and_connect(host: &SimHost) -> (RunningBroker<SimHost>, Client) {
+async fn start_and_connect(host: &SimHost) -> (RunningBroker, Client) {
     let frequent_retention =
         ["log.retention.check.interval.ms=1000".to_owned(), "log.initial.task.delay.ms=0".to_owned()];
     let running = start_with(host, &frequent_retention).await.expect("starts");

@@ -149,7 +149,7 @@ pub(super) fn contents(records: &Option<Records>) -> Vec<(i64, Vec<String>)> {
 struct ShareFixture {
     host: SimHost,
     disk: Arc<MemoryDisk>,
-    running: RunningBroker<SimHost>,
+    running: RunningBroker,
     admin: Client,
     topic: Uuid,
 }

@@ -13,7 +13,7 @@ use super::share::{contents, message, set_config_request};
 use super::transactional_client::{TransactionVersion, TransactionalClient, small_internal_topics};
 use super::transactions::committed_values;
 use super::*;
-use crate::config::StoreClient;
+use klamm_config::StoreClient;
 
 pub(super) const BROKER_SETTINGS: [&str; 5] = [
     URL,
@@ -30,7 +30,7 @@ pub(super) const TWO_HOURS_MS: i64 = 7_200_000;
 struct Node {
     host: SimHost,
     store: Arc<FaultyStore>,
-    running: RunningBroker<SimHost>,
+    running: RunningBroker,
     client: Client,
 }
 
@@ -57,7 +57,7 @@ fn run_with<T>(disk: &MemoryDisk, settings: &[&str], scenario: impl AsyncFnOnce(
         let store = FaultyStore::new(&host);
         config.remote.as_mut().unwrap().client = Some(StoreClient(store.clone()));
 
-        let running = Box::pin(Broker::start(host.clone(), config)).await.unwrap();
+        let running = Box::pin(Broker::start(host.to_host(), config)).await.unwrap();
         let mut node = Node { client: Client::connect(&host, &running), host, store, running };
         node.client.create_topic_if_missing("t", 2).await;
         if node.running.broker().image.load().first_tiered_topic().is_none() {

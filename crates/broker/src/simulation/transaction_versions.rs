@@ -21,7 +21,7 @@ use super::*;
 
 pub(super) async fn transactions(
     host: &SimHost,
-    running: &RunningBroker<SimHost>,
+    running: &RunningBroker,
     client: &mut Client,
     tried: &mut Vec<i16>,
 ) {

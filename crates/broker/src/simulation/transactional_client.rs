@@ -45,7 +45,7 @@ pub(super) fn small_internal_topics() -> Vec<String> {
 impl TransactionalClient {
     pub(super) async fn begin(
         host: &SimHost,
-        running: &RunningBroker<SimHost>,
+        running: &RunningBroker,
         id: &'static str,
         level: TransactionVersion,
     ) -> Self {

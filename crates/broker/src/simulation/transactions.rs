@@ -62,7 +62,7 @@ pub(super) fn committed_values(response: &FetchResponse) -> (Vec<String>, i64) {
     (values, fetched.last_stable_offset)
 }
 
-async fn start_without_verification(host: &SimHost) -> RunningBroker<SimHost> {
+async fn start_without_verification(host: &SimHost) -> RunningBroker {
     let mut configs = small_internal_topics();
     configs.push("transaction.partition.verification.enable=false".to_owned());
     start_with(host, &configs).await.expect("starts")

@@ -17,7 +17,6 @@ use super::add_or_verify;
 use crate::broker::Broker;
 use crate::coordinator;
 use crate::request;
-use klamm_host::Host;
 use klamm_storage::partition::Partition;
 
 /// The transaction features that a client supports, derived from the version of its request.
@@ -49,7 +48,7 @@ impl ClientLevel {
     }
 
     /// Returns whether this client's writes must be checked against the log and the coordinator.
-    pub(crate) fn needs_verification<H: Host>(self, broker: &Broker<H>) -> bool {
+    pub(crate) fn needs_verification(self, broker: &Broker) -> bool {
         self == Self::AddsPartitions || coordinator::are_transactions_verified(&broker.config_layers.load())
     }
 }
@@ -62,8 +61,8 @@ pub(crate) struct Claim {
 }
 
 /// Returns, for each claim, `Ok` if its records may be appended, or the error to send to the client.
-pub(crate) async fn admit<H: Host>(
-    broker: &Broker<H>,
+pub(crate) async fn admit(
+    broker: &Broker,
     transactional_id: &str,
     producer: Producer,
     claims: &[Claim],
@@ -109,8 +108,8 @@ pub(crate) async fn admit<H: Host>(
     admitted
 }
 
-async fn begin_verification<H: Host>(
-    broker: &Broker<H>,
+async fn begin_verification(
+    broker: &Broker,
     producer: Producer,
     claim: &Claim,
     level: ClientLevel,
@@ -130,8 +129,8 @@ async fn begin_verification<H: Host>(
     }
 }
 
-async fn finish_verification<H: Host>(
-    broker: &Broker<H>,
+async fn finish_verification(
+    broker: &Broker,
     producer: Producer,
     partition: &Arc<Partition>,
     ticket: VerificationTicket,

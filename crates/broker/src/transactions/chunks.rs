@@ -41,8 +41,8 @@ pub(crate) async fn in_chunks<F: Future>(futures: impl IntoIterator<Item = F>) -
 /// A transaction that is stuck must not hold up the others. Once some have finished, the remaining futures are therefore
 /// abandoned when none finishes for [`SHARED_WAIT_MS`]. They never get more than `timeout_ms` in all. An abandoned future has
 /// no result.
-pub(crate) async fn run_transactions<H: Host, F: Future>(
-    host: &H,
+pub(crate) async fn run_transactions<F: Future>(
+    host: &Host,
     counts: &[usize],
     futures: impl IntoIterator<Item = F>,
     timeout_ms: u64,

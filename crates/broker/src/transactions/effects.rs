@@ -26,7 +26,6 @@ use super::markers::{Marker, MarkerError, write_marker};
 use super::remote;
 use crate::broker::Broker;
 use crate::coordinator::CoordinatorUnavailable;
-use klamm_host::Host;
 
 /// The delay between two attempts, and the initial backoff after a storage error.
 const RETRY_MS: u64 = 100;
@@ -41,7 +40,7 @@ const WARNING_INTERVAL_MS: u64 = 60_000;
 type ActiveWriters = Arc<Mutex<BTreeMap<Arc<str>, bool>>>;
 
 /// Handles the coordinator's effects until the broker stops.
-pub(crate) async fn run<H: Host>(broker: Arc<Broker<H>>, mut stop: watch::Receiver<bool>) {
+pub(crate) async fn run(broker: Arc<Broker>, mut stop: watch::Receiver<bool>) {
     let active_writers = ActiveWriters::default();
     loop {
         let effect = tokio::select! { biased;
@@ -78,7 +77,7 @@ fn try_register_writer(active_writers: &ActiveWriters, id: &Arc<str>) -> bool {
     is_first
 }
 
-async fn fetch_producer_id<H: Host>(broker: &Broker<H>, transactional_id: Arc<str>, producer: Producer) {
+async fn fetch_producer_id(broker: &Broker, transactional_id: Arc<str>, producer: Producer) {
     // If anything here fails, the coordinator repeats the effect at its next timeout check.
     if let Ok(fresh) = broker.producer_ids.next(&broker.controller).await {
         let request = requests::abort_timed_out(transactional_id.clone(), producer, fresh);
@@ -102,8 +101,8 @@ impl Drop for WriterGuard<'_> {
 
 /// Ends the prepared transaction of `id`. Also ends the next one, if the coordinator requests its markers
 /// before this task finishes.
-async fn end_transactions<H: Host>(
-    broker: &Broker<H>,
+async fn end_transactions(
+    broker: &Broker,
     id: &Arc<str>,
     active_writers: &ActiveWriters,
     stop: watch::Receiver<bool>,
@@ -140,11 +139,7 @@ async fn end_transactions<H: Host>(
 
 /// Returns the markers to write for `id`, or `None` if none are pending or the coordinator is not on this
 /// node.
-async fn current_markers<H: Host>(
-    broker: &Broker<H>,
-    id: &Arc<str>,
-    stop: &watch::Receiver<bool>,
-) -> Option<Markers> {
+async fn current_markers(broker: &Broker, id: &Arc<str>, stop: &watch::Receiver<bool>) -> Option<Markers> {
     loop {
         match broker.coordinators.transactions.shard_for_key(id)?.call(requests::markers(id.clone())).await {
             // The coordinator stays loaded, so it will not request the markers again. Retry here instead.
@@ -165,11 +160,7 @@ enum MarkersOutcome {
 
 /// Writes `markers`, retrying until every partition has accepted or permanently rejected its marker, or the
 /// broker stops.
-async fn write_markers<H: Host>(
-    broker: &Broker<H>,
-    markers: &Markers,
-    stop: &watch::Receiver<bool>,
-) -> MarkersOutcome {
+async fn write_markers(broker: &Broker, markers: &Markers, stop: &watch::Receiver<bool>) -> MarkersOutcome {
     let Markers { transactional_id, producer, partitions, .. } = markers;
     let marker = &Marker {
         producer_id: producer.id,
@@ -248,8 +239,8 @@ type LocalPartition = (Arc<str>, PartitionIndex);
 type RemotePartition = (NodeId, Arc<str>, PartitionIndex);
 
 /// Splits `partitions` into those that this node writes itself and those that other brokers lead.
-fn split_by_leader<H: Host>(
-    broker: &Broker<H>,
+fn split_by_leader(
+    broker: &Broker,
     partitions: Vec<LocalPartition>,
 ) -> (Vec<LocalPartition>, Vec<RemotePartition>) {
     let image = broker.image.load();
@@ -269,7 +260,7 @@ fn split_by_leader<H: Host>(
 
 /// Reports to the coordinator that the markers are written. Retries until the report succeeds, the
 /// coordinator leaves this node, or the broker stops.
-async fn report_written<H: Host>(broker: &Broker<H>, markers: &Markers, stop: &watch::Receiver<bool>) {
+async fn report_written(broker: &Broker, markers: &Markers, stop: &watch::Receiver<bool>) {
     let Markers { transactional_id, prepared_at, .. } = markers;
     loop {
         let Some(shard) = broker.coordinators.transactions.shard_for_key(transactional_id) else { return };
@@ -294,7 +285,7 @@ fn next_failure_count(failure_count: u32, is_storage_only: bool) -> u32 {
 }
 
 /// Sleeps for `ms`. Returns `false` if the broker stops first.
-async fn wait<H: Host>(broker: &Broker<H>, stop: &watch::Receiver<bool>, ms: u64) -> bool {
+async fn wait(broker: &Broker, stop: &watch::Receiver<bool>, ms: u64) -> bool {
     let mut stop = stop.clone();
     if *stop.borrow() {
         return false;

@@ -11,7 +11,6 @@ use klamm_protocol::records::BatchBuilder;
 
 use crate::broker::Broker;
 use crate::coordinator::{CoordinatorUnavailable, OFFSETS_TOPIC};
-use klamm_host::Host;
 use klamm_storage::partition::registry::PartitionUnavailable;
 use klamm_storage::partition::{AppendFailure, Ticket};
 
@@ -40,8 +39,8 @@ pub(crate) enum MarkerError {
 }
 
 /// Writes `marker` and waits until it is committed.
-pub(crate) async fn write_marker<H: Host>(
-    broker: &Broker<H>,
+pub(crate) async fn write_marker(
+    broker: &Broker,
     topic: &str,
     index: PartitionIndex,
     marker: &Marker,

@@ -22,7 +22,6 @@ use klamm_protocol::ids::ProducerId;
 
 use crate::broker::Broker;
 use crate::coordinator::CoordinatorUnavailable;
-use klamm_host::Host;
 
 /// Returns the coordinator's response to a producer's request, or `NOT_COORDINATOR` if another broker may
 /// have taken over.
@@ -30,8 +29,8 @@ use klamm_host::Host;
 /// Many responses need no write, for example when a partition is already in the transaction. A deposed
 /// coordinator would base them on an earlier transaction, and the producer's next records would end up in
 /// that transaction.
-async fn call_as_leader<H: Host, A>(
-    broker: &Broker<H>,
+async fn call_as_leader<A>(
+    broker: &Broker,
     transactional_id: &str,
     request: CoordinatorRequest<TransactionCoordinator, A>,
 ) -> Result<A, ErrorCode> {
@@ -47,8 +46,8 @@ async fn call_as_leader<H: Host, A>(
 
 /// Sends a request that returns the producer's ID and epoch. If the coordinator needs a new producer ID, this
 /// allocates one and sends the request again.
-pub(crate) async fn call_with_fresh_id<H: Host>(
-    broker: &Broker<H>,
+pub(crate) async fn call_with_fresh_id(
+    broker: &Broker,
     transactional_id: &str,
     build_request: impl Fn(Option<ProducerId>) -> CoordinatorRequest<TransactionCoordinator, NextProducer>,
 ) -> Result<Producer, ErrorCode> {
@@ -67,8 +66,8 @@ pub(crate) async fn call_with_fresh_id<H: Host>(
 ///
 /// # Errors
 /// Returns the coordinator's error, which applies to all partitions.
-pub(crate) async fn verify<H: Host>(
-    broker: &Broker<H>,
+pub(crate) async fn verify(
+    broker: &Broker,
     transactional_id: &str,
     producer: Producer,
     partitions: Partitions,
@@ -83,8 +82,8 @@ pub(crate) async fn verify<H: Host>(
 ///
 /// # Errors
 /// Returns the coordinator's error, which applies to all partitions.
-pub(crate) async fn add<H: Host>(
-    broker: &Broker<H>,
+pub(crate) async fn add(
+    broker: &Broker,
     transactional_id: &str,
     producer: Producer,
     partitions: Partitions,
@@ -97,8 +96,8 @@ pub(crate) async fn add<H: Host>(
 
 /// Like [`add`] or [`verify`], but works whether the coordinator of `transactional_id` is on this broker or
 /// on another. With `verify_only`, returns the partitions that are not in the transaction.
-async fn add_or_verify<H: Host>(
-    broker: &Broker<H>,
+async fn add_or_verify(
+    broker: &Broker,
     transactional_id: &str,
     producer: Producer,
     partitions: Partitions,

@@ -16,12 +16,11 @@ use klamm_protocol::messages::write_txn_markers::{WritableTxnMarker, WritableTxn
 
 use super::markers::{Marker, MarkerError};
 use crate::broker::Broker;
-use klamm_host::Host;
 
 /// Requests that the coordinator on `node` add `partitions` to the transaction of `producer`, or only verify
 /// that they are in it. With `verify_only`, returns the partitions that are not in the transaction.
-pub(super) async fn add<H: Host>(
-    broker: &Broker<H>,
+pub(super) async fn add(
+    broker: &Broker,
     node: NodeId,
     transactional_id: &str,
     producer: Producer,
@@ -57,8 +56,8 @@ pub(super) async fn add<H: Host>(
 }
 
 /// Sends `marker` to the leaders of `partitions`. Returns the results in the order of `partitions`.
-pub(super) async fn write_markers<H: Host>(
-    broker: &Broker<H>,
+pub(super) async fn write_markers(
+    broker: &Broker,
     marker: &Marker,
     partitions: &[(NodeId, Arc<str>, PartitionIndex)],
     is_retry: bool,

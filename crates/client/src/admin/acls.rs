@@ -1,6 +1,7 @@
 //! Access control lists (ACLs).
 
 use klamm_protocol::messages::{create_acls, delete_acls, describe_acls};
+use klamm_util::sort::SharedSort;
 
 use super::scatter::{Route, item};
 use super::{Admin, AdminResults, Call, coded};
@@ -157,7 +158,7 @@ impl Admin {
                     .iter()
                     .flat_map(|resource| resource.acls.iter().map(|entry| acl!(resource, entry)))
                     .collect();
-                acls.sort();
+                acls.shared_sort();
                 Error::check(response.error_code, "ACLs", response.error_message.as_deref())?;
                 Ok(acls)
             })

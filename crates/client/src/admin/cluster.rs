@@ -7,6 +7,7 @@ use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::messages::{describe_quorum, metadata, unregister_broker, update_features};
 use klamm_protocol::topics::METADATA_TOPIC;
 use klamm_util::ordered::CollectOrdered;
+use klamm_util::sort::SharedSort;
 
 use super::scatter::{Route, metadata_request};
 use super::{Admin, AdminResults, Call, DryRun, non_negative};
@@ -138,7 +139,7 @@ impl Admin {
     fn describe_cluster_boxed(&self) -> Call<'_, ClusterDescription> {
         Box::pin(async move {
             let read = |mut response: metadata::MetadataResponse| {
-                response.brokers.sort_by_key(|broker| broker.node_id);
+                response.brokers.shared_sort_by_key(|broker| broker.node_id);
                 let brokers = response.brokers.iter().map(|broker| Broker {
                     id: broker.node_id,
                     host: broker.host.to_string(),

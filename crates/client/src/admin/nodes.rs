@@ -3,6 +3,7 @@
 use klamm_protocol::address::split_host_port;
 use klamm_protocol::ids::Uuid;
 use klamm_protocol::messages::{add_raft_voter, describe_cluster, remove_raft_voter, unregister_controller};
+use klamm_util::sort::SharedSort;
 
 use super::scatter::Route;
 use super::{Admin, Broker, Call};
@@ -57,7 +58,7 @@ impl Admin {
             };
             self.call_one(Route::Any, request, |mut response| {
                 Error::check(response.error_code, "the cluster", response.error_message.as_deref())?;
-                response.brokers.sort_by_key(|broker| broker.broker_id);
+                response.brokers.shared_sort_by_key(|broker| broker.broker_id);
                 let brokers = response.brokers.iter().map(|broker| RegisteredBroker {
                     broker: Broker {
                         id: broker.broker_id,

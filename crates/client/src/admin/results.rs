@@ -46,7 +46,11 @@ impl<K: Ord, T> AdminResults<K, T> {
     ///
     /// Returns the item's error if it failed, and [`Error::Invalid`] if no item was requested.
     pub fn one(self) -> Result<T, Error> {
-        self.all()?.into_values().next().ok_or_else(|| Error::Invalid("no item was requested".to_owned()))
+        let mut first = None;
+        for (_, result) in self {
+            first.get_or_insert(result?);
+        }
+        first.ok_or_else(|| Error::Invalid("no item was requested".to_owned()))
     }
 
     /// Returns the values of the items that succeeded, and discards the errors.

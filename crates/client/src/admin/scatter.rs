@@ -10,13 +10,14 @@ use futures_util::future::join_all;
 use klamm_protocol::error_code::ErrorCode as Code;
 use klamm_protocol::messages::find_coordinator::FindCoordinatorRequest;
 use klamm_protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic};
+use klamm_protocol::wire::AnyResponse;
 use klamm_util::ordered::CollectOrdered;
 use klamm_util::sync::Poison;
 
 use super::items::{ItemResults, Items};
 use super::{Admin, AdminResults};
 use crate::config::Key;
-use crate::core::api::ClientRequest;
+use crate::core::api::{AnyClientRequest, ClientRequest};
 use crate::core::metadata::{Address, Hints};
 use crate::core::timing::BackoffKind;
 use crate::driver::cluster::{ConnectionKind, KeyType, Target};
@@ -41,8 +42,15 @@ impl Route {
     }
 }
 
-/// Sends one broker a request for the items with these indexes, and returns the error, if any, of each item.
-type Attempt<'a> = dyn Fn(Target, Vec<usize>) -> BoxFuture<'a, Vec<Option<Error>>> + Sync + 'a;
+/// The steps of a call that depend on its types. Both take the indexes of the items that one broker handles.
+struct Call<'a> {
+    build: &'a Build<'a>,
+    read: &'a Read<'a>,
+}
+
+type Build<'a> = dyn Fn(&[usize]) -> Box<dyn AnyClientRequest> + Sync + 'a;
+/// Stores the values of a response, and returns the error, if any, of each item.
+type Read<'a> = dyn Fn(&[usize], AnyResponse) -> Vec<Option<Error>> + Sync + 'a;
 
 impl Admin {
     pub(super) fn timeout_ms(&self) -> i32 {
@@ -53,13 +61,25 @@ impl Admin {
         self.cluster.values.text(Key::IsolationLevel) == "read_committed"
     }
 
+    fn limits(&self) -> RequestLimits {
+        RequestLimits { extra_timeout_ms: self.extra_timeout_ms, ..RequestLimits::NONE }
+    }
+
     fn send<R: ClientRequest>(
         &self,
         target: Target,
         request: R,
     ) -> BoxFuture<'static, Result<R::Response, Error>> {
-        let limits = RequestLimits { extra_timeout_ms: self.extra_timeout_ms, ..RequestLimits::NONE };
-        self.cluster.send_with_limits(target, ConnectionKind::Other, request, limits)
+        self.cluster.send_with_limits(target, ConnectionKind::Other, request, self.limits())
+    }
+
+    /// Sends one broker a request for the items with these indexes, and returns the error, if any, of each item.
+    async fn attempt(&self, call: &Call<'_>, target: Target, indexes: &[usize]) -> Vec<Option<Error>> {
+        match self.cluster.send_any(target, ConnectionKind::Other, (call.build)(indexes), self.limits()).await
+        {
+            Ok(response) => (call.read)(indexes, response),
+            Err(error) => vec![Some(error); indexes.len()],
+        }
     }
 
     /// Runs a call that has a separate result for each key.
@@ -75,50 +95,37 @@ impl Admin {
     ) -> Result<AdminResults<K, T>, Error> {
         let items = Items::new(keys);
         let routes: Vec<_> = items.keys.iter().map(route).collect();
-        let attempt = |target, indexes: Vec<usize>| -> BoxFuture<'_, _> {
-            let keys = items.keys_at(&indexes);
-            let response = self.send(target, build(&keys));
-            let items = &items;
-            let read = &read;
-            Box::pin(async move {
-                let results = response.await.and_then(|response| read(&keys, response));
-                items.record(&indexes, results)
-            })
+        let call = Call {
+            build: &|indexes| Box::new(build(&items.keys_at(indexes))),
+            read: &|indexes, response| {
+                items.record(indexes, read(&items.keys_at(indexes), response.into_typed::<R>()))
+            },
         };
-        let failures = self.scatter(&routes, &attempt).await?;
+        let failures = self.scatter(&routes, &call).await?;
         Ok(items.finish(failures))
     }
 
     /// Sends a single request, with retries, and decodes its response with `read`.
-    pub(super) async fn call_one<T: Send, R: ClientRequest + Clone + Sync>(
+    pub(super) async fn call_one<T: Send, R: ClientRequest>(
         &self,
         route: Route,
         request: R,
         read: impl Fn(R::Response) -> Result<T, Error> + Sync,
     ) -> Result<T, Error> {
         let value = Mutex::new(None);
-        let attempt = |target, _| -> BoxFuture<'_, _> {
-            let response = self.send(target, request.clone());
-            let value = &value;
-            let read = &read;
-            Box::pin(async move {
-                match response.await.and_then(read) {
-                    Ok(decoded) => {
-                        *value.lock().ignore_poison() = Some(decoded);
-                        vec![None]
-                    }
-                    Err(error) => vec![Some(error)],
-                }
-            })
+        let store = |decoded| *value.lock().ignore_poison() = Some(decoded);
+        let call = Call {
+            build: &|_| Box::new(request.clone()),
+            read: &|_, response| vec![read(response.into_typed::<R>()).map(store).err()],
         };
-        if let Some(error) = self.scatter(&[route], &attempt).await?.remove(&0) {
+        if let Some(error) = self.scatter(&[route], &call).await?.remove(&0) {
             return Err(error);
         }
         Ok(value.lock().ignore_poison().take().expect("an item without an error has a value"))
     }
 
     /// Sends the same request to every live broker.
-    pub(super) async fn call_all_brokers<T: Send, R: ClientRequest + Clone + Sync>(
+    pub(super) async fn call_all_brokers<T: Send, R: ClientRequest>(
         &self,
         request: R,
         read: impl Fn(i32, R::Response) -> Result<T, Error> + Sync,
@@ -140,7 +147,7 @@ impl Admin {
     fn scatter<'a>(
         &'a self,
         routes: &'a [Route],
-        attempt: &'a Attempt<'_>,
+        call: &'a Call<'_>,
     ) -> BoxFuture<'a, Result<BTreeMap<usize, Error>, Error>> {
         Box::pin(async move {
             let runtime = &self.cluster.runtime;
@@ -148,7 +155,7 @@ impl Admin {
                 self.cluster.values.number::<u64>(Key::DefaultApiTimeoutMs) + self.extra_timeout_ms;
             let pending = Mutex::new((0..routes.len()).map(|index| (index, None)).collect_ordered());
             runtime
-                .timeout_at(runtime.mono().plus_ms(limit_ms), self.run_rounds(routes, attempt, &pending))
+                .timeout_at(runtime.mono().plus_ms(limit_ms), self.run_rounds(routes, call, &pending))
                 .await;
 
             let final_error = |last: Option<Error>| match last {
@@ -179,7 +186,7 @@ impl Admin {
     async fn run_rounds(
         &self,
         routes: &[Route],
-        attempt: &Attempt<'_>,
+        call: &Call<'_>,
         pending: &Mutex<BTreeMap<usize, Option<Error>>>,
     ) {
         let mut backoff = self.cluster.backoff(BackoffKind::Retry);
@@ -230,14 +237,13 @@ impl Admin {
             }
 
             let send_batch = |(target, indexes): (Target, Vec<usize>)| async move {
-                let mut errors = attempt(target.clone(), indexes.clone()).await;
+                let mut errors = self.attempt(call, target.clone(), &indexes).await;
                 // Old versions of some requests accept only one item, so send the items one by one.
                 if let [Some(Error::Unsupported { .. }), _, ..] = errors[..] {
-                    errors = join_all(
-                        indexes.clone().into_iter().map(|index| attempt(target.clone(), vec![index])),
-                    )
-                    .await
-                    .concat();
+                    errors =
+                        join_all(indexes.chunks(1).map(|index| self.attempt(call, target.clone(), index)))
+                            .await
+                            .concat();
                 }
                 for (index, error) in indexes.into_iter().zip(errors) {
                     record_outcome(index, error);

@@ -7,6 +7,7 @@ use klamm_protocol::messages::{
     create_partitions, create_topics, delete_records, delete_topics, describe_topic_partitions, list_offsets,
 };
 use klamm_util::ordered::CollectOrdered;
+use klamm_util::sort::SharedSort;
 
 use super::scatter::{Route, item, metadata_request, partitions};
 use super::{Admin, AdminResults, Call, DryRun, non_negative, owned_names};
@@ -701,7 +702,7 @@ fn topic_descriptions(
     response: MetadataResponse,
 ) -> impl Iterator<Item = (String, Result<TopicDescription, Error>)> {
     response.topics.into_iter().map(|mut topic| {
-        topic.partitions.sort_by_key(|partition| partition.partition_index);
+        topic.partitions.shared_sort_by_key(|partition| partition.partition_index);
         let partitions = topic.partitions.into_iter().map(|partition| PartitionDescription {
             partition: partition.partition_index,
             leader: non_negative(partition.leader_id),

@@ -9,13 +9,13 @@ use std::ops::RangeInclusive;
 use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::ids::Uuid;
 use klamm_protocol::messages::*;
-use klamm_protocol::wire::Request;
+use klamm_protocol::wire::{AnyRequest, AnyResponse, Request};
 use klamm_util::ordered::CollectOrdered;
 
 use crate::error::Error;
 
 /// A request that the client sends.
-pub(crate) trait ClientRequest: Request<Response: Send> + Send + 'static {
+pub(crate) trait ClientRequest: Request {
     /// The first Kafka release that has this API.
     const SINCE: &'static str;
 
@@ -41,6 +41,43 @@ pub(crate) trait ClientRequest: Request<Response: Send> + Send + 'static {
     /// Returns the error code with which a broker would report that it is not the coordinator.
     fn coordinator_code(_response: &Self::Response) -> Option<i16> {
         None
+    }
+}
+
+/// A [`ClientRequest`] of any type, so that the code that sends requests is compiled only once.
+pub(crate) trait AnyClientRequest: AnyRequest {
+    /// Converts the request to the highest version that both sides support, up to `version_max`.
+    fn prepare(&mut self, served: &BrokerVersions, version_max: i16) -> Result<Prepared, Error>;
+}
+
+/// How to send a request and to read its response.
+pub(crate) struct Prepared {
+    pub(crate) version: i16,
+    pub(crate) extra_timeout_ms: i32,
+    /// Converts a response from the given version to the newest form.
+    pub(crate) upgrade: fn(&mut AnyResponse, i16) -> ResponseStatus,
+}
+
+/// The fields of a response that concern the connection and the routing.
+pub(crate) struct ResponseStatus {
+    pub(crate) throttle_ms: i32,
+    pub(crate) coordinator_code: Option<i16>,
+}
+
+impl<R: ClientRequest> AnyClientRequest for R {
+    fn prepare(&mut self, served: &BrokerVersions, version_max: i16) -> Result<Prepared, Error> {
+        let version = served.choose(self, version_max)?;
+        self.downgrade(version);
+
+        let upgrade = |response: &mut AnyResponse, version| {
+            let response = response.typed::<R>();
+            R::upgrade_response(response, version);
+            ResponseStatus {
+                throttle_ms: R::throttle_ms(response),
+                coordinator_code: R::coordinator_code(response),
+            }
+        };
+        Ok(Prepared { version, extra_timeout_ms: self.extra_timeout_ms(), upgrade })
     }
 }
 

@@ -6,14 +6,14 @@ use std::sync::{Arc, Mutex, Weak};
 use klamm_protocol::error_code::ErrorCode as Code;
 use klamm_protocol::messages::find_coordinator::FindCoordinatorRequest;
 use klamm_protocol::messages::metadata::MetadataRequest;
-use klamm_protocol::wire::WireStr;
+use klamm_protocol::wire::{AnyResponse, WireStr};
 use klamm_util::sync::Poison;
 
 use super::calls::Signal;
 use super::dialer::{Dialer, ReadyConnection, RequestLimits};
 use super::runtime::{BoxFuture, Runtime, TokenSource};
 use crate::config::{ConfigValues, Key};
-use crate::core::api::{ClientRequest, controllers_as_metadata, controllers_request};
+use crate::core::api::{AnyClientRequest, ClientRequest, controllers_as_metadata, controllers_request};
 use crate::core::metadata::{Address, Hints, Metadata, View};
 use crate::core::timing::{Backoff, BackoffKind, Timer};
 use crate::error::Error;
@@ -186,13 +186,26 @@ impl Cluster {
         request: R,
         limits: RequestLimits,
     ) -> BoxFuture<'static, Result<R::Response, Error>> {
+        let response = self.send_any(target, kind, Box::new(request), limits);
+        Box::pin(async move { response.await.map(AnyResponse::into_typed::<R>) })
+    }
+
+    pub(crate) fn send_any(
+        self: &Arc<Self>,
+        target: Target,
+        kind: ConnectionKind,
+        mut request: Box<dyn AnyClientRequest>,
+        limits: RequestLimits,
+    ) -> BoxFuture<'static, Result<AnyResponse, Error>> {
         let this = self.clone();
         Box::pin(async move {
             let (address, ready) = this.connect_to_target(&target, kind).await?;
-            let response =
-                ready.send(request, limits).await.inspect_err(|error| this.invalidate(&address, error))?;
+            let response = ready.send_any(&mut *request, limits);
+            drop(request);
+
+            let (response, status) = response.await.inspect_err(|error| this.invalidate(&address, error))?;
             if let Some(Code::NotCoordinator | Code::CoordinatorNotAvailable) =
-                R::coordinator_code(&response).map(Code::of)
+                status.coordinator_code.map(Code::of)
             {
                 this.coordinators.lock().ignore_poison().remove(&target);
             }

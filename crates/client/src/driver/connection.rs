@@ -11,7 +11,8 @@ use bytes::{Buf, Bytes, BytesMut};
 use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::messages::produce::ProduceRequest;
 use klamm_protocol::wire::{
-    DecodeError, EncodeError, Part, Request, WireStr, decode_response, encode_request_parts,
+    AnyRequest, AnyResponse, DecodeError, EncodeError, Part, Request, WireStr, decode_response,
+    decode_response_with, encode_request_parts,
 };
 use klamm_util::sync::Poison;
 use tokio::io::{AsyncReadExt, AsyncWrite};
@@ -26,9 +27,6 @@ use crate::error::Error;
 /// The maximum number of slices in one vectored write. That is enough for one request with 64 partitions, or
 /// for several smaller requests.
 const SLICES_MAX: usize = 128;
-
-/// Encodes one request, given its correlation ID and the client ID.
-type EncodeParts<'a> = dyn Fn(i32, &WireStr) -> Result<Vec<Part>, EncodeError> + 'a;
 
 #[derive(Clone)]
 pub(crate) struct ConnectionSettings {
@@ -120,18 +118,28 @@ impl Connection {
         request: &R,
         version: i16,
     ) -> impl Future<Output = Result<R::Response, Error>> + use<R> {
-        self.call_with_extra_timeout(request, version, 0)
+        let response = self.call_any(request, version, 0);
+        async move { response.await.map(AnyResponse::into_typed::<R>) }
     }
 
-    pub(crate) fn call_with_extra_timeout<R: Request>(
+    pub(crate) fn call_any(
         &self,
-        request: &R,
+        request: &dyn AnyRequest,
         version: i16,
         extra_timeout_ms: u64,
-    ) -> impl Future<Output = Result<R::Response, Error>> + use<R> {
+    ) -> impl Future<Output = Result<AnyResponse, Error>> + use<> {
         let this = self.clone();
+        let api = request.api();
+        let decode = request.response_decoder();
         let reply = self.send(request, version, extra_timeout_ms, true);
-        async move { this.decode::<R>(reply?.wait().await.clone()?, version) }
+
+        async move {
+            let frame = reply?.wait().await.clone()?;
+            match decode_response_with(frame, api, version, decode) {
+                Ok((_, response)) => Ok(response),
+                Err(error) => Err(this.close_malformed(api, version, error)),
+            }
+        }
     }
 
     /// Sends a Produce request with `acks=0`, which gets no response. The future completes when the request
@@ -146,27 +154,14 @@ impl Connection {
         async move { reply?.wait().await.clone().map(|_| drop(this)) }
     }
 
-    pub(crate) fn send<R: Request>(
+    pub(crate) fn send(
         &self,
-        request: &R,
+        request: &dyn AnyRequest,
         version: i16,
         extra_timeout_ms: u64,
         expects_response: bool,
     ) -> Result<ResponsePromise, Error> {
-        let encode = |correlation_id, client_id: &WireStr| {
-            encode_request_parts(request, version, correlation_id, client_id)
-        };
-        self.send_encoded(R::API_KEY, version, extra_timeout_ms, expects_response, &encode)
-    }
-
-    fn send_encoded(
-        &self,
-        api: ApiKey,
-        version: i16,
-        extra_timeout_ms: u64,
-        expects_response: bool,
-        encode_parts: &EncodeParts<'_>,
-    ) -> Result<ResponsePromise, Error> {
+        let api = request.api();
         let Shared { runtime, settings, address, .. } = self.shared();
         tracing::debug!(%address, api = %api.name(), version, "sending a request");
         let encode = |correlation_id| {
@@ -174,7 +169,7 @@ impl Connection {
                 Part::Bytes(bytes) => Ok(bytes),
                 Part::External { .. } => Err(EncodeError::ExternalRecords),
             };
-            let parts = encode_parts(correlation_id, &settings.client_id);
+            let parts = encode_request_parts(request, version, correlation_id, &settings.client_id);
             parts.and_then(|parts| parts.into_iter().map(bytes).collect()).map_err(|error| match error {
                 EncodeError::FieldNotInVersion { field, .. } => Error::Unsupported {
                     api: api.name(),

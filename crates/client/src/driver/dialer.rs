@@ -8,6 +8,7 @@ use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::error_code::ErrorCode as Code;
 use klamm_protocol::messages::api_versions::ApiVersionsRequest;
 use klamm_protocol::time::MonoMs;
+use klamm_protocol::wire::AnyResponse;
 use klamm_util::sync::Poison;
 
 #[cfg(feature = "tls")]
@@ -18,7 +19,9 @@ use super::runtime::{BoxFuture, Runtime, SocketBuffers, TokenSource};
 use super::tls::Authenticator;
 use super::tls::Tls;
 use crate::config::{ConfigValues, Key};
-use crate::core::api::{BrokerVersions, ClientRequest, api_versions_request};
+use crate::core::api::{
+    AnyClientRequest, BrokerVersions, ClientRequest, ResponseStatus, api_versions_request,
+};
 use crate::core::connection::ConnectionLimits;
 use crate::core::metadata::Address;
 use crate::core::timing::NEVER;
@@ -222,29 +225,29 @@ impl ReadyConnection {
         mut request: R,
         limits: RequestLimits,
     ) -> impl Future<Output = Result<R::Response, Error>> + use<R> {
+        let response = self.send_any(&mut request, limits);
+        async move { response.await.map(|(response, _)| response.into_typed::<R>()) }
+    }
+
+    pub(crate) fn send_any(
+        &self,
+        request: &mut dyn AnyClientRequest,
+        limits: RequestLimits,
+    ) -> impl Future<Output = Result<(AnyResponse, ResponseStatus), Error>> + use<> {
         let connection = self.connection.clone();
-        let sent = self.api_versions.choose(&request, limits.version_max).map(|version| {
-            request.downgrade(version);
-            (
-                version,
-                connection.call_with_extra_timeout(
-                    &request,
-                    version,
-                    request.extra_timeout_ms().max(0) as u64 + limits.extra_timeout_ms,
-                ),
-            )
+        let sent = request.prepare(&self.api_versions, limits.version_max).map(|prepared| {
+            let extra_timeout_ms = prepared.extra_timeout_ms.max(0) as u64 + limits.extra_timeout_ms;
+            (connection.call_any(request, prepared.version, extra_timeout_ms), prepared)
         });
 
         async move {
-            let (version, response) = sent?;
+            let (response, prepared) = sent?;
             let mut response = response.await?;
-            if let Ok(ms) = u64::try_from(R::throttle_ms(&response))
-                && ms > 0
-            {
+            let status = (prepared.upgrade)(&mut response, prepared.version);
+            if let Ok(ms @ 1..) = u64::try_from(status.throttle_ms) {
                 connection.throttle(ms);
             }
-            R::upgrade_response(&mut response, version);
-            Ok(response)
+            Ok((response, status))
         }
     }
 }

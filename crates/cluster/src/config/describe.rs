@@ -9,6 +9,8 @@
 //! config, because it would have to be one in Kafka. Tools that compare brokers or list non-default values
 //! therefore find it.
 
+use klamm_util::sort::SharedSort;
+
 use super::{
     definition::{
         ConfigType, Definition, UpdateMode, Visibility, broker_definition, broker_definitions,
@@ -201,7 +203,7 @@ pub fn describe_client_metrics(overrides: &Values) -> Vec<ConfigEntry> {
 }
 
 fn sorted(mut names: Vec<&str>) -> Vec<&str> {
-    names.sort_unstable();
+    names.shared_sort();
     names.dedup();
     names
 }

@@ -6,6 +6,7 @@
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::NodeId;
 use klamm_protocol::messages::metadata_records::{ClearElrRecord, FeatureLevelRecord};
+use klamm_util::sort::SharedSort;
 
 use super::configs::{MIN_INSYNC_REPLICAS, config_record};
 use super::decision::Decision;
@@ -37,7 +38,7 @@ impl Controller {
     pub(super) fn update_features(&self, command: UpdateFeatures) -> Decision {
         let UpdateFeatures { mut updates, voters, validate_only } = command;
         // Update `metadata.version` first, because other features may depend on it.
-        updates.sort_by_key(|update| update.name != METADATA_VERSION);
+        updates.shared_sort_by_key(|update| update.name != METADATA_VERSION);
 
         let mut version = self.image().metadata_version();
         let mut records: Vec<MetadataRecord> = Vec::new();

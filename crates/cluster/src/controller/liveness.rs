@@ -11,6 +11,7 @@ use std::ops::RangeInclusive;
 
 use klamm_protocol::ids::{NodeId, Offset};
 use klamm_protocol::time::{MonoMs, WallMs};
+use klamm_util::sort::SharedSort;
 
 use super::{BrokerIdentity, ControllerCommand};
 use crate::image::{BrokerRegistration, MetadataImage};
@@ -213,7 +214,7 @@ impl Liveness {
         }
 
         clocks.push(clock);
-        clocks.sort_unstable();
+        clocks.shared_sort();
         Some(clocks[(clocks.len() - 1) / 2]..=clocks[clocks.len() / 2])
     }
 

@@ -7,6 +7,7 @@ use klamm_protocol::messages::metadata_records::{
     BrokerRegistrationChangeRecord, ClearElrRecord, ClientQuotaRecord, ConfigRecord, PartitionChangeRecord,
     PartitionRecord, TopicRecord,
 };
+use klamm_util::sort::SharedSort;
 
 use super::{
     AclEntry, BrokerRegistration, ConfigResource, ConfigResourceType, ControllerRegistration,
@@ -205,7 +206,7 @@ impl MetadataImage {
             .iter()
             .map(|part| (Arc::from(&*part.entity_type), part.entity_name.as_deref().map(Arc::from)))
             .collect();
-        entity.sort();
+        entity.shared_sort();
         let mut values = self.quotas.get(&entity).cloned().unwrap_or_default();
         if record.remove {
             values.remove(&*record.key);

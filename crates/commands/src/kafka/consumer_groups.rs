@@ -9,6 +9,7 @@ use anyhow::{Result, ensure};
 use klamm_client::admin::{AdminResults, GroupDescription, GroupListing};
 use klamm_client::{Admin, Error, ErrorCode, Partitions, TopicPartition};
 use klamm_util::ordered::CollectOrdered;
+use klamm_util::sort::SharedSort;
 
 use super::connect::connect_with_retry;
 use super::exception::Exception;
@@ -272,7 +273,7 @@ async fn delete_offsets(options: &Options, admin: &Admin, id: &str) -> Result<()
         ]
     });
     let mut rows = Vec::from_iter(rows);
-    rows.sort_by_cached_key(|row| row[..2].concat());
+    rows.shared_sort_by_key(|row| row[..2].concat());
     out!("\n{}", table(&[("TOPIC", Fit(15)), ("PARTITION", Fixed(10)), ("STATUS", Fixed(15))], &rows));
     Ok(())
 }

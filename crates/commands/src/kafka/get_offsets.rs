@@ -5,6 +5,7 @@ use std::ops::Range;
 
 use anyhow::{Context, Result, ensure};
 use klamm_util::ordered::CollectOrdered;
+use klamm_util::sort::SharedSort;
 use regex::Regex;
 
 use super::exception::Exception;
@@ -67,7 +68,7 @@ async fn run(options: &Options) -> Result<()> {
 
     let mut results = Vec::from_iter(admin.offsets_for_times(times).await?);
     // Sorted as text, so partition 10 comes before partition 2.
-    results.sort_by_cached_key(|(topic_partition, _)| topic_partition.to_string());
+    results.shared_sort_by_key(|(topic_partition, _)| topic_partition.to_string());
     for (topic_partition, result) in results {
         match result {
             Ok(Some(record)) => {

@@ -2,6 +2,7 @@
 //! `HashMap`, the formatting of a `double`, and the parsing of times.
 
 use klamm_client::{Properties, TopicPartition};
+use klamm_util::sort::SharedSort;
 
 pub(super) fn hash(text: &str) -> u32 {
     text.encode_utf16().fold(0, |hash: u32, unit| hash.wrapping_mul(31).wrapping_add(unit.into()))
@@ -30,7 +31,7 @@ pub(super) fn sized_hash_order<T>(
 ) -> Vec<T> {
     let mut items = Vec::from_iter(items);
     let bucket_count = (items.len() * 4).div_ceil(3).max(capacity).next_power_of_two();
-    items.sort_by_cached_key(|item| (hash(item) ^ (hash(item) >> 16)) as usize % bucket_count);
+    items.shared_sort_by_key(|item| (hash(item) ^ (hash(item) >> 16)) as usize % bucket_count);
     items
 }
 

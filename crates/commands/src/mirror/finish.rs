@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::{Result, bail, ensure};
 use clap::{Args, ValueEnum};
 use klamm_mirror::{Clusters, Cutover, GroupReport, Kind, Survey};
+use klamm_util::sort::SharedSort;
 use tokio::time::Instant;
 
 use super::status::{NAMES_MAX, ensure_none, show_findings, show_topics};
@@ -77,7 +78,7 @@ pub(super) async fn run(clusters: &Clusters, options: &FinishOptions, session: &
 
     let mut findings = [survey.findings.clone(), groups.failures.clone(), audit.findings].concat();
     findings.extend(survey.behind().iter().map(|name| Kind::Waiting.about(name, "it is no longer complete")));
-    findings.sort();
+    findings.shared_sort();
     findings.dedup();
     for finding in findings
         .iter_mut()

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use anyhow::{Result, ensure};
 use klamm_client::Error;
 use klamm_mirror::{Clusters, CopyPosition, Finding, Kind, PartitionStatus, Standby, Survey};
+use klamm_util::sort::SharedSort;
 
 use super::source::Source;
 use crate::report::{abbreviate, printable, row};
@@ -99,7 +100,7 @@ pub(super) fn ensure_none(findings: &[Finding], verdict: &str) -> Result<()> {
         .filter(|finding| finding.kind != Kind::Warning)
         .map(|finding| printable(&finding.subject))
         .collect();
-    subjects.sort();
+    subjects.shared_sort();
     subjects.dedup();
     ensure!(subjects.is_empty(), "{verdict}: {}", abbreviate(&subjects, NAMES_MAX));
     Ok(())

@@ -11,6 +11,7 @@ use klamm_balance::{ReplicaLog, most_complete};
 use klamm_client::admin::{AdminResults, LogDir};
 use klamm_client::{Admin, Error, ErrorCode, TopicPartition};
 use klamm_util::ordered::{CollectOrdered, singleton};
+use klamm_util::sort::SharedSort;
 
 use super::goal::{Goal, Limits};
 use super::state::{ClusterState, PartitionState, id_list, partition_of};
@@ -297,7 +298,7 @@ async fn elect_by_order(
     }
 
     let mut reordered = state.replicas.clone();
-    reordered.sort_by_key(|id| *id != winner);
+    reordered.shared_sort_by_key(|id| *id != winner);
     assign(reordered).await?;
     let elected = elect().await;
     if let Err(error) = assign(state.replicas.clone()).await {

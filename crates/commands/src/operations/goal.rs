@@ -7,6 +7,7 @@ use anyhow::{Result, bail};
 use klamm_balance::BrokerState::{Available, Cordoned, Lost, Paused};
 use klamm_balance::{Cause, Obstacle, Plan};
 use klamm_client::TopicPartition;
+use klamm_util::ordered::CollectOrdered;
 use klamm_util::size::format_bytes;
 use regex::Regex;
 
@@ -152,7 +153,7 @@ impl Goal {
         );
 
         let mut targets: BTreeMap<_, _> =
-            cluster.partitions.iter().map(|(name, partition)| (name, partition.original())).collect();
+            cluster.partitions.iter().map(|(name, partition)| (name, partition.original())).collect_ordered();
         let before = loads(cluster, &targets);
         for change in &moves {
             if let Some(replicas) = targets.get_mut(&partition_of(change)) {
@@ -218,7 +219,7 @@ struct Load {
 }
 
 fn loads(cluster: &ClusterState, replicas: &BTreeMap<&TopicPartition, Vec<i32>>) -> BTreeMap<i32, Load> {
-    let mut loads: BTreeMap<_, _> = cluster.brokers.keys().map(|id| (*id, Load::default())).collect();
+    let mut loads: BTreeMap<_, _> = cluster.brokers.keys().map(|id| (*id, Load::default())).collect_ordered();
     for (name, replicas) in replicas {
         for (slot, id) in replicas.iter().enumerate() {
             let load = loads.entry(*id).or_default();

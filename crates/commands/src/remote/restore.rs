@@ -21,6 +21,7 @@ use klamm_protocol::schedule::ENABLE_SETTING;
 use klamm_protocol::topics::RESTORE_FROM_SETTING;
 use klamm_tiering::Folder;
 use klamm_tiering::documents::Marker;
+use klamm_util::sort::SharedSort;
 
 use super::plan::{self, PartitionPlan, RETENTION_SETTINGS};
 use super::sources::{self, Source};
@@ -130,7 +131,7 @@ pub(super) async fn run(args: Restore, open: StoreOpener, session: &mut Session)
 
 fn list(sources: &BTreeMap<TopicId, Source>, session: &mut Session) {
     let mut sources = Vec::from_iter(sources.values());
-    sources.sort_by_key(|source| &source.folder);
+    sources.shared_sort_by_key(|source| &source.folder);
     let rows = sources.into_iter().map(|source| {
         let state = source
             .heir()

@@ -3,6 +3,7 @@
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use klamm_admin::connect::HIDDEN;
 use klamm_util::providers::references;
+use klamm_util::sort::SharedSort;
 
 use super::reader::{Config, Problem};
 
@@ -21,7 +22,7 @@ impl Secrets {
         if value.trim().len() >= REDACTED_BYTES_MIN {
             self.0.push(value.trim().to_owned());
             // One secret may contain another, so the longest is replaced first.
-            self.0.sort_by_key(|secret| std::cmp::Reverse(secret.len()));
+            self.0.shared_sort_by_key(|secret| std::cmp::Reverse(secret.len()));
         }
     }
 

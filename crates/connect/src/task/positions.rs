@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use jiff::{Span, SpanRelativeTo};
 use klamm_client::{CommittedOffset, Partitions, Position};
+use klamm_util::ordered::CollectOrdered;
 
 use super::connector::{SinkPosition, SinkPositions};
 use super::progress::Attempt;
@@ -56,7 +57,8 @@ impl Locator {
         stored: Option<SinkPositions>,
     ) -> TaskResult<SinkPositions> {
         let admin = &attempt.cluster.admin;
-        let topics: BTreeSet<Arc<str>> = partitions.iter().map(|partition| partition.topic.clone()).collect();
+        let topics: BTreeSet<Arc<str>> =
+            partitions.iter().map(|partition| partition.topic.clone()).collect_ordered();
         let topics = admin.describe_topics(topics).await?.all()?;
         let committed = admin.group_offsets([&self.group]).await?.one()?;
         let starts = admin.offsets(partitions.clone(), Position::Beginning).await?.all()?;

@@ -11,6 +11,7 @@ use std::fmt::{Display, Write};
 use axum::body::Body;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
+use klamm_util::sort::SharedSort;
 use tokio::sync::mpsc;
 
 use self::Scope::{Cluster, Groups, Pairs, Partitions, TopicSums};
@@ -138,7 +139,7 @@ fn split_groups(lag: &ClusterLag) -> [Vec<(&String, &Group)>; 2] {
     let mut groups = Vec::from_iter(lag.active_groups());
     if groups.len() > GROUPS_MAX {
         let last_commit = |group: &Group| group.pairs.values().map(|pair| pair.last().time).max();
-        groups.sort_by_cached_key(|(_, group)| (group.member_count == 0, Reverse(last_commit(group))));
+        groups.shared_sort_by_key(|(_, group)| (group.member_count == 0, Reverse(last_commit(group))));
     }
     let omitted = groups.split_off(groups.len().min(GROUPS_MAX));
     [groups, omitted]

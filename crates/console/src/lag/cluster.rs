@@ -13,6 +13,7 @@ use std::sync::Arc;
 use klamm_client::TopicPartition;
 use klamm_client::admin::ListedOffset;
 use klamm_util::ordered::CollectOrdered;
+use klamm_util::sort::SharedSort;
 use serde::{Deserialize, Serialize};
 
 use super::end_offsets::EndOffsets;
@@ -361,7 +362,7 @@ impl ClusterLag {
             Some((pair.probe_priority(now, ends, timing)?, key, pair.first_unread(ends)))
         });
         let mut candidates: Vec<_> = candidates.collect();
-        candidates.sort_unstable();
+        candidates.shared_sort();
         candidates.dedup();
         candidates
             .into_iter()

@@ -10,6 +10,7 @@ use klamm_client::admin::{
 use klamm_client::{Admin, Error, TopicPartition};
 use klamm_protocol::topics::REMOTE_LOG_METADATA_TOPIC;
 use klamm_util::ordered::CollectOrdered;
+use klamm_util::sort::SharedSort;
 
 use super::reassignments::{self, ReassignmentRow};
 use super::risk::{DAY_MS, Retention, Risk};
@@ -190,7 +191,7 @@ impl ClusterSnapshot {
         }
 
         let mut groups: Vec<_> = groups.into_values().map(|listing| builder.group_row(listing)).collect();
-        groups.sort_by_key(|group| std::cmp::Reverse(group.status));
+        groups.shared_sort_by_key(|group| std::cmp::Reverse(group.status));
         let (internal, mut topics): (Vec<_>, Vec<_>) =
             builder.topics.into_values().partition(|topic| topic.is_internal);
         topics.extend(internal);

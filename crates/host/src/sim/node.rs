@@ -3,6 +3,7 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::ops::Deref;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
@@ -12,15 +13,15 @@ use klamm_log::disk::{Disk, MemoryDisk, WatchedDisk};
 use klamm_protocol::time::{MonoMs, WallMs};
 use tokio::sync::oneshot;
 
-use super::connection::SimTransport;
 use super::job::{Job, Jobs, Worker};
-use super::network::{Interface, SimListener};
 use super::task::Tasks;
-use super::timeline::Timeline;
 use crate::clock::ReferenceClock;
-use crate::host::{Host, Pool};
+use crate::host::Host;
+use crate::machine::{AnyJob, AnyOutput, BoxFuture, Machine, Pool};
 use crate::panics::Panics;
 use crate::pressure::DirPressure;
+use crate::sim_net::{Interface, Timeline};
+use crate::socket::{Listener, Socket};
 
 /// On average, one in this many writes is reported as slow, although no time passes.
 const SLOW_WRITE_EVERY: u64 = 32;
@@ -29,10 +30,21 @@ const PAUSE_EVERY: u64 = 4;
 /// The wall-clock time at which a simulation starts: 2026-01-01 UTC.
 pub const WALL_START_MS: i64 = 1_767_225_600_000;
 
-/// A host on simulated time. It represents one process, from its start until it is killed. See the module
-/// documentation.
+/// A [`Host`] on simulated time, together with the controls that a test has over it. It represents one process, from its
+/// start until it is killed.
 #[derive(Clone)]
-pub struct SimHost(Arc<Node>);
+pub struct SimHost {
+    host: Host,
+    node: Arc<Node>,
+}
+
+impl Deref for SimHost {
+    type Target = Host;
+
+    fn deref(&self) -> &Host {
+        &self.host
+    }
+}
 
 struct Node {
     timeline: Timeline,
@@ -64,7 +76,7 @@ impl SimHost {
         let jobs = Jobs::new(disk.clone());
         let is_killed = AtomicBool::new(false);
         let wall_ahead_ms = AtomicI64::new(0);
-        Self(Arc::new(Node {
+        let node = Arc::new(Node {
             reference_clock: ReferenceClock::new(WallMs(WALL_START_MS), MonoMs(0)),
             watched_disk: Arc::new(WatchedDisk::new(disk.clone())),
             timeline,
@@ -78,7 +90,14 @@ impl SimHost {
             wall_ahead_ms,
             panics: Panics::default(),
             descriptors_max: AtomicUsize::new(1 << 20),
-        }))
+        });
+        Self { host: Host(node.clone()), node }
+    }
+
+    /// Returns the host without the controls, for code that keeps it.
+    #[must_use]
+    pub fn to_host(&self) -> Host {
+        self.host.clone()
     }
 
     /// Connects to a listener on this machine without delay. The connection belongs to a separate client
@@ -86,19 +105,19 @@ impl SimHost {
     ///
     /// # Errors
     /// Returns `ConnectionRefused` if nothing is listening on the address.
-    pub fn connect_client(&self, address: SocketAddr) -> io::Result<SimTransport> {
-        self.0.interface.connect_local(address)
+    pub fn connect_client(&self, address: SocketAddr) -> io::Result<Socket> {
+        self.node.interface.connect_local(address).map(Socket::Simulated)
     }
 
     /// The machine's address.
     #[must_use]
     pub fn ip(&self) -> IpAddr {
-        self.0.interface.ip()
+        self.node.interface.ip()
     }
 
     /// Writes a line to the trace.
     pub fn trace(&self, event: std::fmt::Arguments<'_>) {
-        self.0.timeline.trace(event);
+        self.node.timeline.trace(event);
     }
 
     /// Kills the process. Its tasks and jobs end wherever they are, and its connections and ports are closed.
@@ -116,7 +135,7 @@ impl SimHost {
     /// are gone only when it sends data and the machine is powered on again.
     #[must_use]
     pub fn cut_power(&self) -> Arc<MemoryDisk> {
-        let disk = self.0.disk.after_power_cut(self.0.timeline.next_random());
+        let disk = self.node.disk.after_power_cut(self.node.timeline.next_random());
         self.terminate("loses its power", Interface::switch_off);
         Arc::new(disk)
     }
@@ -125,7 +144,7 @@ impl SimHost {
     /// stay open.
     pub fn suspend(&self) {
         self.trace(format_args!("is suspended"));
-        self.0.tasks.suspend();
+        self.node.tasks.suspend();
     }
 
     /// Runs `check` whenever a task of this process has made a step.
@@ -133,54 +152,60 @@ impl SimHost {
     /// # Panics
     /// Panics if the process already has a check.
     pub fn check_each_step(&self, check: impl Fn() + Send + Sync + 'static) {
-        assert!(self.0.tasks.step_check.set(Box::new(check)).is_ok(), "a process has only one check");
+        assert!(self.node.tasks.step_check.set(Box::new(check)).is_ok(), "a process has only one check");
     }
 
     /// Resumes the process like SIGCONT.
     pub fn resume(&self) {
-        self.0.tasks.resume();
+        self.node.tasks.resume();
     }
 
     /// Sets this machine's wall clock offset from the simulation's clock. The offset may be negative.
     pub fn set_wall_ahead_ms(&self, ahead_ms: i64) {
-        self.0.wall_ahead_ms.store(ahead_ms, Ordering::Relaxed);
+        self.node.wall_ahead_ms.store(ahead_ms, Ordering::Relaxed);
     }
 
     /// Like [`SimHost::set_wall_ahead_ms`], for a clock that was already wrong when the process started.
     pub fn start_with_wall_ahead_ms(&self, ahead_ms: i64) {
         self.set_wall_ahead_ms(ahead_ms);
         let start = self.system_wall();
-        self.0.reference_clock.adopt(Some(start..=start), self.mono());
-        self.0.reference_clock.adopt(None, self.mono());
+        self.node.reference_clock.adopt(Some(start..=start), self.mono());
+        self.node.reference_clock.adopt(None, self.mono());
     }
 
     /// Sets what [`Host::descriptors_max`] returns. The limit is not enforced.
     pub fn set_descriptors_max(&self, count: usize) {
-        self.0.descriptors_max.store(count, Ordering::Relaxed);
+        self.node.descriptors_max.store(count, Ordering::Relaxed);
     }
 
     /// Returns true after [`SimHost::kill`] or [`SimHost::cut_power`].
     #[must_use]
     pub fn is_killed(&self) -> bool {
-        self.0.is_killed.load(Ordering::Relaxed)
+        self.node.is_killed()
     }
 
     fn terminate(&self, event: &str, close: impl FnOnce(&Interface)) {
-        if self.0.is_killed.swap(true, Ordering::Relaxed) {
+        if self.node.is_killed.swap(true, Ordering::Relaxed) {
             return;
         }
         self.trace(format_args!("{event}"));
         // Close the connections first, so that peers receive nothing that is sent while the rest is dropped.
-        close(&self.0.interface);
+        close(&self.node.interface);
         self.kill_jobs();
-        self.0.tasks.kill();
+        self.node.tasks.kill();
     }
 
     /// Kills the jobs. This must happen before the tasks are dropped, because a job may hold a lock on their
     /// data.
     pub(super) fn kill_jobs(&self) {
-        self.0.jobs.kill();
-        self.0.disk.forbid_waits(false);
+        self.node.jobs.kill();
+        self.node.disk.forbid_waits(false);
+    }
+}
+
+impl Node {
+    fn is_killed(&self) -> bool {
+        self.is_killed.load(Ordering::Relaxed)
     }
 
     /// Returns `result`, or never completes if the process has been killed.
@@ -194,13 +219,9 @@ impl SimHost {
 
     /// Runs a job that yields to other work whenever it waits. The job runs to completion even if its future
     /// is dropped.
-    async fn offload_interleaved<T: Send + 'static>(
-        &self,
-        delay_ms: u64,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> T {
+    async fn offload_interleaved(&self, delay_ms: u64, work: AnyJob) -> AnyOutput {
         let (sender, result) = oneshot::channel();
-        let timeline = self.0.timeline.clone();
+        let timeline = self.timeline.clone();
         let pause_ms = move |slow_ms| {
             let is_pause = slow_ms > 0 || timeline.next_random().is_multiple_of(PAUSE_EVERY);
             is_pause.then(|| slow_ms + timeline.next_random() % 3)
@@ -209,7 +230,7 @@ impl SimHost {
             let _ = sender.send(catch_unwind(AssertUnwindSafe(work)));
         });
 
-        let jobs = self.0.jobs.clone();
+        let jobs = self.jobs.clone();
         jobs.add(job.clone());
         tokio::task::spawn(async move {
             tokio::time::sleep(Duration::from_millis(delay_ms)).await;
@@ -231,34 +252,38 @@ impl SimHost {
     }
 }
 
-impl Host for SimHost {
-    type Transport = SimTransport;
-    type Listener = SimListener;
-    const SCALE_DOWN_FACTOR: u32 = 1_024;
+impl Machine for Node {
+    fn scale_down_factor(&self) -> u32 {
+        1_024
+    }
 
     fn mono(&self) -> MonoMs {
-        self.0.timeline.now()
+        self.timeline.now()
+    }
+
+    fn mono_us(&self) -> u64 {
+        self.mono().0.saturating_mul(1_000)
     }
 
     fn reference_clock(&self) -> &ReferenceClock {
-        &self.0.reference_clock
+        &self.reference_clock
     }
 
     fn system_wall(&self) -> WallMs {
-        let ahead_ms = self.0.wall_ahead_ms.load(Ordering::Relaxed);
+        let ahead_ms = self.wall_ahead_ms.load(Ordering::Relaxed);
         WallMs(WALL_START_MS + ahead_ms + i64::try_from(self.mono().0).unwrap_or(i64::MAX))
     }
 
     fn random(&self) -> u128 {
-        u128::from(self.0.timeline.next_random()) << 64 | u128::from(self.0.timeline.next_random())
+        u128::from(self.timeline.next_random()) << 64 | u128::from(self.timeline.next_random())
     }
 
     fn disk(&self) -> Arc<dyn Disk> {
-        self.0.watched_disk.clone()
+        self.watched_disk.clone()
     }
 
     fn descriptors_max(&self) -> usize {
-        self.0.descriptors_max.load(Ordering::Relaxed)
+        self.descriptors_max.load(Ordering::Relaxed)
     }
 
     fn core_count(&self) -> usize {
@@ -266,76 +291,71 @@ impl Host for SimHost {
     }
 
     fn panics(&self) -> &Panics {
-        &self.0.panics
+        &self.panics
     }
 
-    fn spawn_isolated(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
-        self.trace(format_args!("spawn {name}"));
-        self.0.tasks.spawn(task);
+    fn spawn(&self, name: &'static str, task: BoxFuture<'static, ()>) {
+        self.timeline.trace(format_args!("spawn {name}"));
+        self.tasks.spawn(task);
     }
 
-    fn sleep_until(&self, at: MonoMs) -> impl Future<Output = ()> + Send + 'static {
-        let ahead = at.since_ms(self.mono()).min(365 * 24 * 3_600_000);
-        tokio::time::sleep(Duration::from_millis(ahead))
+    fn offload(&self, pool: Pool, job: AnyJob) -> BoxFuture<'_, AnyOutput> {
+        Box::pin(async move {
+            let delay_ms = self.timeline.next_random() % 4;
+            self.timeline.trace(format_args!("offload {pool:?} takes {delay_ms} ms"));
+            self.unless_killed(()).await;
+            if self.interleaves_jobs {
+                let result = self.offload_interleaved(delay_ms, job).await;
+                return self.unless_killed(result).await;
+            }
+            tokio::time::sleep(Duration::from_millis(delay_ms)).await;
+            self.unless_killed(()).await;
+            // Only an interleaved job can wait for a slow disk, or for another job that does.
+            if self.disk.is_slow() || !self.jobs.is_empty() {
+                let result = self.offload_interleaved(0, job).await;
+                return self.unless_killed(result).await;
+            }
+            self.disk.forbid_waits(false);
+            let result = job();
+            self.disk.forbid_waits(true);
+            result
+        })
     }
 
-    async fn offload<T: Send + 'static>(&self, pool: Pool, job: impl FnOnce() -> T + Send + 'static) -> T {
-        let delay_ms = self.0.timeline.next_random() % 4;
-        self.trace(format_args!("offload {pool:?} takes {delay_ms} ms"));
-        self.unless_killed(()).await;
-        if self.0.interleaves_jobs {
-            let result = self.offload_interleaved(delay_ms, job).await;
-            return self.unless_killed(result).await;
-        }
-        tokio::time::sleep(Duration::from_millis(delay_ms)).await;
-        self.unless_killed(()).await;
-        // Only an interleaved job can wait for a slow disk, or for another job that does.
-        if self.0.disk.is_slow() || !self.0.jobs.is_empty() {
-            let result = self.offload_interleaved(0, job).await;
-            return self.unless_killed(result).await;
-        }
-        self.0.disk.forbid_waits(false);
-        let result = job();
-        self.0.disk.forbid_waits(true);
-        result
-    }
-
-    fn map_parallel<T: Send + 'static, U: Send + 'static>(
-        &self,
-        items: Vec<T>,
-        _threads: usize,
-        work: impl Fn(T) -> U + Send + Sync + 'static,
-    ) -> Vec<U> {
-        items.into_iter().map(work).collect()
+    fn run_parallel(&self, jobs: Vec<AnyJob>, _threads: usize) -> Vec<AnyOutput> {
+        jobs.into_iter().map(|job| job()).collect()
     }
 
     fn can_flush_inline(&self) -> bool {
-        !self.0.disk.is_slow()
+        !self.disk.is_slow()
     }
 
-    fn maybe_slow<T>(&self, pressure: &DirPressure, job: impl FnOnce() -> T) -> T {
-        let result = self.0.worker.run_blocking(&self.0.jobs, job);
-        if self.0.timeline.next_random().is_multiple_of(SLOW_WRITE_EVERY) {
+    fn maybe_slow(&self, pressure: &DirPressure, job: &mut dyn FnMut()) {
+        self.worker.run_blocking(&self.jobs, job);
+        if self.timeline.next_random().is_multiple_of(SLOW_WRITE_EVERY) {
             let now = self.mono();
             pressure.record_write(now, now.plus_ms(DirPressure::SLOW_WRITE_MS), Some(true));
         }
-        result
     }
 
-    async fn bind(&self, name: &str, port: u16) -> io::Result<SimListener> {
-        self.check_alive()?;
-        let ip =
-            if name.is_empty() { Ipv4Addr::UNSPECIFIED.into() } else { self.0.interface.resolve(name)? };
-        self.0.interface.bind(ip, port)
+    fn bind<'a>(&'a self, name: &'a str, port: u16) -> BoxFuture<'a, io::Result<Listener>> {
+        Box::pin(async move {
+            self.check_alive()?;
+            let ip =
+                if name.is_empty() { Ipv4Addr::UNSPECIFIED.into() } else { self.interface.resolve(name)? };
+            self.interface.bind(ip, port).map(Listener::Simulated)
+        })
     }
 
-    async fn connect(&self, name: &str, port: u16) -> io::Result<SimTransport> {
-        self.check_alive()?;
-        let ip = self.0.interface.resolve(name)?;
-        self.0.interface.connect(SocketAddr::new(ip, port)).await
+    fn connect<'a>(&'a self, name: &'a str, port: u16) -> BoxFuture<'a, io::Result<Socket>> {
+        Box::pin(async move {
+            self.check_alive()?;
+            let ip = self.interface.resolve(name)?;
+            self.interface.connect(SocketAddr::new(ip, port)).await.map(Socket::Simulated)
+        })
     }
 
-    async fn resolve(&self, name: &str) -> io::Result<Vec<IpAddr>> {
-        Ok(vec![self.0.interface.resolve(name)?])
+    fn resolve<'a>(&'a self, name: &'a str) -> BoxFuture<'a, io::Result<Vec<IpAddr>>> {
+        Box::pin(async move { Ok(vec![self.interface.resolve(name)?]) })
     }
 }

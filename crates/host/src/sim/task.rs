@@ -8,8 +8,7 @@ use std::task::{Context, Poll, Waker};
 use klamm_util::sync::Poison;
 
 use super::job::Worker;
-
-type BoxFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
+use crate::machine::BoxFuture;
 
 /// The tasks of one process. The runtime holds only their IDs, so that a kill can drop them immediately.
 pub(super) struct Tasks {
@@ -23,7 +22,7 @@ pub(super) struct Tasks {
 struct State {
     next_id: u64,
     /// The tasks by ID. An entry is `None` while its task is being polled.
-    tasks: BTreeMap<u64, Option<BoxFuture>>,
+    tasks: BTreeMap<u64, Option<BoxFuture<'static, ()>>>,
     is_killed: bool,
     /// While the process is suspended, the wakers of the tasks that were woken in that time.
     suspended: Option<Vec<Waker>>,
@@ -42,7 +41,7 @@ impl Tasks {
 
     /// Runs `task` until it completes or the process is killed. If the process is already killed, the task
     /// never runs.
-    pub(super) fn spawn(self: &Arc<Self>, task: impl Future<Output = ()> + Send + 'static) {
+    pub(super) fn spawn(self: &Arc<Self>, task: BoxFuture<'static, ()>) {
         let mut state = self.state();
         if state.is_killed {
             drop(state);
@@ -51,7 +50,7 @@ impl Tasks {
         }
         let id = state.next_id;
         state.next_id += 1;
-        state.tasks.insert(id, Some(Box::pin(task)));
+        state.tasks.insert(id, Some(task));
         drop(state);
         tokio::task::spawn(Task { id, owner: self.clone() });
     }

@@ -6,13 +6,14 @@ use bytes::{Bytes, BytesMut};
 use klamm_log::disk::{Disk as _, OpenMode};
 
 use super::*;
-use crate::host::{Host, Pool};
+use crate::machine::Pool;
 use crate::out_queue::{OutPart, OutQueue};
-use crate::transport::{CONNECT_MS_MAX, Interest, Listener as _, Transport as _};
+use crate::socket::Socket;
+use crate::transport::{CONNECT_MS_MAX, Interest, Transport as _};
 
 const HOUR_MS: u64 = 3_600_000;
 
-fn send(connection: &mut SimTransport, text: &str) {
+fn send(connection: &mut Socket, text: &str) {
     let mut queue = OutQueue::default();
     queue.push(OutPart::Bytes(Bytes::copy_from_slice(text.as_bytes())));
     connection.try_send(&mut queue, usize::MAX).unwrap();
@@ -20,7 +21,7 @@ fn send(connection: &mut SimTransport, text: &str) {
 }
 
 /// Receives the next bytes. An empty string means that the connection has ended.
-async fn receive(connection: &mut SimTransport) -> String {
+async fn receive(connection: &mut Socket) -> String {
     connection.ready(Interest { read: true, write: false }).await.unwrap();
     let mut bytes = BytesMut::with_capacity(99);
     connection.try_read(&mut bytes).unwrap();
@@ -32,7 +33,7 @@ async fn sleep(host: &SimHost, ms: u64) {
 }
 
 /// Returns true if nothing arrives for an hour.
-async fn is_silent(host: &SimHost, connection: &mut SimTransport) -> bool {
+async fn is_silent(host: &SimHost, connection: &mut Socket) -> bool {
     tokio::select! { biased;
         _ = receive(connection) => false,
         () = sleep(host, HOUR_MS) => true,
@@ -70,7 +71,7 @@ async fn cut_and_heal(world: SimWorld) {
     let (a, b) = two_machines(&world, &Arc::default());
     let mut listener = b.bind("", 9092).await.unwrap();
     listener.listen().unwrap();
-    let mut near = Host::connect(&a, "b", 9092).await.unwrap();
+    let mut near = a.connect("b", 9092).await.unwrap();
     let (mut far, from) = listener.accept().await.unwrap();
     assert_eq!(from.ip(), a.ip());
     send(&mut near, "ask");
@@ -126,7 +127,7 @@ fn a_kill_ends_tasks_and_connections_and_releases_the_disk() {
         let disk = Arc::default();
         let (a, b) = two_machines(&world, &disk);
         b.spawn("serve", serve(b.clone()));
-        let mut connection = Host::connect(&a, "b", 9092).await.unwrap();
+        let mut connection = a.connect("b", 9092).await.unwrap();
         send(&mut connection, "ask");
         assert_eq!(receive(&mut connection).await, "ask");
 
@@ -143,13 +144,13 @@ fn a_kill_ends_tasks_and_connections_and_releases_the_disk() {
         b.spawn("late", async move { drop(late) });
         assert_eq!(Arc::strong_count(&held), 1, "a killed process starts no tasks");
         assert_eq!(receive(&mut connection).await, "");
-        let refused = Host::connect(&a, "b", 9092).await.err().unwrap();
+        let refused = a.connect("b", 9092).await.err().unwrap();
         assert_eq!(refused.kind(), std::io::ErrorKind::ConnectionRefused);
 
         let next = world.start("b", disk);
         assert_eq!(next.ip(), b.ip());
         next.spawn("serve", serve(next.clone()));
-        let mut connection = Host::connect(&a, "b", 9092).await.unwrap();
+        let mut connection = a.connect("b", 9092).await.unwrap();
         send(&mut connection, "ask");
         assert_eq!(receive(&mut connection).await, "ask");
     });
@@ -210,11 +211,11 @@ fn a_power_cut_is_silent_to_peers_and_keeps_synced_data() {
         let file = disk.open(Path::new("/synced"), OpenMode::Create).unwrap();
         file.sync_all().unwrap();
         disk.sync_dir(Path::new("/")).unwrap();
-        let mut connection = Host::connect(&a, "b", 9092).await.unwrap();
+        let mut connection = a.connect("b", 9092).await.unwrap();
         let surviving_disk = b.cut_power();
         send(&mut connection, "ask");
         assert!(is_silent(&a, &mut connection).await, "the connection is half-open");
-        let unreachable = Host::connect(&a, "b", 9092).await.err().unwrap();
+        let unreachable = a.connect("b", 9092).await.err().unwrap();
         assert_eq!(unreachable.kind(), std::io::ErrorKind::TimedOut);
 
         let b = world.start("b", surviving_disk);
@@ -231,12 +232,12 @@ fn connecting_times_out_if_the_link_is_cut_in_either_direction() {
         for (from, to) in [("a", "b"), ("b", "a")] {
             world.cut(from, to);
             let began = a.mono();
-            let error = Host::connect(&a, "10.0.0.2", 9092).await.err().unwrap();
+            let error = a.connect("10.0.0.2", 9092).await.err().unwrap();
             assert_eq!(error.kind(), std::io::ErrorKind::TimedOut);
             assert_eq!(a.mono().since_ms(began), CONNECT_MS_MAX);
             world.heal(from, to);
         }
-        let mut connection = Host::connect(&a, "10.0.0.2", 9092).await.unwrap();
+        let mut connection = a.connect("10.0.0.2", 9092).await.unwrap();
         send(&mut connection, "ask");
         assert_eq!(receive(&mut connection).await, "ask");
     });

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use klamm_protocol::ids::{Offset, ProducerId};
 use klamm_protocol::records::BatchHeader;
+use klamm_util::sort::SharedSort;
 
 use crate::producer::EndMarker;
 use crate::segment::AbortedTransaction;
@@ -39,7 +40,7 @@ pub(super) struct MarkerStatus {
 
 impl TransactionTracker {
     pub(super) fn new(mut aborted: Vec<AbortedTransaction>) -> Self {
-        aborted.sort_by_key(|transaction| transaction.first_offset);
+        aborted.shared_sort_by_key(|transaction| transaction.first_offset);
         Self { upcoming: aborted.into(), aborted: BTreeMap::new(), committed: BTreeSet::new() }
     }
 

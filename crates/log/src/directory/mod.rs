@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use klamm_protocol::ids::{BrokerEpoch, PartitionIndex, Uuid};
+use klamm_util::sort::SharedSort;
 
 pub use self::checkpoint::OffsetCheckpoint;
 pub use self::meta_properties::MetaProperties;
@@ -192,7 +193,7 @@ impl LogDirectory {
             .filter(|entry| entry.is_dir)
             .filter_map(|entry| PartitionDirectory::parse(&entry.name))
             .collect();
-        directories.sort();
+        directories.shared_sort();
         Ok(directories)
     }
 

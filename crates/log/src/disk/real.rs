@@ -16,6 +16,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use klamm_util::sort::SharedSort;
+
 #[cfg(all(target_os = "linux", not(feature = "portable")))]
 use self::linux as system;
 #[cfg(any(not(target_os = "linux"), feature = "portable"))]
@@ -100,7 +102,7 @@ impl Disk for RealDisk {
                 entries.push(DirectoryEntry { name, is_dir });
             }
         }
-        entries.sort();
+        entries.shared_sort();
         Ok(entries)
     }
 

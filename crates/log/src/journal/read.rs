@@ -8,6 +8,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use klamm_protocol::ids::{PartitionIndex, TopicId};
+use klamm_util::sort::SharedSort;
 
 use super::JOURNAL;
 use super::restore::JournaledBatches;
@@ -44,7 +45,7 @@ pub fn read_journal(disk: &dyn Disk, dir: &Path) -> Result<JournaledTails, LogEr
         halves.push(parse_rounds(Bytes::from(bytes)));
     }
 
-    halves.sort_by_key(|rounds| rounds.first().map(|first| first.generation));
+    halves.shared_sort_by_key(|rounds| rounds.first().map(|first| first.generation));
     let mut tails = JournaledTails::new();
     for (topic, partition, batches) in halves.into_iter().flatten().flat_map(|round| round.entries) {
         tails.entry((topic, partition)).or_default().add(batches);

@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use klamm_protocol::ids::{Offset, ProducerEpoch, ProducerId};
 use klamm_protocol::records::crc32c;
 use klamm_protocol::time::WallMs;
+use klamm_util::sort::SharedSort;
 
 use super::entry::{BatchMetadata, ProducerEntry};
 use super::state::ProducerState;
@@ -36,7 +37,7 @@ pub(crate) fn list_snapshots(disk: &dyn Disk, dir: &Path) -> io::Result<Vec<Offs
     let entries = disk.list_dir(dir)?;
     let mut offsets: Vec<Offset> =
         entries.iter().filter_map(|entry| files::parse_base_offset(&entry.name, SNAPSHOT)).collect();
-    offsets.sort_unstable();
+    offsets.shared_sort();
     Ok(offsets)
 }
 

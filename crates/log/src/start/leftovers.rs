@@ -11,6 +11,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use klamm_protocol::ids::Offset;
+use klamm_util::sort::SharedSort;
 
 use crate::disk::{Disk, OpenMode};
 use crate::error::LogError;
@@ -80,7 +81,7 @@ pub(crate) fn clean_up(disk: &dyn Disk, dir: &Path) -> Result<Vec<PathBuf>, LogE
 
     // Rename the log files first. As long as a log file still ends in `.swap`, none of the segment's other
     // files is the new version.
-    swaps.sort_by_key(|name| !name.ends_with(".log.swap"));
+    swaps.shared_sort_by_key(|name| !name.ends_with(".log.swap"));
     for name in &swaps {
         let from = dir.join(name);
         let to = dir.join(name.strip_suffix(SWAP).unwrap_or(name));

@@ -10,6 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use klamm_protocol::ids::Offset;
+use klamm_util::sort::SharedSort;
 
 use super::contract::{OpenLogOptions, RecoveryReport};
 use super::leftovers;
@@ -230,7 +231,7 @@ fn segment_bases(disk: &dyn Disk, dir: &Path) -> Result<Vec<(Offset, u32)>, LogE
             bases.push((base, size));
         }
     }
-    bases.sort_unstable();
+    bases.shared_sort();
 
     for entry in &entries {
         for suffix in [INDEX, TIME_INDEX, TXN_INDEX] {

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 
 use klamm_protocol::error_code::ErrorCode;
+use klamm_util::ordered::CollectOrdered;
+use klamm_util::sort::SharedSort;
 use tokio::time::{Instant, sleep};
 
 use super::{INTERVAL, Mirror, REFRESH_PAUSE};
@@ -71,7 +73,7 @@ impl Mirror {
             .flatten()
             .filter(|finding| finding.kind == Kind::Waiting)
             .map(|finding| (&*finding.subject, finding))
-            .collect();
+            .collect_ordered();
 
         let mut others: Vec<&Finding> = [Reporter::Groups, Reporter::Acls]
             .iter()
@@ -88,7 +90,7 @@ impl Mirror {
                 .filter(|finding| finding.kind <= Kind::Waiting),
         );
 
-        others.sort();
+        others.shared_sort();
         let other_problem = others.first().map(|first| {
             let rest: Vec<&str> = others[1..].iter().map(|finding| &*finding.subject).collect();
             let more = if rest.is_empty() {

@@ -21,6 +21,7 @@ pub struct AddOffsetsToTxnRequest {
 impl Structure for AddOffsetsToTxnRequest {
     const SIZE_MIN: usize = 13;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 3;
         let this = Self {
@@ -35,6 +36,7 @@ impl Structure for AddOffsetsToTxnRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 3;
         s.string(&self.transactional_id, flexible)?;
@@ -62,6 +64,7 @@ pub struct AddOffsetsToTxnResponse {
 impl Structure for AddOffsetsToTxnResponse {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 3;
         let this = Self { throttle_time_ms: d.i32()?, error_code: d.i16()? };
@@ -71,6 +74,7 @@ impl Structure for AddOffsetsToTxnResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 3;
         s.throttle_time_ms(self.throttle_time_ms);

@@ -23,6 +23,7 @@ pub struct AddPartitionsToTxnRequest {
 impl Structure for AddPartitionsToTxnRequest {
     const SIZE_MIN: usize = 2;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 3;
         let this = Self {
@@ -42,6 +43,7 @@ impl Structure for AddPartitionsToTxnRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 3;
         if version >= 4 {
@@ -98,6 +100,7 @@ pub struct AddPartitionsToTxnTopic {
 impl Structure for AddPartitionsToTxnTopic {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 3;
         let this = Self { name: d.string(flexible)?, partitions: d.array(flexible, version)? };
@@ -107,6 +110,7 @@ impl Structure for AddPartitionsToTxnTopic {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 3;
         s.string(&self.name, flexible)?;
@@ -136,6 +140,7 @@ pub struct AddPartitionsToTxnTransaction {
 impl Structure for AddPartitionsToTxnTransaction {
     const SIZE_MIN: usize = 14;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             transactional_id: d.string(true)?,
@@ -148,6 +153,7 @@ impl Structure for AddPartitionsToTxnTransaction {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.transactional_id, true)?;
         s.i64(self.producer_id);
@@ -175,6 +181,7 @@ pub struct AddPartitionsToTxnResponse {
 impl Structure for AddPartitionsToTxnResponse {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 3;
         let this = Self {
@@ -193,6 +200,7 @@ impl Structure for AddPartitionsToTxnResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 3;
         s.throttle_time_ms(self.throttle_time_ms);
@@ -238,6 +246,7 @@ pub struct AddPartitionsToTxnTopicResult {
 impl Structure for AddPartitionsToTxnTopicResult {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 3;
         let this = Self { name: d.string(flexible)?, results_by_partition: d.array(flexible, version)? };
@@ -247,6 +256,7 @@ impl Structure for AddPartitionsToTxnTopicResult {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 3;
         s.string(&self.name, flexible)?;
@@ -270,6 +280,7 @@ pub struct AddPartitionsToTxnPartitionResult {
 impl Structure for AddPartitionsToTxnPartitionResult {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 3;
         let this = Self { partition_index: d.i32()?, partition_error_code: d.i16()? };
@@ -279,6 +290,7 @@ impl Structure for AddPartitionsToTxnPartitionResult {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 3;
         s.i32(self.partition_index);
@@ -302,12 +314,14 @@ pub struct AddPartitionsToTxnResult {
 impl Structure for AddPartitionsToTxnResult {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { transactional_id: d.string(true)?, topic_results: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.transactional_id, true)?;
         s.array(&self.topic_results, true, version)?;

@@ -39,6 +39,7 @@ impl Default for AddRaftVoterRequest {
 impl Structure for AddRaftVoterRequest {
     const SIZE_MIN: usize = 27;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             cluster_id: d.nullable_string(true)?,
@@ -52,6 +53,7 @@ impl Structure for AddRaftVoterRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.nullable_string(self.cluster_id.as_ref(), true)?;
         s.i32(self.timeout_ms);
@@ -84,12 +86,14 @@ pub struct Listener {
 impl Structure for Listener {
     const SIZE_MIN: usize = 5;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { name: d.string(true)?, host: d.string(true)?, port: d.u16()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.name, true)?;
         s.string(&self.host, true)?;
@@ -119,6 +123,7 @@ impl Default for AddRaftVoterResponse {
 impl Structure for AddRaftVoterResponse {
     const SIZE_MIN: usize = 8;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             throttle_time_ms: d.i32()?,
@@ -129,6 +134,7 @@ impl Structure for AddRaftVoterResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.throttle_time_ms(self.throttle_time_ms);
         s.error_code(self.error_code);

@@ -23,12 +23,14 @@ impl Default for AllocateProducerIdsRequest {
 impl Structure for AllocateProducerIdsRequest {
     const SIZE_MIN: usize = 13;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { broker_id: d.i32()?, broker_epoch: d.i64()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i32(self.broker_id);
         s.i64(self.broker_epoch);
@@ -55,6 +57,7 @@ pub struct AllocateProducerIdsResponse {
 impl Structure for AllocateProducerIdsResponse {
     const SIZE_MIN: usize = 19;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             throttle_time_ms: d.i32()?,
@@ -66,6 +69,7 @@ impl Structure for AllocateProducerIdsResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.throttle_time_ms(self.throttle_time_ms);
         s.error_code(self.error_code);

@@ -17,6 +17,7 @@ pub struct AlterClientQuotasRequest {
 impl Structure for AlterClientQuotasRequest {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 1;
         let this = Self { entries: d.array(flexible, version)?, validate_only: d.bool()? };
@@ -26,6 +27,7 @@ impl Structure for AlterClientQuotasRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 1;
         s.array(&self.entries, flexible, version)?;
@@ -57,6 +59,7 @@ impl Default for RequestEntityData {
 impl Structure for RequestEntityData {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 1;
         let this = Self { entity_type: d.string(flexible)?, entity_name: d.nullable_string(flexible)? };
@@ -66,6 +69,7 @@ impl Structure for RequestEntityData {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 1;
         s.string(&self.entity_type, flexible)?;
@@ -91,6 +95,7 @@ pub struct OpData {
 impl Structure for OpData {
     const SIZE_MIN: usize = 11;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 1;
         let this = Self { key: d.string(flexible)?, value: d.f64()?, remove: d.bool()? };
@@ -100,6 +105,7 @@ impl Structure for OpData {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 1;
         s.string(&self.key, flexible)?;
@@ -124,6 +130,7 @@ pub struct RequestEntryData {
 impl Structure for RequestEntryData {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 1;
         let this = Self { entity: d.array(flexible, version)?, ops: d.array(flexible, version)? };
@@ -133,6 +140,7 @@ impl Structure for RequestEntryData {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 1;
         s.array(&self.entity, flexible, version)?;
@@ -156,6 +164,7 @@ pub struct AlterClientQuotasResponse {
 impl Structure for AlterClientQuotasResponse {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 1;
         let this = Self { throttle_time_ms: d.i32()?, entries: d.array(flexible, version)? };
@@ -165,6 +174,7 @@ impl Structure for AlterClientQuotasResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 1;
         s.throttle_time_ms(self.throttle_time_ms);
@@ -196,6 +206,7 @@ impl Default for ResponseEntityData {
 impl Structure for ResponseEntityData {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 1;
         let this = Self { entity_type: d.string(flexible)?, entity_name: d.nullable_string(flexible)? };
@@ -205,6 +216,7 @@ impl Structure for ResponseEntityData {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 1;
         s.string(&self.entity_type, flexible)?;
@@ -236,6 +248,7 @@ impl Default for ResponseEntryData {
 impl Structure for ResponseEntryData {
     const SIZE_MIN: usize = 5;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 1;
         let this = Self {
@@ -249,6 +262,7 @@ impl Structure for ResponseEntryData {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 1;
         s.error_code(self.error_code);

@@ -17,6 +17,7 @@ pub struct AlterConfigsRequest {
 impl Structure for AlterConfigsRequest {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self { resources: d.array(flexible, version)?, validate_only: d.bool()? };
@@ -26,6 +27,7 @@ impl Structure for AlterConfigsRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.array(&self.resources, flexible, version)?;
@@ -57,6 +59,7 @@ impl Default for AlterableConfig {
 impl Structure for AlterableConfig {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self { name: d.string(flexible)?, value: d.nullable_string(flexible)? };
@@ -66,6 +69,7 @@ impl Structure for AlterableConfig {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.string(&self.name, flexible)?;
@@ -91,6 +95,7 @@ pub struct AlterConfigsResource {
 impl Structure for AlterConfigsResource {
     const SIZE_MIN: usize = 4;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self {
@@ -104,6 +109,7 @@ impl Structure for AlterConfigsResource {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.i8(self.resource_type);
@@ -128,6 +134,7 @@ pub struct AlterConfigsResponse {
 impl Structure for AlterConfigsResponse {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self { throttle_time_ms: d.i32()?, responses: d.array(flexible, version)? };
@@ -137,6 +144,7 @@ impl Structure for AlterConfigsResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.throttle_time_ms(self.throttle_time_ms);
@@ -177,6 +185,7 @@ impl Default for AlterConfigsResourceResponse {
 impl Structure for AlterConfigsResourceResponse {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self {
@@ -191,6 +200,7 @@ impl Structure for AlterConfigsResourceResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.error_code(self.error_code);

@@ -26,12 +26,14 @@ impl Default for AlterPartitionRequest {
 impl Structure for AlterPartitionRequest {
     const SIZE_MIN: usize = 14;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { broker_id: d.i32()?, broker_epoch: d.i64()?, topics: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.broker_id);
         s.i64(self.broker_epoch);
@@ -61,12 +63,14 @@ impl Default for BrokerState {
 impl Structure for BrokerState {
     const SIZE_MIN: usize = 13;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { broker_id: d.i32()?, broker_epoch: d.i64()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i32(self.broker_id);
         s.i64(self.broker_epoch);
@@ -111,6 +115,7 @@ impl Default for RequestPartitionData {
 impl Structure for RequestPartitionData {
     const SIZE_MIN: usize = 15;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let mut this = Self {
             partition_index: d.i32()?,
@@ -131,6 +136,7 @@ impl Structure for RequestPartitionData {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.partition_index);
         s.i32(self.leader_epoch);
@@ -167,12 +173,14 @@ pub struct RequestTopicData {
 impl Structure for RequestTopicData {
     const SIZE_MIN: usize = 18;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { topic_id: d.uuid()?, partitions: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.uuid(self.topic_id);
         s.array(&self.partitions, true, version)?;
@@ -195,12 +203,14 @@ pub struct AlterPartitionResponse {
 impl Structure for AlterPartitionResponse {
     const SIZE_MIN: usize = 8;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { throttle_time_ms: d.i32()?, error_code: d.i16()?, topics: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.throttle_time_ms(self.throttle_time_ms);
         s.error_code(self.error_code);
@@ -234,6 +244,7 @@ pub struct ResponsePartitionData {
 impl Structure for ResponsePartitionData {
     const SIZE_MIN: usize = 21;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             partition_index: d.i32()?,
@@ -248,6 +259,7 @@ impl Structure for ResponsePartitionData {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.partition_index);
         s.error_code(self.error_code);
@@ -273,12 +285,14 @@ pub struct ResponseTopicData {
 impl Structure for ResponseTopicData {
     const SIZE_MIN: usize = 18;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { topic_id: d.uuid()?, partitions: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.uuid(self.topic_id);
         s.array(&self.partitions, true, version)?;

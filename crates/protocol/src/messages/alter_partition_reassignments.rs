@@ -25,6 +25,7 @@ impl Default for AlterPartitionReassignmentsRequest {
 impl Structure for AlterPartitionReassignmentsRequest {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             timeout_ms: d.i32()?,
@@ -35,6 +36,7 @@ impl Structure for AlterPartitionReassignmentsRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.timeout_ms);
         if version >= 1 {
@@ -66,12 +68,14 @@ pub struct ReassignablePartition {
 impl Structure for ReassignablePartition {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { partition_index: d.i32()?, replicas: d.nullable_array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.partition_index);
         s.nullable_array(self.replicas.as_ref(), true, version)?;
@@ -92,12 +96,14 @@ pub struct ReassignableTopic {
 impl Structure for ReassignableTopic {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { name: d.string(true)?, partitions: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.name, true)?;
         s.array(&self.partitions, true, version)?;
@@ -136,6 +142,7 @@ impl Default for AlterPartitionReassignmentsResponse {
 impl Structure for AlterPartitionReassignmentsResponse {
     const SIZE_MIN: usize = 9;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             throttle_time_ms: d.i32()?,
@@ -148,6 +155,7 @@ impl Structure for AlterPartitionReassignmentsResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.throttle_time_ms(self.throttle_time_ms);
         if version >= 1 {
@@ -183,6 +191,7 @@ impl Default for ReassignablePartitionResponse {
 impl Structure for ReassignablePartitionResponse {
     const SIZE_MIN: usize = 8;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this =
             Self { partition_index: d.i32()?, error_code: d.i16()?, error_message: d.nullable_string(true)? };
@@ -190,6 +199,7 @@ impl Structure for ReassignablePartitionResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i32(self.partition_index);
         s.error_code(self.error_code);
@@ -211,12 +221,14 @@ pub struct ReassignableTopicResponse {
 impl Structure for ReassignableTopicResponse {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { name: d.string(true)?, partitions: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.name, true)?;
         s.array(&self.partitions, true, version)?;

@@ -15,6 +15,7 @@ pub struct AlterReplicaLogDirsRequest {
 impl Structure for AlterReplicaLogDirsRequest {
     const SIZE_MIN: usize = 2;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self { dirs: d.array(flexible, version)? };
@@ -24,6 +25,7 @@ impl Structure for AlterReplicaLogDirsRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.array(&self.dirs, flexible, version)?;
@@ -48,6 +50,7 @@ pub struct AlterReplicaLogDirTopic {
 impl Structure for AlterReplicaLogDirTopic {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self { name: d.string(flexible)?, partitions: d.array(flexible, version)? };
@@ -57,6 +60,7 @@ impl Structure for AlterReplicaLogDirTopic {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.string(&self.name, flexible)?;
@@ -80,6 +84,7 @@ pub struct AlterReplicaLogDir {
 impl Structure for AlterReplicaLogDir {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self { path: d.string(flexible)?, topics: d.array(flexible, version)? };
@@ -89,6 +94,7 @@ impl Structure for AlterReplicaLogDir {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.string(&self.path, flexible)?;
@@ -112,6 +118,7 @@ pub struct AlterReplicaLogDirsResponse {
 impl Structure for AlterReplicaLogDirsResponse {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self { throttle_time_ms: d.i32()?, results: d.array(flexible, version)? };
@@ -121,6 +128,7 @@ impl Structure for AlterReplicaLogDirsResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.throttle_time_ms(self.throttle_time_ms);
@@ -146,6 +154,7 @@ pub struct AlterReplicaLogDirPartitionResult {
 impl Structure for AlterReplicaLogDirPartitionResult {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self { partition_index: d.i32()?, error_code: d.i16()? };
@@ -155,6 +164,7 @@ impl Structure for AlterReplicaLogDirPartitionResult {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.i32(self.partition_index);
@@ -178,6 +188,7 @@ pub struct AlterReplicaLogDirTopicResult {
 impl Structure for AlterReplicaLogDirTopicResult {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self { topic_name: d.string(flexible)?, partitions: d.array(flexible, version)? };
@@ -187,6 +198,7 @@ impl Structure for AlterReplicaLogDirTopicResult {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.string(&self.topic_name, flexible)?;

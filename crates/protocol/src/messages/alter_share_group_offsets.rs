@@ -20,6 +20,7 @@ pub struct AlterShareGroupOffsetsRequest {
 impl Structure for AlterShareGroupOffsetsRequest {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let mut this =
             Self { group_id: d.string(true)?, topics: d.array(true, version)?, is_from_mirror: false };
@@ -33,6 +34,7 @@ impl Structure for AlterShareGroupOffsetsRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.group_id, true)?;
         s.array(&self.topics, true, version)?;
@@ -59,12 +61,14 @@ pub struct AlterShareGroupOffsetsRequestPartition {
 impl Structure for AlterShareGroupOffsetsRequestPartition {
     const SIZE_MIN: usize = 13;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { partition_index: d.i32()?, start_offset: d.i64()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i32(self.partition_index);
         s.i64(self.start_offset);
@@ -85,12 +89,14 @@ pub struct AlterShareGroupOffsetsRequestTopic {
 impl Structure for AlterShareGroupOffsetsRequestTopic {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { topic_name: d.string(true)?, partitions: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.topic_name, true)?;
         s.array(&self.partitions, true, version)?;
@@ -115,6 +121,7 @@ pub struct AlterShareGroupOffsetsResponse {
 impl Structure for AlterShareGroupOffsetsResponse {
     const SIZE_MIN: usize = 9;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             throttle_time_ms: d.i32()?,
@@ -126,6 +133,7 @@ impl Structure for AlterShareGroupOffsetsResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.throttle_time_ms(self.throttle_time_ms);
         s.error_code(self.error_code);
@@ -152,6 +160,7 @@ pub struct AlterShareGroupOffsetsResponsePartition {
 impl Structure for AlterShareGroupOffsetsResponsePartition {
     const SIZE_MIN: usize = 8;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this =
             Self { partition_index: d.i32()?, error_code: d.i16()?, error_message: d.nullable_string(true)? };
@@ -159,6 +168,7 @@ impl Structure for AlterShareGroupOffsetsResponsePartition {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i32(self.partition_index);
         s.error_code(self.error_code);
@@ -182,6 +192,7 @@ pub struct AlterShareGroupOffsetsResponseTopic {
 impl Structure for AlterShareGroupOffsetsResponseTopic {
     const SIZE_MIN: usize = 19;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this =
             Self { topic_name: d.string(true)?, topic_id: d.uuid()?, partitions: d.array(true, version)? };
@@ -189,6 +200,7 @@ impl Structure for AlterShareGroupOffsetsResponseTopic {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.topic_name, true)?;
         s.uuid(self.topic_id);

@@ -19,12 +19,14 @@ pub struct AlterUserScramCredentialsRequest {
 impl Structure for AlterUserScramCredentialsRequest {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { deletions: d.array(true, version)?, upsertions: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.array(&self.deletions, true, version)?;
         s.array(&self.upsertions, true, version)?;
@@ -47,12 +49,14 @@ pub struct ScramCredentialDeletion {
 impl Structure for ScramCredentialDeletion {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { name: d.string(true)?, mechanism: d.i8()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.name, true)?;
         s.i8(self.mechanism);
@@ -79,6 +83,7 @@ pub struct ScramCredentialUpsertion {
 impl Structure for ScramCredentialUpsertion {
     const SIZE_MIN: usize = 9;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             name: d.string(true)?,
@@ -91,6 +96,7 @@ impl Structure for ScramCredentialUpsertion {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.name, true)?;
         s.i8(self.mechanism);
@@ -114,12 +120,14 @@ pub struct AlterUserScramCredentialsResponse {
 impl Structure for AlterUserScramCredentialsResponse {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { throttle_time_ms: d.i32()?, results: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.throttle_time_ms(self.throttle_time_ms);
         s.array(&self.results, true, version)?;
@@ -150,6 +158,7 @@ impl Default for AlterUserScramCredentialsResult {
 impl Structure for AlterUserScramCredentialsResult {
     const SIZE_MIN: usize = 5;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this =
             Self { user: d.string(true)?, error_code: d.i16()?, error_message: d.nullable_string(true)? };
@@ -157,6 +166,7 @@ impl Structure for AlterUserScramCredentialsResult {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.user, true)?;
         s.error_code(self.error_code);

@@ -32,6 +32,7 @@ impl Default for ApiVersionsRequest {
 impl Structure for ApiVersionsRequest {
     const SIZE_MIN: usize = 0;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 3;
         let this = Self {
@@ -46,6 +47,7 @@ impl Structure for ApiVersionsRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 3;
         if version >= 3 {
@@ -105,6 +107,7 @@ impl Default for ApiVersionsResponse {
 impl Structure for ApiVersionsResponse {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 3;
         let mut this = Self {
@@ -131,6 +134,7 @@ impl Structure for ApiVersionsResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 3;
         s.error_code(self.error_code);
@@ -179,6 +183,7 @@ pub struct ApiVersion {
 impl Structure for ApiVersion {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 3;
         let this = Self { api_key: d.i16()?, min_version: d.i16()?, max_version: d.i16()? };
@@ -188,6 +193,7 @@ impl Structure for ApiVersion {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 3;
         s.i16(self.api_key);
@@ -214,12 +220,14 @@ pub struct SupportedFeatureKey {
 impl Structure for SupportedFeatureKey {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { name: d.string(true)?, min_version: d.i16()?, max_version: d.i16()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.name, true)?;
         s.i16(self.min_version);
@@ -243,12 +251,14 @@ pub struct FinalizedFeatureKey {
 impl Structure for FinalizedFeatureKey {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { name: d.string(true)?, max_version_level: d.i16()?, min_version_level: d.i16()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.name, true)?;
         s.i16(self.max_version_level);

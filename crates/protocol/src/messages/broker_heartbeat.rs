@@ -48,6 +48,7 @@ impl Default for BrokerHeartbeatRequest {
 impl Structure for BrokerHeartbeatRequest {
     const SIZE_MIN: usize = 23;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let mut this = Self {
             broker_id: d.i32()?,
@@ -73,6 +74,7 @@ impl Structure for BrokerHeartbeatRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.broker_id);
         s.i64(self.broker_epoch);
@@ -149,6 +151,7 @@ impl Default for BrokerHeartbeatResponse {
 impl Structure for BrokerHeartbeatResponse {
     const SIZE_MIN: usize = 10;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let mut this = Self {
             throttle_time_ms: d.i32()?,
@@ -172,6 +175,7 @@ impl Structure for BrokerHeartbeatResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.throttle_time_ms(self.throttle_time_ms);
         s.error_code(self.error_code);

@@ -48,6 +48,7 @@ impl Default for BrokerRegistrationRequest {
 impl Structure for BrokerRegistrationRequest {
     const SIZE_MIN: usize = 25;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             broker_id: d.i32()?,
@@ -64,6 +65,7 @@ impl Structure for BrokerRegistrationRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.broker_id);
         s.string(&self.cluster_id, true)?;
@@ -105,6 +107,7 @@ pub struct Listener {
 impl Structure for Listener {
     const SIZE_MIN: usize = 7;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             name: d.string(true)?,
@@ -116,6 +119,7 @@ impl Structure for Listener {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.name, true)?;
         s.string(&self.host, true)?;
@@ -140,6 +144,7 @@ pub struct Feature {
 impl Structure for Feature {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this =
             Self { name: d.string(true)?, min_supported_version: d.i16()?, max_supported_version: d.i16()? };
@@ -147,6 +152,7 @@ impl Structure for Feature {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.name, true)?;
         s.i16(self.min_supported_version);
@@ -176,12 +182,14 @@ impl Default for BrokerRegistrationResponse {
 impl Structure for BrokerRegistrationResponse {
     const SIZE_MIN: usize = 15;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { throttle_time_ms: d.i32()?, error_code: d.i16()?, broker_epoch: d.i64()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.throttle_time_ms(self.throttle_time_ms);
         s.error_code(self.error_code);

@@ -18,12 +18,14 @@ pub struct ConsumerGroupDescribeRequest {
 impl Structure for ConsumerGroupDescribeRequest {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { group_ids: d.array(true, version)?, include_authorized_operations: d.bool()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.array(&self.group_ids, true, version)?;
         s.bool(self.include_authorized_operations);
@@ -46,12 +48,14 @@ pub struct ConsumerGroupDescribeResponse {
 impl Structure for ConsumerGroupDescribeResponse {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { throttle_time_ms: d.i32()?, groups: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.throttle_time_ms(self.throttle_time_ms);
         s.array(&self.groups, true, version)?;
@@ -76,6 +80,7 @@ pub struct TopicPartitions {
 impl Structure for TopicPartitions {
     const SIZE_MIN: usize = 19;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this =
             Self { topic_id: d.uuid()?, topic_name: d.string(true)?, partitions: d.array(true, version)? };
@@ -83,6 +88,7 @@ impl Structure for TopicPartitions {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.uuid(self.topic_id);
         s.string(&self.topic_name, true)?;
@@ -102,12 +108,14 @@ pub struct Assignment {
 impl Structure for Assignment {
     const SIZE_MIN: usize = 2;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { topic_partitions: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.array(&self.topic_partitions, true, version)?;
         s.tag_count([]);
@@ -163,6 +171,7 @@ impl Default for Member {
 impl Structure for Member {
     const SIZE_MIN: usize = 16;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             member_id: d.string(true)?,
@@ -181,6 +190,7 @@ impl Structure for Member {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.member_id, true)?;
         s.nullable_string(self.instance_id.as_ref(), true)?;
@@ -242,6 +252,7 @@ impl Default for DescribedGroup {
 impl Structure for DescribedGroup {
     const SIZE_MIN: usize = 20;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             error_code: d.i16()?,
@@ -258,6 +269,7 @@ impl Structure for DescribedGroup {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.error_code(self.error_code);
         s.nullable_message(self.error_message.as_ref(), true)?;

@@ -36,6 +36,7 @@ impl Default for ConsumerProtocolSubscription {
 impl Structure for ConsumerProtocolSubscription {
     const SIZE_MIN: usize = 8;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         Ok(Self {
             topics: d.array(false, version)?,
@@ -46,6 +47,7 @@ impl Structure for ConsumerProtocolSubscription {
         })
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.array(&self.topics, false, version)?;
         s.nullable_bytes(self.user_data.as_ref(), false)?;
@@ -76,10 +78,12 @@ pub struct ConsumerProtocolSubscriptionTopicPartition {
 impl Structure for ConsumerProtocolSubscriptionTopicPartition {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         Ok(Self { topic: d.string(false)?, partitions: d.array(false, version)? })
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.topic, false)?;
         s.array(&self.partitions, false, version)?;
@@ -99,10 +103,12 @@ pub struct ConsumerProtocolAssignment {
 impl Structure for ConsumerProtocolAssignment {
     const SIZE_MIN: usize = 8;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         Ok(Self { assigned_partitions: d.array(false, version)?, user_data: d.nullable_bytes(false)? })
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.array(&self.assigned_partitions, false, version)?;
         s.nullable_bytes(self.user_data.as_ref(), false)?;
@@ -124,10 +130,12 @@ pub struct ConsumerProtocolAssignmentTopicPartition {
 impl Structure for ConsumerProtocolAssignmentTopicPartition {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         Ok(Self { topic: d.string(false)?, partitions: d.array(false, version)? })
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.topic, false)?;
         s.array(&self.partitions, false, version)?;

@@ -15,10 +15,12 @@ pub struct ControlRecordTypeSchema {
 impl Structure for ControlRecordTypeSchema {
     const SIZE_MIN: usize = 2;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         Ok(Self { r#type: d.i16()? })
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i16(self.r#type);
         Ok(())
@@ -37,10 +39,12 @@ pub struct EndTxnMarker {
 impl Structure for EndTxnMarker {
     const SIZE_MIN: usize = 4;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         Ok(Self { coordinator_epoch: d.i32()? })
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i32(self.coordinator_epoch);
         Ok(())
@@ -65,6 +69,7 @@ pub struct LeaderChangeMessage {
 impl Structure for LeaderChangeMessage {
     const SIZE_MIN: usize = 9;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             version: d.i16()?,
@@ -76,6 +81,7 @@ impl Structure for LeaderChangeMessage {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i16(self.version);
         s.i32(self.leader_id);
@@ -100,6 +106,7 @@ pub struct LeaderChangeMessageVoter {
 impl Structure for LeaderChangeMessageVoter {
     const SIZE_MIN: usize = 5;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             voter_id: d.i32()?,
@@ -109,6 +116,7 @@ impl Structure for LeaderChangeMessageVoter {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.voter_id);
         if version >= 1 {
@@ -133,12 +141,14 @@ pub struct SnapshotHeaderRecord {
 impl Structure for SnapshotHeaderRecord {
     const SIZE_MIN: usize = 11;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { version: d.i16()?, last_contained_log_timestamp: d.i64()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i16(self.version);
         s.i64(self.last_contained_log_timestamp);
@@ -159,12 +169,14 @@ pub struct SnapshotFooterRecord {
 impl Structure for SnapshotFooterRecord {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { version: d.i16()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i16(self.version);
         s.tag_count([]);
@@ -186,12 +198,14 @@ pub struct KRaftVersionRecord {
 impl Structure for KRaftVersionRecord {
     const SIZE_MIN: usize = 5;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { version: d.i16()?, kraft_version: d.i16()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i16(self.version);
         s.i16(self.kraft_version);
@@ -214,12 +228,14 @@ pub struct VotersRecord {
 impl Structure for VotersRecord {
     const SIZE_MIN: usize = 4;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { version: d.i16()?, voters: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i16(self.version);
         s.array(&self.voters, true, version)?;
@@ -244,12 +260,14 @@ pub struct Endpoint {
 impl Structure for Endpoint {
     const SIZE_MIN: usize = 5;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { name: d.string(true)?, host: d.string(true)?, port: d.u16()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.name, true)?;
         s.string(&self.host, true)?;
@@ -271,12 +289,14 @@ pub struct KRaftVersionFeature {
 impl Structure for KRaftVersionFeature {
     const SIZE_MIN: usize = 5;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { min_supported_version: d.i16()?, max_supported_version: d.i16()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i16(self.min_supported_version);
         s.i16(self.max_supported_version);
@@ -301,6 +321,7 @@ pub struct VotersRecordVoter {
 impl Structure for VotersRecordVoter {
     const SIZE_MIN: usize = 27;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             voter_id: d.i32()?,
@@ -312,6 +333,7 @@ impl Structure for VotersRecordVoter {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.voter_id);
         s.uuid(self.voter_directory_id);

@@ -24,6 +24,7 @@ pub struct ControllerRegistrationRequest {
 impl Structure for ControllerRegistrationRequest {
     const SIZE_MIN: usize = 24;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             controller_id: d.i32()?,
@@ -36,6 +37,7 @@ impl Structure for ControllerRegistrationRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.controller_id);
         s.uuid(self.incarnation_id);
@@ -65,6 +67,7 @@ pub struct Listener {
 impl Structure for Listener {
     const SIZE_MIN: usize = 7;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             name: d.string(true)?,
@@ -76,6 +79,7 @@ impl Structure for Listener {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.name, true)?;
         s.string(&self.host, true)?;
@@ -100,6 +104,7 @@ pub struct Feature {
 impl Structure for Feature {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this =
             Self { name: d.string(true)?, min_supported_version: d.i16()?, max_supported_version: d.i16()? };
@@ -107,6 +112,7 @@ impl Structure for Feature {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.name, true)?;
         s.i16(self.min_supported_version);
@@ -136,6 +142,7 @@ impl Default for ControllerRegistrationResponse {
 impl Structure for ControllerRegistrationResponse {
     const SIZE_MIN: usize = 8;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             throttle_time_ms: d.i32()?,
@@ -146,6 +153,7 @@ impl Structure for ControllerRegistrationResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.throttle_time_ms(self.throttle_time_ms);
         s.error_code(self.error_code);

@@ -15,6 +15,7 @@ pub struct CreateAclsRequest {
 impl Structure for CreateAclsRequest {
     const SIZE_MIN: usize = 2;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self { creations: d.array(flexible, version)? };
@@ -24,6 +25,7 @@ impl Structure for CreateAclsRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.array(&self.creations, flexible, version)?;
@@ -72,6 +74,7 @@ impl Default for AclCreation {
 impl Structure for AclCreation {
     const SIZE_MIN: usize = 8;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self {
@@ -89,6 +92,7 @@ impl Structure for AclCreation {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.i8(self.resource_type);
@@ -117,6 +121,7 @@ pub struct CreateAclsResponse {
 impl Structure for CreateAclsResponse {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self { throttle_time_ms: d.i32()?, results: d.array(flexible, version)? };
@@ -126,6 +131,7 @@ impl Structure for CreateAclsResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.throttle_time_ms(self.throttle_time_ms);
@@ -157,6 +163,7 @@ impl Default for AclCreationResult {
 impl Structure for AclCreationResult {
     const SIZE_MIN: usize = 4;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self { error_code: d.i16()?, error_message: d.nullable_string(flexible)? };
@@ -166,6 +173,7 @@ impl Structure for AclCreationResult {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.error_code(self.error_code);

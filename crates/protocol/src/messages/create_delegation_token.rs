@@ -34,6 +34,7 @@ impl Default for CreateDelegationTokenRequest {
 impl Structure for CreateDelegationTokenRequest {
     const SIZE_MIN: usize = 10;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self {
@@ -56,6 +57,7 @@ impl Structure for CreateDelegationTokenRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         if version >= 3 {
@@ -99,6 +101,7 @@ pub struct CreatableRenewers {
 impl Structure for CreatableRenewers {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self { principal_type: d.string(flexible)?, principal_name: d.string(flexible)? };
@@ -108,6 +111,7 @@ impl Structure for CreatableRenewers {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.string(&self.principal_type, flexible)?;
@@ -149,6 +153,7 @@ pub struct CreateDelegationTokenResponse {
 impl Structure for CreateDelegationTokenResponse {
     const SIZE_MIN: usize = 35;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self {
@@ -178,6 +183,7 @@ impl Structure for CreateDelegationTokenResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.error_code(self.error_code);

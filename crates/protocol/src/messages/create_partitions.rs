@@ -19,6 +19,7 @@ pub struct CreatePartitionsRequest {
 impl Structure for CreatePartitionsRequest {
     const SIZE_MIN: usize = 7;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this =
@@ -29,6 +30,7 @@ impl Structure for CreatePartitionsRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.array(&self.topics, flexible, version)?;
@@ -53,6 +55,7 @@ pub struct CreatePartitionsAssignment {
 impl Structure for CreatePartitionsAssignment {
     const SIZE_MIN: usize = 2;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self { broker_ids: d.array(flexible, version)? };
@@ -62,6 +65,7 @@ impl Structure for CreatePartitionsAssignment {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.array(&self.broker_ids, flexible, version)?;
@@ -92,6 +96,7 @@ impl Default for CreatePartitionsTopic {
 impl Structure for CreatePartitionsTopic {
     const SIZE_MIN: usize = 7;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self {
@@ -105,6 +110,7 @@ impl Structure for CreatePartitionsTopic {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.string(&self.name, flexible)?;
@@ -129,6 +135,7 @@ pub struct CreatePartitionsResponse {
 impl Structure for CreatePartitionsResponse {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self { throttle_time_ms: d.i32()?, results: d.array(flexible, version)? };
@@ -138,6 +145,7 @@ impl Structure for CreatePartitionsResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.throttle_time_ms(self.throttle_time_ms);
@@ -165,6 +173,7 @@ pub struct CreatePartitionsTopicResult {
 impl Structure for CreatePartitionsTopicResult {
     const SIZE_MIN: usize = 5;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self {
@@ -178,6 +187,7 @@ impl Structure for CreatePartitionsTopicResult {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.string(&self.name, flexible)?;

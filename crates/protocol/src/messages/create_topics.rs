@@ -26,6 +26,7 @@ impl Default for CreateTopicsRequest {
 impl Structure for CreateTopicsRequest {
     const SIZE_MIN: usize = 7;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 5;
         let this =
@@ -36,6 +37,7 @@ impl Structure for CreateTopicsRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 5;
         s.array(&self.topics, flexible, version)?;
@@ -62,6 +64,7 @@ pub struct CreatableReplicaAssignment {
 impl Structure for CreatableReplicaAssignment {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 5;
         let this = Self { partition_index: d.i32()?, broker_ids: d.array(flexible, version)? };
@@ -71,6 +74,7 @@ impl Structure for CreatableReplicaAssignment {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 5;
         s.i32(self.partition_index);
@@ -100,6 +104,7 @@ impl Default for CreatableTopicConfig {
 impl Structure for CreatableTopicConfig {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 5;
         let this = Self { name: d.string(flexible)?, value: d.nullable_string(flexible)? };
@@ -109,6 +114,7 @@ impl Structure for CreatableTopicConfig {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 5;
         s.string(&self.name, flexible)?;
@@ -138,6 +144,7 @@ pub struct CreatableTopic {
 impl Structure for CreatableTopic {
     const SIZE_MIN: usize = 10;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 5;
         let this = Self {
@@ -153,6 +160,7 @@ impl Structure for CreatableTopic {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 5;
         s.string(&self.name, flexible)?;
@@ -179,6 +187,7 @@ pub struct CreateTopicsResponse {
 impl Structure for CreateTopicsResponse {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 5;
         let this = Self { throttle_time_ms: d.i32()?, topics: d.array(flexible, version)? };
@@ -188,6 +197,7 @@ impl Structure for CreateTopicsResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 5;
         s.throttle_time_ms(self.throttle_time_ms);
@@ -231,6 +241,7 @@ impl Default for CreatableTopicConfigs {
 impl Structure for CreatableTopicConfigs {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             name: d.string(true)?,
@@ -243,6 +254,7 @@ impl Structure for CreatableTopicConfigs {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.name, true)?;
         s.nullable_string(self.value.as_ref(), true)?;
@@ -293,6 +305,7 @@ impl Default for CreatableTopicResult {
 impl Structure for CreatableTopicResult {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 5;
         let mut this = Self {
@@ -317,6 +330,7 @@ impl Structure for CreatableTopicResult {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 5;
         s.string(&self.name, flexible)?;

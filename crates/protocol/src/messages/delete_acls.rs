@@ -15,6 +15,7 @@ pub struct DeleteAclsRequest {
 impl Structure for DeleteAclsRequest {
     const SIZE_MIN: usize = 2;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self { filters: d.array(flexible, version)? };
@@ -24,6 +25,7 @@ impl Structure for DeleteAclsRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.array(&self.filters, flexible, version)?;
@@ -72,6 +74,7 @@ impl Default for DeleteAclsFilter {
 impl Structure for DeleteAclsFilter {
     const SIZE_MIN: usize = 8;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self {
@@ -89,6 +92,7 @@ impl Structure for DeleteAclsFilter {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.i8(self.resource_type_filter);
@@ -117,6 +121,7 @@ pub struct DeleteAclsResponse {
 impl Structure for DeleteAclsResponse {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self { throttle_time_ms: d.i32()?, filter_results: d.array(flexible, version)? };
@@ -126,6 +131,7 @@ impl Structure for DeleteAclsResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.throttle_time_ms(self.throttle_time_ms);
@@ -181,6 +187,7 @@ impl Default for DeleteAclsMatchingAcl {
 impl Structure for DeleteAclsMatchingAcl {
     const SIZE_MIN: usize = 11;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self {
@@ -200,6 +207,7 @@ impl Structure for DeleteAclsMatchingAcl {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.error_code(self.error_code);
@@ -238,6 +246,7 @@ impl Default for DeleteAclsFilterResult {
 impl Structure for DeleteAclsFilterResult {
     const SIZE_MIN: usize = 5;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self {
@@ -251,6 +260,7 @@ impl Structure for DeleteAclsFilterResult {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.error_code(self.error_code);

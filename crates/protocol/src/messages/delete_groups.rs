@@ -15,6 +15,7 @@ pub struct DeleteGroupsRequest {
 impl Structure for DeleteGroupsRequest {
     const SIZE_MIN: usize = 2;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self { groups_names: d.array(flexible, version)? };
@@ -24,6 +25,7 @@ impl Structure for DeleteGroupsRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.array(&self.groups_names, flexible, version)?;
@@ -48,6 +50,7 @@ pub struct DeleteGroupsResponse {
 impl Structure for DeleteGroupsResponse {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self { throttle_time_ms: d.i32()?, results: d.array(flexible, version)? };
@@ -57,6 +60,7 @@ impl Structure for DeleteGroupsResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.throttle_time_ms(self.throttle_time_ms);
@@ -84,6 +88,7 @@ pub struct DeletableGroupResult {
 impl Structure for DeletableGroupResult {
     const SIZE_MIN: usize = 4;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self {
@@ -97,6 +102,7 @@ impl Structure for DeletableGroupResult {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.string(&self.group_id, flexible)?;

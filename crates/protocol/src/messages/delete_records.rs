@@ -17,6 +17,7 @@ pub struct DeleteRecordsRequest {
 impl Structure for DeleteRecordsRequest {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self { topics: d.array(flexible, version)?, timeout_ms: d.i32()? };
@@ -26,6 +27,7 @@ impl Structure for DeleteRecordsRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.array(&self.topics, flexible, version)?;
@@ -61,6 +63,7 @@ impl Default for DeleteRecordsPartition {
 impl Structure for DeleteRecordsPartition {
     const SIZE_MIN: usize = 12;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let mut this = Self { partition_index: d.i32()?, offset: d.i64()?, mirror_epoch: 0, truncate_to: -1 };
@@ -77,6 +80,7 @@ impl Structure for DeleteRecordsPartition {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.i32(self.partition_index);
@@ -113,6 +117,7 @@ pub struct DeleteRecordsTopic {
 impl Structure for DeleteRecordsTopic {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self { name: d.string(flexible)?, partitions: d.array(flexible, version)? };
@@ -122,6 +127,7 @@ impl Structure for DeleteRecordsTopic {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.string(&self.name, flexible)?;
@@ -145,6 +151,7 @@ pub struct DeleteRecordsResponse {
 impl Structure for DeleteRecordsResponse {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self { throttle_time_ms: d.i32()?, topics: d.array(flexible, version)? };
@@ -154,6 +161,7 @@ impl Structure for DeleteRecordsResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.throttle_time_ms(self.throttle_time_ms);
@@ -181,6 +189,7 @@ pub struct DeleteRecordsPartitionResult {
 impl Structure for DeleteRecordsPartitionResult {
     const SIZE_MIN: usize = 14;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self { partition_index: d.i32()?, low_watermark: d.i64()?, error_code: d.i16()? };
@@ -190,6 +199,7 @@ impl Structure for DeleteRecordsPartitionResult {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.i32(self.partition_index);
@@ -214,6 +224,7 @@ pub struct DeleteRecordsTopicResult {
 impl Structure for DeleteRecordsTopicResult {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self { name: d.string(flexible)?, partitions: d.array(flexible, version)? };
@@ -223,6 +234,7 @@ impl Structure for DeleteRecordsTopicResult {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.string(&self.name, flexible)?;

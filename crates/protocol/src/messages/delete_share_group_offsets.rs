@@ -18,12 +18,14 @@ pub struct DeleteShareGroupOffsetsRequest {
 impl Structure for DeleteShareGroupOffsetsRequest {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { group_id: d.string(true)?, topics: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.group_id, true)?;
         s.array(&self.topics, true, version)?;
@@ -44,12 +46,14 @@ pub struct DeleteShareGroupOffsetsRequestTopic {
 impl Structure for DeleteShareGroupOffsetsRequestTopic {
     const SIZE_MIN: usize = 2;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { topic_name: d.string(true)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.topic_name, true)?;
         s.tag_count([]);
@@ -73,6 +77,7 @@ pub struct DeleteShareGroupOffsetsResponse {
 impl Structure for DeleteShareGroupOffsetsResponse {
     const SIZE_MIN: usize = 9;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             throttle_time_ms: d.i32()?,
@@ -84,6 +89,7 @@ impl Structure for DeleteShareGroupOffsetsResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.throttle_time_ms(self.throttle_time_ms);
         s.error_code(self.error_code);
@@ -112,6 +118,7 @@ pub struct DeleteShareGroupOffsetsResponseTopic {
 impl Structure for DeleteShareGroupOffsetsResponseTopic {
     const SIZE_MIN: usize = 21;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             topic_name: d.string(true)?,
@@ -123,6 +130,7 @@ impl Structure for DeleteShareGroupOffsetsResponseTopic {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.topic_name, true)?;
         s.uuid(self.topic_id);

@@ -20,6 +20,7 @@ pub struct DeleteTopicsRequest {
 impl Structure for DeleteTopicsRequest {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 4;
         let this = Self {
@@ -33,6 +34,7 @@ impl Structure for DeleteTopicsRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 4;
         if version >= 6 {
@@ -65,12 +67,14 @@ pub struct DeleteTopicState {
 impl Structure for DeleteTopicState {
     const SIZE_MIN: usize = 18;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { name: d.nullable_string(true)?, topic_id: d.uuid()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.nullable_string(self.name.as_ref(), true)?;
         s.uuid(self.topic_id);
@@ -91,6 +95,7 @@ pub struct DeleteTopicsResponse {
 impl Structure for DeleteTopicsResponse {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 4;
         let this = Self { throttle_time_ms: d.i32()?, responses: d.array(flexible, version)? };
@@ -100,6 +105,7 @@ impl Structure for DeleteTopicsResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 4;
         s.throttle_time_ms(self.throttle_time_ms);
@@ -135,6 +141,7 @@ impl Default for DeletableTopicResult {
 impl Structure for DeletableTopicResult {
     const SIZE_MIN: usize = 4;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 4;
         let this = Self {
@@ -149,6 +156,7 @@ impl Structure for DeletableTopicResult {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 4;
         if version >= 6 {

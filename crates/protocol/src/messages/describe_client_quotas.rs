@@ -17,6 +17,7 @@ pub struct DescribeClientQuotasRequest {
 impl Structure for DescribeClientQuotasRequest {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 1;
         let this = Self { components: d.array(flexible, version)?, strict: d.bool()? };
@@ -26,6 +27,7 @@ impl Structure for DescribeClientQuotasRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 1;
         s.array(&self.components, flexible, version)?;
@@ -59,6 +61,7 @@ impl Default for ComponentData {
 impl Structure for ComponentData {
     const SIZE_MIN: usize = 4;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 1;
         let this = Self {
@@ -72,6 +75,7 @@ impl Structure for ComponentData {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 1;
         s.string(&self.entity_type, flexible)?;
@@ -111,6 +115,7 @@ impl Default for DescribeClientQuotasResponse {
 impl Structure for DescribeClientQuotasResponse {
     const SIZE_MIN: usize = 9;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 1;
         let this = Self {
@@ -125,6 +130,7 @@ impl Structure for DescribeClientQuotasResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 1;
         s.throttle_time_ms(self.throttle_time_ms);
@@ -158,6 +164,7 @@ impl Default for EntityData {
 impl Structure for EntityData {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 1;
         let this = Self { entity_type: d.string(flexible)?, entity_name: d.nullable_string(flexible)? };
@@ -167,6 +174,7 @@ impl Structure for EntityData {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 1;
         s.string(&self.entity_type, flexible)?;
@@ -190,6 +198,7 @@ pub struct ValueData {
 impl Structure for ValueData {
     const SIZE_MIN: usize = 10;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 1;
         let this = Self { key: d.string(flexible)?, value: d.f64()? };
@@ -199,6 +208,7 @@ impl Structure for ValueData {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 1;
         s.string(&self.key, flexible)?;
@@ -222,6 +232,7 @@ pub struct EntryData {
 impl Structure for EntryData {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 1;
         let this = Self { entity: d.array(flexible, version)?, values: d.array(flexible, version)? };
@@ -231,6 +242,7 @@ impl Structure for EntryData {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 1;
         s.array(&self.entity, flexible, version)?;

@@ -25,6 +25,7 @@ impl Default for DescribeClusterRequest {
 impl Structure for DescribeClusterRequest {
     const SIZE_MIN: usize = 2;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             include_cluster_authorized_operations: d.bool()?,
@@ -35,6 +36,7 @@ impl Structure for DescribeClusterRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.bool(self.include_cluster_authorized_operations);
         if version >= 1 {
@@ -93,6 +95,7 @@ impl Default for DescribeClusterResponse {
 impl Structure for DescribeClusterResponse {
     const SIZE_MIN: usize = 18;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             throttle_time_ms: d.i32()?,
@@ -108,6 +111,7 @@ impl Structure for DescribeClusterResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.throttle_time_ms(self.throttle_time_ms);
         s.error_code(self.error_code);
@@ -146,6 +150,7 @@ pub struct DescribeClusterBroker {
 impl Structure for DescribeClusterBroker {
     const SIZE_MIN: usize = 11;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             broker_id: d.i32()?,
@@ -158,6 +163,7 @@ impl Structure for DescribeClusterBroker {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.broker_id);
         s.string(&self.host, true)?;

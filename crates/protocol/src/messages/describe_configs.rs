@@ -19,6 +19,7 @@ pub struct DescribeConfigsRequest {
 impl Structure for DescribeConfigsRequest {
     const SIZE_MIN: usize = 4;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 4;
         let this = Self {
@@ -32,6 +33,7 @@ impl Structure for DescribeConfigsRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 4;
         s.array(&self.resources, flexible, version)?;
@@ -70,6 +72,7 @@ impl Default for DescribeConfigsResource {
 impl Structure for DescribeConfigsResource {
     const SIZE_MIN: usize = 4;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 4;
         let this = Self {
@@ -83,6 +86,7 @@ impl Structure for DescribeConfigsResource {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 4;
         s.i8(self.resource_type);
@@ -107,6 +111,7 @@ pub struct DescribeConfigsResponse {
 impl Structure for DescribeConfigsResponse {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 4;
         let this = Self { throttle_time_ms: d.i32()?, results: d.array(flexible, version)? };
@@ -116,6 +121,7 @@ impl Structure for DescribeConfigsResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 4;
         s.throttle_time_ms(self.throttle_time_ms);
@@ -149,6 +155,7 @@ impl Default for DescribeConfigsSynonym {
 impl Structure for DescribeConfigsSynonym {
     const SIZE_MIN: usize = 4;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 4;
         let this = Self { name: d.string(flexible)?, value: d.nullable_string(flexible)?, source: d.i8()? };
@@ -158,6 +165,7 @@ impl Structure for DescribeConfigsSynonym {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 4;
         s.string(&self.name, flexible)?;
@@ -209,6 +217,7 @@ impl Default for DescribeConfigsResourceResult {
 impl Structure for DescribeConfigsResourceResult {
     const SIZE_MIN: usize = 9;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 4;
         let this = Self {
@@ -227,6 +236,7 @@ impl Structure for DescribeConfigsResourceResult {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 4;
         s.string(&self.name, flexible)?;
@@ -278,6 +288,7 @@ impl Default for DescribeConfigsResult {
 impl Structure for DescribeConfigsResult {
     const SIZE_MIN: usize = 7;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 4;
         let this = Self {
@@ -293,6 +304,7 @@ impl Structure for DescribeConfigsResult {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 4;
         s.error_code(self.error_code);

@@ -23,6 +23,7 @@ impl Default for DescribeDelegationTokenRequest {
 impl Structure for DescribeDelegationTokenRequest {
     const SIZE_MIN: usize = 2;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self { owners: d.nullable_array(flexible, version)? };
@@ -32,6 +33,7 @@ impl Structure for DescribeDelegationTokenRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.nullable_array(self.owners.as_ref(), flexible, version)?;
@@ -56,6 +58,7 @@ pub struct DescribeDelegationTokenOwner {
 impl Structure for DescribeDelegationTokenOwner {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self { principal_type: d.string(flexible)?, principal_name: d.string(flexible)? };
@@ -65,6 +68,7 @@ impl Structure for DescribeDelegationTokenOwner {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.string(&self.principal_type, flexible)?;
@@ -90,6 +94,7 @@ pub struct DescribeDelegationTokenResponse {
 impl Structure for DescribeDelegationTokenResponse {
     const SIZE_MIN: usize = 8;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this =
@@ -100,6 +105,7 @@ impl Structure for DescribeDelegationTokenResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.error_code(self.error_code);
@@ -126,6 +132,7 @@ pub struct DescribedDelegationTokenRenewer {
 impl Structure for DescribedDelegationTokenRenewer {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self { principal_type: d.string(flexible)?, principal_name: d.string(flexible)? };
@@ -135,6 +142,7 @@ impl Structure for DescribedDelegationTokenRenewer {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.string(&self.principal_type, flexible)?;
@@ -174,6 +182,7 @@ pub struct DescribedDelegationToken {
 impl Structure for DescribedDelegationToken {
     const SIZE_MIN: usize = 30;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self {
@@ -202,6 +211,7 @@ impl Structure for DescribedDelegationToken {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.string(&self.principal_type, flexible)?;

@@ -19,6 +19,7 @@ pub struct DescribeGroupsRequest {
 impl Structure for DescribeGroupsRequest {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 5;
         let this = Self {
@@ -31,6 +32,7 @@ impl Structure for DescribeGroupsRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 5;
         s.array(&self.groups, flexible, version)?;
@@ -64,6 +66,7 @@ pub struct DescribeGroupsResponse {
 impl Structure for DescribeGroupsResponse {
     const SIZE_MIN: usize = 4;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 5;
         let this = Self {
@@ -76,6 +79,7 @@ impl Structure for DescribeGroupsResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 5;
         if version >= 1 {
@@ -111,6 +115,7 @@ pub struct DescribedGroupMember {
 impl Structure for DescribedGroupMember {
     const SIZE_MIN: usize = 7;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 5;
         let this = Self {
@@ -127,6 +132,7 @@ impl Structure for DescribedGroupMember {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 5;
         s.string(&self.member_id, flexible)?;
@@ -183,6 +189,7 @@ impl Default for DescribedGroup {
 impl Structure for DescribedGroup {
     const SIZE_MIN: usize = 12;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 5;
         let this = Self {
@@ -201,6 +208,7 @@ impl Structure for DescribedGroup {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 5;
         s.error_code(self.error_code);

@@ -26,6 +26,7 @@ impl Default for DescribeLogDirsRequest {
 impl Structure for DescribeLogDirsRequest {
     const SIZE_MIN: usize = 2;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let mut this = Self {
@@ -46,6 +47,7 @@ impl Structure for DescribeLogDirsRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.nullable_array(self.topics.as_ref(), flexible, version)?;
@@ -77,6 +79,7 @@ pub struct DescribableLogDirTopic {
 impl Structure for DescribableLogDirTopic {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self { topic: d.string(flexible)?, partitions: d.array(flexible, version)? };
@@ -86,6 +89,7 @@ impl Structure for DescribableLogDirTopic {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.string(&self.topic, flexible)?;
@@ -117,6 +121,7 @@ pub struct DescribeLogDirsResponse {
 impl Structure for DescribeLogDirsResponse {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let mut this = Self {
@@ -141,6 +146,7 @@ impl Structure for DescribeLogDirsResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.throttle_time_ms(self.throttle_time_ms);
@@ -207,6 +213,7 @@ impl Default for DescribeLogDirsPartition {
 impl Structure for DescribeLogDirsPartition {
     const SIZE_MIN: usize = 21;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let mut this = Self {
@@ -234,6 +241,7 @@ impl Structure for DescribeLogDirsPartition {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.i32(self.partition_index);
@@ -277,6 +285,7 @@ pub struct DescribeLogDirsTopic {
 impl Structure for DescribeLogDirsTopic {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self { name: d.string(flexible)?, partitions: d.array(flexible, version)? };
@@ -286,6 +295,7 @@ impl Structure for DescribeLogDirsTopic {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.string(&self.name, flexible)?;
@@ -330,6 +340,7 @@ impl Default for DescribeLogDirsResult {
 impl Structure for DescribeLogDirsResult {
     const SIZE_MIN: usize = 5;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self {
@@ -346,6 +357,7 @@ impl Structure for DescribeLogDirsResult {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.error_code(self.error_code);
@@ -381,12 +393,14 @@ pub struct NodeCondition {
 impl Structure for NodeCondition {
     const SIZE_MIN: usize = 4;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { kind: d.string(true)?, is_problem: d.bool()?, message: d.string(true)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.kind, true)?;
         s.bool(self.is_problem);

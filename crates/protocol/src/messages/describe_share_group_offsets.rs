@@ -16,12 +16,14 @@ pub struct DescribeShareGroupOffsetsRequest {
 impl Structure for DescribeShareGroupOffsetsRequest {
     const SIZE_MIN: usize = 2;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { groups: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.array(&self.groups, true, version)?;
         s.tag_count([]);
@@ -43,12 +45,14 @@ pub struct DescribeShareGroupOffsetsRequestTopic {
 impl Structure for DescribeShareGroupOffsetsRequestTopic {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { topic_name: d.string(true)?, partitions: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.topic_name, true)?;
         s.array(&self.partitions, true, version)?;
@@ -75,12 +79,14 @@ impl Default for DescribeShareGroupOffsetsRequestGroup {
 impl Structure for DescribeShareGroupOffsetsRequestGroup {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { group_id: d.string(true)?, topics: d.nullable_array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.group_id, true)?;
         s.nullable_array(self.topics.as_ref(), true, version)?;
@@ -101,12 +107,14 @@ pub struct DescribeShareGroupOffsetsResponse {
 impl Structure for DescribeShareGroupOffsetsResponse {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { throttle_time_ms: d.i32()?, groups: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.throttle_time_ms(self.throttle_time_ms);
         s.array(&self.groups, true, version)?;
@@ -153,6 +161,7 @@ impl Default for DescribeShareGroupOffsetsResponsePartition {
 impl Structure for DescribeShareGroupOffsetsResponsePartition {
     const SIZE_MIN: usize = 20;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let mut this = Self {
             partition_index: d.i32()?,
@@ -173,6 +182,7 @@ impl Structure for DescribeShareGroupOffsetsResponsePartition {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.partition_index);
         s.i64(self.start_offset);
@@ -205,6 +215,7 @@ pub struct DescribeShareGroupOffsetsResponseTopic {
 impl Structure for DescribeShareGroupOffsetsResponseTopic {
     const SIZE_MIN: usize = 19;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this =
             Self { topic_name: d.string(true)?, topic_id: d.uuid()?, partitions: d.array(true, version)? };
@@ -212,6 +223,7 @@ impl Structure for DescribeShareGroupOffsetsResponseTopic {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.topic_name, true)?;
         s.uuid(self.topic_id);
@@ -237,6 +249,7 @@ pub struct DescribeShareGroupOffsetsResponseGroup {
 impl Structure for DescribeShareGroupOffsetsResponseGroup {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             group_id: d.string(true)?,
@@ -248,6 +261,7 @@ impl Structure for DescribeShareGroupOffsetsResponseGroup {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.group_id, true)?;
         s.array(&self.topics, true, version)?;

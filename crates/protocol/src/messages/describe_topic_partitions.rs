@@ -26,6 +26,7 @@ impl Default for DescribeTopicPartitionsRequest {
 impl Structure for DescribeTopicPartitionsRequest {
     const SIZE_MIN: usize = 7;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             topics: d.array(true, version)?,
@@ -36,6 +37,7 @@ impl Structure for DescribeTopicPartitionsRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.array(&self.topics, true, version)?;
         s.i32(self.response_partition_limit);
@@ -57,12 +59,14 @@ pub struct TopicRequest {
 impl Structure for TopicRequest {
     const SIZE_MIN: usize = 2;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { name: d.string(true)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.name, true)?;
         s.tag_count([]);
@@ -82,12 +86,14 @@ pub struct RequestCursor {
 impl Structure for RequestCursor {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { topic_name: d.string(true)?, partition_index: d.i32()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.topic_name, true)?;
         s.i32(self.partition_index);
@@ -110,6 +116,7 @@ pub struct DescribeTopicPartitionsResponse {
 impl Structure for DescribeTopicPartitionsResponse {
     const SIZE_MIN: usize = 7;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             throttle_time_ms: d.i32()?,
@@ -120,6 +127,7 @@ impl Structure for DescribeTopicPartitionsResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.throttle_time_ms(self.throttle_time_ms);
         s.array(&self.topics, true, version)?;
@@ -173,6 +181,7 @@ impl Default for DescribeTopicPartitionsResponsePartition {
 impl Structure for DescribeTopicPartitionsResponsePartition {
     const SIZE_MIN: usize = 20;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             error_code: d.i16()?,
@@ -189,6 +198,7 @@ impl Structure for DescribeTopicPartitionsResponsePartition {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.error_code(self.error_code);
         s.i32(self.partition_index);
@@ -237,6 +247,7 @@ impl Default for DescribeTopicPartitionsResponseTopic {
 impl Structure for DescribeTopicPartitionsResponseTopic {
     const SIZE_MIN: usize = 26;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             error_code: d.i16()?,
@@ -250,6 +261,7 @@ impl Structure for DescribeTopicPartitionsResponseTopic {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.error_code(self.error_code);
         s.nullable_string(self.name.as_ref(), true)?;
@@ -274,12 +286,14 @@ pub struct ResponseCursor {
 impl Structure for ResponseCursor {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { topic_name: d.string(true)?, partition_index: d.i32()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.topic_name, true)?;
         s.i32(self.partition_index);

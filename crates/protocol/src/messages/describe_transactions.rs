@@ -15,12 +15,14 @@ pub struct DescribeTransactionsRequest {
 impl Structure for DescribeTransactionsRequest {
     const SIZE_MIN: usize = 2;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { transactional_ids: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.array(&self.transactional_ids, true, version)?;
         s.tag_count([]);
@@ -42,12 +44,14 @@ pub struct DescribeTransactionsResponse {
 impl Structure for DescribeTransactionsResponse {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { throttle_time_ms: d.i32()?, transaction_states: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.throttle_time_ms(self.throttle_time_ms);
         s.array(&self.transaction_states, true, version)?;
@@ -70,12 +74,14 @@ pub struct TopicData {
 impl Structure for TopicData {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { topic: d.string(true)?, partitions: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.topic, true)?;
         s.array(&self.partitions, true, version)?;
@@ -108,6 +114,7 @@ pub struct TransactionState {
 impl Structure for TransactionState {
     const SIZE_MIN: usize = 28;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             error_code: d.i16()?,
@@ -123,6 +130,7 @@ impl Structure for TransactionState {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.error_code(self.error_code);
         s.string(&self.transactional_id, true)?;

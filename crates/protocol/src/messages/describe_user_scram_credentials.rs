@@ -21,12 +21,14 @@ impl Default for DescribeUserScramCredentialsRequest {
 impl Structure for DescribeUserScramCredentialsRequest {
     const SIZE_MIN: usize = 2;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { users: d.nullable_array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.nullable_array(self.users.as_ref(), true, version)?;
         s.tag_count([]);
@@ -46,12 +48,14 @@ pub struct UserName {
 impl Structure for UserName {
     const SIZE_MIN: usize = 2;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { name: d.string(true)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.name, true)?;
         s.tag_count([]);
@@ -86,6 +90,7 @@ impl Default for DescribeUserScramCredentialsResponse {
 impl Structure for DescribeUserScramCredentialsResponse {
     const SIZE_MIN: usize = 9;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             throttle_time_ms: d.i32()?,
@@ -97,6 +102,7 @@ impl Structure for DescribeUserScramCredentialsResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.throttle_time_ms(self.throttle_time_ms);
         s.error_code(self.error_code);
@@ -121,12 +127,14 @@ pub struct CredentialInfo {
 impl Structure for CredentialInfo {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { mechanism: d.i8()?, iterations: d.i32()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i8(self.mechanism);
         s.i32(self.iterations);
@@ -162,6 +170,7 @@ impl Default for DescribeUserScramCredentialsResult {
 impl Structure for DescribeUserScramCredentialsResult {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             user: d.string(true)?,
@@ -173,6 +182,7 @@ impl Structure for DescribeUserScramCredentialsResult {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.user, true)?;
         s.error_code(self.error_code);

@@ -32,6 +32,7 @@ impl Default for ElectLeadersRequest {
 impl Structure for ElectLeadersRequest {
     const SIZE_MIN: usize = 7;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let mut this = Self {
@@ -52,6 +53,7 @@ impl Structure for ElectLeadersRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         if version >= 1 {
@@ -86,6 +88,7 @@ pub struct TopicPartitions {
 impl Structure for TopicPartitions {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self { topic: d.string(flexible)?, partitions: d.array(flexible, version)? };
@@ -95,6 +98,7 @@ impl Structure for TopicPartitions {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.string(&self.topic, flexible)?;
@@ -120,12 +124,14 @@ pub struct ChosenLeader {
 impl Structure for ChosenLeader {
     const SIZE_MIN: usize = 10;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { topic: d.string(true)?, partition_id: d.i32()?, leader_id: d.i32()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.topic, true)?;
         s.i32(self.partition_id);
@@ -149,6 +155,7 @@ pub struct ElectLeadersResponse {
 impl Structure for ElectLeadersResponse {
     const SIZE_MIN: usize = 8;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self {
@@ -162,6 +169,7 @@ impl Structure for ElectLeadersResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.throttle_time_ms(self.throttle_time_ms);
@@ -200,6 +208,7 @@ impl Default for PartitionResult {
 impl Structure for PartitionResult {
     const SIZE_MIN: usize = 8;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self {
@@ -213,6 +222,7 @@ impl Structure for PartitionResult {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.i32(self.partition_id);
@@ -237,6 +247,7 @@ pub struct ReplicaElectionResult {
 impl Structure for ReplicaElectionResult {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self { topic: d.string(flexible)?, partition_result: d.array(flexible, version)? };
@@ -246,6 +257,7 @@ impl Structure for ReplicaElectionResult {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.string(&self.topic, flexible)?;

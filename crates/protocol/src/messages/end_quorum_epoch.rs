@@ -20,6 +20,7 @@ pub struct EndQuorumEpochRequest {
 impl Structure for EndQuorumEpochRequest {
     const SIZE_MIN: usize = 4;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 1;
         let this = Self {
@@ -33,6 +34,7 @@ impl Structure for EndQuorumEpochRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 1;
         s.nullable_string(self.cluster_id.as_ref(), flexible)?;
@@ -61,12 +63,14 @@ pub struct ReplicaInfo {
 impl Structure for ReplicaInfo {
     const SIZE_MIN: usize = 21;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { candidate_id: d.i32()?, candidate_directory_id: d.uuid()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i32(self.candidate_id);
         s.uuid(self.candidate_directory_id);
@@ -93,6 +97,7 @@ pub struct RequestPartitionData {
 impl Structure for RequestPartitionData {
     const SIZE_MIN: usize = 14;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 1;
         let this = Self {
@@ -108,6 +113,7 @@ impl Structure for RequestPartitionData {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 1;
         s.i32(self.partition_index);
@@ -138,6 +144,7 @@ pub struct RequestTopicData {
 impl Structure for RequestTopicData {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 1;
         let this = Self { topic_name: d.string(flexible)?, partitions: d.array(flexible, version)? };
@@ -147,6 +154,7 @@ impl Structure for RequestTopicData {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 1;
         s.string(&self.topic_name, flexible)?;
@@ -172,12 +180,14 @@ pub struct LeaderEndpoint {
 impl Structure for LeaderEndpoint {
     const SIZE_MIN: usize = 5;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { name: d.string(true)?, host: d.string(true)?, port: d.u16()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.name, true)?;
         s.string(&self.host, true)?;
@@ -201,6 +211,7 @@ pub struct EndQuorumEpochResponse {
 impl Structure for EndQuorumEpochResponse {
     const SIZE_MIN: usize = 4;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 1;
         let mut this =
@@ -217,6 +228,7 @@ impl Structure for EndQuorumEpochResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 1;
         s.error_code(self.error_code);
@@ -253,6 +265,7 @@ pub struct ResponsePartitionData {
 impl Structure for ResponsePartitionData {
     const SIZE_MIN: usize = 14;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 1;
         let this = Self {
@@ -267,6 +280,7 @@ impl Structure for ResponsePartitionData {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 1;
         s.i32(self.partition_index);
@@ -292,6 +306,7 @@ pub struct ResponseTopicData {
 impl Structure for ResponseTopicData {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 1;
         let this = Self { topic_name: d.string(flexible)?, partitions: d.array(flexible, version)? };
@@ -301,6 +316,7 @@ impl Structure for ResponseTopicData {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 1;
         s.string(&self.topic_name, flexible)?;
@@ -326,12 +342,14 @@ pub struct NodeEndpoint {
 impl Structure for NodeEndpoint {
     const SIZE_MIN: usize = 8;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { node_id: d.i32()?, host: d.string(true)?, port: d.u16()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i32(self.node_id);
         s.string(&self.host, true)?;

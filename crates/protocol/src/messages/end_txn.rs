@@ -21,6 +21,7 @@ pub struct EndTxnRequest {
 impl Structure for EndTxnRequest {
     const SIZE_MIN: usize = 13;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 3;
         let this = Self {
@@ -35,6 +36,7 @@ impl Structure for EndTxnRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 3;
         s.string(&self.transactional_id, flexible)?;
@@ -72,6 +74,7 @@ impl Default for EndTxnResponse {
 impl Structure for EndTxnResponse {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 3;
         let this = Self {
@@ -86,6 +89,7 @@ impl Structure for EndTxnResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 3;
         s.throttle_time_ms(self.throttle_time_ms);

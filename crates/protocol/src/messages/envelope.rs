@@ -31,6 +31,7 @@ impl Default for EnvelopeRequest {
 impl Structure for EnvelopeRequest {
     const SIZE_MIN: usize = 4;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             request_data: d.bytes(true)?,
@@ -41,6 +42,7 @@ impl Structure for EnvelopeRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.bytes(&self.request_data, true)?;
         s.nullable_bytes(self.request_principal.as_ref(), true)?;
@@ -64,12 +66,14 @@ pub struct EnvelopeResponse {
 impl Structure for EnvelopeResponse {
     const SIZE_MIN: usize = 4;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { response_data: d.nullable_bytes(true)?, error_code: d.i16()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.nullable_bytes(self.response_data.as_ref(), true)?;
         s.error_code(self.error_code);

@@ -28,6 +28,7 @@ impl Default for FetchSnapshotRequest {
 impl Structure for FetchSnapshotRequest {
     const SIZE_MIN: usize = 10;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let mut this = Self {
             cluster_id: None,
@@ -45,6 +46,7 @@ impl Structure for FetchSnapshotRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.replica_id);
         s.i32(self.max_bytes);
@@ -72,12 +74,14 @@ pub struct RequestSnapshotId {
 impl Structure for RequestSnapshotId {
     const SIZE_MIN: usize = 13;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { end_offset: d.i64()?, epoch: d.i32()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i64(self.end_offset);
         s.i32(self.epoch);
@@ -104,6 +108,7 @@ pub struct RequestPartitionSnapshot {
 impl Structure for RequestPartitionSnapshot {
     const SIZE_MIN: usize = 30;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let mut this = Self {
             partition: d.i32()?,
@@ -122,6 +127,7 @@ impl Structure for RequestPartitionSnapshot {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.partition);
         s.i32(self.current_leader_epoch);
@@ -148,12 +154,14 @@ pub struct RequestTopicSnapshot {
 impl Structure for RequestTopicSnapshot {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { name: d.string(true)?, partitions: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.name, true)?;
         s.array(&self.partitions, true, version)?;
@@ -178,6 +186,7 @@ pub struct FetchSnapshotResponse {
 impl Structure for FetchSnapshotResponse {
     const SIZE_MIN: usize = 8;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let mut this = Self {
             throttle_time_ms: d.i32()?,
@@ -195,6 +204,7 @@ impl Structure for FetchSnapshotResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.throttle_time_ms(self.throttle_time_ms);
         s.error_code(self.error_code);
@@ -225,12 +235,14 @@ pub struct ResponseSnapshotId {
 impl Structure for ResponseSnapshotId {
     const SIZE_MIN: usize = 13;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { end_offset: d.i64()?, epoch: d.i32()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i64(self.end_offset);
         s.i32(self.epoch);
@@ -251,12 +263,14 @@ pub struct LeaderIdAndEpoch {
 impl Structure for LeaderIdAndEpoch {
     const SIZE_MIN: usize = 9;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { leader_id: d.i32()?, leader_epoch: d.i32()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i32(self.leader_id);
         s.i32(self.leader_epoch);
@@ -287,6 +301,7 @@ pub struct ResponsePartitionSnapshot {
 impl Structure for ResponsePartitionSnapshot {
     const SIZE_MIN: usize = 37;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let mut this = Self {
             index: d.i32()?,
@@ -307,6 +322,7 @@ impl Structure for ResponsePartitionSnapshot {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.index);
         s.error_code(self.error_code);
@@ -335,12 +351,14 @@ pub struct ResponseTopicSnapshot {
 impl Structure for ResponseTopicSnapshot {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { name: d.string(true)?, partitions: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.name, true)?;
         s.array(&self.partitions, true, version)?;
@@ -363,12 +381,14 @@ pub struct NodeEndpoint {
 impl Structure for NodeEndpoint {
     const SIZE_MIN: usize = 8;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { node_id: d.i32()?, host: d.string(true)?, port: d.u16()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i32(self.node_id);
         s.string(&self.host, true)?;

@@ -19,6 +19,7 @@ pub struct FindCoordinatorRequest {
 impl Structure for FindCoordinatorRequest {
     const SIZE_MIN: usize = 2;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 3;
         let this = Self {
@@ -32,6 +33,7 @@ impl Structure for FindCoordinatorRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 3;
         if version <= 3 {
@@ -94,6 +96,7 @@ impl Default for FindCoordinatorResponse {
 impl Structure for FindCoordinatorResponse {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 3;
         let this = Self {
@@ -115,6 +118,7 @@ impl Structure for FindCoordinatorResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 3;
         if version >= 1 {
@@ -190,6 +194,7 @@ impl Default for Coordinator {
 impl Structure for Coordinator {
     const SIZE_MIN: usize = 14;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             key: d.string(true)?,
@@ -203,6 +208,7 @@ impl Structure for Coordinator {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.key, true)?;
         s.i32(self.node_id);

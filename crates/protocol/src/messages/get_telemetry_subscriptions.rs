@@ -16,12 +16,14 @@ pub struct GetTelemetrySubscriptionsRequest {
 impl Structure for GetTelemetrySubscriptionsRequest {
     const SIZE_MIN: usize = 17;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { client_instance_id: d.uuid()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.uuid(self.client_instance_id);
         s.tag_count([]);
@@ -57,6 +59,7 @@ pub struct GetTelemetrySubscriptionsResponse {
 impl Structure for GetTelemetrySubscriptionsResponse {
     const SIZE_MIN: usize = 38;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             throttle_time_ms: d.i32()?,
@@ -73,6 +76,7 @@ impl Structure for GetTelemetrySubscriptionsResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.throttle_time_ms(self.throttle_time_ms);
         s.error_code(self.error_code);

@@ -21,6 +21,7 @@ pub struct HeartbeatRequest {
 impl Structure for HeartbeatRequest {
     const SIZE_MIN: usize = 8;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 4;
         let this = Self {
@@ -35,6 +36,7 @@ impl Structure for HeartbeatRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 4;
         s.string(&self.group_id, flexible)?;
@@ -66,6 +68,7 @@ pub struct HeartbeatResponse {
 impl Structure for HeartbeatResponse {
     const SIZE_MIN: usize = 2;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 4;
         let this = Self { throttle_time_ms: if version >= 1 { d.i32()? } else { 0 }, error_code: d.i16()? };
@@ -75,6 +78,7 @@ impl Structure for HeartbeatResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 4;
         if version >= 1 {

@@ -17,6 +17,7 @@ pub struct IncrementalAlterConfigsRequest {
 impl Structure for IncrementalAlterConfigsRequest {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 1;
         let this = Self { resources: d.array(flexible, version)?, validate_only: d.bool()? };
@@ -26,6 +27,7 @@ impl Structure for IncrementalAlterConfigsRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 1;
         s.array(&self.resources, flexible, version)?;
@@ -59,6 +61,7 @@ impl Default for AlterableConfig {
 impl Structure for AlterableConfig {
     const SIZE_MIN: usize = 4;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 1;
         let this = Self {
@@ -72,6 +75,7 @@ impl Structure for AlterableConfig {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 1;
         s.string(&self.name, flexible)?;
@@ -98,6 +102,7 @@ pub struct AlterConfigsResource {
 impl Structure for AlterConfigsResource {
     const SIZE_MIN: usize = 4;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 1;
         let this = Self {
@@ -111,6 +116,7 @@ impl Structure for AlterConfigsResource {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 1;
         s.i8(self.resource_type);
@@ -135,6 +141,7 @@ pub struct IncrementalAlterConfigsResponse {
 impl Structure for IncrementalAlterConfigsResponse {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 1;
         let this = Self { throttle_time_ms: d.i32()?, responses: d.array(flexible, version)? };
@@ -144,6 +151,7 @@ impl Structure for IncrementalAlterConfigsResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 1;
         s.throttle_time_ms(self.throttle_time_ms);
@@ -184,6 +192,7 @@ impl Default for AlterConfigsResourceResponse {
 impl Structure for AlterConfigsResourceResponse {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 1;
         let this = Self {
@@ -198,6 +207,7 @@ impl Structure for AlterConfigsResourceResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 1;
         s.error_code(self.error_code);

@@ -38,6 +38,7 @@ impl Default for InitProducerIdRequest {
 impl Structure for InitProducerIdRequest {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self {
@@ -54,6 +55,7 @@ impl Structure for InitProducerIdRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.nullable_string(self.transactional_id.as_ref(), flexible)?;
@@ -120,6 +122,7 @@ impl Default for InitProducerIdResponse {
 impl Structure for InitProducerIdResponse {
     const SIZE_MIN: usize = 16;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self {
@@ -136,6 +139,7 @@ impl Structure for InitProducerIdResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.throttle_time_ms(self.throttle_time_ms);

@@ -46,6 +46,7 @@ impl Default for JoinGroupRequest {
 impl Structure for JoinGroupRequest {
     const SIZE_MIN: usize = 14;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 6;
         let this = Self {
@@ -64,6 +65,7 @@ impl Structure for JoinGroupRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 6;
         s.string(&self.group_id, flexible)?;
@@ -103,6 +105,7 @@ pub struct JoinGroupRequestProtocol {
 impl Structure for JoinGroupRequestProtocol {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 6;
         let this = Self { name: d.string(flexible)?, metadata: d.bytes(flexible)? };
@@ -112,6 +115,7 @@ impl Structure for JoinGroupRequestProtocol {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 6;
         s.string(&self.name, flexible)?;
@@ -165,6 +169,7 @@ impl Default for JoinGroupResponse {
 impl Structure for JoinGroupResponse {
     const SIZE_MIN: usize = 15;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 6;
         let this = Self {
@@ -188,6 +193,7 @@ impl Structure for JoinGroupResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 6;
         if version >= 2 {
@@ -234,6 +240,7 @@ pub struct JoinGroupResponseMember {
 impl Structure for JoinGroupResponseMember {
     const SIZE_MIN: usize = 4;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 6;
         let this = Self {
@@ -247,6 +254,7 @@ impl Structure for JoinGroupResponseMember {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 6;
         s.string(&self.member_id, flexible)?;

@@ -15,12 +15,14 @@ pub struct ListConfigResourcesRequest {
 impl Structure for ListConfigResourcesRequest {
     const SIZE_MIN: usize = 1;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { resource_types: if version >= 1 { d.array(true, version)? } else { Vec::new() } };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         if version >= 1 {
             s.array(&self.resource_types, true, version)?;
@@ -48,6 +50,7 @@ pub struct ListConfigResourcesResponse {
 impl Structure for ListConfigResourcesResponse {
     const SIZE_MIN: usize = 8;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             throttle_time_ms: d.i32()?,
@@ -58,6 +61,7 @@ impl Structure for ListConfigResourcesResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.throttle_time_ms(self.throttle_time_ms);
         s.error_code(self.error_code);
@@ -87,6 +91,7 @@ impl Default for ConfigResource {
 impl Structure for ConfigResource {
     const SIZE_MIN: usize = 2;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this =
             Self { resource_name: d.string(true)?, resource_type: if version >= 1 { d.i8()? } else { 16 } };
@@ -94,6 +99,7 @@ impl Structure for ConfigResource {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.resource_name, true)?;
         if version >= 1 {

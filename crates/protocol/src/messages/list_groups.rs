@@ -17,6 +17,7 @@ pub struct ListGroupsRequest {
 impl Structure for ListGroupsRequest {
     const SIZE_MIN: usize = 0;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 3;
         let this = Self {
@@ -29,6 +30,7 @@ impl Structure for ListGroupsRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 3;
         if version >= 4 {
@@ -64,6 +66,7 @@ pub struct ListGroupsResponse {
 impl Structure for ListGroupsResponse {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 3;
         let this = Self {
@@ -77,6 +80,7 @@ impl Structure for ListGroupsResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 3;
         if version >= 1 {
@@ -109,6 +113,7 @@ pub struct ListedGroup {
 impl Structure for ListedGroup {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 3;
         let this = Self {
@@ -123,6 +128,7 @@ impl Structure for ListedGroup {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 3;
         s.string(&self.group_id, flexible)?;

@@ -21,6 +21,7 @@ pub struct ListOffsetsRequest {
 impl Structure for ListOffsetsRequest {
     const SIZE_MIN: usize = 7;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 6;
         let this = Self {
@@ -35,6 +36,7 @@ impl Structure for ListOffsetsRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 6;
         s.i32(self.replica_id);
@@ -76,6 +78,7 @@ impl Default for ListOffsetsPartition {
 impl Structure for ListOffsetsPartition {
     const SIZE_MIN: usize = 12;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 6;
         let this = Self {
@@ -89,6 +92,7 @@ impl Structure for ListOffsetsPartition {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 6;
         s.i32(self.partition_index);
@@ -115,6 +119,7 @@ pub struct ListOffsetsTopic {
 impl Structure for ListOffsetsTopic {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 6;
         let this = Self { name: d.string(flexible)?, partitions: d.array(flexible, version)? };
@@ -124,6 +129,7 @@ impl Structure for ListOffsetsTopic {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 6;
         s.string(&self.name, flexible)?;
@@ -147,6 +153,7 @@ pub struct ListOffsetsResponse {
 impl Structure for ListOffsetsResponse {
     const SIZE_MIN: usize = 4;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 6;
         let this = Self {
@@ -159,6 +166,7 @@ impl Structure for ListOffsetsResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 6;
         if version >= 2 {
@@ -210,6 +218,7 @@ impl Default for ListOffsetsPartitionResponse {
 impl Structure for ListOffsetsPartitionResponse {
     const SIZE_MIN: usize = 22;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 6;
         let mut this = Self {
@@ -234,6 +243,7 @@ impl Structure for ListOffsetsPartitionResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 6;
         s.i32(self.partition_index);
@@ -271,6 +281,7 @@ pub struct ListOffsetsTopicResponse {
 impl Structure for ListOffsetsTopicResponse {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 6;
         let this = Self { name: d.string(flexible)?, partitions: d.array(flexible, version)? };
@@ -280,6 +291,7 @@ impl Structure for ListOffsetsTopicResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 6;
         s.string(&self.name, flexible)?;

@@ -23,12 +23,14 @@ impl Default for ListPartitionReassignmentsRequest {
 impl Structure for ListPartitionReassignmentsRequest {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { timeout_ms: d.i32()?, topics: d.nullable_array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.timeout_ms);
         s.nullable_array(self.topics.as_ref(), true, version)?;
@@ -51,12 +53,14 @@ pub struct ListPartitionReassignmentsTopics {
 impl Structure for ListPartitionReassignmentsTopics {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { name: d.string(true)?, partition_indexes: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.name, true)?;
         s.array(&self.partition_indexes, true, version)?;
@@ -92,6 +96,7 @@ impl Default for ListPartitionReassignmentsResponse {
 impl Structure for ListPartitionReassignmentsResponse {
     const SIZE_MIN: usize = 9;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             throttle_time_ms: d.i32()?,
@@ -103,6 +108,7 @@ impl Structure for ListPartitionReassignmentsResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.throttle_time_ms(self.throttle_time_ms);
         s.error_code(self.error_code);
@@ -131,6 +137,7 @@ pub struct OngoingPartitionReassignment {
 impl Structure for OngoingPartitionReassignment {
     const SIZE_MIN: usize = 8;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             partition_index: d.i32()?,
@@ -142,6 +149,7 @@ impl Structure for OngoingPartitionReassignment {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.partition_index);
         s.array(&self.replicas, true, version)?;
@@ -164,12 +172,14 @@ pub struct OngoingTopicReassignment {
 impl Structure for OngoingTopicReassignment {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { name: d.string(true)?, partitions: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.name, true)?;
         s.array(&self.partitions, true, version)?;

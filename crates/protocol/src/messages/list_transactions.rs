@@ -32,6 +32,7 @@ impl Default for ListTransactionsRequest {
 impl Structure for ListTransactionsRequest {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             state_filters: d.array(true, version)?,
@@ -43,6 +44,7 @@ impl Structure for ListTransactionsRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.array(&self.state_filters, true, version)?;
         s.array(&self.producer_id_filters, true, version)?;
@@ -83,6 +85,7 @@ pub struct ListTransactionsResponse {
 impl Structure for ListTransactionsResponse {
     const SIZE_MIN: usize = 9;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             throttle_time_ms: d.i32()?,
@@ -94,6 +97,7 @@ impl Structure for ListTransactionsResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.throttle_time_ms(self.throttle_time_ms);
         s.error_code(self.error_code);
@@ -120,6 +124,7 @@ pub struct TransactionState {
 impl Structure for TransactionState {
     const SIZE_MIN: usize = 11;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             transactional_id: d.string(true)?,
@@ -130,6 +135,7 @@ impl Structure for TransactionState {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.transactional_id, true)?;
         s.i64(self.producer_id);

@@ -33,6 +33,7 @@ impl Default for MetadataRequest {
 impl Structure for MetadataRequest {
     const SIZE_MIN: usize = 4;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 9;
         let this = Self {
@@ -55,6 +56,7 @@ impl Structure for MetadataRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 9;
         if version >= 1 {
@@ -112,6 +114,7 @@ impl Default for MetadataRequestTopic {
 impl Structure for MetadataRequestTopic {
     const SIZE_MIN: usize = 2;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 9;
         let this = Self {
@@ -124,6 +127,7 @@ impl Structure for MetadataRequestTopic {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 9;
         if version >= 10 {
@@ -177,6 +181,7 @@ impl Default for MetadataResponse {
 impl Structure for MetadataResponse {
     const SIZE_MIN: usize = 8;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 9;
         let this = Self {
@@ -194,6 +199,7 @@ impl Structure for MetadataResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 9;
         if version >= 3 {
@@ -244,6 +250,7 @@ pub struct MetadataResponseBroker {
 impl Structure for MetadataResponseBroker {
     const SIZE_MIN: usize = 10;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 9;
         let this = Self {
@@ -258,6 +265,7 @@ impl Structure for MetadataResponseBroker {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 9;
         s.i32(self.node_id);
@@ -309,6 +317,7 @@ impl Default for MetadataResponsePartition {
 impl Structure for MetadataResponsePartition {
     const SIZE_MIN: usize = 18;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 9;
         let this = Self {
@@ -326,6 +335,7 @@ impl Structure for MetadataResponsePartition {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 9;
         s.error_code(self.error_code);
@@ -379,6 +389,7 @@ impl Default for MetadataResponseTopic {
 impl Structure for MetadataResponseTopic {
     const SIZE_MIN: usize = 8;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 9;
         let this = Self {
@@ -395,6 +406,7 @@ impl Structure for MetadataResponseTopic {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 9;
         s.error_code(self.error_code);

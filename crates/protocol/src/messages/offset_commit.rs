@@ -42,6 +42,7 @@ impl Default for OffsetCommitRequest {
 impl Structure for OffsetCommitRequest {
     const SIZE_MIN: usize = 9;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 8;
         let mut this = Self {
@@ -65,6 +66,7 @@ impl Structure for OffsetCommitRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 8;
         s.string(&self.group_id, flexible)?;
@@ -122,6 +124,7 @@ impl Default for OffsetCommitRequestPartition {
 impl Structure for OffsetCommitRequestPartition {
     const SIZE_MIN: usize = 14;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 8;
         let this = Self {
@@ -136,6 +139,7 @@ impl Structure for OffsetCommitRequestPartition {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 8;
         s.i32(self.partition_index);
@@ -165,6 +169,7 @@ pub struct OffsetCommitRequestTopic {
 impl Structure for OffsetCommitRequestTopic {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 8;
         let this = Self {
@@ -178,6 +183,7 @@ impl Structure for OffsetCommitRequestTopic {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 8;
         if version <= 9 {
@@ -206,6 +212,7 @@ pub struct OffsetCommitResponse {
 impl Structure for OffsetCommitResponse {
     const SIZE_MIN: usize = 4;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 8;
         let this = Self {
@@ -218,6 +225,7 @@ impl Structure for OffsetCommitResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 8;
         if version >= 3 {
@@ -245,6 +253,7 @@ pub struct OffsetCommitResponsePartition {
 impl Structure for OffsetCommitResponsePartition {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 8;
         let this = Self { partition_index: d.i32()?, error_code: d.i16()? };
@@ -254,6 +263,7 @@ impl Structure for OffsetCommitResponsePartition {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 8;
         s.i32(self.partition_index);
@@ -279,6 +289,7 @@ pub struct OffsetCommitResponseTopic {
 impl Structure for OffsetCommitResponseTopic {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 8;
         let this = Self {
@@ -292,6 +303,7 @@ impl Structure for OffsetCommitResponseTopic {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 8;
         if version <= 9 {

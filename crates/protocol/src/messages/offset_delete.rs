@@ -17,10 +17,12 @@ pub struct OffsetDeleteRequest {
 impl Structure for OffsetDeleteRequest {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         Ok(Self { group_id: d.string(false)?, topics: d.array(false, version)? })
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.group_id, false)?;
         s.array(&self.topics, false, version)?;
@@ -40,10 +42,12 @@ pub struct OffsetDeleteRequestPartition {
 impl Structure for OffsetDeleteRequestPartition {
     const SIZE_MIN: usize = 4;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         Ok(Self { partition_index: d.i32()? })
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i32(self.partition_index);
         Ok(())
@@ -62,10 +66,12 @@ pub struct OffsetDeleteRequestTopic {
 impl Structure for OffsetDeleteRequestTopic {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         Ok(Self { name: d.string(false)?, partitions: d.array(false, version)? })
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.name, false)?;
         s.array(&self.partitions, false, version)?;
@@ -87,10 +93,12 @@ pub struct OffsetDeleteResponse {
 impl Structure for OffsetDeleteResponse {
     const SIZE_MIN: usize = 10;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         Ok(Self { error_code: d.i16()?, throttle_time_ms: d.i32()?, topics: d.array(false, version)? })
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.error_code(self.error_code);
         s.throttle_time_ms(self.throttle_time_ms);
@@ -113,10 +121,12 @@ pub struct OffsetDeleteResponsePartition {
 impl Structure for OffsetDeleteResponsePartition {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         Ok(Self { partition_index: d.i32()?, error_code: d.i16()? })
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i32(self.partition_index);
         s.error_code(self.error_code);
@@ -136,10 +146,12 @@ pub struct OffsetDeleteResponseTopic {
 impl Structure for OffsetDeleteResponseTopic {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         Ok(Self { name: d.string(false)?, partitions: d.array(false, version)? })
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.name, false)?;
         s.array(&self.partitions, false, version)?;

@@ -23,6 +23,7 @@ impl Default for OffsetForLeaderEpochRequest {
 impl Structure for OffsetForLeaderEpochRequest {
     const SIZE_MIN: usize = 4;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 4;
         let this = Self {
@@ -35,6 +36,7 @@ impl Structure for OffsetForLeaderEpochRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 4;
         if version >= 3 {
@@ -70,6 +72,7 @@ impl Default for OffsetForLeaderPartition {
 impl Structure for OffsetForLeaderPartition {
     const SIZE_MIN: usize = 12;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 4;
         let this = Self { partition: d.i32()?, current_leader_epoch: d.i32()?, leader_epoch: d.i32()? };
@@ -79,6 +82,7 @@ impl Structure for OffsetForLeaderPartition {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 4;
         s.i32(self.partition);
@@ -103,6 +107,7 @@ pub struct OffsetForLeaderTopic {
 impl Structure for OffsetForLeaderTopic {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 4;
         let this = Self { topic: d.string(flexible)?, partitions: d.array(flexible, version)? };
@@ -112,6 +117,7 @@ impl Structure for OffsetForLeaderTopic {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 4;
         s.string(&self.topic, flexible)?;
@@ -135,6 +141,7 @@ pub struct OffsetForLeaderEpochResponse {
 impl Structure for OffsetForLeaderEpochResponse {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 4;
         let this = Self { throttle_time_ms: d.i32()?, topics: d.array(flexible, version)? };
@@ -144,6 +151,7 @@ impl Structure for OffsetForLeaderEpochResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 4;
         s.throttle_time_ms(self.throttle_time_ms);
@@ -179,6 +187,7 @@ impl Default for EpochEndOffset {
 impl Structure for EpochEndOffset {
     const SIZE_MIN: usize = 18;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 4;
         let this =
@@ -189,6 +198,7 @@ impl Structure for EpochEndOffset {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 4;
         s.error_code(self.error_code);
@@ -214,6 +224,7 @@ pub struct OffsetForLeaderTopicResult {
 impl Structure for OffsetForLeaderTopicResult {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 4;
         let this = Self { topic: d.string(flexible)?, partitions: d.array(flexible, version)? };
@@ -223,6 +234,7 @@ impl Structure for OffsetForLeaderTopicResult {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 4;
         s.string(&self.topic, flexible)?;

@@ -22,6 +22,7 @@ pub struct ProduceRequest {
 impl Structure for ProduceRequest {
     const SIZE_MIN: usize = 9;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 9;
         let this = Self {
@@ -36,6 +37,7 @@ impl Structure for ProduceRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 9;
         s.nullable_string(self.transactional_id.as_ref(), flexible)?;
@@ -67,6 +69,7 @@ pub struct PartitionProduceData {
 impl Structure for PartitionProduceData {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 9;
         let mut this = Self {
@@ -88,6 +91,7 @@ impl Structure for PartitionProduceData {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 9;
         s.i32(self.index);
@@ -126,6 +130,7 @@ pub struct TopicProduceData {
 impl Structure for TopicProduceData {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 9;
         let this = Self {
@@ -139,6 +144,7 @@ impl Structure for TopicProduceData {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 9;
         if version <= 12 {
@@ -169,6 +175,7 @@ pub struct ProduceResponse {
 impl Structure for ProduceResponse {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 9;
         let mut this = Self {
@@ -188,6 +195,7 @@ impl Structure for ProduceResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 9;
         s.array(&self.responses, flexible, version)?;
@@ -220,6 +228,7 @@ pub struct BatchIndexAndErrorMessage {
 impl Structure for BatchIndexAndErrorMessage {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 9;
         let this = Self { batch_index: d.i32()?, batch_index_error_message: d.nullable_string(flexible)? };
@@ -229,6 +238,7 @@ impl Structure for BatchIndexAndErrorMessage {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 9;
         s.i32(self.batch_index);
@@ -258,12 +268,14 @@ impl Default for LeaderIdAndEpoch {
 impl Structure for LeaderIdAndEpoch {
     const SIZE_MIN: usize = 9;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { leader_id: d.i32()?, leader_epoch: d.i32()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i32(self.leader_id);
         s.i32(self.leader_epoch);
@@ -311,6 +323,7 @@ impl Default for PartitionProduceResponse {
 impl Structure for PartitionProduceResponse {
     const SIZE_MIN: usize = 22;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 9;
         let mut this = Self {
@@ -335,6 +348,7 @@ impl Structure for PartitionProduceResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 9;
         s.i32(self.index);
@@ -382,6 +396,7 @@ pub struct TopicProduceResponse {
 impl Structure for TopicProduceResponse {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 9;
         let this = Self {
@@ -395,6 +410,7 @@ impl Structure for TopicProduceResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 9;
         if version <= 12 {
@@ -427,6 +443,7 @@ pub struct NodeEndpoint {
 impl Structure for NodeEndpoint {
     const SIZE_MIN: usize = 11;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this =
             Self { node_id: d.i32()?, host: d.string(true)?, port: d.i32()?, rack: d.nullable_string(true)? };
@@ -434,6 +451,7 @@ impl Structure for NodeEndpoint {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i32(self.node_id);
         s.string(&self.host, true)?;

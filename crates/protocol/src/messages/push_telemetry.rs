@@ -26,6 +26,7 @@ pub struct PushTelemetryRequest {
 impl Structure for PushTelemetryRequest {
     const SIZE_MIN: usize = 24;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             client_instance_id: d.uuid()?,
@@ -38,6 +39,7 @@ impl Structure for PushTelemetryRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.uuid(self.client_instance_id);
         s.i32(self.subscription_id);
@@ -63,12 +65,14 @@ pub struct PushTelemetryResponse {
 impl Structure for PushTelemetryResponse {
     const SIZE_MIN: usize = 7;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { throttle_time_ms: d.i32()?, error_code: d.i16()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.throttle_time_ms(self.throttle_time_ms);
         s.error_code(self.error_code);

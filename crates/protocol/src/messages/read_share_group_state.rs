@@ -18,12 +18,14 @@ pub struct ReadShareGroupStateRequest {
 impl Structure for ReadShareGroupStateRequest {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { group_id: d.string(true)?, topics: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.group_id, true)?;
         s.array(&self.topics, true, version)?;
@@ -46,12 +48,14 @@ pub struct PartitionData {
 impl Structure for PartitionData {
     const SIZE_MIN: usize = 9;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { partition: d.i32()?, leader_epoch: d.i32()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i32(self.partition);
         s.i32(self.leader_epoch);
@@ -72,12 +76,14 @@ pub struct ReadStateData {
 impl Structure for ReadStateData {
     const SIZE_MIN: usize = 18;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { topic_id: d.uuid()?, partitions: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.uuid(self.topic_id);
         s.array(&self.partitions, true, version)?;
@@ -96,12 +102,14 @@ pub struct ReadShareGroupStateResponse {
 impl Structure for ReadShareGroupStateResponse {
     const SIZE_MIN: usize = 2;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { results: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.array(&self.results, true, version)?;
         s.tag_count([]);
@@ -129,6 +137,7 @@ pub struct StateBatch {
 impl Structure for StateBatch {
     const SIZE_MIN: usize = 20;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let mut this = Self {
             first_offset: d.i64()?,
@@ -147,6 +156,7 @@ impl Structure for StateBatch {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i64(self.first_offset);
         s.i64(self.last_offset);
@@ -181,6 +191,7 @@ pub struct PartitionResult {
 impl Structure for PartitionResult {
     const SIZE_MIN: usize = 21;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             partition: d.i32()?,
@@ -194,6 +205,7 @@ impl Structure for PartitionResult {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.partition);
         s.error_code(self.error_code);
@@ -218,12 +230,14 @@ pub struct ReadStateResult {
 impl Structure for ReadStateResult {
     const SIZE_MIN: usize = 18;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { topic_id: d.uuid()?, partitions: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.uuid(self.topic_id);
         s.array(&self.partitions, true, version)?;

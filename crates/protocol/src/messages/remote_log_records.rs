@@ -37,6 +37,7 @@ pub struct RemoteLogSegmentMetadataRecord {
 impl Structure for RemoteLogSegmentMetadataRecord {
     const SIZE_MIN: usize = 83;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let mut this = Self {
             remote_log_segment_id: RemoteLogSegmentMetadataRecordRemoteLogSegmentIdEntry::read(d, version)?,
@@ -61,6 +62,7 @@ impl Structure for RemoteLogSegmentMetadataRecord {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         self.remote_log_segment_id.write(s, version)?;
         s.i64(self.start_offset);
@@ -102,12 +104,14 @@ pub struct RemoteLogSegmentMetadataRecordTopicIdPartitionEntry {
 impl Structure for RemoteLogSegmentMetadataRecordTopicIdPartitionEntry {
     const SIZE_MIN: usize = 22;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { name: d.string(true)?, id: d.uuid()?, partition: d.i32()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.name, true)?;
         s.uuid(self.id);
@@ -129,6 +133,7 @@ pub struct RemoteLogSegmentMetadataRecordRemoteLogSegmentIdEntry {
 impl Structure for RemoteLogSegmentMetadataRecordRemoteLogSegmentIdEntry {
     const SIZE_MIN: usize = 39;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             topic_id_partition: RemoteLogSegmentMetadataRecordTopicIdPartitionEntry::read(d, version)?,
@@ -138,6 +143,7 @@ impl Structure for RemoteLogSegmentMetadataRecordRemoteLogSegmentIdEntry {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         self.topic_id_partition.write(s, version)?;
         s.uuid(self.id);
@@ -158,12 +164,14 @@ pub struct RemoteLogSegmentMetadataRecordSegmentLeaderEpochEntry {
 impl Structure for RemoteLogSegmentMetadataRecordSegmentLeaderEpochEntry {
     const SIZE_MIN: usize = 13;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { leader_epoch: d.i32()?, offset: d.i64()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i32(self.leader_epoch);
         s.i64(self.offset);
@@ -190,6 +198,7 @@ pub struct RemoteLogSegmentMetadataUpdateRecord {
 impl Structure for RemoteLogSegmentMetadataUpdateRecord {
     const SIZE_MIN: usize = 54;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             remote_log_segment_id: RemoteLogSegmentMetadataUpdateRecordRemoteLogSegmentIdEntry::read(
@@ -204,6 +213,7 @@ impl Structure for RemoteLogSegmentMetadataUpdateRecord {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         self.remote_log_segment_id.write(s, version)?;
         s.i32(self.broker_id);
@@ -236,12 +246,14 @@ pub struct RemoteLogSegmentMetadataUpdateRecordTopicIdPartitionEntry {
 impl Structure for RemoteLogSegmentMetadataUpdateRecordTopicIdPartitionEntry {
     const SIZE_MIN: usize = 22;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { name: d.string(true)?, id: d.uuid()?, partition: d.i32()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.name, true)?;
         s.uuid(self.id);
@@ -263,6 +275,7 @@ pub struct RemoteLogSegmentMetadataUpdateRecordRemoteLogSegmentIdEntry {
 impl Structure for RemoteLogSegmentMetadataUpdateRecordRemoteLogSegmentIdEntry {
     const SIZE_MIN: usize = 39;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             topic_id_partition: RemoteLogSegmentMetadataUpdateRecordTopicIdPartitionEntry::read(d, version)?,
@@ -272,6 +285,7 @@ impl Structure for RemoteLogSegmentMetadataUpdateRecordRemoteLogSegmentIdEntry {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         self.topic_id_partition.write(s, version)?;
         s.uuid(self.id);
@@ -296,6 +310,7 @@ pub struct RemotePartitionDeleteMetadataRecord {
 impl Structure for RemotePartitionDeleteMetadataRecord {
     const SIZE_MIN: usize = 36;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             topic_id_partition: RemotePartitionDeleteMetadataRecordTopicIdPartitionEntry::read(d, version)?,
@@ -307,6 +322,7 @@ impl Structure for RemotePartitionDeleteMetadataRecord {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         self.topic_id_partition.write(s, version)?;
         s.i32(self.broker_id);
@@ -338,12 +354,14 @@ pub struct RemotePartitionDeleteMetadataRecordTopicIdPartitionEntry {
 impl Structure for RemotePartitionDeleteMetadataRecordTopicIdPartitionEntry {
     const SIZE_MIN: usize = 22;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { name: d.string(true)?, id: d.uuid()?, partition: d.i32()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.name, true)?;
         s.uuid(self.id);
@@ -383,6 +401,7 @@ pub struct RemoteLogSegmentMetadataSnapshotRecord {
 impl Structure for RemoteLogSegmentMetadataSnapshotRecord {
     const SIZE_MIN: usize = 60;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let mut this = Self {
             segment_id: d.uuid()?,
@@ -407,6 +426,7 @@ impl Structure for RemoteLogSegmentMetadataSnapshotRecord {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.uuid(self.segment_id);
         s.i64(self.start_offset);
@@ -446,12 +466,14 @@ pub struct RemoteLogSegmentMetadataSnapshotRecordSegmentLeaderEpochEntry {
 impl Structure for RemoteLogSegmentMetadataSnapshotRecordSegmentLeaderEpochEntry {
     const SIZE_MIN: usize = 13;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { leader_epoch: d.i32()?, offset: d.i64()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i32(self.leader_epoch);
         s.i64(self.offset);

@@ -26,6 +26,7 @@ impl Default for RemoveRaftVoterRequest {
 impl Structure for RemoveRaftVoterRequest {
     const SIZE_MIN: usize = 22;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this =
             Self { cluster_id: d.nullable_string(true)?, voter_id: d.i32()?, voter_directory_id: d.uuid()? };
@@ -33,6 +34,7 @@ impl Structure for RemoveRaftVoterRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.nullable_string(self.cluster_id.as_ref(), true)?;
         s.i32(self.voter_id);
@@ -64,6 +66,7 @@ impl Default for RemoveRaftVoterResponse {
 impl Structure for RemoveRaftVoterResponse {
     const SIZE_MIN: usize = 8;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             throttle_time_ms: d.i32()?,
@@ -74,6 +77,7 @@ impl Structure for RemoveRaftVoterResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.throttle_time_ms(self.throttle_time_ms);
         s.error_code(self.error_code);

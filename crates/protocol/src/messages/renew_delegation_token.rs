@@ -19,6 +19,7 @@ pub struct RenewDelegationTokenRequest {
 impl Structure for RenewDelegationTokenRequest {
     const SIZE_MIN: usize = 10;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self { hmac: d.bytes(flexible)?, renew_period_ms: d.i64()? };
@@ -28,6 +29,7 @@ impl Structure for RenewDelegationTokenRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.bytes(&self.hmac, flexible)?;
@@ -55,6 +57,7 @@ pub struct RenewDelegationTokenResponse {
 impl Structure for RenewDelegationTokenResponse {
     const SIZE_MIN: usize = 14;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self { error_code: d.i16()?, expiry_timestamp_ms: d.i64()?, throttle_time_ms: d.i32()? };
@@ -64,6 +67,7 @@ impl Structure for RenewDelegationTokenResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.error_code(self.error_code);

@@ -17,6 +17,7 @@ pub struct SaslAuthenticateRequest {
 impl Structure for SaslAuthenticateRequest {
     const SIZE_MIN: usize = 2;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self { auth_bytes: d.bytes(flexible)? };
@@ -26,6 +27,7 @@ impl Structure for SaslAuthenticateRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.bytes(&self.auth_bytes, flexible)?;
@@ -65,6 +67,7 @@ impl Default for SaslAuthenticateResponse {
 impl Structure for SaslAuthenticateResponse {
     const SIZE_MIN: usize = 8;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 2;
         let this = Self {
@@ -79,6 +82,7 @@ impl Structure for SaslAuthenticateResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 2;
         s.error_code(self.error_code);

@@ -15,10 +15,12 @@ pub struct SaslHandshakeRequest {
 impl Structure for SaslHandshakeRequest {
     const SIZE_MIN: usize = 2;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         Ok(Self { mechanism: d.string(false)? })
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.mechanism, false)?;
         Ok(())
@@ -39,10 +41,12 @@ pub struct SaslHandshakeResponse {
 impl Structure for SaslHandshakeResponse {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         Ok(Self { error_code: d.i16()?, mechanisms: d.array(false, version)? })
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.error_code(self.error_code);
         s.array(&self.mechanisms, false, version)?;

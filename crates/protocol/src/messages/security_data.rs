@@ -18,12 +18,14 @@ pub struct DefaultPrincipalData {
 impl Structure for DefaultPrincipalData {
     const SIZE_MIN: usize = 4;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { r#type: d.string(true)?, name: d.string(true)?, token_authenticated: d.bool()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.r#type, true)?;
         s.string(&self.name, true)?;

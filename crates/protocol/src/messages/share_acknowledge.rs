@@ -36,6 +36,7 @@ impl Default for ShareAcknowledgeRequest {
 impl Structure for ShareAcknowledgeRequest {
     const SIZE_MIN: usize = 8;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             group_id: d.nullable_string(true)?,
@@ -48,6 +49,7 @@ impl Structure for ShareAcknowledgeRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.nullable_string(self.group_id.as_ref(), true)?;
         s.nullable_string(self.member_id.as_ref(), true)?;
@@ -79,6 +81,7 @@ pub struct AcknowledgementBatch {
 impl Structure for AcknowledgementBatch {
     const SIZE_MIN: usize = 18;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             first_offset: d.i64()?,
@@ -89,6 +92,7 @@ impl Structure for AcknowledgementBatch {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i64(self.first_offset);
         s.i64(self.last_offset);
@@ -110,12 +114,14 @@ pub struct AcknowledgePartition {
 impl Structure for AcknowledgePartition {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { partition_index: d.i32()?, acknowledgement_batches: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.partition_index);
         s.array(&self.acknowledgement_batches, true, version)?;
@@ -136,12 +142,14 @@ pub struct AcknowledgeTopic {
 impl Structure for AcknowledgeTopic {
     const SIZE_MIN: usize = 18;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { topic_id: d.uuid()?, partitions: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.uuid(self.topic_id);
         s.array(&self.partitions, true, version)?;
@@ -170,6 +178,7 @@ pub struct ShareAcknowledgeResponse {
 impl Structure for ShareAcknowledgeResponse {
     const SIZE_MIN: usize = 10;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             throttle_time_ms: d.i32()?,
@@ -183,6 +192,7 @@ impl Structure for ShareAcknowledgeResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.throttle_time_ms(self.throttle_time_ms);
         s.error_code(self.error_code);
@@ -211,12 +221,14 @@ pub struct LeaderIdAndEpoch {
 impl Structure for LeaderIdAndEpoch {
     const SIZE_MIN: usize = 9;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { leader_id: d.i32()?, leader_epoch: d.i32()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i32(self.leader_id);
         s.i32(self.leader_epoch);
@@ -241,6 +253,7 @@ pub struct PartitionData {
 impl Structure for PartitionData {
     const SIZE_MIN: usize = 17;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             partition_index: d.i32()?,
@@ -252,6 +265,7 @@ impl Structure for PartitionData {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.partition_index);
         s.error_code(self.error_code);
@@ -274,12 +288,14 @@ pub struct ShareAcknowledgeTopicResponse {
 impl Structure for ShareAcknowledgeTopicResponse {
     const SIZE_MIN: usize = 18;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { topic_id: d.uuid()?, partitions: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.uuid(self.topic_id);
         s.array(&self.partitions, true, version)?;
@@ -304,6 +320,7 @@ pub struct NodeEndpoint {
 impl Structure for NodeEndpoint {
     const SIZE_MIN: usize = 11;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this =
             Self { node_id: d.i32()?, host: d.string(true)?, port: d.i32()?, rack: d.nullable_string(true)? };
@@ -311,6 +328,7 @@ impl Structure for NodeEndpoint {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i32(self.node_id);
         s.string(&self.host, true)?;

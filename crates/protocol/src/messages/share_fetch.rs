@@ -57,6 +57,7 @@ impl Default for ShareFetchRequest {
 impl Structure for ShareFetchRequest {
     const SIZE_MIN: usize = 29;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             group_id: d.nullable_string(true)?,
@@ -76,6 +77,7 @@ impl Structure for ShareFetchRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.nullable_string(self.group_id.as_ref(), true)?;
         s.nullable_string(self.member_id.as_ref(), true)?;
@@ -116,6 +118,7 @@ pub struct AcknowledgementBatch {
 impl Structure for AcknowledgementBatch {
     const SIZE_MIN: usize = 18;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             first_offset: d.i64()?,
@@ -126,6 +129,7 @@ impl Structure for AcknowledgementBatch {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i64(self.first_offset);
         s.i64(self.last_offset);
@@ -147,12 +151,14 @@ pub struct FetchPartition {
 impl Structure for FetchPartition {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { partition_index: d.i32()?, acknowledgement_batches: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.partition_index);
         s.array(&self.acknowledgement_batches, true, version)?;
@@ -173,12 +179,14 @@ pub struct FetchTopic {
 impl Structure for FetchTopic {
     const SIZE_MIN: usize = 18;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { topic_id: d.uuid()?, partitions: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.uuid(self.topic_id);
         s.array(&self.partitions, true, version)?;
@@ -199,12 +207,14 @@ pub struct ForgottenTopic {
 impl Structure for ForgottenTopic {
     const SIZE_MIN: usize = 18;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { topic_id: d.uuid()?, partitions: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.uuid(self.topic_id);
         s.array(&self.partitions, true, version)?;
@@ -233,6 +243,7 @@ pub struct ShareFetchResponse {
 impl Structure for ShareFetchResponse {
     const SIZE_MIN: usize = 14;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             throttle_time_ms: d.i32()?,
@@ -246,6 +257,7 @@ impl Structure for ShareFetchResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.throttle_time_ms(self.throttle_time_ms);
         s.error_code(self.error_code);
@@ -272,12 +284,14 @@ pub struct LeaderIdAndEpoch {
 impl Structure for LeaderIdAndEpoch {
     const SIZE_MIN: usize = 9;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { leader_id: d.i32()?, leader_epoch: d.i32()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i32(self.leader_id);
         s.i32(self.leader_epoch);
@@ -300,12 +314,14 @@ pub struct AcquiredRecords {
 impl Structure for AcquiredRecords {
     const SIZE_MIN: usize = 19;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { first_offset: d.i64()?, last_offset: d.i64()?, delivery_count: d.i16()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i64(self.first_offset);
         s.i64(self.last_offset);
@@ -339,6 +355,7 @@ pub struct PartitionData {
 impl Structure for PartitionData {
     const SIZE_MIN: usize = 22;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             partition_index: d.i32()?,
@@ -354,6 +371,7 @@ impl Structure for PartitionData {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.partition_index);
         s.error_code(self.error_code);
@@ -380,12 +398,14 @@ pub struct ShareFetchableTopicResponse {
 impl Structure for ShareFetchableTopicResponse {
     const SIZE_MIN: usize = 18;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { topic_id: d.uuid()?, partitions: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.uuid(self.topic_id);
         s.array(&self.partitions, true, version)?;
@@ -410,6 +430,7 @@ pub struct NodeEndpoint {
 impl Structure for NodeEndpoint {
     const SIZE_MIN: usize = 11;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this =
             Self { node_id: d.i32()?, host: d.string(true)?, port: d.i32()?, rack: d.nullable_string(true)? };
@@ -417,6 +438,7 @@ impl Structure for NodeEndpoint {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i32(self.node_id);
         s.string(&self.host, true)?;

@@ -24,6 +24,7 @@ pub struct ShareGroupHeartbeatRequest {
 impl Structure for ShareGroupHeartbeatRequest {
     const SIZE_MIN: usize = 9;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             group_id: d.string(true)?,
@@ -36,6 +37,7 @@ impl Structure for ShareGroupHeartbeatRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.group_id, true)?;
         s.string(&self.member_id, true)?;
@@ -71,6 +73,7 @@ pub struct ShareGroupHeartbeatResponse {
 impl Structure for ShareGroupHeartbeatResponse {
     const SIZE_MIN: usize = 18;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             throttle_time_ms: d.i32()?,
@@ -85,6 +88,7 @@ impl Structure for ShareGroupHeartbeatResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.throttle_time_ms(self.throttle_time_ms);
         s.error_code(self.error_code);
@@ -112,12 +116,14 @@ pub struct TopicPartitions {
 impl Structure for TopicPartitions {
     const SIZE_MIN: usize = 18;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { topic_id: d.uuid()?, partitions: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.uuid(self.topic_id);
         s.array(&self.partitions, true, version)?;
@@ -136,12 +142,14 @@ pub struct Assignment {
 impl Structure for Assignment {
     const SIZE_MIN: usize = 2;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { topic_partitions: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.array(&self.topic_partitions, true, version)?;
         s.tag_count([]);

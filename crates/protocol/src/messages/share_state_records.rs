@@ -19,10 +19,12 @@ pub struct ShareSnapshotKey {
 impl Structure for ShareSnapshotKey {
     const SIZE_MIN: usize = 22;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         Ok(Self { group_id: d.string(false)?, topic_id: d.uuid()?, partition: d.i32()? })
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.group_id, false)?;
         s.uuid(self.topic_id);
@@ -77,6 +79,7 @@ impl Default for ShareSnapshotValue {
 impl Structure for ShareSnapshotValue {
     const SIZE_MIN: usize = 38;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let mut this = Self {
             snapshot_epoch: d.i32()?,
@@ -98,6 +101,7 @@ impl Structure for ShareSnapshotValue {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.snapshot_epoch);
         s.i32(self.state_epoch);
@@ -140,6 +144,7 @@ pub struct ShareSnapshotValueStateBatch {
 impl Structure for ShareSnapshotValueStateBatch {
     const SIZE_MIN: usize = 20;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let mut this = Self {
             first_offset: d.i64()?,
@@ -158,6 +163,7 @@ impl Structure for ShareSnapshotValueStateBatch {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i64(self.first_offset);
         s.i64(self.last_offset);
@@ -186,10 +192,12 @@ pub struct ShareUpdateKey {
 impl Structure for ShareUpdateKey {
     const SIZE_MIN: usize = 22;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         Ok(Self { group_id: d.string(false)?, topic_id: d.uuid()?, partition: d.i32()? })
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.group_id, false)?;
         s.uuid(self.topic_id);
@@ -235,6 +243,7 @@ impl Default for ShareUpdateValue {
 impl Structure for ShareUpdateValue {
     const SIZE_MIN: usize = 18;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let mut this = Self {
             snapshot_epoch: d.i32()?,
@@ -253,6 +262,7 @@ impl Structure for ShareUpdateValue {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.snapshot_epoch);
         s.i32(self.leader_epoch);
@@ -292,6 +302,7 @@ pub struct ShareUpdateValueStateBatch {
 impl Structure for ShareUpdateValueStateBatch {
     const SIZE_MIN: usize = 20;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let mut this = Self {
             first_offset: d.i64()?,
@@ -310,6 +321,7 @@ impl Structure for ShareUpdateValueStateBatch {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i64(self.first_offset);
         s.i64(self.last_offset);

@@ -17,10 +17,12 @@ pub struct ProducerSnapshot {
 impl Structure for ProducerSnapshot {
     const SIZE_MIN: usize = 8;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         Ok(Self { crc: d.u32()?, producer_entries: d.array(false, version)? })
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.u32(self.crc);
         s.array(&self.producer_entries, false, version)?;
@@ -54,6 +56,7 @@ pub struct ProducerEntry {
 impl Structure for ProducerEntry {
     const SIZE_MIN: usize = 46;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         Ok(Self {
             producer_id: d.i64()?,
@@ -67,6 +70,7 @@ impl Structure for ProducerEntry {
         })
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i64(self.producer_id);
         s.i16(self.epoch);
@@ -116,6 +120,7 @@ impl Default for QuorumStateData {
 impl Structure for QuorumStateData {
     const SIZE_MIN: usize = 23;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             cluster_id: if version <= 0 { d.string(true)? } else { WireStr::default() },
@@ -130,6 +135,7 @@ impl Structure for QuorumStateData {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         if version <= 0 {
             s.string(&self.cluster_id, true)?;
@@ -175,12 +181,14 @@ pub struct Voter {
 impl Structure for Voter {
     const SIZE_MIN: usize = 5;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { voter_id: d.i32()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i32(self.voter_id);
         s.tag_count([]);

@@ -29,6 +29,7 @@ pub struct SyncGroupRequest {
 impl Structure for SyncGroupRequest {
     const SIZE_MIN: usize = 9;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 4;
         let this = Self {
@@ -46,6 +47,7 @@ impl Structure for SyncGroupRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 4;
         s.string(&self.group_id, flexible)?;
@@ -84,6 +86,7 @@ pub struct SyncGroupRequestAssignment {
 impl Structure for SyncGroupRequestAssignment {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 4;
         let this = Self { member_id: d.string(flexible)?, assignment: d.bytes(flexible)? };
@@ -93,6 +96,7 @@ impl Structure for SyncGroupRequestAssignment {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 4;
         s.string(&self.member_id, flexible)?;
@@ -122,6 +126,7 @@ pub struct SyncGroupResponse {
 impl Structure for SyncGroupResponse {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 4;
         let this = Self {
@@ -137,6 +142,7 @@ impl Structure for SyncGroupResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 4;
         if version >= 1 {

@@ -14,10 +14,12 @@ pub struct TransactionLogKey {
 impl Structure for TransactionLogKey {
     const SIZE_MIN: usize = 2;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         Ok(Self { transactional_id: d.string(false)? })
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.transactional_id, false)?;
         Ok(())
@@ -79,6 +81,7 @@ impl Default for TransactionLogValue {
 impl Structure for TransactionLogValue {
     const SIZE_MIN: usize = 33;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 1;
         let mut this = Self {
@@ -109,6 +112,7 @@ impl Structure for TransactionLogValue {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 1;
         s.i64(self.producer_id);
@@ -178,6 +182,7 @@ pub struct PartitionsSchema {
 impl Structure for PartitionsSchema {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 1;
         let this = Self { topic: d.string(flexible)?, partition_ids: d.array(flexible, version)? };
@@ -187,6 +192,7 @@ impl Structure for PartitionsSchema {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 1;
         s.string(&self.topic, flexible)?;

@@ -45,6 +45,7 @@ impl Default for TxnOffsetCommitRequest {
 impl Structure for TxnOffsetCommitRequest {
     const SIZE_MIN: usize = 18;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 3;
         let this = Self {
@@ -63,6 +64,7 @@ impl Structure for TxnOffsetCommitRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 3;
         s.string(&self.transactional_id, flexible)?;
@@ -121,6 +123,7 @@ impl Default for TxnOffsetCommitRequestPartition {
 impl Structure for TxnOffsetCommitRequestPartition {
     const SIZE_MIN: usize = 14;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 3;
         let this = Self {
@@ -135,6 +138,7 @@ impl Structure for TxnOffsetCommitRequestPartition {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 3;
         s.i32(self.partition_index);
@@ -164,6 +168,7 @@ pub struct TxnOffsetCommitRequestTopic {
 impl Structure for TxnOffsetCommitRequestTopic {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 3;
         let this = Self {
@@ -177,6 +182,7 @@ impl Structure for TxnOffsetCommitRequestTopic {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 3;
         if version <= 5 {
@@ -205,6 +211,7 @@ pub struct TxnOffsetCommitResponse {
 impl Structure for TxnOffsetCommitResponse {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 3;
         let this = Self { throttle_time_ms: d.i32()?, topics: d.array(flexible, version)? };
@@ -214,6 +221,7 @@ impl Structure for TxnOffsetCommitResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 3;
         s.throttle_time_ms(self.throttle_time_ms);
@@ -239,6 +247,7 @@ pub struct TxnOffsetCommitResponsePartition {
 impl Structure for TxnOffsetCommitResponsePartition {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 3;
         let this = Self { partition_index: d.i32()?, error_code: d.i16()? };
@@ -248,6 +257,7 @@ impl Structure for TxnOffsetCommitResponsePartition {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 3;
         s.i32(self.partition_index);
@@ -273,6 +283,7 @@ pub struct TxnOffsetCommitResponseTopic {
 impl Structure for TxnOffsetCommitResponseTopic {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 3;
         let this = Self {
@@ -286,6 +297,7 @@ impl Structure for TxnOffsetCommitResponseTopic {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 3;
         if version <= 5 {

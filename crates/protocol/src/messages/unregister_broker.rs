@@ -15,12 +15,14 @@ pub struct UnregisterBrokerRequest {
 impl Structure for UnregisterBrokerRequest {
     const SIZE_MIN: usize = 5;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { broker_id: d.i32()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i32(self.broker_id);
         s.tag_count([]);
@@ -50,6 +52,7 @@ impl Default for UnregisterBrokerResponse {
 impl Structure for UnregisterBrokerResponse {
     const SIZE_MIN: usize = 8;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             throttle_time_ms: d.i32()?,
@@ -60,6 +63,7 @@ impl Structure for UnregisterBrokerResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.throttle_time_ms(self.throttle_time_ms);
         s.error_code(self.error_code);

@@ -25,6 +25,7 @@ impl Default for UpdateFeaturesRequest {
 impl Structure for UpdateFeaturesRequest {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             timeout_ms: d.i32()?,
@@ -35,6 +36,7 @@ impl Structure for UpdateFeaturesRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.timeout_ms);
         s.array(&self.feature_updates, true, version)?;
@@ -72,6 +74,7 @@ impl Default for FeatureUpdateKey {
 impl Structure for FeatureUpdateKey {
     const SIZE_MIN: usize = 5;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             feature: d.string(true)?,
@@ -83,6 +86,7 @@ impl Structure for FeatureUpdateKey {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.feature, true)?;
         s.i16(self.max_version_level);
@@ -128,6 +132,7 @@ impl Default for UpdateFeaturesResponse {
 impl Structure for UpdateFeaturesResponse {
     const SIZE_MIN: usize = 8;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             throttle_time_ms: d.i32()?,
@@ -139,6 +144,7 @@ impl Structure for UpdateFeaturesResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.throttle_time_ms(self.throttle_time_ms);
         s.error_code(self.error_code);
@@ -173,6 +179,7 @@ impl Default for UpdatableFeatureResult {
 impl Structure for UpdatableFeatureResult {
     const SIZE_MIN: usize = 5;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this =
             Self { feature: d.string(true)?, error_code: d.i16()?, error_message: d.nullable_string(true)? };
@@ -180,6 +187,7 @@ impl Structure for UpdatableFeatureResult {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.feature, true)?;
         s.error_code(self.error_code);

@@ -39,6 +39,7 @@ impl Default for UpdateRaftVoterRequest {
 impl Structure for UpdateRaftVoterRequest {
     const SIZE_MIN: usize = 32;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             cluster_id: d.nullable_string(true)?,
@@ -52,6 +53,7 @@ impl Structure for UpdateRaftVoterRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.nullable_string(self.cluster_id.as_ref(), true)?;
         s.i32(self.current_leader_epoch);
@@ -80,12 +82,14 @@ pub struct Listener {
 impl Structure for Listener {
     const SIZE_MIN: usize = 5;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { name: d.string(true)?, host: d.string(true)?, port: d.u16()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.name, true)?;
         s.string(&self.host, true)?;
@@ -107,12 +111,14 @@ pub struct KRaftVersionFeature {
 impl Structure for KRaftVersionFeature {
     const SIZE_MIN: usize = 5;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { min_supported_version: d.i16()?, max_supported_version: d.i16()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i16(self.min_supported_version);
         s.i16(self.max_supported_version);
@@ -135,6 +141,7 @@ pub struct UpdateRaftVoterResponse {
 impl Structure for UpdateRaftVoterResponse {
     const SIZE_MIN: usize = 7;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let mut this = Self {
             throttle_time_ms: d.i32()?,
@@ -151,6 +158,7 @@ impl Structure for UpdateRaftVoterResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.throttle_time_ms(self.throttle_time_ms);
         s.error_code(self.error_code);
@@ -187,6 +195,7 @@ impl Default for CurrentLeader {
 impl Structure for CurrentLeader {
     const SIZE_MIN: usize = 14;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this =
             Self { leader_id: d.i32()?, leader_epoch: d.i32()?, host: d.string(true)?, port: d.i32()? };
@@ -194,6 +203,7 @@ impl Structure for CurrentLeader {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i32(self.leader_id);
         s.i32(self.leader_epoch);

@@ -26,6 +26,7 @@ impl Default for VoteRequest {
 impl Structure for VoteRequest {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             cluster_id: d.nullable_string(true)?,
@@ -36,6 +37,7 @@ impl Structure for VoteRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.nullable_string(self.cluster_id.as_ref(), true)?;
         if version >= 1 {
@@ -73,6 +75,7 @@ pub struct RequestPartitionData {
 impl Structure for RequestPartitionData {
     const SIZE_MIN: usize = 25;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             partition_index: d.i32()?,
@@ -88,6 +91,7 @@ impl Structure for RequestPartitionData {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.partition_index);
         s.i32(self.replica_epoch);
@@ -122,12 +126,14 @@ pub struct RequestTopicData {
 impl Structure for RequestTopicData {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { topic_name: d.string(true)?, partitions: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.topic_name, true)?;
         s.array(&self.partitions, true, version)?;
@@ -150,6 +156,7 @@ pub struct VoteResponse {
 impl Structure for VoteResponse {
     const SIZE_MIN: usize = 4;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let mut this =
             Self { error_code: d.i16()?, topics: d.array(true, version)?, node_endpoints: Vec::new() };
@@ -163,6 +170,7 @@ impl Structure for VoteResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.error_code(self.error_code);
         s.array(&self.topics, true, version)?;
@@ -198,6 +206,7 @@ pub struct ResponsePartitionData {
 impl Structure for ResponsePartitionData {
     const SIZE_MIN: usize = 16;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             partition_index: d.i32()?,
@@ -210,6 +219,7 @@ impl Structure for ResponsePartitionData {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i32(self.partition_index);
         s.error_code(self.error_code);
@@ -233,12 +243,14 @@ pub struct ResponseTopicData {
 impl Structure for ResponseTopicData {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { topic_name: d.string(true)?, partitions: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.topic_name, true)?;
         s.array(&self.partitions, true, version)?;
@@ -261,12 +273,14 @@ pub struct NodeEndpoint {
 impl Structure for NodeEndpoint {
     const SIZE_MIN: usize = 8;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { node_id: d.i32()?, host: d.string(true)?, port: d.u16()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i32(self.node_id);
         s.string(&self.host, true)?;

@@ -15,12 +15,14 @@ pub struct WriteTxnMarkersRequest {
 impl Structure for WriteTxnMarkersRequest {
     const SIZE_MIN: usize = 2;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { markers: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.array(&self.markers, true, version)?;
         s.tag_count([]);
@@ -42,12 +44,14 @@ pub struct WritableTxnMarkerTopic {
 impl Structure for WritableTxnMarkerTopic {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { name: d.string(true)?, partition_indexes: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.name, true)?;
         s.array(&self.partition_indexes, true, version)?;
@@ -76,6 +80,7 @@ pub struct WritableTxnMarker {
 impl Structure for WritableTxnMarker {
     const SIZE_MIN: usize = 17;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             producer_id: d.i64()?,
@@ -89,6 +94,7 @@ impl Structure for WritableTxnMarker {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i64(self.producer_id);
         s.i16(self.producer_epoch);
@@ -113,12 +119,14 @@ pub struct WriteTxnMarkersResponse {
 impl Structure for WriteTxnMarkersResponse {
     const SIZE_MIN: usize = 2;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { markers: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.array(&self.markers, true, version)?;
         s.tag_count([]);
@@ -140,12 +148,14 @@ pub struct WritableTxnMarkerPartitionResult {
 impl Structure for WritableTxnMarkerPartitionResult {
     const SIZE_MIN: usize = 7;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { partition_index: d.i32()?, error_code: d.i16()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i32(self.partition_index);
         s.error_code(self.error_code);
@@ -166,12 +176,14 @@ pub struct WritableTxnMarkerTopicResult {
 impl Structure for WritableTxnMarkerTopicResult {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { name: d.string(true)?, partitions: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.name, true)?;
         s.array(&self.partitions, true, version)?;
@@ -192,12 +204,14 @@ pub struct WritableTxnMarkerResult {
 impl Structure for WritableTxnMarkerResult {
     const SIZE_MIN: usize = 10;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { producer_id: d.i64()?, topics: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i64(self.producer_id);
         s.array(&self.topics, true, version)?;

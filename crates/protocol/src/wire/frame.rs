@@ -3,8 +3,8 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::{
-    DecodeError, Decoder, EncodeError, Encoder, Message, MessageSize, Outcome, Part, Request, Sink, Source,
-    WireStr,
+    AnyMessage, AnyRequest, DecodeError, Decoder, EncodeError, Encoder, Message, MessageSize, Outcome, Part,
+    Request, Sink, Source, WireStr,
 };
 use crate::api_key::ApiKey;
 
@@ -64,8 +64,8 @@ pub fn decode_request_body<R: Request>(d: &mut Decoder, version: i16) -> Result<
 ///
 /// # Errors
 /// Returns an error if `version` cannot represent `body`.
-pub fn encode_response<M: Message>(
-    body: &M,
+pub fn encode_response(
+    body: &dyn AnyMessage,
     api: ApiKey,
     version: i16,
     correlation_id: i32,
@@ -89,8 +89,8 @@ pub struct ResponseLimits {
 /// # Errors
 /// Returns an error if `version` cannot represent `body`. If the response is too large, returns
 /// [`EncodeError::FrameTooLarge`] before allocating anything.
-pub fn encode_limited_response<M: Message>(
-    body: &M,
+pub fn encode_limited_response(
+    body: &dyn AnyMessage,
     api: ApiKey,
     version: i16,
     correlation_id: i32,
@@ -98,7 +98,7 @@ pub fn encode_limited_response<M: Message>(
 ) -> Result<(Vec<Part>, Outcome), EncodeError> {
     let is_tagged = api.response_header_version(version) >= 1;
     let header_bytes = 4 + usize::from(is_tagged);
-    let size = body.size(version)?;
+    let size = body.size_in(version)?;
     if size.inline_bytes > limits.inline_bytes_max {
         return Err(EncodeError::FrameTooLarge { size_bytes: size.inline_bytes });
     }
@@ -109,7 +109,7 @@ pub fn encode_limited_response<M: Message>(
         e.tag_count([]);
     }
     e.outcome.throttle_time_ms = limits.throttle_time_ms;
-    body.encode(&mut e, version);
+    body.encode_in(&mut e, version);
     let outcome = e.outcome;
     Ok((e.into_parts(), outcome))
 }
@@ -118,8 +118,8 @@ pub fn encode_limited_response<M: Message>(
 ///
 /// # Errors
 /// Returns an error if `version` cannot represent `body`, or if its records are not in memory.
-pub fn encode_request<R: Request>(
-    body: &R,
+pub fn encode_request(
+    body: &dyn AnyRequest,
     version: i16,
     correlation_id: i32,
     client_id: Option<&str>,
@@ -133,8 +133,8 @@ pub fn encode_request<R: Request>(
 ///
 /// # Errors
 /// Returns an error if `version` cannot represent `body`.
-pub fn encode_request_parts<R: Request>(
-    body: &R,
+pub fn encode_request_parts(
+    body: &dyn AnyRequest,
     version: i16,
     correlation_id: i32,
     client_id: &WireStr,
@@ -143,26 +143,26 @@ pub fn encode_request_parts<R: Request>(
     Ok(write_request(body, version, correlation_id, Some(client_id), encoder)?.into_parts())
 }
 
-fn write_request<R: Request>(
-    body: &R,
+fn write_request(
+    body: &dyn AnyRequest,
     version: i16,
     correlation_id: i32,
     client_id: Option<&WireStr>,
     encoder: fn(usize, MessageSize) -> Result<Encoder, EncodeError>,
 ) -> Result<Encoder, EncodeError> {
-    let is_tagged = R::API_KEY.request_header_version(version) >= 2;
+    let is_tagged = body.api().request_header_version(version) >= 2;
     let header_bytes = 10 + client_id.map_or(0, |text| text.len()) + usize::from(is_tagged);
-    let size = body.size(version)?;
+    let size = body.size_in(version)?;
     let mut e = encoder(4 + header_bytes, size)?;
     e.i32(frame_length(header_bytes + size.total_bytes())?);
-    e.i16(R::API_KEY.code());
+    e.i16(body.api().code());
     e.i16(version);
     e.i32(correlation_id);
     e.nullable_string(client_id, false)?;
     if is_tagged {
         e.tag_count([]);
     }
-    body.encode(&mut e, version);
+    body.encode_in(&mut e, version);
     Ok(e)
 }
 
@@ -192,12 +192,25 @@ pub fn embedded_request(header: &RequestHeader, body: &Bytes) -> Bytes {
 /// # Errors
 /// Returns a [`DecodeError`] if the frame is malformed or has trailing bytes.
 pub fn decode_response<M: Message>(frame: Bytes, api: ApiKey, version: i16) -> Result<(i32, M), DecodeError> {
+    decode_response_with(frame, api, version, M::decode)
+}
+
+/// Like [`decode_response`], but `decode` reads the body.
+///
+/// # Errors
+/// Returns a [`DecodeError`] if the frame is malformed or has trailing bytes.
+pub fn decode_response_with<T>(
+    frame: Bytes,
+    api: ApiKey,
+    version: i16,
+    decode: fn(&mut Decoder, i16) -> Result<T, DecodeError>,
+) -> Result<(i32, T), DecodeError> {
     let mut d = trusted_decoder(frame);
     let correlation_id = d.i32()?;
     if api.response_header_version(version) >= 1 {
         d.no_tagged_fields()?;
     }
-    let body = M::decode(&mut d, version)?;
+    let body = decode(&mut d, version)?;
     d.finish()?;
     Ok((correlation_id, body))
 }
@@ -206,9 +219,9 @@ pub fn decode_response<M: Message>(frame: Bytes, api: ApiKey, version: i16) -> R
 ///
 /// # Errors
 /// Returns an error if `version` cannot represent the message.
-pub fn encode_data<M: Message>(message: &M, version: i16) -> Result<Bytes, EncodeError> {
-    let mut e = Encoder::in_one_buffer(0, message.size(version)?)?;
-    message.encode(&mut e, version);
+pub fn encode_data(message: &dyn AnyMessage, version: i16) -> Result<Bytes, EncodeError> {
+    let mut e = Encoder::in_one_buffer(0, message.size_in(version)?)?;
+    message.encode_in(&mut e, version);
     Ok(e.into_bytes())
 }
 
@@ -227,10 +240,10 @@ pub fn decode_data<M: Message>(bytes: Bytes, version: i16) -> Result<M, DecodeEr
 ///
 /// # Errors
 /// Returns an error if `version` cannot represent the message.
-pub fn encode_versioned<M: Message>(message: &M, version: i16) -> Result<Bytes, EncodeError> {
-    let mut e = Encoder::in_one_buffer(2, message.size(version)?)?;
+pub fn encode_versioned(message: &dyn AnyMessage, version: i16) -> Result<Bytes, EncodeError> {
+    let mut e = Encoder::in_one_buffer(2, message.size_in(version)?)?;
     e.i16(version);
-    message.encode(&mut e, version);
+    message.encode_in(&mut e, version);
     Ok(e.into_bytes())
 }
 

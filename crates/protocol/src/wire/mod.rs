@@ -14,6 +14,7 @@
 
 mod decoder;
 mod encoder;
+mod erased;
 mod error;
 mod frame;
 mod sizer;
@@ -29,11 +30,12 @@ mod tests;
 
 pub use decoder::Decoder;
 pub use encoder::{Encoder, Outcome, Part};
+pub use erased::{AnyMessage, AnyRequest, AnyResponse, ResponseDecoder};
 pub use error::{DecodeError, EncodeError};
 pub use frame::{
-    RequestHeader, ResponseLimits, decode_data, decode_request_body, decode_response, decode_versioned,
-    embedded_request, encode_data, encode_limited_response, encode_request, encode_request_parts,
-    encode_response, encode_versioned,
+    RequestHeader, ResponseLimits, decode_data, decode_request_body, decode_response, decode_response_with,
+    decode_versioned, embedded_request, encode_data, encode_limited_response, encode_request,
+    encode_request_parts, encode_response, encode_versioned,
 };
 pub use sizer::{INLINE_RECORDS_BYTES_MAX, MessageSize, Sizer};
 pub use text::WireStr;
@@ -44,7 +46,7 @@ use std::ops::RangeInclusive;
 use crate::api_key::ApiKey;
 
 /// A complete message, which is the body of a request or response or the value of a record.
-pub trait Message: Structure {
+pub trait Message: Structure + Send + Sync + 'static {
     /// Kafka's name for the message, used in logs and errors.
     const NAME: &'static str;
     /// All versions in the schema, including unstable ones. [`ApiKey::versions`] gives the versions that are

@@ -8,6 +8,7 @@ use klamm_protocol::ids::{DirectoryId, LeaderEpoch, NodeId, Offset};
 use klamm_protocol::messages::fetch::{FetchPartition, FetchRequest};
 use klamm_protocol::messages::fetch_snapshot::FetchSnapshotRequest;
 use klamm_protocol::time::MonoMs;
+use klamm_util::sort::SharedSort;
 
 use super::messages::{self, BeginEpoch, EndEpoch, FetchOutcome};
 use super::{Action, CallerId, EventContext, Member, Next, ReplicaKey, Request, Response, Role};
@@ -134,7 +135,7 @@ impl Member {
         // The voters with the longest logs are the preferred successors.
         let mut others: Vec<&Voter> =
             cx.log.voters.all.iter().filter(|voter| !self.key().matches(voter)).collect();
-        others.sort_by_key(|voter| std::cmp::Reverse(leader_state.voter_end_offset(voter)));
+        others.shared_sort_by_key(|voter| std::cmp::Reverse(leader_state.voter_end_offset(voter)));
         let key = |voter: &&Voter| ReplicaKey { node: voter.node, directory: voter.directory };
         let successors: Vec<ReplicaKey> = others.iter().map(key).collect();
         for voter in others {
@@ -442,7 +443,7 @@ impl LeaderState {
             if own_key.matches(voter) { cx.log.durable_end } else { self.voter_end_offset(voter) }
         };
         let mut ends: Vec<Offset> = cx.log.voters.all.iter().map(durable_end).collect();
-        ends.sort_unstable();
+        ends.shared_sort();
         // The lower median is the highest offset that more than half have reached: the second of three or
         // four, the third of five.
         ends.get(ends.len().saturating_sub(1) / 2).copied().unwrap_or(Offset(0))
@@ -456,7 +457,7 @@ impl LeaderState {
         };
         let mut fetch_times: Vec<MonoMs> =
             voters.iter().filter(|voter| !own_key.matches(voter)).map(last_fetch_at).collect();
-        fetch_times.sort_unstable_by_key(|time| std::cmp::Reverse(*time));
+        fetch_times.shared_sort_by_key(|time| std::cmp::Reverse(*time));
         let needed = voters.len() / 2 + 1 - usize::from(fetch_times.len() < voters.len());
         needed.checked_sub(1).and_then(|last| fetch_times.get(last)).copied()
     }

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use klamm_client::admin::Operation;
 use klamm_util::ordered::{CollectOrdered, singleton};
+use klamm_util::sort::SharedSort;
 use serde_json::{Value, json};
 
 use super::permissions::{CLUSTER, Permissions};
@@ -419,7 +420,7 @@ impl<'a> RequestHandler<'a> {
                 .with_guid(guid)
                 .filter(|version| self.permissions.can_describe(&version.subject)),
         );
-        versions.sort_by_key(|version| {
+        versions.shared_sort_by_key(|version| {
             (version.context() != self.request.context.as_deref().unwrap_or(DEFAULT_CONTEXT), version.id)
         });
         if versions.is_empty() {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use klamm_schema::{Schema, Validation};
 use klamm_util::ordered::CollectOrdered;
+use klamm_util::sort::SharedSort;
 
 use super::content::{AVRO, Content, Reference};
 use super::contract;
@@ -117,9 +118,9 @@ impl<'a> SchemaResolver<'a> {
 
         if normalize {
             content.text = schema.normalized().into();
-            content
-                .references
-                .sort_by(|a, b| (&a.subject, a.version, &a.name).cmp(&(&b.subject, b.version, &b.name)));
+            content.references.shared_sort_by(|a, b| {
+                (&a.subject, a.version, &a.name).cmp(&(&b.subject, b.version, &b.name))
+            });
             content.references.dedup();
             schema = self.parse(context, &content, Validation::Lenient)?;
         } else {

@@ -3,6 +3,8 @@
 //! The printer does not recurse, because a schema with its references inlined can nest as deeply as all of
 //! them combined.
 
+use klamm_util::sort::SharedSort;
+
 use super::types::{Attributes, Avro, Field, Kind, NameInfo, Type, qualify, split_name};
 use crate::json::{Quoted, push};
 use std::collections::BTreeSet;
@@ -169,7 +171,7 @@ impl<'a> Printer<'a> {
     fn attributes(&mut self, attributes: &Attributes) {
         if self.is_sorted() {
             let mut sorted = attributes.clone();
-            sorted.sort_by(|left, right| left.0.cmp(&right.0));
+            sorted.shared_sort_by(|left, right| left.0.cmp(&right.0));
             for (name, value) in sorted {
                 self.member(&name, value.sorted());
             }
@@ -183,7 +185,7 @@ impl<'a> Printer<'a> {
     fn aliases(&mut self, aliases: &[String], format_alias: impl Fn(&str) -> String) {
         let mut aliases: Vec<&str> = aliases.iter().map(String::as_str).collect();
         if self.is_sorted() {
-            aliases.sort_unstable();
+            aliases.shared_sort();
         }
         if !aliases.is_empty() {
             self.strings("aliases", &aliases.into_iter().map(format_alias).collect::<Vec<_>>());

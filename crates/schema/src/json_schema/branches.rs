@@ -1,5 +1,7 @@
 //! Compatibility checks for the keywords that combine schemas: `allOf`, `anyOf`, `oneOf`, `not` and `if`.
 
+use klamm_util::sort::SharedSort;
+
 use super::constraint::{Constraint, WriterValues};
 use super::graph::{Graph, Node, NodeIndex, TypeSet};
 use crate::comparison::{Comparison, Policy, WalkResult};
@@ -113,7 +115,7 @@ impl<'a> Comparison<'a, Graph> {
         };
         ranked.push((own_rank, Strategy::OwnKeywords));
 
-        ranked.sort_by_key(|(rank, _)| *rank);
+        ranked.shared_sort_by_key(|(rank, _)| *rank);
         Ok(ranked.into_iter().map(|(_, strategy)| strategy).collect())
     }
 

@@ -1,5 +1,7 @@
 //! A parsed JSON Schema. The document determines its identity, and the compiled graph determines its meaning.
 
+use klamm_util::sort::SharedSort;
+
 use super::graph::Graph;
 use crate::comparison::{Incompatibility, Policy};
 use crate::error::{InputError, TooComplex, fail};
@@ -54,7 +56,7 @@ impl JsonSchema {
     pub(crate) fn field_names(&self) -> Vec<String> {
         let nodes = self.graph.in_place_nodes(&self.graph.nodes[self.graph.root]);
         let mut names: Vec<String> = nodes.iter().flat_map(|node| node.properties.keys().cloned()).collect();
-        names.sort_unstable();
+        names.shared_sort();
         names.dedup();
         names
     }

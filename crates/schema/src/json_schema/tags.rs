@@ -3,6 +3,8 @@
 //! A path has one segment for each level, as in `object.lines.array.object.sku`. A `$ref` is not followed;
 //! its target has the path `object.definitions.NAME`.
 
+use klamm_util::sort::SharedSort;
+
 use crate::error::InputError;
 use crate::json::{Json, Object};
 use crate::tags::{Entity, EntityKind, EntityVisitor, visit_attribute};
@@ -36,7 +38,7 @@ pub(super) fn visit_entities(
             }
             ("oneOf" | "anyOf" | "allOf", Json::Array(branches)) => {
                 let mut sorted: Vec<&mut Json> = branches.iter_mut().collect();
-                sorted.sort_by_cached_key(|branch| sort_key(branch));
+                sorted.shared_sort_by_key(|branch| sort_key(branch));
                 for (position, branch) in sorted.into_iter().enumerate() {
                     visit_entities(
                         branch,
@@ -79,7 +81,7 @@ fn sort_key(branch: &Json) -> impl Ord + use<> {
         required.iter().filter_map(Json::as_str).map(str::to_owned).collect(),
     ];
     let names = names.map(|mut names| {
-        names.sort_unstable();
+        names.shared_sort();
         (names.len(), names)
     });
     (kind(branch, object), annotations, names, object.get_str("$ref").map(str::to_owned))

@@ -1,6 +1,9 @@
 //! The rules that protoc enforces but other registries do not, limited to those that need no name resolution.
 //! They apply only to new schemas.
 
+use klamm_util::ordered::CollectOrdered;
+use klamm_util::sort::SharedSort;
+
 use super::syntax::{Enum, Field, Label, Message, Range, Reserved, Syntax, find_option, find_word_option};
 use crate::error::{InputError, PathContext, fail};
 use std::collections::BTreeSet;
@@ -98,9 +101,10 @@ fn check_numbers<'a>(
     mut ranges: Vec<Range>,
     allows_aliases: bool,
 ) -> Result<(), InputError> {
-    let names: BTreeSet<&str> = reserved.iter().flat_map(Reserved::names).map(String::as_str).collect();
+    let names: BTreeSet<&str> =
+        reserved.iter().flat_map(Reserved::names).map(String::as_str).collect_ordered();
     ranges.extend(reserved.iter().flat_map(Reserved::ranges));
-    ranges.sort_unstable();
+    ranges.shared_sort();
     if let Some(pair) = ranges.windows(2).find(|pair| pair[0].1 >= pair[1].0) {
         return fail!("the number {} is reserved twice", pair[1].0);
     }

@@ -4,6 +4,8 @@
 //! The check never has to choose among alternatives, so it uses a queue instead of recursion, and a chain of
 //! messages can have any length.
 
+use klamm_util::ordered::CollectOrdered;
+
 use super::pool::{FieldType, Kind, MessageIndex, MessageType, Origin, Pool, ROOT_SCOPE};
 use super::scalar::Scalar;
 use super::syntax::Label;
@@ -66,7 +68,7 @@ impl<'a> Comparison<'a, Pool> {
         }
 
         let reader_messages: BTreeMap<&str, MessageIndex> =
-            reader.own_messages().map(|index| (reader.local_name(index), index)).collect();
+            reader.own_messages().map(|index| (reader.local_name(index), index)).collect_ordered();
         let mut pending = PendingPairs::new();
         for written in writer.own_messages() {
             match reader_messages.get(writer.local_name(written)) {
@@ -134,7 +136,7 @@ impl<'a> Comparison<'a, Pool> {
             .filter(|read| read.oneof.is_some())
             .filter_map(|read| writer.fields.get(&read.number)?.oneof);
         let surviving: BTreeSet<&String> =
-            renamed.map(|index| &writer.oneofs[index]).chain(&reader.oneofs).collect();
+            renamed.map(|index| &writer.oneofs[index]).chain(&reader.oneofs).collect_ordered();
 
         let mut first_fields = BTreeMap::new();
         for (number, written) in &writer.fields {

@@ -4,6 +4,8 @@
 //! The result is printed and parsed again. A descriptor therefore passes the same checks as a text, and the
 //! stored text has the same meaning that was given to the descriptor.
 
+use klamm_util::ordered::CollectOrdered;
+
 use super::fields::Fields;
 use super::lexer::{float, unescape};
 use super::maps;
@@ -68,7 +70,7 @@ impl Converter<'_> {
             .map(|(field, _)| field)
             .chain(body.extends.iter().flat_map(|extend| &extend.fields));
         let groups: BTreeSet<String> =
-            all_fields.filter(|field| field.is_group).map(|field| field.type_name.clone()).collect();
+            all_fields.filter(|field| field.is_group).map(|field| field.type_name.clone()).collect_ordered();
         for inner in &mut body.messages {
             inner.is_group = groups.contains(&inner.name);
         }

@@ -5,6 +5,8 @@
 //! generated from the shorthand are therefore placed last, and the expanded form is collapsed only if no
 //! message changes position.
 
+use klamm_util::ordered::CollectOrdered;
+
 use super::syntax::{Constant, Field, Label, Message, Syntax, camel_case};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -47,7 +49,7 @@ pub(super) fn collapse(message: &mut Message, scope: &str, may_move_messages: bo
         .messages
         .iter()
         .filter_map(|inner| Some((inner.name.as_str(), inner.as_map_entry()?)))
-        .collect();
+        .collect_ordered();
     let counted = message.messages.iter().filter(|inner| !inner.is_group);
     if !may_move_messages && !counted.is_sorted_by_key(|inner| entries.contains_key(inner.name.as_str())) {
         return;

@@ -4,6 +4,8 @@
 //! and each range gets its own statement. Messages are never reordered, because records identify them by
 //! position.
 
+use klamm_util::sort::SharedSort;
+
 use super::fields::Fields;
 use super::maps;
 use super::pool::{Pool, ScopeIndex};
@@ -28,7 +30,7 @@ pub(super) fn normalize(file: &File, pool: &Pool, scope: ScopeIndex, order: Orde
     if file.syntax == Syntax::Proto2 {
         file.syntax = Syntax::Unspecified;
     }
-    file.imports.sort();
+    file.imports.shared_sort();
     file.imports.dedup();
 
     maps::expand(&mut file.body, file.syntax);
@@ -68,7 +70,7 @@ impl Normalizer<'_> {
             self.fields(scope, &mut oneof.fields);
         }
         if self.order == Order::ByNumber {
-            body.oneofs.sort_by_key(|oneof| oneof.fields.first().map(|field| field.number));
+            body.oneofs.shared_sort_by_key(|oneof| oneof.fields.first().map(|field| field.number));
         }
 
         for inner in &mut body.messages {
@@ -77,7 +79,7 @@ impl Normalizer<'_> {
                 self.options(scope, "ExtensionRange", &mut options);
                 inner.extension_ranges.extend(ranges.into_iter().map(|range| (vec![range], options.clone())));
             }
-            inner.extension_ranges.sort();
+            inner.extension_ranges.shared_sort();
             self.body(self.pool.child_scope(scope, &inner.name), inner);
         }
         for inner in &mut body.enums {
@@ -118,7 +120,7 @@ impl Normalizer<'_> {
             self.options(scope, "Field", &mut field.options);
         }
         if self.order == Order::ByNumber {
-            fields.sort_by_key(|field| field.number);
+            fields.shared_sort_by_key(|field| field.number);
         }
     }
 
@@ -132,7 +134,7 @@ impl Normalizer<'_> {
             // proto3 requires zero to come first, even before negative numbers.
             enumeration
                 .values
-                .sort_by_cached_key(|value| (value.number != 0, value.number, value.name.clone()));
+                .shared_sort_by_key(|value| (value.number != 0, value.number, value.name.clone()));
         }
     }
 
@@ -152,7 +154,8 @@ impl Normalizer<'_> {
 }
 
 fn sort_members(members: &mut Options) {
-    members.sort_by(|left, right| left.0.trim_matches(['(', ')']).cmp(right.0.trim_matches(['(', ')'])));
+    members
+        .shared_sort_by(|left, right| left.0.trim_matches(['(', ')']).cmp(right.0.trim_matches(['(', ')'])));
     for (_, value) in members {
         sort_constant(value);
     }
@@ -170,5 +173,5 @@ fn split_reserved(reserved: &mut Vec<Reserved>) {
     let ranges = reserved.iter().flat_map(Reserved::ranges).map(|range| Reserved::Numbers(vec![*range]));
     let names = reserved.iter().flat_map(Reserved::names).map(|name| Reserved::Names(vec![name.clone()]));
     *reserved = ranges.chain(names).collect();
-    reserved.sort();
+    reserved.shared_sort();
 }

@@ -4,6 +4,8 @@
 //! An option that no import defines, or whose value is invalid, is kept in the text but omitted from the
 //! descriptor. Other registries store such schemas, and no record depends on the option.
 
+use klamm_util::sort::SharedSort;
+
 use super::builtin::STANDARD_OPTIONS;
 use super::fields::{Fields, RawField, Writer};
 use super::pool::{FieldType, Kind, MessageType, Pool, ROOT_SCOPE, ScopeIndex, Symbol};
@@ -115,7 +117,7 @@ impl OptionsCodec<'_> {
             let Some(field) = message.fields.get(&occurrences[0].number) else { continue };
             let mut items = self.decode_items(field, occurrences, depth, remaining_bytes)?;
             if self.pool.as_map(field).is_some() {
-                items.sort();
+                items.shared_sort();
             }
             match items.len() {
                 0 => {}

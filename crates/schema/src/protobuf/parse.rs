@@ -1,5 +1,7 @@
 //! The parser for `.proto` files. It checks only syntax; `check` and `link` check semantics.
 
+use klamm_util::sort::SharedSort;
+
 use super::lexer::{Lexer, float, integer};
 use super::syntax::{
     Constant, EDITIONS, Enum, EnumValue, Extend, FIELD_NUMBER_MAX, Field, File, Import, Label, Message,
@@ -39,7 +41,7 @@ impl Lexer<'_> {
             }
         }
 
-        file.imports.sort_by_key(|(kind, _)| *kind);
+        file.imports.shared_sort_by_key(|(kind, _)| *kind);
         put_groups_last(&mut file.body);
         Ok(file)
     }
@@ -384,5 +386,5 @@ impl Lexer<'_> {
 /// Sorts groups after the other messages. The printer writes a group with its field, and that must not change
 /// the position of any message.
 fn put_groups_last(message: &mut Message) {
-    message.messages.sort_by_cached_key(|inner| inner.is_group.then(|| inner.name.clone()));
+    message.messages.shared_sort_by_key(|inner| inner.is_group.then(|| inner.name.clone()));
 }

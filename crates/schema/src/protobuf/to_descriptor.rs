@@ -1,6 +1,8 @@
 //! Converts a syntax tree into a `FileDescriptorProto`. The field numbers are those in
 //! `builtin/descriptor.txt`.
 
+use klamm_util::ordered::CollectOrdered;
+
 use super::fields::Writer;
 use super::lexer::escape;
 use super::maps;
@@ -91,7 +93,7 @@ impl DescriptorBuilder<'_> {
             .all_fields()
             .map(|(field, _)| &field.name)
             .chain(message.oneofs.iter().map(|oneof| &oneof.name));
-        let mut names: BTreeSet<String> = names.cloned().collect();
+        let mut names: BTreeSet<String> = names.cloned().collect_ordered();
         let mut synthetic_indexes = message.oneofs.len()..;
         for (field, mut oneof) in message.all_fields() {
             if self.is_proto3_optional(field) {

@@ -29,7 +29,7 @@ use crate::partition::Partition;
 use crate::partition::registry::Topic;
 use crate::storage::Storage;
 use crate::throttle::Throttle;
-use klamm_host::{Host, Pool};
+use klamm_host::Pool;
 
 /// How long to wait before retrying a log whose cleaning failed with a transient error, such as a full disk.
 const RETRY_MS: u64 = 60_000;
@@ -68,7 +68,7 @@ struct SchedulerState {
 }
 
 /// Runs the cleaner until the broker stops.
-pub async fn run<H: Host>(storage: Arc<Storage<H>>, mut stop: watch::Receiver<bool>) {
+pub async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) {
     if !CleanerConfig::is_enabled(&storage.layers.load()) {
         return;
     }
@@ -114,7 +114,7 @@ pub async fn run<H: Host>(storage: Arc<Storage<H>>, mut stop: watch::Receiver<bo
 }
 
 /// Returns the next log to clean, if any is due.
-async fn choose<H: Host>(storage: &Arc<Storage<H>>, state: &mut SchedulerState) -> Option<SelectedLog> {
+async fn choose(storage: &Arc<Storage>, state: &mut SchedulerState) -> Option<SelectedLog> {
     let mono = storage.host.mono();
     let now = storage.host.clocks().earlier();
     storage.metrics.cleaner.record_run(mono);
@@ -196,8 +196,8 @@ async fn choose<H: Host>(storage: &Arc<Storage<H>>, state: &mut SchedulerState) 
 }
 
 /// Cleans one log.
-async fn clean<H: Host>(
-    storage: &Arc<Storage<H>>,
+async fn clean(
+    storage: &Arc<Storage>,
     selected: &SelectedLog,
     settings: CleanerConfig,
     throttle: &Mutex<Throttle>,
@@ -274,8 +274,8 @@ async fn clean<H: Host>(
 }
 
 /// Replaces a group's segments with their cleaned copies. Returns `false` if the copies are out of date.
-async fn swap_in<H: Host>(
-    storage: &Storage<H>,
+async fn swap_in(
+    storage: &Storage,
     partition: &Arc<Partition>,
     group: CleanedGroup,
     replicated_end: Offset,
@@ -331,7 +331,7 @@ fn run_steps(cleaning: &mut Cleaning, bytes: u64) -> (u64, Result<Step, LogError
 }
 
 /// Logs the outcome of a cleaning, and updates the metrics and the checkpoint.
-async fn finish<H: Host>(storage: &Arc<Storage<H>>, selected: &SelectedLog, outcome: Outcome) -> Outcome {
+async fn finish(storage: &Arc<Storage>, selected: &SelectedLog, outcome: Outcome) -> Outcome {
     let SelectedLog { partition, range, .. } = selected;
     match outcome {
         Outcome::Cleaned(end, stats) => {

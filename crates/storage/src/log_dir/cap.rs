@@ -138,7 +138,7 @@ impl CapState {
         self.is_above_percent(percent) && !self.is_exhausted.load(Relaxed)
     }
 
-    pub(crate) async fn wait_for_eviction<H: Host>(&self, host: &H, writer: Writer, since: MonoMs) {
+    pub(crate) async fn wait_for_eviction(&self, host: &Host, writer: Writer, since: MonoMs) {
         let deadline = since.plus_ms(WAIT_MS_MAX);
         loop {
             let measured = self.measured.notified();

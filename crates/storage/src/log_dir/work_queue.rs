@@ -46,7 +46,7 @@ impl WorkQueue {
         self.0.lock().unpoisoned()
     }
 
-    fn take<H: Host>(&self, host: &H) -> Option<Job> {
+    fn take(&self, host: &Host) -> Option<Job> {
         let mut queue = self.lock_queue();
         let job = queue.jobs.pop_front();
         match job {
@@ -73,12 +73,12 @@ impl Queue {
 
 impl DirState {
     /// Returns whether a write to this directory is likely to block the calling thread.
-    pub fn is_slow<H: Host>(&self, host: &H) -> bool {
+    pub fn is_slow(&self, host: &Host) -> bool {
         self.is_delayed.load(Ordering::Relaxed) || self.pressure.is_slow(host.mono())
     }
 
     /// Queues `job` to run on a thread that may block.
-    pub fn spawn_blocking<H: Host>(self: &Arc<Self>, host: &H, job: impl FnOnce() + Send + 'static) {
+    pub fn spawn_blocking(self: &Arc<Self>, host: &Host, job: impl FnOnce() + Send + 'static) {
         let needs_thread = {
             let mut queue = self.work_queue.lock_queue();
             queue.jobs.push_back(Box::new(job));
@@ -89,7 +89,7 @@ impl DirState {
         }
     }
 
-    fn start_thread<H: Host>(self: &Arc<Self>, host: &H) {
+    fn start_thread(self: &Arc<Self>, host: &Host) {
         let dir = self.clone();
         let task_host = host.clone();
         host.spawn("slow writes", async move {
@@ -130,12 +130,12 @@ mod tests {
 
     use super::*;
     use crate::testing::directory_on;
-    use klamm_host::RealHost;
+    use klamm_host::Host;
 
     #[tokio::test(flavor = "multi_thread")]
     async fn hanging_jobs_do_not_block_others_and_threads_stay_within_the_limit() {
         let dir = directory_on(&MemoryDisk::new());
-        let host = RealHost::new();
+        let host = Host::real();
         let (unblock_disk, disk) = mpsc::channel::<()>();
         let disk = Arc::new(Mutex::new(disk));
 
@@ -166,7 +166,7 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn panicking_job_does_not_strand_later_jobs() {
         let dir = directory_on(&MemoryDisk::new());
-        let host = RealHost::new();
+        let host = Host::real();
         let (proceed, all_queued) = mpsc::channel::<()>();
         dir.spawn_blocking(&host, move || {
             all_queued.recv().expect("the test should signal the job to proceed");

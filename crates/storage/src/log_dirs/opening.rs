@@ -49,7 +49,7 @@ pub(crate) type OpenedPartition = ((TopicId, PartitionIndex), Option<Arc<Partiti
 
 impl LogDirs {
     /// Opens or creates partitions. A failure is logged and yields `None` for that partition.
-    pub fn open_all<H: Host>(self: &Arc<Self>, host: &H, specs: Vec<PartitionSpec>) -> Vec<OpenedPartition> {
+    pub fn open_all(self: &Arc<Self>, host: &Host, specs: Vec<PartitionSpec>) -> Vec<OpenedPartition> {
         // Creating and recovering logs mostly waits for flushes.
         let threads = match specs.len() {
             ..OPEN_PARALLEL_MIN => 1,
@@ -81,7 +81,7 @@ impl LogDirs {
         opened.into_iter().map(|(spec, partition)| ((spec.topic_id, spec.index), partition)).collect()
     }
 
-    fn open_one<H: Host>(&self, host: &H, spec: &PartitionSpec, now: WallMs) -> Option<Arc<Partition>> {
+    fn open_one(&self, host: &Host, spec: &PartitionSpec, now: WallMs) -> Option<Arc<Partition>> {
         let move_source = self.take_move_source(spec.topic_id, spec.index);
         if let Some(partition) = self.open_in_place(host, spec, now) {
             return Some(partition);
@@ -96,7 +96,7 @@ impl LogDirs {
         self.open_in_place(host, spec, now)
     }
 
-    fn open_in_place<H: Host>(&self, host: &H, spec: &PartitionSpec, now: WallMs) -> Option<Arc<Partition>> {
+    fn open_in_place(&self, host: &Host, spec: &PartitionSpec, now: WallMs) -> Option<Arc<Partition>> {
         self.faulty_logs().failures.remove(&(spec.topic_id, spec.index));
         let dir_index = self.choose_dir(spec)?;
         let dir = &self.dirs[dir_index];

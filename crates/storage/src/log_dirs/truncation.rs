@@ -36,9 +36,9 @@ pub enum Truncation {
 impl LogDirs {
     /// Prepares the truncation of many logs to the given offsets. Each would otherwise rewrite the checkpoints of its whole
     /// directory. Keep the result until the logs are truncated.
-    pub async fn prepare_truncations<H: Host>(
+    pub async fn prepare_truncations(
         self: &Arc<Self>,
-        host: &H,
+        host: &Host,
         mut ends: Vec<(Arc<Partition>, Offset)>,
     ) -> Vec<Truncating> {
         let dirs = self.clone();
@@ -57,9 +57,9 @@ impl LogDirs {
     }
 
     /// Truncates the log of `partition`, unless it has stopped following the leader of `leader_epoch`.
-    pub async fn truncate<H: Host>(
+    pub async fn truncate(
         self: &Arc<Self>,
-        host: &H,
+        host: &Host,
         partition: &Arc<Partition>,
         leader_epoch: LeaderEpoch,
         truncation: Truncation,
@@ -78,9 +78,9 @@ impl LogDirs {
     }
 
     /// Changes the log of a leader that is [held](Partition::is_held) in `leader_epoch`. Returns false if it no longer is.
-    pub async fn truncate_held<H: Host>(
+    pub async fn truncate_held(
         self: &Arc<Self>,
-        host: &H,
+        host: &Host,
         partition: &Arc<Partition>,
         leader_epoch: LeaderEpoch,
         truncation: Truncation,
@@ -102,9 +102,9 @@ impl LogDirs {
 
     /// Truncates the log of a mirrored partition's leader. Returns false unless the topic is being rewound, and this node leads in
     /// `leader_epoch` and has written nothing in it. Followers would otherwise not notice the truncation.
-    pub async fn rewind<H: Host>(
+    pub async fn rewind(
         self: &Arc<Self>,
-        host: &H,
+        host: &Host,
         partition: &Arc<Partition>,
         leader_epoch: LeaderEpoch,
         offset: Offset,
@@ -129,9 +129,9 @@ impl LogDirs {
         result.inspect_err(|error| partition.report_error(error))
     }
 
-    fn truncate_now<H: Host>(
+    fn truncate_now(
         &self,
-        host: &H,
+        host: &Host,
         partition: &Arc<Partition>,
         log: &mut Log,
         truncation: Truncation,
@@ -166,9 +166,9 @@ impl LogDirs {
 
     /// Removes what the disk knows about a log beyond `end`, apart from the log's own files. Nothing records that again
     /// until the result is dropped.
-    fn forget_tail<H: Host>(
+    fn forget_tail(
         &self,
-        host: &H,
+        host: &Host,
         partition: &Arc<Partition>,
         end: Offset,
     ) -> Result<Truncating, LogError> {

@@ -11,9 +11,9 @@ use crate::rejected_batches::TopicKey;
 
 impl Partition {
     /// Writes the batches that the node admits, and returns a result for every batch.
-    pub(super) fn write<H: Host>(
+    pub(super) fn write(
         self: &Arc<Self>,
-        host: &H,
+        host: &Host,
         log: &mut Log,
         batches: &[ValidatedBatch],
         origin: AppendOrigin,
@@ -34,9 +34,9 @@ impl Partition {
         results
     }
 
-    fn check_and_write<H: Host>(
+    fn check_and_write(
         self: &Arc<Self>,
-        host: &H,
+        host: &Host,
         log: &mut Log,
         batches: &[ValidatedBatch],
     ) -> Vec<AppendResult> {

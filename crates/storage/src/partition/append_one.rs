@@ -18,9 +18,9 @@ use klamm_host::Host;
 impl Partition {
     /// Appends `batch` and waits until it is written, or until it is committed if `waits_for_commit` is true.
     /// Waiting for the other replicas times out at `deadline`.
-    pub async fn append_one<H: Host>(
+    pub async fn append_one(
         self: &Arc<Self>,
-        host: &H,
+        host: &Host,
         batch: ValidatedBatch,
         origin: AppendOrigin,
         waits_for_commit: bool,

@@ -41,7 +41,7 @@ fn is_disk_full(results: &[Result<BatchAppendInfo, AppendError>]) -> bool {
 
 impl Partition {
     /// Processes the work that was queued in the meantime, then releases the log.
-    pub(super) fn drain_and_release<H: Host>(self: &Arc<Self>, host: &H, mut log: Box<Log>) {
+    pub(super) fn drain_and_release(self: &Arc<Self>, host: &Host, mut log: Box<Log>) {
         let _guard = PanicGuard(self, host.panics());
         for _ in 0..ROUNDS_MAX {
             let Some((still_held, round)) = self.log.release(log) else { return };
@@ -64,14 +64,14 @@ impl Partition {
     }
 
     /// Like [`Partition::drain_and_release`], but on a thread that may block.
-    pub(super) fn drain_offloaded<H: Host>(self: &Arc<Self>, host: &H, log: Box<Log>) {
+    pub(super) fn drain_offloaded(self: &Arc<Self>, host: &Host, log: Box<Log>) {
         let partition = self.clone();
         let job_host = host.clone();
         self.dir.spawn_blocking(host, move || partition.drain_and_release(&job_host, log));
     }
 
     /// Processes one round of queued work, combining all batches between two jobs into one write.
-    fn process_round<H: Host>(self: &Arc<Self>, host: &H, log: &mut Log, round: VecDeque<Work>) {
+    fn process_round(self: &Arc<Self>, host: &Host, log: &mut Log, round: VecDeque<Work>) {
         let mut pending = PendingWrite::new();
         for work in round {
             match work {
@@ -94,7 +94,7 @@ impl Partition {
     }
 
     /// Writes the collected batches, and completes or parks the acknowledgement of each.
-    fn write_pending<H: Host>(self: &Arc<Self>, host: &H, log: &mut Log, pending: &mut PendingWrite) {
+    fn write_pending(self: &Arc<Self>, host: &Host, log: &mut Log, pending: &mut PendingWrite) {
         let PendingWrite { batches, owners, origin } = pending;
         if batches.is_empty() {
             return;
@@ -130,9 +130,9 @@ impl Partition {
 
     /// Returns the error that [`Partition::append`] would currently give for a batch, or `None` if it would
     /// be accepted.
-    pub async fn check_append<H: Host>(
+    pub async fn check_append(
         self: &Arc<Self>,
-        host: &H,
+        host: &Host,
         batch: ValidatedBatch,
         origin: AppendOrigin,
     ) -> Option<AppendFailure> {
@@ -144,7 +144,7 @@ impl Partition {
         }
     }
 
-    fn context<H: Host>(&self, host: &H, origin: AppendOrigin) -> AppendContext {
+    fn context(&self, host: &Host, origin: AppendOrigin) -> AppendContext {
         AppendContext { now: host.wall(), leader_epoch: self.leader_epoch(), origin }
     }
 
@@ -160,9 +160,9 @@ impl Partition {
 
     /// Checks that the directory accepts the batches, and rolls the active segment if the directory's cap
     /// requires smaller segments than the topic does. The cap rejects only the batches of producers.
-    fn prepare_write<H: Host>(
+    fn prepare_write(
         &self,
-        host: &H,
+        host: &Host,
         log: &mut Log,
         batch_count: usize,
         origin: AppendOrigin,
@@ -189,9 +189,9 @@ impl Partition {
 
     /// Plans the append, does one vectored write, publishes the log end offset and wakes waiters, in that
     /// order.
-    pub(super) fn write_admitted<H: Host>(
+    pub(super) fn write_admitted(
         self: &Arc<Self>,
-        host: &H,
+        host: &Host,
         log: &mut Log,
         batches: &[ValidatedBatch],
         origin: AppendOrigin,
@@ -240,7 +240,7 @@ impl Partition {
 
     /// Closes the file that an append has opened although too many are open. That takes a flush, because a descriptor that is
     /// opened later might not report a failed write-back.
-    fn give_descriptor_back<H: Host>(&self, host: &H, log: &mut Log) {
+    fn give_descriptor_back(&self, host: &Host, log: &mut Log) {
         let dir = &self.dir;
         dir.node.has_lacked_descriptor.set();
         // More appends like this one will follow, and they must not block the network workers.
@@ -254,7 +254,7 @@ impl Partition {
     }
 
     /// Counts the batches that were written, and notifies those who wait for the log to grow.
-    fn record_appended<H: Host>(self: &Arc<Self>, host: &H, results: &[AppendResult], origin: AppendOrigin) {
+    fn record_appended(self: &Arc<Self>, host: &Host, results: &[AppendResult], origin: AppendOrigin) {
         let mut appended_records = 0;
         let mut appended_bytes = 0;
         for append_info in results.iter().flatten().filter(|append_info| !append_info.is_duplicate) {
@@ -277,7 +277,7 @@ impl Partition {
     }
 
     /// Reports a failed write to the log directory and to the operator.
-    fn report_write_error<H: Host>(&self, host: &H, log: &Log, error: &LogError) {
+    fn report_write_error(&self, host: &Host, log: &Log, error: &LogError) {
         if log.is_poisoned() {
             // The failed write could not be truncated, so the directory fails whatever the error was.
             self.dir.fail(error);

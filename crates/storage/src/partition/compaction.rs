@@ -79,9 +79,9 @@ impl Partition {
     }
 
     /// Durably records that the first copy begins or has finished.
-    pub async fn set_first_copy<H: Host>(
+    pub async fn set_first_copy(
         self: &Arc<Self>,
-        host: &H,
+        host: &Host,
         copy: Option<FirstCopy>,
     ) -> Result<(), LogError> {
         let disk = host.disk();

@@ -70,7 +70,7 @@ impl AtomicFlushPolicy {
 
 impl Partition {
     /// Applies a change to the topic's configuration.
-    pub fn set_flush_policy<H: Host>(self: &Arc<Self>, host: &H, policy: FlushPolicy) {
+    pub fn set_flush_policy(self: &Arc<Self>, host: &Host, policy: FlushPolicy) {
         self.flush_policy.set(policy);
         // Records written under the old policy either become visible now or are scheduled for a commit.
         self.watermark.set_durability(policy.durability);
@@ -80,7 +80,7 @@ impl Partition {
     }
 
     /// Records that `bytes` were appended to the log.
-    pub(super) fn on_appended<H: Host>(self: &Arc<Self>, host: &H, bytes: u64) {
+    pub(super) fn on_appended(self: &Arc<Self>, host: &Host, bytes: u64) {
         self.unflushed_bytes.fetch_add(bytes, Ordering::SeqCst);
         let dir = &self.dir;
         dir.has_appended.set();
@@ -116,13 +116,13 @@ impl Partition {
     }
 
     /// Has the directory's flusher commit the appended records, for a caller that cannot flush them itself.
-    pub fn commit_soon<H: Host>(self: &Arc<Self>, host: &H) {
+    pub fn commit_soon(self: &Arc<Self>, host: &Host) {
         self.request_commit(host).request_round();
     }
 
     /// Registers the partition for the next commit round and returns its directory. The caller must start the
     /// round.
-    pub fn request_commit<H: Host>(self: &Arc<Self>, host: &H) -> Arc<DirState> {
+    pub fn request_commit(self: &Arc<Self>, host: &Host) -> Arc<DirState> {
         let dir = self.dir();
         // With other replicas and no flush required, the commit depends only on those replicas.
         if self.is_sole_replica() || self.watermark.follows_flushes() || self.is_flush_due() {
@@ -141,7 +141,7 @@ impl Partition {
     /// Waits until everything that is in the log now is committed under the current leadership. Returns false
     /// if that can no longer happen, because leadership was lost, the partition was closed or a flush failed.
     #[must_use]
-    pub async fn committed<H: Host>(self: &Arc<Self>, host: &H) -> bool {
+    pub async fn committed(self: &Arc<Self>, host: &Host) -> bool {
         let epoch = self.last_led_epoch();
         let end = self.view.limits().end.offset;
         loop {
@@ -173,7 +173,7 @@ impl Partition {
 
     /// On a follower, waits until the whole log is durable if the topic's durability requires that. Returns
     /// immediately if this node has become the leader.
-    pub async fn flushed<H: Host>(self: &Arc<Self>, host: &H) {
+    pub async fn flushed(self: &Arc<Self>, host: &Host) {
         let end = self.view.limits().end.offset;
         while self.watermark.follows_flushes() {
             let wait = FetchWait::new(1);
@@ -192,7 +192,7 @@ impl Partition {
     }
 
     /// Commits written records that are not yet visible as soon as possible, because readers are waiting.
-    pub fn expedite_commit<H: Host>(self: &Arc<Self>, host: &H) {
+    pub fn expedite_commit(self: &Arc<Self>, host: &Host) {
         if !self.watermark.is_at_end() {
             self.commit_soon(host);
         }

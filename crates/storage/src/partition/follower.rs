@@ -52,9 +52,9 @@ impl Partition {
     /// that were removed from the view, whose files the caller must delete.
     ///
     /// Does nothing if the leader epoch or the log end offset has changed since the fetch request.
-    pub async fn append_as_follower<H: Host>(
+    pub async fn append_as_follower(
         self: &Arc<Self>,
-        host: &H,
+        host: &Host,
         fetched: LeaderData,
     ) -> Result<Option<Removal>, AppendFailure> {
         if self.is_eviction_behind() {
@@ -74,9 +74,9 @@ impl Partition {
         result.unwrap_or(Err(AppendFailure::Closed))
     }
 
-    fn append_fetched<H: Host>(
+    fn append_fetched(
         self: &Arc<Self>,
-        host: &H,
+        host: &Host,
         log: &mut Log,
         fetched: &LeaderData,
     ) -> Result<Option<Removal>, AppendFailure> {
@@ -140,9 +140,9 @@ impl Partition {
 
     /// Runs `truncate` on a thread that may block, unless the partition has stopped following the leader of
     /// `leader_epoch`.
-    pub(crate) async fn truncate_as_follower<H: Host>(
+    pub(crate) async fn truncate_as_follower(
         self: &Arc<Self>,
-        host: &H,
+        host: &Host,
         leader_epoch: LeaderEpoch,
         truncate: impl FnOnce(&mut Log) -> Result<(), LogError> + Send + 'static,
     ) -> Result<(), LogError> {

@@ -318,7 +318,7 @@ impl Partition {
     /// Waits while appends are outrunning the eviction. The caller must not hold a log.
     ///
     /// The longest wait is counted from `since`, so that several appends can share it.
-    pub async fn wait_for_eviction<H: Host>(&self, host: &H, since: MonoMs) {
+    pub async fn wait_for_eviction(&self, host: &Host, since: MonoMs) {
         self.dir().cap.wait_for_eviction(host, self.writer(), since).await;
     }
 
@@ -328,9 +328,9 @@ impl Partition {
 
     /// Appends `group` on this thread if the log is free, and otherwise queues it for the thread that holds
     /// the log. If the directory is slow, the append is moved to a thread that may block.
-    pub fn append<H: Host>(
+    pub fn append(
         self: &Arc<Self>,
-        host: &H,
+        host: &Host,
         group: AppendGroup,
         owner: &Arc<dyn AppendOwner>,
     ) -> AppendOutcome {
@@ -345,19 +345,19 @@ impl Partition {
     }
 
     /// Like [`Partition::append`], for a caller that is already on a thread that may block.
-    pub fn append_blocking<H: Host>(
+    pub fn append_blocking(
         self: &Arc<Self>,
-        host: &H,
+        host: &Host,
         group: AppendGroup,
         owner: &Arc<dyn AppendOwner>,
     ) -> AppendOutcome {
         self.append_or_enqueue(self.log.take(), host, group, owner)
     }
 
-    fn append_or_enqueue<H: Host>(
+    fn append_or_enqueue(
         self: &Arc<Self>,
         acquired: TakeResult<'_, Box<Log>, Work>,
-        host: &H,
+        host: &Host,
         group: AppendGroup,
         owner: &Arc<dyn AppendOwner>,
     ) -> AppendOutcome {
@@ -373,9 +373,9 @@ impl Partition {
 
     /// Like [`Partition::append`], but waits until the log is free, so that the result of the write is known
     /// on return.
-    pub async fn append_when_free<H: Host>(
+    pub async fn append_when_free(
         self: &Arc<Self>,
-        host: &H,
+        host: &Host,
         group: AppendGroup,
         owner: &Arc<dyn AppendOwner>,
     ) -> Vec<Option<AppendResult>> {
@@ -390,9 +390,9 @@ impl Partition {
         group.tickets.iter().map(|_| Some(Err(AppendFailure::Closed))).collect()
     }
 
-    fn append_with<H: Host>(
+    fn append_with(
         self: &Arc<Self>,
-        host: &H,
+        host: &Host,
         mut log: Box<Log>,
         group: AppendGroup,
         owner: &Arc<dyn AppendOwner>,
@@ -406,12 +406,12 @@ impl Partition {
     }
 
     /// Returns true while an append might block the calling thread.
-    pub fn is_slow<H: Host>(&self, host: &H) -> bool {
+    pub fn is_slow(&self, host: &Host) -> bool {
         self.dir.is_slow(host)
     }
 
     /// Waits until the log is free and takes it. Returns `None` if the partition is closed.
-    async fn take_log<H: Host>(self: &Arc<Self>, host: &H) -> Option<Box<Log>> {
+    async fn take_log(self: &Arc<Self>, host: &Host) -> Option<Box<Log>> {
         loop {
             match self.log.take() {
                 TakeResult::Free(log) => return Some(log),
@@ -426,9 +426,9 @@ impl Partition {
 
     /// Runs `job` with the log, in order with other queued work, and returns its result. Returns `None` if
     /// the partition is closed.
-    pub async fn with_log<H: Host, T: Send + 'static>(
+    pub async fn with_log<T: Send + 'static>(
         self: &Arc<Self>,
-        host: &H,
+        host: &Host,
         job: impl FnOnce(&mut Log) -> T + Send + 'static,
     ) -> Option<T> {
         let (job, receiver) = with_reply(job);
@@ -437,9 +437,9 @@ impl Partition {
     }
 
     /// Like [`Partition::with_log`], for a short write. If the directory is slow, the job goes to its work queue.
-    async fn write_with_log<H: Host, T: Send + 'static>(
+    async fn write_with_log<T: Send + 'static>(
         self: &Arc<Self>,
-        host: &H,
+        host: &Host,
         job: impl FnOnce(&mut Log) -> T + Send + 'static,
     ) -> Option<T> {
         if !self.is_slow(host) {
@@ -455,9 +455,9 @@ impl Partition {
 
     /// Submits `job` to run with the log, in order with other queued work, without waiting for it. The job
     /// does not run if the partition is closed.
-    pub(crate) fn submit<H: Host>(
+    pub(crate) fn submit(
         self: &Arc<Self>,
-        host: &H,
+        host: &Host,
         readers: Readers,
         job: impl FnOnce(&mut Log) + Send + 'static,
     ) {
@@ -471,12 +471,17 @@ impl Partition {
 
     /// Like [`Partition::with_log`], for a job that accesses the disk. The job is submitted from a thread
     /// that may block.
-    pub async fn with_log_offloaded<H: Host, T: Send + 'static>(
+    pub async fn with_log_offloaded<T: Send + 'static>(
         self: &Arc<Self>,
-        host: &H,
+        host: &Host,
         job: impl FnOnce(&mut Log) -> T + Send + 'static,
     ) -> Option<T> {
         let (job, receiver) = with_reply(job);
+        self.enqueue_offloaded(host, job).await;
+        receiver.await.ok().flatten()
+    }
+
+    async fn enqueue_offloaded(self: &Arc<Self>, host: &Host, job: Job) {
         let partition = self.clone();
         let job_host = host.clone();
 
@@ -486,14 +491,13 @@ impl Partition {
             drop(permit);
         };
         host.offload(Pool::Flush, submit).await;
-        receiver.await.ok().flatten()
     }
 
     /// Like [`Partition::with_log`], for a job that waits for the disk. The job always runs on a thread that
     /// may block, and work that arrives in the meantime waits in the queue without occupying a thread.
-    pub async fn with_log_blocking<H: Host, T: Send + 'static>(
+    pub async fn with_log_blocking<T: Send + 'static>(
         self: &Arc<Self>,
-        host: &H,
+        host: &Host,
         job: impl FnOnce(&mut Log) -> T + Send + 'static,
     ) -> Option<T> {
         // Wait for a thread first, so that appends continue in the meantime.
@@ -527,7 +531,7 @@ impl Partition {
     }
 
     /// Closes the partition and returns its log, or `None` if it was already closed. Pending work fails.
-    pub async fn close<H: Host>(self: &Arc<Self>, host: &H) -> Option<Box<Log>> {
+    pub async fn close(self: &Arc<Self>, host: &Host) -> Option<Box<Log>> {
         let log = self.take_log(host).await?;
         self.reject_all();
         Some(log)
@@ -544,7 +548,7 @@ impl Partition {
         }
     }
 
-    fn enqueue<H: Host>(self: &Arc<Self>, host: &H, job: Job, readers: Readers) {
+    fn enqueue(self: &Arc<Self>, host: &Host, job: Job, readers: Readers) {
         match self.log.take() {
             TakeResult::Free(mut log) => {
                 let guard = PanicGuard(self, host.panics());
@@ -587,7 +591,7 @@ impl Partition {
 
     /// Returns the log that [`Partition::take_free_log`] took.
     #[cfg(any(test, feature = "sim"))]
-    pub fn give_log_back<H: Host>(self: &Arc<Self>, host: &H, log: Box<Log>) {
+    pub fn give_log_back(self: &Arc<Self>, host: &Host, log: Box<Log>) {
         self.drain_and_release(host, log);
     }
 }

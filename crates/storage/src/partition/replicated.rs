@@ -105,7 +105,7 @@ impl Partition {
     /// Applies a role from new cluster metadata. A new leader epoch is recorded in the log before the first
     /// append in that epoch. If this node is no longer the leader, acknowledgements that wait for the high
     /// watermark fail.
-    pub async fn update_role<H: Host>(self: &Arc<Self>, host: &H, role: Role) {
+    pub async fn update_role(self: &Arc<Self>, host: &Host, role: Role) {
         let epoch = role.assignment.leader_epoch;
         if epoch < self.leader_epoch() {
             return;
@@ -420,7 +420,7 @@ impl Partition {
 #[cfg(test)]
 mod tests {
     use klamm_cluster::config::Durability;
-    use klamm_host::RealHost;
+    use klamm_host::Host;
     use klamm_log::disk::MemoryDisk;
 
     use super::*;
@@ -434,7 +434,7 @@ mod tests {
             tokio::runtime::Builder::new_multi_thread().enable_all().build().expect("the runtime starts");
         runtime.block_on(async {
             let disk = MemoryDisk::new();
-            let host = RealHost::new();
+            let host = Host::real();
             let partition = partition_in(&directory_on(&disk), &disk, 0, Durability::Flushed);
             let mut role = Role::sole_replica(partition.leader_epoch());
             role.assignment.replicas.push(NodeId(2));

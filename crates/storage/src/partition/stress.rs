@@ -20,7 +20,7 @@ use super::acks::AppendOwner;
 use super::waker::ProduceWaker;
 use super::{AppendGroup, AppendOutcome, Partition, Ticket};
 use crate::testing::{directory_on, partition_in, slow_down};
-use klamm_host::RealHost;
+use klamm_host::Host;
 
 const CONNECTIONS: u64 = 8;
 const GROUPS: u64 = 300;
@@ -34,7 +34,7 @@ fn batch(text: &str) -> Bytes {
 
 /// Appends groups without waiting in between, then collects the results of the batches that were queued or
 /// parked.
-async fn connection(host: RealHost, partition: Arc<Partition>, number: u64) -> Vec<Offset> {
+async fn connection(host: Host, partition: Arc<Partition>, number: u64) -> Vec<Offset> {
     let waker = Arc::<ProduceWaker>::default();
     let owner: Arc<dyn AppendOwner> = waker.clone();
     let mut offsets = vec![None; (GROUPS * BATCHES) as usize];
@@ -116,7 +116,7 @@ fn an_append_to_a_slow_directory_runs_on_its_work_queue() {
         tokio::runtime::Builder::new_multi_thread().enable_all().build().expect("the runtime starts");
     runtime.block_on(async {
         let disk = MemoryDisk::new();
-        let host = RealHost::new();
+        let host = Host::real();
         let waker = Arc::<ProduceWaker>::default();
         let dir = directory_on(&disk);
         let partition = partition_in(&dir, &disk, 0, Durability::PageCache);
@@ -156,7 +156,7 @@ fn contend(durability: Durability, is_slow: bool) {
         let disk = MemoryDisk::new();
         let dir = directory_on(&disk);
         let partition = partition_in(&dir, &disk, 0, durability);
-        let host = RealHost::new();
+        let host = Host::real();
         if is_slow {
             slow_down(&dir, &host);
         }

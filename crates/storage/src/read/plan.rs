@@ -610,7 +610,7 @@ mod tests {
 
     use arc_swap::ArcSwap;
     use klamm_cluster::config::Durability;
-    use klamm_host::RealHost;
+    use klamm_host::Host;
     use klamm_log::disk::{Disk, MemoryDisk, OpenMode};
 
     use super::*;
@@ -627,7 +627,7 @@ mod tests {
 
     /// Creates a topic with one record in each partition, and a request for them all.
     fn topic_with_records(disk: &MemoryDisk, count: i32) -> (TopicIndex, Vec<(FetchKey, FetchParams)>) {
-        let host = RealHost::new();
+        let host = Host::real();
         let dir = directory_on(disk);
         let partitions = Vec::from_iter((0..count).map(|index| {
             let partition = partition_in(&dir, disk, index, Durability::PageCache);
@@ -682,7 +682,7 @@ mod tests {
         let disk = MemoryDisk::new();
         let (index, requested) = topic_with_records(&disk, 1);
         let partition = find(&index, &requested[0].0, LIMITS).unwrap();
-        (0..150).for_each(|_| _ = append_one(&RealHost::new(), &partition, &Arc::default()));
+        (0..150).for_each(|_| _ = append_one(&Host::real(), &partition, &Arc::default()));
         assert!(read_all(&index, &requested, LIMITS).from_disk.is_empty());
 
         let path = partition.view.load().1[0].file().path().to_owned();

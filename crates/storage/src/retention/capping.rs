@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use klamm_cluster::config::{ConfigLayers, DiskCap};
-use klamm_host::{Host, Pool};
+use klamm_host::Pool;
 use klamm_log::tiered::Mark;
 use klamm_log::{Log, LogError};
 use klamm_protocol::ids::{DirectoryId, Offset, TopicId};
@@ -129,7 +129,7 @@ impl Replica {
     }
 }
 
-impl<H: Host> RetentionTask<H> {
+impl RetentionTask {
     /// Measures every capped directory, and makes room in those that are above the cap. Returns true if anything
     /// was evicted.
     pub(super) async fn enforce_caps(&mut self, stop: &watch::Receiver<bool>) -> bool {

@@ -32,7 +32,7 @@ use crate::log_dir::DirState;
 use crate::partition::Partition;
 use crate::storage::Storage;
 use capping::Capping;
-use klamm_host::{Host, Pool};
+use klamm_host::Pool;
 
 /// The number of partitions that one blocking job checks.
 const PARTITIONS_PER_JOB: usize = 256;
@@ -58,8 +58,8 @@ struct PendingUnlink {
     removal: Removal,
 }
 
-struct RetentionTask<H: Host> {
-    storage: Arc<Storage<H>>,
+struct RetentionTask {
+    storage: Arc<Storage>,
     /// Renamed files, keyed by their deletion time and a number that makes the key unique.
     pending_unlinks: BTreeMap<(MonoMs, u64), PendingUnlink>,
     next_number: u64,
@@ -101,8 +101,8 @@ enum Scope {
 
 /// Runs the retention task until the broker stops. The first check is after `initial_delay_ms`, and later
 /// ones are every `interval_ms`.
-pub async fn run<H: Host>(
-    storage: Arc<Storage<H>>,
+pub async fn run(
+    storage: Arc<Storage>,
     initial_delay_ms: u64,
     interval_ms: u64,
     mut stop: watch::Receiver<bool>,
@@ -166,7 +166,7 @@ pub async fn run<H: Host>(
     }
 }
 
-impl<H: Host> RetentionTask<H> {
+impl RetentionTask {
     /// Applies retention to all topics, or only to those that are also compacted.
     async fn check(&mut self, scope: Scope, stop: &watch::Receiver<bool>) {
         let mut candidates = Vec::new();

@@ -6,6 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use klamm_util::sort::SharedSort;
+
 use super::options::Stored;
 use crate::error::TopologyError;
 use crate::graph::{
@@ -434,7 +436,7 @@ impl Planner {
         for parent in parents {
             stores.extend(self.lookup_stores(parent));
         }
-        stores.sort_unstable();
+        stores.shared_sort();
         stores.dedup();
         stores
     }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use klamm_protocol::topics::check_topic_name;
+use klamm_util::sort::SharedSort;
 
 use super::context::{NodeContext, ProcessorInstance};
 use super::deferred::KEY_CALLS_MAX;
@@ -245,7 +246,7 @@ impl Graph {
             let topics = node.source().into_iter().flat_map(|source| &source.topics);
             subtopology.sources.extend(topics.map(|topic| (*topic, id)));
         }
-        subtopology.stores.sort_unstable();
+        subtopology.stores.shared_sort();
         subtopology.stores.dedup();
         subtopology.is_global = subtopology.stores.iter().any(|store| self.stores[*store].is_global);
         Subtopology { nodes, ..subtopology }

@@ -49,6 +49,13 @@ pub fn run(root: &Path, mut options: Options) -> ExitCode {
     if report.has_failures() { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }
 
+/// Builds what a run of all crates needs, and returns cargo's JSON messages.
+pub fn build_workspace(root: &Path) -> Result<String> {
+    check_build_tools()?;
+    let path = compile::build(root, &Selection::load(root, &[], false)?)?.messages_path;
+    std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))
+}
+
 fn build_and_run(root: &Path, options: &Options, report: &mut Report) -> Result<()> {
     ensure!(cfg!(target_os = "linux") || !options.record_times, "--record-times needs Linux");
     check_build_tools()?;

@@ -15,6 +15,7 @@ const FILE_LINES_LONG: usize = 500;
 const PURE: &[&str] = &[
     "balance",
     "cluster",
+    "config",
     "coordinator",
     "exporter",
     "quorum",

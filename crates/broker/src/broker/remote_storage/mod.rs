@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex};
 
 use klamm_archive::Archive;
 use klamm_cluster::config::ConfigValue;
+use klamm_config::{BrokerConfig, RemoteConfig};
 use klamm_host::Host;
 use klamm_objects::{Directory, ObjectStore, Service, StoreConfig};
 use klamm_protocol::ids::{Offset, PartitionIndex, TopicId, Uuid};
@@ -25,7 +26,6 @@ use tokio::sync::Semaphore;
 use self::cache::Cache;
 use self::kept_reads::KeptReads;
 use self::status::{Access, StoreStatus};
-use crate::config::{BrokerConfig, RemoteConfig};
 use crate::observability::exposition::Exposition;
 
 /// How many parts of segments are in memory for uploading. At 8 MiB each, they take 64 MiB.
@@ -97,8 +97,8 @@ pub(crate) struct NoStoreClient(Box<StoreConfig>);
 
 impl RemoteStorage {
     /// Returns `None` if remote storage is disabled.
-    pub(crate) fn open<H: Host>(
-        host: &H,
+    pub(crate) fn open(
+        host: &Host,
         broker_config: &BrokerConfig,
     ) -> Result<Option<Arc<Self>>, NoStoreClient> {
         let Some(config) = broker_config.remote.clone() else { return Ok(None) };

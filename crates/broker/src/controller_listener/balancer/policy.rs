@@ -16,10 +16,10 @@ use klamm_balance::{Broker, BrokerState, ByteBalance, Disk, Move, Obstacle, Opti
 use klamm_cluster::controller::NamedPartition;
 use klamm_cluster::features::KLAMM_BROKER;
 use klamm_cluster::image::{MetadataImage, PartitionImage};
+use klamm_config::BalancerSettings;
 use klamm_protocol::ids::{BrokerEpoch, NodeId, PartitionIndex};
 use klamm_protocol::time::MonoMs;
 
-use crate::config::BalancerSettings;
 use crate::peers::log_dirs::DescribeError;
 
 /// How often the balancer plans if neither a broker changes its state nor a move ends.

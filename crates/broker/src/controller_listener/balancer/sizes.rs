@@ -3,7 +3,6 @@
 use futures_util::future::join_all;
 use klamm_balance::Disk;
 use klamm_cluster::image::MetadataImage;
-use klamm_host::Host;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::describe_log_dirs::DescribeLogDirsRequest;
 
@@ -14,10 +13,7 @@ use crate::peers::log_dirs::describe;
 const TIMEOUT_MS: u64 = 10_000;
 
 /// Returns the sizes that the active brokers report, or the reason why one of them does not.
-pub(super) async fn collect<H: Host>(
-    node: &ControllerNode<H>,
-    image: &MetadataImage,
-) -> Result<Sizes, PauseReason> {
+pub(super) async fn collect(node: &ControllerNode, image: &MetadataImage) -> Result<Sizes, PauseReason> {
     let brokers: Vec<_> = image.brokers().values().filter(|broker| image.is_active(broker.id)).collect();
     let request = DescribeLogDirsRequest { topics: None, ..Default::default() };
     let requests = brokers

@@ -20,25 +20,24 @@ use klamm_protocol::records::ValidatedBatch;
 use tokio::sync::oneshot;
 
 use super::{ActiveState, CoordinatorUnavailable, PanicGuard, Shard, ShardWork};
-use klamm_host::Host;
 use klamm_storage::partition::append_one::OneshotOwner;
 use klamm_storage::partition::waker::Completion;
 use klamm_storage::partition::{AppendFailure, AppendGroup, AppendResult, Partition, Ticket};
 use klamm_storage::turn::TakeResult;
 
 /// Exclusive access to the state machine, until it is dropped.
-struct Lease<H: Host, C: Coordinator + Default> {
-    shard: Arc<Shard<H, C>>,
+struct Lease<C: Coordinator + Default> {
+    shard: Arc<Shard<C>>,
     active: Option<Box<ActiveState<C>>>,
 }
 
-impl<H: Host, C: Coordinator + Default> Lease<H, C> {
+impl<C: Coordinator + Default> Lease<C> {
     fn active(&mut self) -> &mut ActiveState<C> {
         self.active.as_mut().expect("a lease holds the state machine until it is dropped")
     }
 }
 
-impl<H: Host, C: Coordinator + Default> Drop for Lease<H, C> {
+impl<C: Coordinator + Default> Drop for Lease<C> {
     fn drop(&mut self) {
         let Some(active) = self.active.take() else { return };
         if std::thread::panicking() {
@@ -49,7 +48,7 @@ impl<H: Host, C: Coordinator + Default> Drop for Lease<H, C> {
     }
 }
 
-impl<H: Host, C: Coordinator + Default> Shard<H, C> {
+impl<C: Coordinator + Default> Shard<C> {
     /// Returns the partition that stores this shard's records.
     pub(crate) fn partition(&self) -> &Arc<Partition> {
         &self.partition
@@ -138,7 +137,7 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
             .map_err(|_| CoordinatorUnavailable::NotCoordinator)
     }
 
-    async fn lease(self: &Arc<Self>) -> Result<Lease<H, C>, CoordinatorUnavailable> {
+    async fn lease(self: &Arc<Self>) -> Result<Lease<C>, CoordinatorUnavailable> {
         let receiver = match self.lock.take() {
             TakeResult::Free(active) if !self.must_unload() => {
                 return Ok(Lease { shard: self.clone(), active: Some(active) });

@@ -19,7 +19,7 @@ use super::super::SKIP_CORRUPT;
 use super::super::loader::{self, MissingRecords, ReplayedPartition};
 use super::{ActiveState, Shard, ShardWork, Timers};
 use crate::coordinator::stored::StoredShare;
-use klamm_host::{Host, Pool};
+use klamm_host::Pool;
 
 /// The delay before reloading after a failed load.
 const RELOAD_DELAY_MS: u64 = 500;
@@ -28,7 +28,7 @@ const RELOAD_BACKOFF: Backoff = Backoff::from_ms(RELOAD_DELAY_MS, 8_000);
 /// An error is logged once per this many failed loads.
 const FAILED_LOADS_PER_LOG_LINE: u32 = 120;
 
-impl<H: Host, C: Coordinator + Default> Shard<H, C> {
+impl<C: Coordinator + Default> Shard<C> {
     pub(super) async fn run(self: Arc<Self>, mut stop: watch::Receiver<bool>) {
         let host = self.shared.host.clone();
         let mut failed_count = 0;

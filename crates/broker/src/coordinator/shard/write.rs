@@ -18,7 +18,6 @@ use klamm_protocol::records::BatchBuilder;
 use klamm_protocol::wire::EncodeError;
 
 use super::{ActiveState, CoordinatorUnavailable, Shard};
-use klamm_host::Host;
 use klamm_storage::log_dir::DirState;
 use klamm_storage::partition::acks::AppendOwner;
 use klamm_storage::partition::{AppendFailure, AppendGroup, AppendOutcome, Ticket};
@@ -26,7 +25,7 @@ use klamm_storage::partition::{AppendFailure, AppendGroup, AppendOutcome, Ticket
 /// The target size of a batch when an outcome's records may be split across batches.
 const BATCH_BYTES: usize = 512 * 1024;
 
-impl<H: Host, C: Coordinator + Default> Shard<H, C> {
+impl<C: Coordinator + Default> Shard<C> {
     /// Appends and applies the records, and holds the responses until they are committed. Returns the log
     /// directory that needs a flush, if any.
     pub(super) fn apply_outcome(

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use klamm_cluster::acl::Operation;
 use klamm_coordinator::transaction::Producer;
-use klamm_host::{Host, Pool};
+use klamm_host::Pool;
 use klamm_log::AppendOrigin;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{PartitionIndex, TopicId};
@@ -67,8 +67,8 @@ const RETRIABLE: [ErrorCode; 6] = [
 ///
 /// Returns `None` and adds nothing if that would take too much CPU time. The caller must then use
 /// [`collect_offloaded`] before it handles any later request.
-pub(crate) fn collect<H: Host>(
-    cx: &RequestContext<H>,
+pub(crate) fn collect(
+    cx: &RequestContext,
     group: &mut ProduceGroup,
     frame: Frame,
     slot: u64,
@@ -78,8 +78,8 @@ pub(crate) fn collect<H: Host>(
 
 /// Handles a request that [`collect`] declined, on the CPU pool so that no connection is delayed. `group`
 /// must be empty.
-pub(crate) async fn collect_offloaded<H: Host>(
-    cx: RequestContext<H>,
+pub(crate) async fn collect_offloaded(
+    cx: RequestContext,
     mut group: ProduceGroup,
     frame: Frame,
     slot: u64,
@@ -107,9 +107,9 @@ pub(crate) async fn collect_offloaded<H: Host>(
 ///
 /// Returns `None` and adds nothing to the group if the request is too expensive for the connection's thread
 /// or, when offloaded, has to wait for memory.
-fn try_collect<H: Host>(
+fn try_collect(
     growth: Option<&mut RecompressionGrowth>,
-    cx: &RequestContext<H>,
+    cx: &RequestContext,
     group: &mut ProduceGroup,
     mut frame: Frame,
     slot: u64,
@@ -147,8 +147,8 @@ fn try_collect<H: Host>(
 }
 
 /// One attempt to add a request's batches to the group.
-struct Collector<'a, H: Host> {
-    cx: &'a RequestContext<H>,
+struct Collector<'a> {
+    cx: &'a RequestContext,
     meta: RequestMeta,
     slot: u64,
     /// The request without its topics.
@@ -173,7 +173,7 @@ enum Interruption {
     Close(CloseReason),
 }
 
-impl<H: Host> Collector<'_, H> {
+impl Collector<'_> {
     /// Adds every valid batch to the group. Returns a response with the errors of the other partitions, in
     /// which the appends later fill in their results.
     fn add_topics(&mut self, topics: Vec<TopicProduceData>) -> Result<ProduceResponse, Interruption> {
@@ -460,7 +460,7 @@ struct TransactionSummary {
 }
 
 impl TransactionSummary {
-    fn add_batch<H: Host>(&mut self, broker: &Broker<H>, entry: &PendingBatch, version: i16) {
+    fn add_batch(&mut self, broker: &Broker, entry: &PendingBatch, version: i16) {
         let header = &entry.batch.header;
         if !header.attributes.is_transactional() {
             return;
@@ -485,7 +485,7 @@ impl TransactionSummary {
 ///
 /// In a cluster there is always a deadline, because a partition may gain replicas while the batch waits. A
 /// single node waits only for its own disk and has no deadline.
-fn deadline<H: Host>(broker: &Broker<H>, timeout_ms: i32) -> MonoMs {
+fn deadline(broker: &Broker, timeout_ms: i32) -> MonoMs {
     match broker.membership {
         None => Ticket::NO_DEADLINE,
         Some(_) => broker.host.mono().plus_ms(u64::try_from(timeout_ms).unwrap_or(0)),

@@ -9,7 +9,6 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use klamm_host::Host;
 use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::records::ValidatedBatch;
 
@@ -42,11 +41,7 @@ impl AsRef<[u8]> for ReservedBytes {
 impl RecompressionGrowth {
     /// Adds a batch's growth. Returns `false` if the budget is exhausted, in which case the caller must
     /// restart the request after [`Self::wait`].
-    pub(super) fn add<H: Host>(
-        &mut self,
-        cx: &RequestContext<H>,
-        more_bytes: usize,
-    ) -> Result<bool, CloseReason> {
+    pub(super) fn add(&mut self, cx: &RequestContext, more_bytes: usize) -> Result<bool, CloseReason> {
         let bytes_max = cx.broker.config.response_bytes_max;
         // The check precedes the addition, because a topic may allow a single batch that exceeds the limit.
         if self.bytes > bytes_max {
@@ -67,7 +62,7 @@ impl RecompressionGrowth {
     }
 
     /// Releases the reservation, then waits for twice as much memory as the last attempt had reached.
-    pub(super) async fn wait<H: Host>(&mut self, cx: &RequestContext<H>) {
+    pub(super) async fn wait(&mut self, cx: &RequestContext) {
         let wanted_bytes = (2 * self.bytes).min(cx.broker.config.response_bytes_max);
         *self = Self::default();
         self.reservation.insert(cx.reserve_response_memory(wanted_bytes).await).pin();

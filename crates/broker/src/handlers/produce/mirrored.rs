@@ -11,7 +11,6 @@
 //! | `INVALID_TOPIC_EXCEPTION` | The topic has been promoted, or is internal. |
 
 use klamm_cluster::acl::Operation;
-use klamm_host::Host;
 use klamm_log::{AppendError, AppendOrigin};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::PartitionIndex;
@@ -29,8 +28,8 @@ use crate::handlers::mirror_links::{accepts_mirror, is_promoted};
 const FLEXIBLE_VERSION: i16 = 9;
 
 /// Validates one partition's batches. `requested` is the request's entry for `topic`.
-pub(super) fn pending_batches<H: Host>(
-    cx: &RequestContext<H>,
+pub(super) fn pending_batches(
+    cx: &RequestContext,
     topic: &Topic,
     requested: &TopicProduceData,
     data: &PartitionProduceData,

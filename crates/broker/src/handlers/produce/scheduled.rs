@@ -6,7 +6,6 @@
 //! | `POLICY_VIOLATION` | The target is missing, or its scheduling is turned off. |
 //! | `KAFKA_STORAGE_ERROR` | The schedule topics have used up their share of the disk cap. |
 
-use klamm_host::Host;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::records::{ProduceRules, ValidatedBatch};
 use klamm_protocol::schedule::{
@@ -33,8 +32,8 @@ pub(super) fn allow_decompression(topic: &Topic, sent_bytes: usize, rules: &mut 
 }
 
 /// Checks the headers of a valid batch, if `topic` has anything to do with scheduling.
-pub(super) fn check<H: Host>(
-    cx: &RequestContext<H>,
+pub(super) fn check(
+    cx: &RequestContext,
     topic: &Topic,
     partition: &Partition,
     batch: &ValidatedBatch,
@@ -48,8 +47,8 @@ pub(super) fn check<H: Host>(
     })
 }
 
-fn check_batch<H: Host>(
-    broker: &Broker<H>,
+fn check_batch(
+    broker: &Broker,
     topic: &Topic,
     partition: &Partition,
     batch: &ValidatedBatch,

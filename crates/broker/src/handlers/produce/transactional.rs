@@ -24,7 +24,6 @@ use crate::request::CloseReason;
 use crate::request::{HandlerOutcome, RequestMeta, Response};
 use crate::transactions::admission::{Claim, ClientLevel, admit};
 use crate::transactions::chunks::in_chunks;
-use klamm_host::Host;
 
 /// A produce request that is waiting for verification by the transaction coordinator.
 pub(crate) struct UnverifiedProduce {
@@ -41,7 +40,7 @@ pub(crate) struct UnverifiedProduce {
 
 impl UnverifiedProduce {
     /// Verifies the partitions with the coordinator, appends the accepted batches and builds the response.
-    pub(crate) async fn run<H: Host>(mut self, broker: Arc<Broker<H>>) -> HandlerOutcome {
+    pub(crate) async fn run(mut self, broker: Arc<Broker>) -> HandlerOutcome {
         let level = ClientLevel::for_produce(self.meta.version);
         // Non-transactional batches in the same request need no verification.
         let (transactional, non_transactional): (Vec<PendingBatch>, Vec<PendingBatch>) =
@@ -108,7 +107,7 @@ impl UnverifiedProduce {
 
 /// Returns whether a batch may start a transaction in its partition, as far as can be determined without
 /// accessing the log.
-pub(super) fn may_begin<H: Host>(broker: &Broker<H>, entry: &PendingBatch, version: i16) -> bool {
+pub(super) fn may_begin(broker: &Broker, entry: &PendingBatch, version: i16) -> bool {
     let header = &entry.batch.header;
     is_transactional(&entry.batch)
         && !entry.partition.view.has_open_transaction(header.producer_id, header.producer_epoch)

@@ -11,14 +11,14 @@ use klamm_protocol::ids::{LeaderEpoch, PartitionIndex, TopicId, Uuid};
 use klamm_replication::leader::{Assignment, UnjoinedReplicas};
 
 use super::Applier;
-use klamm_host::{Host, Pool};
+use klamm_host::Pool;
 use klamm_storage::log_dirs::{DeletedReplica, PartitionSpec};
 use klamm_storage::partition::registry::{LocalReplica, Topic, TopicIndex};
 use klamm_storage::partition::{FlushPolicy, ReplicationRole, Role};
 
 type OpenedReplicas = BTreeMap<(TopicId, PartitionIndex), LocalReplica>;
 
-impl<H: Host> Applier<H> {
+impl Applier {
     pub(super) async fn create_topics(
         &self,
         image: &MetadataImage,

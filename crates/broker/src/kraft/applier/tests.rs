@@ -131,7 +131,7 @@ impl TestController {
 }
 
 /// Creates an applier with its own log directory.
-async fn applier(host: &SimHost, dir: &str) -> Applier<SimHost> {
+async fn applier(host: &SimHost, dir: &str) -> Applier {
     let disk = host.disk();
     let path = PathBuf::from(dir);
     let dirs = host.offload(Pool::Flush, move || {
@@ -159,15 +159,15 @@ async fn applier(host: &SimHost, dir: &str) -> Applier<SimHost> {
     let groups = InternalTopic::for_groups(&layers);
     let transactions = InternalTopic::for_transactions(&layers);
     let coordinators = BrokerCoordinators {
-        groups: GroupCoordinators::new(host.clone(), &groups, image(), &layers),
-        shares: ShareCoordinators::new(host.clone(), &InternalTopic::for_shares(&layers), image(), &layers),
-        transactions: TransactionCoordinators::new(host.clone(), &transactions, image(), &layers),
+        groups: GroupCoordinators::new(host.to_host(), &groups, image(), &layers),
+        shares: ShareCoordinators::new(host.to_host(), &InternalTopic::for_shares(&layers), image(), &layers),
+        transactions: TransactionCoordinators::new(host.to_host(), &transactions, image(), &layers),
     };
-    Applier::new(host.clone(), NODE, dirs, published.clone(), Arc::new(coordinators))
+    Applier::new(host.to_host(), NODE, dirs, published.clone(), Arc::new(coordinators))
 }
 
 /// Returns every published topic with its configuration and the leader epochs of its partitions.
-fn topic_states(applier: &Applier<SimHost>) -> Vec<(String, TopicId, TopicConfig, Vec<Option<LeaderEpoch>>)> {
+fn topic_states(applier: &Applier) -> Vec<(String, TopicId, TopicConfig, Vec<Option<LeaderEpoch>>)> {
     let epochs = |topic: &Topic| {
         let partitions = topic.partitions.load();
         partitions.iter().map(|replica| replica.open().map(|open| open.leader_epoch())).collect()

@@ -21,7 +21,7 @@ type ReplyReceiver = oneshot::Receiver<Result<CommandOutcome, ControllerCallErro
 
 const START_OFFSET: Offset = Offset(3);
 
-fn host(host: &SimHost, log: &MetadataLog) -> ControllerHost<SimHost> {
+fn host(host: &SimHost, log: &MetadataLog) -> ControllerHost {
     let settings = ControllerSettings {
         node: NodeId(1),
         partition_count_default: 1,
@@ -30,10 +30,10 @@ fn host(host: &SimHost, log: &MetadataLog) -> ControllerHost<SimHost> {
     };
     let mut controller = Controller::new(settings, Replay::default());
     controller.advance_to(START_OFFSET);
-    ControllerHost::new(host.clone(), log.clone(), controller, Default::default())
+    ControllerHost::new(host.to_host(), log.clone(), controller, Default::default())
 }
 
-fn decide(controller: &mut ControllerHost<SimHost>, command: ControllerCommand) -> ReplyReceiver {
+fn decide(controller: &mut ControllerHost, command: ControllerCommand) -> ReplyReceiver {
     let (reply_to, outcome) = oneshot::channel();
     controller.decide(command, reply_to);
     outcome

@@ -13,9 +13,9 @@ use klamm_quorum::observer::{FollowerResponse, LogChange};
 use super::super::active::ActiveController;
 use super::super::error::MetadataError;
 use super::{MemberTask, OutboundMessage};
-use klamm_host::{Host, Pool};
+use klamm_host::Pool;
 
-impl<H: Host> MemberTask<H> {
+impl MemberTask {
     /// Writes the active controller's pending records. If the disk is full, the controller stops so that
     /// another node can lead.
     pub(super) async fn write_pending(self) -> Result<Self, MetadataError> {

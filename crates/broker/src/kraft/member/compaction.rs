@@ -3,7 +3,6 @@
 //! A failure is only logged while the log is intact. The log then still has every record, and the next start has to
 //! replay more of it.
 
-use klamm_host::Host;
 use klamm_protocol::time::MonoMs;
 
 use super::MemberTask;
@@ -23,7 +22,7 @@ impl CompactionTimers {
     }
 }
 
-impl<H: Host> MemberTask<H> {
+impl MemberTask {
     /// Returns when [`Self::compact_if_due`] has work to do, even if no record is committed until then.
     pub(super) fn compaction_deadline(&self) -> MonoMs {
         let next_retention = self.timers.next_retention;

@@ -1,7 +1,6 @@
 //! Binds the log to its history ID, and rejects responses from leaders with a different history.
 
 use klamm_cluster::history::{Ancestor, HistoryId};
-use klamm_host::Host;
 use klamm_quorum::member::{RequestFailure, Response};
 use klamm_quorum::observer::{Address, FollowerResponse};
 
@@ -10,7 +9,7 @@ use super::super::history::{self, Lineage};
 use super::MemberTask;
 use super::requests::QuorumRequestError;
 
-impl<H: Host> MemberTask<H> {
+impl MemberTask {
     /// Adds the history ID of this node's log, whether committed or not, to a fetch response that it sends as
     /// the leader.
     pub(super) fn add_history_id(&self, response: &mut Response) {

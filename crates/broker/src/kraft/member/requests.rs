@@ -23,15 +23,15 @@ pub(crate) const PRE_VOTE_VERSION_MIN: i16 = 2;
 pub(super) struct QuorumRequestError(pub(super) RequestFailure, pub(super) String);
 
 /// Sends a single quorum request to another node.
-pub(super) struct QuorumClient<H: Host> {
-    pub(super) host: H,
-    pub(super) peers: Arc<IdlePeers<H::Transport>>,
+pub(super) struct QuorumClient {
+    pub(super) host: Host,
+    pub(super) peers: Arc<IdlePeers>,
     pub(super) identity: OutboundIdentity,
     pub(super) cluster_id: Arc<str>,
     pub(super) metrics: Arc<QuorumMetrics>,
 }
 
-impl<H: Host> QuorumClient<H> {
+impl QuorumClient {
     pub(super) async fn send(
         &self,
         to: &Address,

@@ -3,10 +3,10 @@
 use klamm_protocol::ids::{LeaderEpoch, NodeId, Offset};
 use klamm_protocol::time::{MonoMs, WallMs};
 use klamm_quorum::member::ReplicaKey;
+use klamm_util::sort::SharedSort;
 
 use super::MemberTask;
 use crate::observability::quorum::MemberState;
-use klamm_host::Host;
 
 /// The leader's view of the quorum.
 pub(crate) struct QuorumStatus {
@@ -25,7 +25,7 @@ pub(crate) struct QuorumReplicaStatus {
     pub(crate) caught_up_at: Option<WallMs>,
 }
 
-impl<H: Host> MemberTask<H> {
+impl MemberTask {
     pub(super) fn update_metrics(&self) {
         let summary = self.replica.summary();
         let (epoch, leader) = self.member.leader();
@@ -76,7 +76,7 @@ impl<H: Host> MemberTask<H> {
                 voters.push(QuorumReplicaStatus { key, end: None, last_fetch_at: None, caught_up_at: None });
             }
         }
-        voters.sort_by_key(|status| status.key);
+        voters.shared_sort_by_key(|status| status.key);
 
         Some(QuorumStatus {
             leader: local_key.node,

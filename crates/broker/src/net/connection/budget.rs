@@ -3,7 +3,7 @@
 //! A large request reserves its estimated cost before it is handled, and waits until the reservation is
 //! granted. Afterwards, a response that is held in memory counts against the budget until it has been sent.
 
-use klamm_host::{Host, OutPart};
+use klamm_host::OutPart;
 use klamm_protocol::time::MonoMs;
 
 use super::{Connection, RareEvent};
@@ -17,7 +17,7 @@ pub(super) struct DeferredRequest {
     since: MonoMs,
 }
 
-impl<H: Host> Connection<H> {
+impl Connection {
     /// Returns the next request that can be handled now, with its cost reserved.
     #[inline]
     pub(super) fn next_frame(&mut self) -> Result<Option<Frame>, CloseReason> {

@@ -3,7 +3,6 @@
 
 use bytes::Bytes;
 use klamm_cluster::quota::Quota;
-use klamm_host::Host;
 use klamm_protocol::api_key::ApiKey;
 
 use super::{BarrierRequest, Connection, TURN_FRAMES_MAX, TURN_US_MAX};
@@ -14,7 +13,7 @@ use crate::observability::audit;
 use crate::request::limits::memory::MemoryClaim;
 use crate::request::{CloseReason, Frame, HandlerOutcome};
 
-impl<H: Host> Connection<H> {
+impl Connection {
     /// Handles complete frames, up to the limit for one turn. Returns their number.
     pub(super) fn handle_frames(&mut self) -> Result<usize, CloseReason> {
         let mut handled_count = 0;
@@ -96,7 +95,7 @@ impl<H: Host> Connection<H> {
         }
     }
 
-    fn offload_produce(&mut self, cx: RequestContext<H>, frame: Frame, slot: u64) {
+    fn offload_produce(&mut self, cx: RequestContext, frame: Frame, slot: u64) {
         let group = std::mem::take(&mut self.group);
         let claim = self.input.take_claim();
         let future = handlers::produce::collect_offloaded(cx, group, frame, slot);

@@ -1,6 +1,5 @@
 //! Handles stalled connections: those that are throttled, idle, or hold memory that other connections need.
 
-use klamm_host::Host;
 use klamm_protocol::time::MonoMs;
 
 use super::{Connection, RareEvent};
@@ -12,7 +11,7 @@ use crate::request::limits::unfinished::UnfinishedRequest;
 /// could block it for an hour.
 const QUOTA_CHECK_INTERVAL_MS: u64 = 1_000;
 
-impl<H: Host> Connection<H> {
+impl Connection {
     /// Throttles the connection for `ms` milliseconds. In-flight requests complete and report the throttle
     /// time. Later requests wait, mostly in the TCP buffers.
     pub(super) fn throttle(&mut self, from: MonoMs, ms: u32) {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use klamm_cluster::features::{KLAMM_CONTROLLER, KRAFT_VERSION};
 use klamm_cluster::metadata_log::METADATA_DIRECTORY;
+use klamm_config::{BrokerConfig, ControllerQuorum, HostPort};
 use klamm_log::directory::meta_properties;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::NodeId;
@@ -18,7 +19,6 @@ use klamm_quorum::observer::{Address, ObserverSettings};
 use super::error::StartError;
 use super::progress::StartupProgress;
 use super::registration::random_uuid;
-use crate::config::{BrokerConfig, ControllerQuorum, HostPort};
 use crate::kraft::member::MetadataLogSettings;
 use crate::kraft::stored_quorum::StoredQuorum;
 use crate::peers::connection::{Peer, PeerError, with_timeout};
@@ -37,8 +37,8 @@ const DISCOVERY_RETRY_MS: u64 = 500;
 ///
 /// An unreachable controller is retried until `deadline`. An error that waiting cannot fix is returned
 /// immediately.
-pub(super) async fn discover_cluster_id<H: Host>(
-    host: &H,
+pub(super) async fn discover_cluster_id(
+    host: &Host,
     config: &BrokerConfig,
     quorum: &ControllerQuorum,
     caller: &OutboundIdentity,
@@ -65,8 +65,8 @@ pub(super) async fn discover_cluster_id<H: Host>(
 }
 
 /// Returns this node's cluster ID, or else the one that `controller` reports. Fails if the two differ.
-pub(super) async fn agreed_cluster_id<H: Host>(
-    host: &H,
+pub(super) async fn agreed_cluster_id(
+    host: &Host,
     config: &BrokerConfig,
     controller: Option<&DiscoveredController>,
 ) -> Result<Option<String>, StartError> {
@@ -120,8 +120,8 @@ pub(super) fn log_settings(
 }
 
 /// Reads which kind of quorum this node's metadata directory belongs to.
-pub(super) async fn read_stored_quorum<H: Host>(
-    host: &H,
+pub(super) async fn read_stored_quorum(
+    host: &Host,
     config: &BrokerConfig,
 ) -> Result<StoredQuorum, StartError> {
     let disk = host.disk();
@@ -130,7 +130,7 @@ pub(super) async fn read_stored_quorum<H: Host>(
 }
 
 /// Returns the cluster ID stored in the directories or, for new directories, the configured one.
-async fn local_cluster_id<H: Host>(host: &H, config: &BrokerConfig) -> Option<String> {
+async fn local_cluster_id(host: &Host, config: &BrokerConfig) -> Option<String> {
     let disk = host.disk();
     let mut paths = config.log_dirs.clone();
     paths.push(config.metadata_log_dir.clone());
@@ -180,8 +180,8 @@ pub(super) enum DiscoveryError {
 }
 
 /// Returns the first of `servers` that responds as a controller.
-pub(super) async fn discover_controller<H: Host>(
-    host: &H,
+pub(super) async fn discover_controller(
+    host: &Host,
     quorum: &ControllerQuorum,
     caller: &OutboundIdentity,
     servers: &[HostPort],
@@ -234,8 +234,8 @@ fn address(server: &HostPort) -> Address {
 }
 
 /// Opens the directories in `paths`, and formats new ones for the cluster.
-pub(super) async fn open_log_dirs<H: Host>(
-    host: &H,
+pub(super) async fn open_log_dirs(
+    host: &Host,
     config: &BrokerConfig,
     paths: &[PathBuf],
     cluster_id: String,

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use klamm_config::BrokerConfig;
 use klamm_protocol::ids::NodeId;
 use klamm_quorum::member::ReplicaKey;
 use tokio::sync::watch;
@@ -12,7 +13,6 @@ use super::own_address::await_own_names;
 use super::progress::StartupProgress;
 use super::serving::config_layers_from_image;
 use super::voting::{StartedController, start_controller};
-use crate::config::BrokerConfig;
 use crate::kraft::member::MemberHandle;
 use crate::kraft::observed::ObservedCluster;
 use crate::node::directories::stalls;
@@ -22,8 +22,8 @@ use klamm_host::{Host, Pool};
 use klamm_storage::log_dirs::LogDirs;
 
 /// A running dedicated controller. Use [`RunningController::stop`] to stop it.
-pub struct RunningController<H: Host> {
-    pub(crate) host: H,
+pub struct RunningController {
+    pub(crate) host: Host,
     node: NodeId,
     listener: (String, SocketAddr),
     /// The directories, which stay locked for as long as this value exists.
@@ -32,7 +32,7 @@ pub struct RunningController<H: Host> {
     observed: watch::Receiver<ObservedCluster>,
 }
 
-impl<H: Host> RunningController<H> {
+impl RunningController {
     /// Starts a controller. When this returns, the controller serves requests, even if the quorum has no
     /// majority yet.
     ///
@@ -42,7 +42,7 @@ impl<H: Host> RunningController<H> {
     /// # Panics
     /// Panics if `config` is for a node that is also a broker.
     pub async fn start(
-        host: H,
+        host: Host,
         config: &BrokerConfig,
         progress: &StartupProgress,
     ) -> Result<Self, StartError> {

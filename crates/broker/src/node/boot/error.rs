@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use klamm_cluster::controller::ApiError;
+use klamm_config::Listener;
 use klamm_protocol::ids::NodeId;
 
-use crate::config::Listener;
 use crate::kraft::error::MetadataError;
 use crate::security::SecurityError;
 use klamm_storage::log_dirs::LogDirsError;

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use klamm_cluster::controller::bootstrap_records_with_users;
 use klamm_cluster::features::MetadataVersion;
 use klamm_cluster::metadata_log::checkpoint::{BOOTSTRAP_CHECKPOINT, Checkpoint};
+use klamm_config::BrokerConfig;
 use klamm_host::Host;
 use klamm_log::directory::meta_properties;
 use klamm_protocol::ids::LeaderEpoch;
@@ -16,7 +17,6 @@ use klamm_storage::log_dirs::LogDirs;
 
 use super::error::StartError;
 use super::registration::random_uuid;
-use crate::config::BrokerConfig;
 use crate::kraft::error::{MetadataError, io_error};
 
 /// The result of an attempt to format a node's directories.
@@ -28,8 +28,8 @@ pub enum Formatting {
     AlreadyFormatted(PathBuf),
 }
 
-pub(crate) fn format<H: Host>(
-    host: &H,
+pub(crate) fn format(
+    host: &Host,
     config: &BrokerConfig,
     cluster_id: &str,
     features: &[(String, i16)],
@@ -51,8 +51,8 @@ pub(crate) fn format<H: Host>(
     Ok(Formatting::Done)
 }
 
-fn write_bootstrap_records<H: Host>(
-    host: &H,
+fn write_bootstrap_records(
+    host: &Host,
     config: &BrokerConfig,
     features: &[(String, i16)],
     path: &Path,

@@ -13,6 +13,7 @@ use klamm_cluster::config::{Durability, TopicConfig};
 use klamm_cluster::controller::{ApiError, BrokerIdentity, DirectoryAssignment, RegisterBroker, requests};
 use klamm_cluster::features::{KLAMM_BROKER, KLAMM_FLUSHED};
 use klamm_cluster::image::MetadataImage;
+use klamm_config::{BrokerConfig, ControllerQuorum};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{BrokerEpoch, DirectoryId, NodeId};
 use klamm_protocol::time::MonoMs;
@@ -30,7 +31,6 @@ use super::serving::{BootedNode, config_layers_from_image, open_partitions};
 use super::unsupported::unsupported_reason;
 use super::voting::start_controller;
 use crate::broker::membership::Membership;
-use crate::config::{BrokerConfig, ControllerQuorum};
 use crate::kraft::applier::PublishedMetadata;
 use crate::kraft::client::ControllerClient;
 use crate::kraft::error::ControllerCallError;
@@ -53,14 +53,14 @@ const NO_LEADER_ADVICE: &str = ". A new cluster needs all of its controllers to 
      disks, see `klamm quorum recover --help`";
 
 /// Prepares everything that the broker needs before it serves. `bound` holds the listeners' addresses.
-pub(super) async fn join<H: Host>(
-    host: &H,
+pub(super) async fn join(
+    host: &Host,
     config: &BrokerConfig,
     quorum: &ControllerQuorum,
     security: &Arc<NodeSecurity>,
     bound: &[(String, SocketAddr)],
     progress: &StartupProgress,
-) -> Result<BootedNode<H>, StartError> {
+) -> Result<BootedNode, StartError> {
     let deadline = host.mono().plus_ms(quorum.registration_timeout_ms);
     let caller = &security.outbound_identity(config.controller_listener_name.as_deref());
     let (dirs, member, mut observed, auto_join) = match &quorum.voter {
@@ -157,8 +157,8 @@ pub(super) async fn join<H: Host>(
     })
 }
 
-fn broker_registration<H: Host>(
-    host: &H,
+fn broker_registration(
+    host: &Host,
     config: &BrokerConfig,
     bound: &[(String, SocketAddr)],
     dirs: &LogDirs,
@@ -201,10 +201,10 @@ fn is_registered(
 }
 
 /// Reports the replicas whose logs were shortened as lost, and only then forgets that they were.
-async fn report_shortened<H: Host>(
-    host: &H,
+async fn report_shortened(
+    host: &Host,
     quorum: &ControllerQuorum,
-    client: &ControllerClient<H>,
+    client: &ControllerClient,
     identity: BrokerIdentity,
     dirs: &Arc<LogDirs>,
     image: &MetadataImage,
@@ -291,9 +291,9 @@ fn shortened_replicas(
 }
 
 /// Reports lost replicas before their logs are recreated. Once a log exists, nothing shows that it was lost.
-async fn report_lost<H: Host>(
-    host: &H,
-    controller: &ControllerClient<H>,
+async fn report_lost(
+    host: &Host,
+    controller: &ControllerClient,
     identity: BrokerIdentity,
     lost: &[DirectoryAssignment],
     deadline: MonoMs,
@@ -315,8 +315,8 @@ async fn report_lost<H: Host>(
 
 /// Waits, for a limited time, until this auto-joining node is a voter. An operator who sees three nodes
 /// serving may stop one, which is safe only if all three vote.
-async fn wait_until_voter<H: Host>(
-    host: &H,
+async fn wait_until_voter(
+    host: &Host,
     observed: &mut watch::Receiver<ObservedCluster>,
     local_key: ReplicaKey,
     progress: &StartupProgress,
@@ -332,8 +332,8 @@ async fn wait_until_voter<H: Host>(
 }
 
 /// Waits until `is_ready` holds, and returns the metadata image.
-async fn wait_for_image<H: Host>(
-    host: &H,
+async fn wait_for_image(
+    host: &Host,
     quorum: &ControllerQuorum,
     observed: &mut watch::Receiver<ObservedCluster>,
     deadline: MonoMs,
@@ -358,11 +358,7 @@ async fn wait_for_image<H: Host>(
     })
 }
 
-async fn prepare_log_dirs<H: Host>(
-    host: &H,
-    dirs: &Arc<LogDirs>,
-    image: &MetadataImage,
-) -> Result<(), StartError> {
+async fn prepare_log_dirs(host: &Host, dirs: &Arc<LogDirs>, image: &MetadataImage) -> Result<(), StartError> {
     let dirs = dirs.clone();
     let topic_ids = image.topic_ids().clone();
     let prepared = host.offload(Pool::Flush, move || {
@@ -374,9 +370,9 @@ async fn prepare_log_dirs<H: Host>(
 
 /// Registers the broker and returns its epoch. A previous process of this broker blocks the registration
 /// until its session has expired, even after a clean shutdown.
-async fn register_broker<H: Host>(
-    host: &H,
-    controller: &ControllerClient<H>,
+async fn register_broker(
+    host: &Host,
+    controller: &ControllerClient,
     register: RegisterBroker,
     image: &MetadataImage,
     dirs: &LogDirs,
@@ -430,6 +426,6 @@ async fn register_broker<H: Host>(
 }
 
 /// Returns whether the address accepts connections.
-async fn accepts_connections<H: Host>(host: &H, name: &str, port: u16) -> bool {
+async fn accepts_connections(host: &Host, name: &str, port: u16) -> bool {
     with_timeout(host, PROBE_TIMEOUT_MS, async { Ok(host.connect(name, port).await?) }).await.is_ok()
 }

@@ -5,10 +5,10 @@
 //! cluster. A backup that is restored with other addresses therefore does not join the original cluster.
 
 use klamm_cluster::metadata_log::METADATA_DIRECTORY;
+use klamm_config::{BrokerConfig, ControllerQuorum, HostPort};
 use klamm_host::{Host, Pool};
 
 use super::cluster::format_servers;
-use crate::config::{BrokerConfig, ControllerQuorum, HostPort};
 use crate::kraft::inspect::InspectedLog;
 
 /// The file with the configured list at the last successful start.
@@ -17,8 +17,8 @@ const LIST_FILE: &str = ".klamm-controllers";
 const LIST_BYTES_MAX: u64 = 64 << 10;
 
 /// Returns the configured controllers, followed by the other voters that this broker knows.
-pub(super) async fn addresses<H: Host>(
-    host: &H,
+pub(super) async fn addresses(
+    host: &Host,
     config: &BrokerConfig,
     quorum: &ControllerQuorum,
 ) -> Vec<HostPort> {
@@ -42,7 +42,7 @@ pub(super) async fn addresses<H: Host>(
 }
 
 /// Records that the broker has reached its cluster with the configured list.
-pub(super) async fn confirm_list<H: Host>(host: &H, config: &BrokerConfig, quorum: &ControllerQuorum) {
+pub(super) async fn confirm_list(host: &Host, config: &BrokerConfig, quorum: &ControllerQuorum) {
     if is_list_confirmed(host, config, quorum).await {
         return;
     }
@@ -57,7 +57,7 @@ pub(super) async fn confirm_list<H: Host>(host: &H, config: &BrokerConfig, quoru
     }
 }
 
-async fn is_list_confirmed<H: Host>(host: &H, config: &BrokerConfig, quorum: &ControllerQuorum) -> bool {
+async fn is_list_confirmed(host: &Host, config: &BrokerConfig, quorum: &ControllerQuorum) -> bool {
     let disk = host.disk();
     let path = config.metadata_log_dir.join(LIST_FILE);
     let stored = host.offload(Pool::Flush, move || disk.read_file(&path, LIST_BYTES_MAX)).await;

@@ -20,8 +20,8 @@ mod voting;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use crate::config::BrokerConfig;
 use crate::security::NodeSecurity;
+use klamm_config::BrokerConfig;
 use klamm_host::Host;
 
 pub use dedicated::RunningController;
@@ -35,13 +35,13 @@ pub(crate) use serving::BootedNode;
 pub(crate) use unsupported::unsupported_reason;
 
 /// Prepares everything that the broker needs before it serves. `bound` holds the listeners' addresses.
-pub(crate) async fn boot<H: Host>(
-    host: &H,
+pub(crate) async fn boot(
+    host: &Host,
     config: &BrokerConfig,
     security: &Arc<NodeSecurity>,
     bound: &[(String, SocketAddr)],
     progress: &StartupProgress,
-) -> Result<BootedNode<H>, StartError> {
+) -> Result<BootedNode, StartError> {
     progress.log_during(host, own_address::await_own_names(host, config, progress)).await;
     match &config.controller_quorum {
         None => standalone::start(host, config, bound).await,

@@ -3,11 +3,11 @@
 
 use std::net::IpAddr;
 
+use klamm_config::{BrokerConfig, ControllerQuorum, HostPort, Listener, VoterConfig};
 use klamm_host::Host;
 
 use super::error::StartError;
 use super::progress::StartupProgress;
-use crate::config::{BrokerConfig, ControllerQuorum, HostPort, Listener, VoterConfig};
 
 /// The delay between two lookups of a name that does not refer to this node yet.
 const LOOKUP_INTERVAL_MS: u64 = 500;
@@ -16,7 +16,7 @@ const LOOKUP_INTERVAL_MS: u64 = 500;
 ///
 /// A node only needs outbound connections to win an election or to join an ISR. While its name still points to the address of
 /// its previous pod, it could therefore become a leader that nobody can reach.
-pub(super) async fn await_own_names<H: Host>(host: &H, config: &BrokerConfig, progress: &StartupProgress) {
+pub(super) async fn await_own_names(host: &Host, config: &BrokerConfig, progress: &StartupProgress) {
     if !config.awaits_own_address {
         return;
     }
@@ -66,8 +66,8 @@ pub(super) struct QuorumPosition {
 }
 
 impl QuorumPosition {
-    pub(super) async fn find<H: Host>(
-        host: &H,
+    pub(super) async fn find(
+        host: &Host,
         config: &BrokerConfig,
         quorum: &ControllerQuorum,
         voter: &VoterConfig,
@@ -107,9 +107,9 @@ impl QuorumPosition {
     /// Kafka records the advertised address, and its bootstrap list may hold one that only this machine can use, such as
     /// `localhost`. The recorded address is therefore kept while it is valid, unless only the recorded one is a
     /// loopback address.
-    pub(super) async fn voter_address<H: Host>(
+    pub(super) async fn voter_address(
         &self,
-        host: &H,
+        host: &Host,
         config: &BrokerConfig,
         recorded: Option<HostPort>,
     ) -> HostPort {
@@ -138,7 +138,7 @@ pub(super) enum Resolution {
 }
 
 /// Returns true if `server` refers only to this node, according to DNS or the configuration.
-pub(super) async fn is_this_node<H: Host>(host: &H, config: &BrokerConfig, server: &HostPort) -> bool {
+pub(super) async fn is_this_node(host: &Host, config: &BrokerConfig, server: &HostPort) -> bool {
     match resolve(host, server, config.controller_listeners.first()).await {
         Resolution::ThisNode => true,
         Resolution::Shared => false,
@@ -148,7 +148,7 @@ pub(super) async fn is_this_node<H: Host>(host: &H, config: &BrokerConfig, serve
 
 /// Determines whether a connection to `server` reaches `listener`. Without a listener, only the machine is
 /// compared.
-pub(super) async fn resolve<H: Host>(host: &H, server: &HostPort, listener: Option<&Listener>) -> Resolution {
+pub(super) async fn resolve(host: &Host, server: &HostPort, listener: Option<&Listener>) -> Resolution {
     let Ok(addresses) = host.resolve(&server.host).await else { return Resolution::Unknown };
     if listener.is_some_and(|listener| listener.bind.port != server.port) {
         return Resolution::Elsewhere;

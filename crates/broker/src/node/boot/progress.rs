@@ -32,7 +32,7 @@ impl StartupProgress {
     }
 
     /// Runs `start` to completion, and logs each slow step once.
-    pub(crate) async fn log_during<H: Host, T>(&self, host: &H, start: impl Future<Output = T>) -> T {
+    pub(crate) async fn log_during<T>(&self, host: &Host, start: impl Future<Output = T>) -> T {
         let mut start = Box::pin(start);
         let mut logged = String::new();
         loop {

@@ -12,6 +12,7 @@ use futures_util::future::join_all;
 use klamm_cluster::history::HistoryId;
 use klamm_cluster::metadata_log::METADATA_DIRECTORY;
 use klamm_cluster::metadata_log::control::Voter;
+use klamm_config::{BrokerConfig, HostPort};
 use klamm_host::{Host, Pool};
 use klamm_log::Reserve;
 use klamm_log::directory::{
@@ -27,7 +28,6 @@ use super::cluster::discover_controller;
 use super::error::StartError;
 use super::own_address::QuorumPosition;
 use super::registration::random_uuid;
-use crate::config::{BrokerConfig, HostPort};
 use crate::kraft::error::MetadataError;
 use crate::kraft::recovery::SurvivingLog;
 use crate::security::NodeSecurity;
@@ -101,8 +101,8 @@ impl QuorumRecovery {
     ///
     /// The metadata comes from the log directory `from` if one is given, and otherwise from the controller's
     /// own directory.
-    pub(crate) async fn plan_on<H: Host>(
-        host: &H,
+    pub(crate) async fn plan_on(
+        host: &Host,
         config: &BrokerConfig,
         from: Option<&Path>,
     ) -> Result<Self, RecoveryError> {

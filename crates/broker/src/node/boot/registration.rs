@@ -8,9 +8,9 @@ use klamm_cluster::features::{
     KLAMM_DELAYED_DELIVERY, KLAMM_IGNORES_CASE, KLAMM_MIRROR_LINKS, KLAMM_STORE_OWNERSHIP,
 };
 use klamm_cluster::image::{Endpoint, FeatureRange};
+use klamm_config::BrokerConfig;
 use klamm_protocol::ids::Uuid;
 
-use crate::config::BrokerConfig;
 use klamm_host::Host;
 use klamm_storage::log_dirs::LogDirs;
 
@@ -49,8 +49,8 @@ pub(super) fn controller_listeners(config: &BrokerConfig) -> Vec<Endpoint> {
 }
 
 /// Builds this node's broker registration. `bound` holds the addresses of its listeners.
-pub(super) fn registration<H: Host>(
-    host: &H,
+pub(super) fn registration(
+    host: &Host,
     config: &BrokerConfig,
     bound: &[(String, SocketAddr)],
     dirs: &LogDirs,
@@ -98,12 +98,12 @@ pub(super) fn security_protocol_id(config: &BrokerConfig, listener: &str) -> i16
 }
 
 /// Generates an ID for a new cluster.
-pub fn new_cluster_id<H: Host>(host: &H) -> String {
+pub fn new_cluster_id(host: &Host) -> String {
     random_uuid(host).to_string()
 }
 
 /// Generates a random ID as Kafka does, skipping reserved IDs and IDs that look like a command-line option.
-pub(super) fn random_uuid<H: Host>(host: &H) -> Uuid {
+pub(super) fn random_uuid(host: &Host) -> Uuid {
     loop {
         let id = Uuid::from_random(host.random());
         if !id.is_reserved() && !id.to_string().starts_with('-') {

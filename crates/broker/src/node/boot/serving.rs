@@ -6,10 +6,10 @@ use arc_swap::ArcSwap;
 use klamm_cluster::config::ConfigLayers;
 use klamm_cluster::controller::BrokerIdentity;
 use klamm_cluster::image::{ConfigResource, MetadataImage};
+use klamm_config::BrokerConfig;
 
 use crate::broker::conditions::overridden_settings;
 use crate::broker::membership::Membership;
-use crate::config::BrokerConfig;
 use crate::coordinator::{
     BrokerCoordinators, GroupCoordinators, InternalTopic, ShareCoordinators, TransactionCoordinators,
 };
@@ -22,14 +22,14 @@ use klamm_storage::log_dirs::LogDirs;
 use klamm_storage::partition::registry::TopicIndex;
 
 /// The components that are ready once the node has booted.
-pub(crate) struct BootedNode<H: Host> {
+pub(crate) struct BootedNode {
     pub(crate) published: PublishedMetadata,
     pub(crate) member: MemberHandle,
     pub(crate) follower: FollowerHandle,
-    pub(crate) controller: ControllerClient<H>,
+    pub(crate) controller: ControllerClient,
     pub(crate) identity: BrokerIdentity,
     pub(crate) dirs: Arc<LogDirs>,
-    pub(crate) coordinators: Arc<BrokerCoordinators<H>>,
+    pub(crate) coordinators: Arc<BrokerCoordinators>,
     /// The broker's membership in its cluster, or `None` on a standalone node.
     pub(crate) membership: Option<Membership>,
 }
@@ -42,7 +42,7 @@ pub(super) fn config_layers_from_image(config: &BrokerConfig, image: &MetadataIm
 }
 
 /// Adds the defaults that depend on the machine. Like all that differ from Kafka's, they are described as static settings.
-fn with_machine_defaults<H: Host>(host: &H, layers: &ConfigLayers) -> ConfigLayers {
+fn with_machine_defaults(host: &Host, layers: &ConfigLayers) -> ConfigLayers {
     let mut layers = layers.clone();
     let fetcher_count = default_fetcher_count(host.core_count());
     if fetcher_count > 1 {
@@ -59,12 +59,12 @@ fn default_fetcher_count(core_count: usize) -> usize {
 }
 
 /// Opens the partitions in `image`, and returns the components that follow the metadata from then on.
-pub(super) async fn open_partitions<H: Host>(
-    host: &H,
+pub(super) async fn open_partitions(
+    host: &Host,
     config: &BrokerConfig,
     dirs: &Arc<LogDirs>,
     image: &MetadataImage,
-) -> (PublishedMetadata, Arc<BrokerCoordinators<H>>, Applier<H>) {
+) -> (PublishedMetadata, Arc<BrokerCoordinators>, Applier) {
     let published = PublishedMetadata {
         image: Arc::new(ArcSwap::from_pointee(MetadataImage::default())),
         topics: Arc::new(ArcSwap::from_pointee(TopicIndex::default())),

@@ -10,6 +10,7 @@ use klamm_cluster::controller::requests::{self, TypedRequest};
 use klamm_cluster::controller::{BrokerIdentity, NodeRegistration, RegisterBroker, ScramChange};
 use klamm_cluster::image::MetadataImage;
 use klamm_cluster::metadata_log::control::Voter;
+use klamm_config::{BrokerConfig, HostPort, MetadataLogLimits};
 use klamm_protocol::ids::DirectoryId;
 use klamm_quorum::member::MemberSettings;
 use klamm_quorum::observer::ObserverSettings;
@@ -22,7 +23,6 @@ use super::registration::{
     controller_endpoints, controller_listeners, controller_settings, random_uuid, registration,
 };
 use super::serving::{BootedNode, config_layers_from_image, open_partitions};
-use crate::config::{BrokerConfig, HostPort, MetadataLogLimits};
 use crate::kraft::active::ActiveController;
 use crate::kraft::client::{ControllerClient, LocalController};
 use crate::kraft::error::{ControllerCallError, MetadataError};
@@ -46,11 +46,11 @@ const QUORUM_TIMEOUT_MS: u64 = 2_000;
 const SNAPSHOT_AFTER_BYTES_MAX: u64 = 512 << 10;
 
 /// Prepares everything that the node needs before it serves. `bound` holds the listeners' addresses.
-pub(super) async fn start<H: Host>(
-    host: &H,
+pub(super) async fn start(
+    host: &Host,
     config: &BrokerConfig,
     bound: &[(String, SocketAddr)],
-) -> Result<BootedNode<H>, StartError> {
+) -> Result<BootedNode, StartError> {
     check_sole_controller(host, config).await?;
     let (standalone, voter) = open(host, config).await?;
     let dirs = standalone.dirs.clone();
@@ -91,7 +91,7 @@ fn is_harmless(config: &BrokerConfig, server: &HostPort) -> bool {
 ///
 /// Kafka grows a quorum by giving every node the first controller as its only bootstrap server. In Klamm,
 /// each of those nodes would become a separate cluster.
-async fn check_sole_controller<H: Host>(host: &H, config: &BrokerConfig) -> Result<(), StartError> {
+async fn check_sole_controller(host: &Host, config: &BrokerConfig) -> Result<(), StartError> {
     let Some(server) = &config.sole_controller else { return Ok(()) };
     if read_stored_quorum(host, config).await? != StoredQuorum::Empty
         || is_harmless(config, server)
@@ -104,7 +104,7 @@ async fn check_sole_controller<H: Host>(host: &H, config: &BrokerConfig) -> Resu
 
 /// Locks the directories, and checks that this node may lead their metadata log. Nothing is written before
 /// that check. Also returns this node's voter identity.
-async fn open<H: Host>(host: &H, config: &BrokerConfig) -> Result<(StandaloneOptions, Voter), StartError> {
+async fn open(host: &Host, config: &BrokerConfig) -> Result<(StandaloneOptions, Voter), StartError> {
     let disk = host.disk();
     let paths = config.log_dirs.clone();
     let metadata_path = config.metadata_log_dir.clone();
@@ -153,8 +153,8 @@ async fn open<H: Host>(host: &H, config: &BrokerConfig) -> Result<(StandaloneOpt
     opened.await
 }
 
-async fn start_quorum<H: Host>(
-    host: &H,
+async fn start_quorum(
+    host: &Host,
     config: &BrokerConfig,
     standalone: StandaloneOptions,
     voter: Voter,
@@ -220,9 +220,9 @@ impl<'a> StartingController<'a> {
     }
 
     /// Registers the node as controller and as broker, and unfences the broker.
-    async fn register<H: Host>(
+    async fn register(
         &self,
-        host: &H,
+        host: &Host,
         config: &BrokerConfig,
         bound: &[(String, SocketAddr)],
         dirs: &LogDirs,

@@ -2,8 +2,7 @@
 
 use klamm_cluster::features::SUPPORTED_FEATURES;
 use klamm_cluster::image::MetadataImage;
-
-use crate::config::BrokerConfig;
+use klamm_config::BrokerConfig;
 
 /// Returns the reason why this node cannot join the cluster, and what to change, if the cluster uses an
 /// unsupported feature.

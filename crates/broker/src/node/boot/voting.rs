@@ -16,6 +16,7 @@ use klamm_cluster::features::{KLAMM_CONTROLLER, KLAMM_DELAYED_DELIVERY};
 use klamm_cluster::image::{Endpoint, FeatureRange};
 use klamm_cluster::metadata_log::METADATA_DIRECTORY;
 use klamm_cluster::metadata_log::control::Voter;
+use klamm_config::{BrokerConfig, ControllerQuorum, HostPort, VoterConfig};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{DirectoryId, LeaderEpoch, NodeId, Offset};
 use klamm_quorum::member::messages::{Reply, Vote};
@@ -34,7 +35,6 @@ use super::registration::{
     controller_settings, feature_marker, new_cluster_id, random_uuid, security_protocol_id,
 };
 use super::unsupported::unsupported_reason;
-use crate::config::{BrokerConfig, ControllerQuorum, HostPort, VoterConfig};
 use crate::controller_listener::{ControllerNode, QuorumIdentity};
 use crate::kraft::error::MetadataError;
 use crate::kraft::history::{self, Lineage};
@@ -44,7 +44,7 @@ use crate::kraft::observed::ObservedCluster;
 use crate::kraft::stored_quorum::{self, StoredQuorum};
 use crate::peers::connection::{Peer, with_timeout};
 use crate::security::{NodeSecurity, OutboundIdentity};
-use klamm_host::{Host, Listener, Pool};
+use klamm_host::{Host, Pool};
 use klamm_storage::log_dirs::LogDirs;
 
 /// The delay between two rounds of pre-votes from the bootstrapping controller.
@@ -70,8 +70,8 @@ pub(super) struct StartedController {
 
 /// Opens the directories in `paths` and starts participating in the quorum, which continues while this node's
 /// broker waits for the quorum.
-pub(super) async fn start_controller<H: Host>(
-    host: &H,
+pub(super) async fn start_controller(
+    host: &Host,
     config: &BrokerConfig,
     (quorum, voter): (&ControllerQuorum, &VoterConfig),
     security: &Arc<NodeSecurity>,
@@ -153,8 +153,8 @@ pub(super) async fn start_controller<H: Host>(
 }
 
 /// Finds this node in the list of controllers. Its name may take a while to appear in DNS, as a new pod's does.
-async fn find_position<H: Host>(
-    host: &H,
+async fn find_position(
+    host: &Host,
     config: &BrokerConfig,
     (quorum, voter): (&ControllerQuorum, &VoterConfig),
     caller: &OutboundIdentity,
@@ -197,8 +197,8 @@ async fn find_position<H: Host>(
 }
 
 /// The state of a starting controller before it has written anything.
-struct ControllerStartup<'a, H> {
-    host: &'a H,
+struct ControllerStartup<'a> {
+    host: &'a Host,
     config: &'a BrokerConfig,
     quorum: &'a ControllerQuorum,
     voter: &'a VoterConfig,
@@ -207,7 +207,7 @@ struct ControllerStartup<'a, H> {
     stored: StoredQuorum,
 }
 
-impl<H: Host> ControllerStartup<'_, H> {
+impl ControllerStartup<'_> {
     fn voter(&self, node: NodeId, directory: DirectoryId, address: &HostPort) -> Voter {
         let name = self.config.controller_listeners[0].name.clone();
         Voter { node, directory, endpoints: vec![(name, address.host.clone(), address.port)] }
@@ -298,16 +298,16 @@ impl<H: Host> ControllerStartup<'_, H> {
     /// controller.
     async fn cluster_id(&self, description: Option<&DiscoveredController>) -> Result<String, StartError> {
         let Self { host, config, position, .. } = self;
-        let cluster_id = agreed_cluster_id(*host, config, description).await?;
+        let cluster_id = agreed_cluster_id(host, config, description).await?;
         if let Some(description) = description {
             self.check_against(description).await?;
         }
         match cluster_id {
             Some(id) => Ok(id),
-            None if position.others.is_empty() => Ok(new_cluster_id(*host)),
+            None if position.others.is_empty() => Ok(new_cluster_id(host)),
             // The operator must supply the ID, because two nodes that each generated one would bootstrap two
             // clusters.
-            None => Err(StartError::NoClusterId { id: new_cluster_id(*host) }),
+            None => Err(StartError::NoClusterId { id: new_cluster_id(host) }),
         }
     }
 
@@ -419,8 +419,8 @@ impl<H: Host> ControllerStartup<'_, H> {
             Vote { candidate, voter: None, epoch, last_epoch: epoch, end: Offset(0), is_pre_vote: true };
         let request = &vote.to_request(dirs.cluster_id());
         let send_pre_vote = |server: HostPort| {
-            with_timeout(*host, self.quorum.request_timeout_ms, async move {
-                let peer = Peer::connect(*host, &server.host, server.port, self.caller).await?;
+            with_timeout(host, self.quorum.request_timeout_ms, async move {
+                let peer = Peer::connect(host, &server.host, server.port, self.caller).await?;
                 if peer.feature_level(KLAMM_CONTROLLER).is_none() {
                     return Ok(None);
                 }
@@ -477,7 +477,7 @@ impl<H: Host> ControllerStartup<'_, H> {
     }
 }
 
-fn registration<H: Host>(host: &H, config: &BrokerConfig, voter: &Voter) -> NodeRegistration {
+fn registration(host: &Host, config: &BrokerConfig, voter: &Voter) -> NodeRegistration {
     let endpoints = voter.endpoints.iter().map(|(name, host, port)| Endpoint {
         name: name.as_str().into(),
         host: host.as_str().into(),

@@ -7,12 +7,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use klamm_balance::{ByteBalance, Directory, DirectoryMove, DirectoryPlan, Disk, Options, StoredReplica};
-use klamm_host::{Host, Pool};
+use klamm_config::BalancerSettings;
+use klamm_host::Pool;
 use klamm_protocol::ids::PartitionIndex;
 use tokio::sync::watch;
 
 use crate::broker::Broker;
-use crate::config::BalancerSettings;
 
 /// The pause between two plans, which is the same as in the controller.
 const PLAN_INTERVAL_MS: u64 = 30_000;
@@ -20,14 +20,14 @@ const PLAN_INTERVAL_MS: u64 = 30_000;
 const POLL_INTERVAL_MS: u64 = 100;
 
 /// Runs until the broker stops.
-pub(crate) async fn run<H: Host>(broker: Arc<Broker<H>>, mut stop: watch::Receiver<bool>) {
+pub(crate) async fn run(broker: Arc<Broker>, mut stop: watch::Receiver<bool>) {
     tokio::select! { biased;
         _ = stop.wait_for(|stop| *stop) => {}
         () = balance(&broker) => {}
     }
 }
 
-async fn balance<H: Host>(broker: &Arc<Broker<H>>) {
+async fn balance(broker: &Arc<Broker>) {
     let host = &broker.host;
     let mut stranded_count = 0;
     loop {
@@ -56,7 +56,7 @@ async fn balance<H: Host>(broker: &Arc<Broker<H>>) {
 }
 
 /// This queries the file systems and may block.
-fn plan<H: Host>(broker: &Broker<H>, settings: &BalancerSettings) -> DirectoryPlan {
+fn plan(broker: &Broker, settings: &BalancerSettings) -> DirectoryPlan {
     let online = broker.dirs.describe().into_iter().filter_map(|dir| {
         let volume = dir.volume?;
         let used_bytes = volume.total_bytes.saturating_sub(volume.usable_bytes);
@@ -101,7 +101,7 @@ fn plan<H: Host>(broker: &Broker<H>, settings: &BalancerSettings) -> DirectoryPl
 }
 
 /// Requests a move, unless the settings or the replica have changed since it was planned.
-fn start<H: Host>(broker: &Broker<H>, DirectoryMove { replica, from, to }: &DirectoryMove) {
+fn start(broker: &Broker, DirectoryMove { replica, from, to }: &DirectoryMove) {
     if let Some(settings) = BalancerSettings::read(&broker.config_layers.load())
         && !settings.excluded_topics.contains(&replica.topic)
         && let Ok(target) = broker.dirs.move_target(to)

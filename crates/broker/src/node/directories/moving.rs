@@ -11,14 +11,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use klamm_cluster::config::ConfigLayers;
+use klamm_config::balancer_rate;
 use klamm_log::{LogCopy, LogError};
 use klamm_protocol::ids::Uuid;
 use klamm_storage::partition::registry::PartitionUnavailable;
 use tokio::sync::watch;
 
 use crate::broker::Broker;
-use crate::config::balancer_rate;
-use klamm_host::{Host, Pool};
+use klamm_host::Pool;
 use klamm_storage::log_dirs::{FutureReplica, Move, PartitionKey};
 use klamm_storage::partition::Partition;
 use klamm_storage::throttle::Throttle;
@@ -33,7 +33,7 @@ const RECORDING_MS_MAX: u64 = 10_000;
 const RATE_CONFIG: &str = "replica.alter.log.dirs.io.max.bytes.per.second";
 
 /// Runs until the broker stops.
-pub(crate) async fn run<H: Host>(broker: Arc<Broker<H>>, mut stop: watch::Receiver<bool>) {
+pub(crate) async fn run(broker: Arc<Broker>, mut stop: watch::Receiver<bool>) {
     loop {
         while let Some((key, request)) = broker.dirs.next_move() {
             if let Err(error) = move_one(&broker, &key, &request, &stop).await {
@@ -52,8 +52,8 @@ pub(crate) async fn run<H: Host>(broker: Arc<Broker<H>>, mut stop: watch::Receiv
     }
 }
 
-async fn move_one<H: Host>(
-    broker: &Arc<Broker<H>>,
+async fn move_one(
+    broker: &Arc<Broker>,
     key: &PartitionKey,
     request: &Arc<Move>,
     stop: &watch::Receiver<bool>,
@@ -73,8 +73,8 @@ async fn move_one<H: Host>(
     }
 }
 
-async fn move_partition<H: Host>(
-    broker: &Arc<Broker<H>>,
+async fn move_partition(
+    broker: &Arc<Broker>,
     partition: &Arc<Partition>,
     request: &Arc<Move>,
     stop: &watch::Receiver<bool>,
@@ -138,7 +138,7 @@ async fn move_partition<H: Host>(
 }
 
 /// Waits a limited time for the metadata to name the directory of a reopened partition. Returns whether it is offline.
-async fn wait_until_recorded<H: Host>(broker: &Broker<H>, closed: &Partition) -> bool {
+async fn wait_until_recorded(broker: &Broker, closed: &Partition) -> bool {
     let reopened = || broker.topics.load().by_id(closed.topic_id).map(|topic| topic.replica(closed.index));
     let is_settled = || {
         let image = broker.image.load();
@@ -157,8 +157,8 @@ async fn wait_until_recorded<H: Host>(broker: &Broker<H>, closed: &Partition) ->
 }
 
 /// Copies until little remains. Returns `None` if the move is cancelled or the broker stops.
-async fn catch_up<H: Host>(
-    broker: &Arc<Broker<H>>,
+async fn catch_up(
+    broker: &Arc<Broker>,
     partition: &Arc<Partition>,
     request: &Arc<Move>,
     mut copy: LogCopy,
@@ -213,11 +213,11 @@ fn copy_rate(layers: &ConfigLayers) -> u64 {
 
 /// Returns how often the log has been truncated, read while no truncation is in progress. Returns `None` once
 /// the log is closed.
-async fn settled_generation<H: Host>(broker: &Broker<H>, partition: &Arc<Partition>) -> Option<u64> {
+async fn settled_generation(broker: &Broker, partition: &Arc<Partition>) -> Option<u64> {
     partition.with_log(&broker.host, |log| log.view().limits().generation).await
 }
 
-async fn drop_copy<H: Host>(broker: &Arc<Broker<H>>, future: FutureReplica) {
+async fn drop_copy(broker: &Arc<Broker>, future: FutureReplica) {
     let dirs = broker.dirs.clone();
     broker.host.offload(Pool::Flush, move || dirs.drop_copy(&future)).await;
 }

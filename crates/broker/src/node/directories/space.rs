@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use klamm_host::{Host, Pool};
+use klamm_host::Pool;
 use klamm_storage::log_dir::DirState;
 use tokio::sync::watch;
 
@@ -13,7 +13,7 @@ use crate::broker::Broker;
 const CHECK_INTERVAL_MS: u64 = 500;
 
 /// Runs until the broker stops.
-pub(crate) async fn run<H: Host>(broker: Arc<Broker<H>>, mut stop: watch::Receiver<bool>) {
+pub(crate) async fn run(broker: Arc<Broker>, mut stop: watch::Receiver<bool>) {
     loop {
         tokio::select! { biased;
             _ = stop.wait_for(|stop| *stop) => return,
@@ -25,7 +25,7 @@ pub(crate) async fn run<H: Host>(broker: Arc<Broker<H>>, mut stop: watch::Receiv
     }
 }
 
-async fn check<H: Host>(broker: &Broker<H>, dir: &Arc<DirState>) {
+async fn check(broker: &Broker, dir: &Arc<DirState>) {
     let job_dir = dir.clone();
     if !broker.host.offload(Pool::Flush, move || job_dir.check_space()).await || broker.membership.is_none() {
         return;

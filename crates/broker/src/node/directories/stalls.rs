@@ -9,7 +9,7 @@ use klamm_storage::log_dirs::LogDirs;
 const CHECK_INTERVAL_MS: u64 = 1_000;
 
 /// Runs until the directories are released or `layers` returns `None`.
-pub(crate) async fn run<H: Host>(host: H, dirs: Weak<LogDirs>, layers: impl Fn() -> Option<ConfigLayers>) {
+pub(crate) async fn run(host: Host, dirs: Weak<LogDirs>, layers: impl Fn() -> Option<ConfigLayers>) {
     let pause = || host.sleep_until(host.mono().plus_ms(CHECK_INTERVAL_MS));
     let checking = async {
         loop {

@@ -16,15 +16,15 @@ use tokio::sync::watch;
 
 use crate::broker::Broker;
 use crate::broker::membership::Membership;
-use klamm_host::{Host, Pool};
+use klamm_host::Pool;
 
 /// How often reserve files are refilled and failed work is retried: opening partitions and reporting to the
 /// controller.
 const RETRY_MS: u64 = 5_000;
 
 /// Runs until the broker stops. If the broker cannot continue, sends the reason to `fatal_error` and returns.
-pub(crate) async fn run<H: Host>(
-    broker: Arc<Broker<H>>,
+pub(crate) async fn run(
+    broker: Arc<Broker>,
     identity: BrokerIdentity,
     mut stop: watch::Receiver<bool>,
     fatal_error: watch::Sender<Option<String>>,
@@ -85,7 +85,7 @@ pub(crate) async fn run<H: Host>(
 
 /// Returns true for a replica that has lost its log, while its partition has no leader. Without a directory, it is the last
 /// choice in an unclean election. Another controller could not elect it at all.
-fn must_stay_lost<H: Host>(broker: &Broker<H>, replica: &DirectoryAssignment) -> bool {
+fn must_stay_lost(broker: &Broker, replica: &DirectoryAssignment) -> bool {
     let image = broker.image.load();
     broker.membership.as_ref().is_some_and(Membership::controller_handles_faults)
         && image.partition(replica.topic, replica.partition).is_some_and(|state| {
@@ -95,7 +95,7 @@ fn must_stay_lost<H: Host>(broker: &Broker<H>, replica: &DirectoryAssignment) ->
         })
 }
 
-async fn close_offline<H: Host>(broker: &Arc<Broker<H>>) {
+async fn close_offline(broker: &Arc<Broker>) {
     let mut logs = Vec::new();
     for topic in broker.topics.load_full().topics() {
         for partition in topic.partitions.load_full().iter().flatten() {
@@ -111,7 +111,7 @@ async fn close_offline<H: Host>(broker: &Arc<Broker<H>>) {
 }
 
 /// Returns true if the controller has accepted the report.
-async fn report<H: Host>(broker: &Arc<Broker<H>>, request: TypedRequest<Result<(), ApiError>>) -> bool {
+async fn report(broker: &Arc<Broker>, request: TypedRequest<Result<(), ApiError>>) -> bool {
     let deadline = broker.host.mono().plus_ms(RETRY_MS);
     // If the metadata log has failed, the broker already reports that it is not ready, so there is nothing to
     // log.

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use klamm_cluster::config::TopicConfig;
-use klamm_host::{Host, Pool};
+use klamm_host::Pool;
 use klamm_log::LogError;
 use klamm_protocol::ids::Uuid;
 use klamm_protocol::time::MonoMs;
@@ -19,15 +19,15 @@ const CORRUPT_RETRY_MS: u64 = 600_000;
 /// The shortest effective `klamm.remote.copy.max.delay.ms`.
 const ROLL_INTERVAL_MS_MIN: u64 = 1_000;
 
-pub(super) struct Copying<H: Host> {
+pub(super) struct Copying {
     /// A copy that has failed, and will be resumed.
-    unfinished: Option<SegmentCopy<H>>,
+    unfinished: Option<SegmentCopy>,
     paused_until: MonoMs,
     /// The segment that this task has copied last.
     last_copy: Option<Uuid>,
 }
 
-impl<H: Host> Copying<H> {
+impl Copying {
     pub(super) fn new() -> Self {
         Self { unfinished: None, paused_until: MonoMs(0), last_copy: None }
     }
@@ -48,10 +48,10 @@ impl<H: Host> Copying<H> {
     }
 }
 
-impl<H: Host> Replica<'_, H> {
+impl Replica<'_> {
     /// Advances the offset below which local segments may be deleted. Each replica looks for the objects itself, so a
     /// directory that is not shared fills the disks but loses nothing.
-    pub(super) async fn confirm_copies(&self, copying: &mut Copying<H>) -> StepResult {
+    pub(super) async fn confirm_copies(&self, copying: &mut Copying) -> StepResult {
         let view = &self.partition.view;
         let generation = view.generation();
         let lineage = self.lineage()?;
@@ -81,7 +81,7 @@ impl<H: Host> Replica<'_, H> {
         result
     }
 
-    pub(super) async fn copy_segment(&self, copying: &mut Copying<H>) -> StepResult {
+    pub(super) async fn copy_segment(&self, copying: &mut Copying) -> StepResult {
         // A leader with a full disk may be unable to confirm its leadership, but must copy to get space. A copy by a former leader is only
         // redundant.
         let config = self.config()?;
@@ -135,7 +135,7 @@ impl<H: Host> Replica<'_, H> {
     }
 
     /// Chooses the first segment that has no copy, if it is closed, stable and old enough.
-    async fn next_copy(&self, config: &TopicConfig) -> Result<Option<SegmentCopy<H>>, RemoteError> {
+    async fn next_copy(&self, config: &TopicConfig) -> Result<Option<SegmentCopy>, RemoteError> {
         let host = &self.remote.broker.host;
         let leader_epoch = self.partition.leader_epoch();
         let lineage = self.lineage()?;

@@ -1,6 +1,6 @@
 //! Rebuilds what a log or the metadata topic has lost about remote records: leader epochs, and the segments themselves.
 
-use klamm_host::{Host, Pool};
+use klamm_host::Pool;
 use klamm_log::LeaderEpochs;
 use klamm_protocol::ids::Uuid;
 use klamm_protocol::time::MonoMs;
@@ -22,7 +22,7 @@ pub(super) struct Gaps {
     next_listing_at: MonoMs,
 }
 
-impl<H: Host> Replica<'_, H> {
+impl Replica<'_> {
     /// Replaces a lost epoch file, without which no remote segment can be matched to the log.
     pub(super) async fn restore_epochs(&self, gaps: &mut Gaps) -> Result<(), RemoteError> {
         let view = self.partition.view.clone();

@@ -3,7 +3,6 @@
 use std::sync::atomic::Ordering;
 
 use futures_util::future::join_all;
-use klamm_host::Host;
 use klamm_protocol::ids::Offset;
 use klamm_storage::eviction::Copier;
 
@@ -21,7 +20,7 @@ const FOREIGN_COPY_MS_MAX: i64 = 600_000;
 /// After this long without progress, the cap stops expecting new copies.
 const STUCK_AFTER_MS: u64 = 60_000;
 
-impl<H: Host> Replica<'_, H> {
+impl Replica<'_> {
     /// Evicts what the cap requests, until the future is dropped.
     pub(super) async fn serve_cap(&self) {
         loop {

@@ -1,7 +1,6 @@
 //! Moves a partition to a leader epoch that no other copy of the cluster uses.
 
 use klamm_cluster::image::{PartitionImage, RecoveryState};
-use klamm_host::Host;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::LeaderEpoch;
 
@@ -13,7 +12,7 @@ use crate::remote::error::RemoteError;
 /// original may skip too.
 const EPOCH_GAP: i32 = 10_000;
 
-impl<H: Host> Replica<'_, H> {
+impl Replica<'_> {
     pub(super) fn partition_state(&self) -> Result<PartitionImage, RemoteError> {
         let image = self.remote.broker.image.load();
         // The image is published after the roles.

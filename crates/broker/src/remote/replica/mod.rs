@@ -14,7 +14,6 @@ mod shared;
 
 use std::sync::Arc;
 
-use klamm_host::Host;
 use klamm_storage::partition::Partition;
 use tokio::sync::Notify;
 
@@ -22,7 +21,7 @@ use self::shared::Replica;
 use super::context::Remote;
 
 /// Runs until the log is closed or no longer tiered. `wake` starts a round before its time.
-pub(super) async fn run<H: Host>(remote: Remote<H>, partition: Arc<Partition>, wake: &Notify) {
+pub(super) async fn run(remote: Remote, partition: Arc<Partition>, wake: &Notify) {
     let replica = Replica::new(remote, partition, wake);
     tokio::select! { biased;
         () = replica.recover_when_held() => {}

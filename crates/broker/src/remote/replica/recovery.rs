@@ -14,7 +14,7 @@ use std::sync::atomic::Ordering;
 
 use klamm_archive::{Survey, Tip};
 use klamm_cluster::image::RecoveryState;
-use klamm_host::{Host, Pool};
+use klamm_host::Pool;
 use klamm_log::tiered::Mark;
 use klamm_log::{AppendOrigin, Log, PartitionView, trusted_batch};
 use klamm_protocol::error_code::ErrorCode;
@@ -47,7 +47,7 @@ enum Writer<'a> {
     Topic(&'a Folder),
 }
 
-impl<H: Host> Replica<'_, H> {
+impl Replica<'_> {
     /// Runs until the future is dropped.
     pub(super) async fn recover_when_held(&self) {
         let tiered = &self.partition.tiered;

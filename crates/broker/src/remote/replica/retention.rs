@@ -1,6 +1,6 @@
 //! Applies retention, and keeps the log start offset the same on all replicas and in the store.
 
-use klamm_host::{Host, Pool};
+use klamm_host::Pool;
 use klamm_log::{LogLimits, PartitionView, RetentionLimits};
 use klamm_protocol::ids::{LeaderEpoch, Offset, Uuid};
 use klamm_protocol::time::MonoMs;
@@ -8,6 +8,7 @@ use klamm_storage::log_dirs::Truncation;
 use klamm_storage::retention::retention_limits;
 use klamm_tiering::documents::PartitionNote;
 use klamm_tiering::{Retention, SegmentState};
+use klamm_util::sort::SharedSort;
 
 use super::shared::{Replica, SEGMENTS_PER_ROUND_MAX, StepResult};
 use crate::broker::remote_storage::status::Access;
@@ -24,7 +25,7 @@ pub(super) struct Expiry {
     next_holder_check_at: MonoMs,
 }
 
-impl<H: Host> Replica<'_, H> {
+impl Replica<'_> {
     /// A follower with a higher start offset would delete the remote records below it once it became the leader.
     pub(super) async fn follow_lower_start(&self) -> StepResult {
         let broker = &self.remote.broker;
@@ -193,7 +194,7 @@ impl<H: Host> Replica<'_, H> {
             .filter(|segment| Some(segment.id) != copying);
         let mut segments = Vec::from_iter(deletable.cloned());
         // Segments that cannot be deleted must not fill every round.
-        segments.sort_by_key(|segment| segment.state == SegmentState::DeleteStarted);
+        segments.shared_sort_by_key(|segment| segment.state == SegmentState::DeleteStarted);
         segments.truncate(SEGMENTS_PER_ROUND_MAX);
         if segments.is_empty() {
             return Ok(false);

@@ -5,8 +5,6 @@
 
 use std::sync::atomic::Ordering;
 
-use klamm_host::Host;
-
 use super::copying::Copying;
 use super::epochs::Gaps;
 use super::retention::Expiry;
@@ -14,13 +12,13 @@ use super::shared::{LASTING_FAILURE_COUNT, Replica, StepResult};
 use crate::remote::error::RemoteError;
 
 /// What the steps remember between rounds.
-struct Progress<H: Host> {
-    copying: Copying<H>,
+struct Progress {
+    copying: Copying,
     gaps: Gaps,
     expiry: Expiry,
 }
 
-impl<H: Host> Replica<'_, H> {
+impl Replica<'_> {
     /// Runs until the log is closed or no longer tiered.
     pub(super) async fn work_in_rounds(&self) {
         let Self { remote, partition, .. } = self;
@@ -67,7 +65,7 @@ impl<H: Host> Replica<'_, H> {
     }
 
     /// Returns a description and the result of each step. The metadata may be up to `age_ms_max` old.
-    async fn round(&self, progress: &mut Progress<H>, age_ms_max: u64) -> Vec<(&'static str, StepResult)> {
+    async fn round(&self, progress: &mut Progress, age_ms_max: u64) -> Vec<(&'static str, StepResult)> {
         let Progress { copying, gaps, expiry } = progress;
         let mut steps = vec![("adopt the leader's log start offset", self.follow_lower_start().await)];
         copying.abandon_unwanted().await;

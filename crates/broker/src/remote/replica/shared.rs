@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use klamm_cluster::config::TopicConfig;
-use klamm_host::{Host, Pool};
+use klamm_host::Pool;
 use klamm_log::{HeadTruncation, Log, LogError, PartitionView, ReadError, Removal, RetentionLimits};
 use klamm_protocol::time::WallMs;
 use klamm_storage::partition::Partition;
@@ -27,8 +27,8 @@ pub(super) type StepResult = Result<bool, RemoteError>;
 type RetentionRule = fn(&PartitionView, &RetentionLimits, WallMs) -> Result<HeadTruncation, ReadError>;
 type LogJob = Box<dyn FnOnce(&mut Log) -> Result<(), LogError> + Send>;
 
-pub(super) struct Replica<'a, H: Host> {
-    pub(super) remote: Remote<H>,
+pub(super) struct Replica<'a> {
+    pub(super) remote: Remote,
     pub(super) partition: Arc<Partition>,
     pub(super) id: PartitionId,
     /// Starts the next round.
@@ -39,8 +39,8 @@ pub(super) struct Replica<'a, H: Host> {
     pub(super) copies_as_follower: AtomicBool,
 }
 
-impl<'a, H: Host> Replica<'a, H> {
-    pub(super) fn new(remote: Remote<H>, partition: Arc<Partition>, wake: &'a Notify) -> Self {
+impl<'a> Replica<'a> {
+    pub(super) fn new(remote: Remote, partition: Arc<Partition>, wake: &'a Notify) -> Self {
         Self {
             remote,
             id: partition_id(&partition),

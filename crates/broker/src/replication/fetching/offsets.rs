@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use klamm_host::Host;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::Offset;
 use klamm_protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
@@ -28,7 +27,7 @@ const START_CHECK_INTERVAL_MS: u64 = 2_000;
 /// The delay before an empty log's start offset is compared with the leader's again.
 const START_RETRY_MS: u64 = 100;
 
-impl<H: Host> Fetcher<H> {
+impl Fetcher {
     /// Truncates a log whose end is outside its leader's log.
     pub(super) async fn handle_out_of_range(
         &mut self,

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use futures_util::{StreamExt, stream};
-use klamm_host::Host;
 use klamm_log::LogError;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, TopicId};
@@ -54,7 +53,7 @@ pub(super) enum ReplicationError {
     Log(#[from] LogError),
 }
 
-impl<H: Host> Fetcher<H> {
+impl Fetcher {
     /// Applies a response, and returns the partitions that it has mentioned.
     pub(super) async fn handle_response(
         &mut self,
@@ -179,8 +178,8 @@ impl<H: Host> Fetcher<H> {
 }
 
 /// Applies one partition of a Fetch response, and passes the size of its complete batches to `count_bytes`.
-async fn apply_response<H: Host>(
-    broker: &Arc<Broker<H>>,
+async fn apply_response(
+    broker: &Arc<Broker>,
     partition: &Arc<Partition>,
     fetch_state: FetchState,
     response: LeaderResponse,
@@ -311,8 +310,8 @@ fn leader_response(data: PartitionData) -> LeaderResponse {
     }
 }
 
-pub(super) async fn copy<H: Host>(
-    broker: &Broker<H>,
+pub(super) async fn copy(
+    broker: &Broker,
     partition: &Arc<Partition>,
     data: LeaderData,
 ) -> Result<(), ReplicationError> {

@@ -5,7 +5,6 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 
 use klamm_cluster::controller::BrokerIdentity;
-use klamm_host::Host;
 use klamm_protocol::ids::NodeId;
 use tokio::sync::{Notify, watch};
 
@@ -17,11 +16,7 @@ use crate::broker::Broker;
 const FETCHERS_MAX: u32 = 64;
 
 /// Spawns the fetchers for each leader, until the broker stops.
-pub(crate) async fn run<H: Host>(
-    broker: Arc<Broker<H>>,
-    identity: BrokerIdentity,
-    mut stop: watch::Receiver<bool>,
-) {
+pub(crate) async fn run(broker: Arc<Broker>, identity: BrokerIdentity, mut stop: watch::Receiver<bool>) {
     let unserved = Arc::<Notify>::default();
     let mut by_leader = BTreeMap::<NodeId, Arc<Lanes>>::new();
     let mut known_counts = None;
@@ -58,7 +53,7 @@ pub(crate) async fn run<H: Host>(
 }
 
 /// Returns `num.replica.fetchers`, within its limit.
-pub(super) fn fetcher_count<H: Host>(broker: &Broker<H>) -> NonZeroU32 {
+pub(super) fn fetcher_count(broker: &Broker) -> NonZeroU32 {
     let peer_count = broker.image.load().brokers().len().saturating_sub(1);
     within_limits(configured_count(broker), broker.host.descriptors_max(), peer_count)
 }
@@ -70,7 +65,7 @@ fn within_limits(configured: u32, descriptors_max: usize, peer_count: usize) -> 
     NonZeroU32::new(configured.min(affordable.min(FETCHERS_MAX as usize) as u32)).unwrap_or(NonZeroU32::MIN)
 }
 
-fn configured_count<H: Host>(broker: &Broker<H>) -> u32 {
+fn configured_count(broker: &Broker) -> u32 {
     let configured = broker.config_layers.load().integer("num.replica.fetchers");
     configured.and_then(|count| u32::try_from(count).ok()).unwrap_or(1)
 }

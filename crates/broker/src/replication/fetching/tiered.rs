@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use futures_util::FutureExt;
 use klamm_cluster::config::ConfigValue;
-use klamm_host::Host;
 use klamm_log::LogError;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::Offset;
@@ -17,6 +16,7 @@ use klamm_protocol::messages::offset_for_leader_epoch::{
 use klamm_storage::log_dirs::Truncation;
 use klamm_storage::partition::Partition;
 use klamm_tiering::RemoteSegment;
+use klamm_util::sort::SharedSort;
 
 use super::offsets::EARLIEST;
 use super::{FetchState, Fetcher};
@@ -46,7 +46,7 @@ pub(super) enum SkipError {
     Log(#[from] LogError),
 }
 
-impl<H: Host> Fetcher<H> {
+impl Fetcher {
     /// Returns false if the segment's state is still loading. The fetcher never waits for the store, and finds the state
     /// in the cache on a later attempt.
     pub(super) async fn skip_tiered(
@@ -77,7 +77,7 @@ impl<H: Host> Fetcher<H> {
             candidates.reverse();
         }
         let distrusted = remote.distrusted();
-        candidates.sort_by_key(|segment| distrusted.contains(&segment.id));
+        candidates.shared_sort_by_key(|segment| distrusted.contains(&segment.id));
 
         for segment in candidates {
             if self.leader_has(partition, fetch_state, segment).await? {

@@ -39,7 +39,7 @@ impl Probation {
     }
 
     /// Resolves if the connection must close. `has_room` says whether the broker is within its limit again.
-    pub(crate) async fn failed<H: Host>(&self, host: &H, has_room: impl Fn() -> bool) {
+    pub(crate) async fn failed(&self, host: &Host, has_room: impl Fn() -> bool) {
         tokio::select! { biased;
             () = self.displaced.notified() => {}
             () = host.sleep_until(self.since.plus_ms(PROBATION_MS)) => {}
@@ -57,7 +57,7 @@ pub(crate) struct Probations(VecDeque<Weak<Probation>>);
 
 impl Probations {
     /// Begins a probation, after displacing the oldest one if there are too many.
-    pub(crate) async fn begin<H: Host>(&mut self, host: &H) -> Arc<Probation> {
+    pub(crate) async fn begin(&mut self, host: &Host) -> Arc<Probation> {
         self.0.retain(|probation| {
             probation.upgrade().is_some_and(|running| !running.has_passed.load(Ordering::Relaxed))
         });

@@ -26,14 +26,14 @@ struct ParsedOverrides {
 impl IpOverrides {
     /// Returns the limit for `ip` according to `text`, the value of the setting, or `None` if `ip` has no
     /// override.
-    pub(crate) fn count_max<H: Host>(&self, host: &H, text: &str, ip: IpAddr) -> Option<usize> {
+    pub(crate) fn count_max(&self, host: &Host, text: &str, ip: IpAddr) -> Option<usize> {
         if self.current.load().text != text {
             self.update(host, text);
         }
         self.current.load().by_ip.get(&ip).copied()
     }
 
-    fn update<H: Host>(&self, host: &H, text: &str) {
+    fn update(&self, host: &Host, text: &str) {
         let mut by_ip = BTreeMap::new();
         let mut names = Vec::new();
         for (name, count) in text.split(',').filter_map(|entry| entry.rsplit_once(':')) {

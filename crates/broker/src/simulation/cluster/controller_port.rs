@@ -2,19 +2,19 @@
 //! slots.
 
 use bytes::BytesMut;
-use klamm_host::sim::SimTransport;
-use klamm_host::{Host, OutPart, OutQueue, Transport};
+use klamm_host::Socket;
+use klamm_host::{OutPart, OutQueue, Transport};
 
 use super::{Cluster, NODES, STATIC_QUORUM, host_name, run};
 use crate::request::framing::send_all;
 
-fn is_open(transport: &mut SimTransport) -> bool {
+fn is_open(transport: &mut Socket) -> bool {
     transport
         .try_read(&mut BytesMut::with_capacity(1))
         .is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock)
 }
 
-async fn connect(cluster: &mut Cluster) -> SimTransport {
+async fn connect(cluster: &mut Cluster) -> Socket {
     let client = cluster.client.clone();
     cluster.drive(client.connect(&host_name(1), 9093)).await.expect("the controller should be listening")
 }

@@ -24,7 +24,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, Once};
 
 use futures_util::future::join_all;
-use klamm_host::{Host, sim};
+use klamm_host::sim;
 
 use self::clients::Clients;
 use self::operator::Operator;

@@ -1,6 +1,5 @@
 //! Tests that a partition which its followers' fetches skip behaves like any other.
 
-use klamm_host::Host as _;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::delete_records::{
     DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsTopic,

@@ -3,7 +3,6 @@
 use std::io::ErrorKind;
 use std::path::Path;
 
-use klamm_host::Host as _;
 use klamm_log::disk::{DiskOperation, Fault};
 use klamm_protocol::ids::{Offset, PartitionIndex, TopicId, Uuid};
 use klamm_protocol::messages::create_topics::{CreatableReplicaAssignment, CreatableTopicConfig};

@@ -1,6 +1,5 @@
 //! Tests quotas and SASL session expiry in a cluster of several nodes.
 
-use klamm_host::Host;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::create_delegation_token::CreateDelegationTokenRequest;
 use klamm_security::jaas::PLAIN_MODULE;

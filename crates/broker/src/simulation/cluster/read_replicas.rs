@@ -1,6 +1,5 @@
 //! Tests fetching from the nearest follower (KIP-392).
 
-use klamm_host::Host;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::Uuid;
 use klamm_protocol::messages::fetch::{FetchRequest, PartitionData};

@@ -6,7 +6,6 @@
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 
-use klamm_host::Host;
 use klamm_host::sim::SimHost;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_util::random::Rng;

@@ -1,6 +1,5 @@
 //! Tests of scheduled records with operators' actions, mirrors and full disks.
 
-use klamm_host::Host;
 use klamm_host::sim::SimHost;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::Uuid;

@@ -15,7 +15,6 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::join_all;
-use klamm_host::Host;
 use klamm_host::sim::SimHost;
 use klamm_protocol::ids::Uuid;
 use klamm_protocol::messages::share_fetch::ShareFetchResponse;

@@ -1,6 +1,5 @@
 //! Tests a cluster in which one node has a bad disk, damaged files, a wrong clock or stale data.
 
-use klamm_host::Host;
 use klamm_log::disk::Disk;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::Uuid;
@@ -358,7 +357,7 @@ fn a_batch_above_64_mib_is_replicated() {
 #[test]
 fn leaked_connections_are_closed_and_do_not_keep_a_follower_out() {
     with_records(async |cluster, topic| {
-        cluster.broker(1).host.set_descriptors_max(256);
+        cluster.machine(1).process.as_ref().unwrap().host.set_descriptors_max(256);
         let client = cluster.client.clone();
         let mut leaked = Vec::new();
         cluster.stop_and_wait(2).await;

@@ -1,6 +1,5 @@
 //! Tests that replication throttles hold their rate and never delay producers.
 
-use klamm_host::Host;
 use klamm_protocol::error_code::ErrorCode;
 
 use super::client::TOPIC;

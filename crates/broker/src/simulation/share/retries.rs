@@ -1,7 +1,6 @@
 //! Tests of retry backoff on one broker.
 
 use super::{ACCEPT, RELEASE, acquired, describe_offsets_request, run, run_on};
-use klamm_host::Host;
 
 const BACKOFF: &str = "klamm.share.retry.backoff.ms";
 

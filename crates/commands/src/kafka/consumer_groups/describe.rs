@@ -7,6 +7,7 @@ use anyhow::Result;
 use klamm_client::admin::{Broker, GroupDescription};
 use klamm_client::{Admin, Offsets, Partitions, Position, TopicPartition};
 use klamm_util::ordered::CollectOrdered;
+use klamm_util::sort::SharedSort;
 
 use crate::exit::print_stderr;
 use crate::kafka::options::Options;
@@ -53,7 +54,7 @@ fn print_offsets(
     is_verbose: bool,
 ) {
     let mut members = Vec::from_iter(&group.members);
-    members.sort_by_key(|member| Reverse(member.assignment.len()));
+    members.shared_sort_by_key(|member| Reverse(member.assignment.len()));
     let assigned = members.iter().flat_map(|member| {
         member.assignment.iter().map(move |topic_partition| (topic_partition, Some(member)))
     });

@@ -8,6 +8,7 @@ use klamm_client::wire::Connection;
 use klamm_client::{Admin, Properties};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::describe_configs::{DescribeConfigsRequest, DescribeConfigsResource};
+use klamm_util::sort::SharedSort;
 
 use super::super::state::ClusterState;
 use crate::exit::format_error;
@@ -123,7 +124,7 @@ pub(super) async fn fetch(
         nodes.push(Node { id: voter.id, host, is_broker: false, is_voter: true, is_leader, settings });
     }
 
-    nodes.sort_by_key(|node| (node.is_leader, node.is_voter, node.id));
+    nodes.shared_sort_by_key(|node| (node.is_leader, node.is_voter, node.id));
     nodes
 }
 

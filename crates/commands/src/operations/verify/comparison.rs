@@ -5,6 +5,7 @@
 
 use klamm_client::{Admin, Class, Position, TopicPartition};
 use klamm_protocol::records::BatchRewriter;
+use klamm_util::sort::SharedSort;
 
 use super::Finding;
 use super::reader::{Batch, Meter, ReplicaReader};
@@ -50,7 +51,7 @@ impl Comparison<'_> {
         let state =
             state.filter(|state| state.leader.is_some() && !state.isr.is_empty()).ok_or(Finding::NoLeader)?;
         let mut brokers = state.isr;
-        brokers.sort_unstable();
+        brokers.shared_sort();
 
         let mut starts = Vec::new();
         for broker in &brokers {

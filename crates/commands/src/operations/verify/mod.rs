@@ -11,6 +11,7 @@ use clap::Args;
 use futures_util::{StreamExt, stream};
 use klamm_client::Admin;
 use klamm_client::admin::{ConfigKind, ConfigResource};
+use klamm_util::sort::SharedSort;
 
 use self::comparison::Comparison;
 use self::reader::Meter;
@@ -102,7 +103,7 @@ impl Verify {
             () = comparing => {}
             () = interruption() => {}
         }
-        outcomes.sort_by_key(|(name, _)| *name);
+        outcomes.shared_sort_by_key(|(name, _)| *name);
 
         let findings = outcomes.iter().filter_map(|(name, outcome)| match outcome {
             Ok(remark) => Some(row![*name.topic, name.partition, "warning", remark.as_ref()?]),

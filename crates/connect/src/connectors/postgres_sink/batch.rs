@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use klamm_client::{Partitions, TopicPartition};
+use klamm_util::ordered::CollectOrdered;
 use serde_json::json;
 
 use super::catalog::{BEGIN, DDL_LOCK, NO_TIMEOUT, Table};
@@ -336,8 +337,10 @@ impl<'a> Batch<'a> {
     ) -> PgResult<Result<(), Obstacle>> {
         let group = &self.options.group;
         let history = self.state.fields.entry(topic.clone()).or_default();
-        let new: BTreeSet<String> =
-            FieldType::all_of(change).difference(history).map(|field| json!(field).to_string()).collect();
+        let new: BTreeSet<String> = FieldType::all_of(change)
+            .difference(history)
+            .map(|field| json!(field).to_string())
+            .collect_ordered();
         if !new.is_empty() {
             FIELDS.add(self.connection, group, topic, &new).await?;
             let notes = FIELDS.read(self.connection, group, &[topic]).await?;

@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 
 use klamm_client::TopicPartition;
+use klamm_util::ordered::CollectOrdered;
 
 use crate::postgres::Parameter::Texts;
 use crate::postgres::{Connection, PgResult};
@@ -41,7 +42,7 @@ impl Notes {
     ) -> PgResult<Vec<(TopicPartition, String)>> {
         let sql = "select split_part(group_id, ' ', 3), partition, topic from klamm_offsets
             where group_id = any($1::text[]) and topic <> '' order by 1, 2";
-        let ids: BTreeSet<String> = topics.iter().map(|topic| self.id(group, topic)).collect();
+        let ids: BTreeSet<String> = topics.iter().map(|topic| self.id(group, topic)).collect_ordered();
         let rows = connection.query(sql, &[Texts(ids.iter().map(|id| Some(&**id)).collect())]).await?;
         rows.iter()
             .map(|row| Ok((TopicPartition::new(row.text(0), row.number(1)?), row.text(2).to_owned())))

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use klamm_client::runtime::BoxFuture;
 use klamm_client::{Partitions, TopicPartition};
 use klamm_protocol::time::MonoMs;
+use klamm_util::ordered::CollectOrdered;
 
 use super::batch::{Batch, Interruption, State};
 use super::catalog::DDL_LOCK;
@@ -194,7 +195,7 @@ impl PostgresSink {
     }
 
     async fn warnings(&mut self) -> PgResult<Vec<String>> {
-        let mut warnings: BTreeSet<String> = self.postponed.values().cloned().collect();
+        let mut warnings: BTreeSet<String> = self.postponed.values().cloned().collect_ordered();
         let now = self.environment.runtime.mono();
         warnings
             .extend(self.state.snapshots.iter().filter_map(|(topic, snapshot)| snapshot.warning(topic, now)));

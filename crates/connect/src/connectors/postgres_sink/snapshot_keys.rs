@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use klamm_util::ordered::CollectOrdered;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -133,7 +134,7 @@ impl Shape {
 async fn narrow_columns(connection: &mut Connection, table: &Table, shapes: &[Shape]) -> PgResult<()> {
     for column in &table.columns {
         let types: BTreeSet<&String> =
-            shapes.iter().filter_map(|shape| shape.fields.get(&column.name)).flatten().collect();
+            shapes.iter().filter_map(|shape| shape.fields.get(&column.name)).flatten().collect_ordered();
         let Some(field) = types.first().filter(|field| types.len() == 1 && ***field != column.declared_type)
         else {
             continue;

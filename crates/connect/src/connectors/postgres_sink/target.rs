@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use klamm_util::ordered::CollectOrdered;
 use postgres_protocol::escape::escape_literal;
 use serde::{Deserialize, Serialize};
 
@@ -119,8 +120,10 @@ impl Target {
     ) -> Result<(), Obstacle> {
         let row = FieldType::new(change, "", "").row;
         let fields = change.schema.map_or(&[][..], |schema| schema.fields());
-        let names: BTreeSet<_> =
-            fields.iter().map(|field| options.naming.column(&field.name, Some(&field.schema))).collect();
+        let names: BTreeSet<_> = fields
+            .iter()
+            .map(|field| options.naming.column(&field.name, Some(&field.schema)))
+            .collect_ordered();
         self.schema = change.schema.cloned();
         self.dropped.clear();
 

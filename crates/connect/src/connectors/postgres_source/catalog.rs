@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use klamm_util::sort::SharedSort;
+
 use super::inventory::{FILTERS_VERSION_MIN, Inventory, TableInfo};
 use super::options::Options;
 use super::types::ColumnType;
@@ -341,7 +343,7 @@ impl Catalog {
 fn key_of(relation: &Relation, rows: &[Row]) -> Vec<usize> {
     let [primary_key, identity_index] = [5, 6].map(|position_field| {
         let mut rows: Vec<&Row> = rows.iter().filter(|row| row.optional(position_field).is_some()).collect();
-        rows.sort_by_key(|row| row.number::<i32>(position_field).ok());
+        rows.shared_sort_by_key(|row| row.number::<i32>(position_field).ok());
         let indexes =
             rows.iter().map(|row| relation.columns.iter().position(|column| column.name == row.text(0)));
         indexes.collect::<Option<Vec<usize>>>().unwrap_or_default()

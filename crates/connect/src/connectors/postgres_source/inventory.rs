@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use klamm_util::ordered::CollectOrdered;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
@@ -186,7 +187,8 @@ impl Inventory {
         let publication = objects(connection, PUBLICATION, &name).await?.pop();
         let tables = objects(connection, &for_version(TABLES, server_version), &name).await?;
         let mut inventory = Self { server_version, publication, tables };
-        let indexes: BTreeMap<u32, usize> = inventory.tables.iter().map(|table| table.oid).zip(0..).collect();
+        let indexes: BTreeMap<u32, usize> =
+            inventory.tables.iter().map(|table| table.oid).zip(0..).collect_ordered();
         (0..inventory.tables.len()).for_each(|index| inventory.resolve(index, &indexes, options));
 
         let oids: Vec<String> = inventory.selected().map(|table| table.oid.to_string()).collect();

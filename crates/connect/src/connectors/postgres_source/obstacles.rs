@@ -3,6 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use klamm_util::ordered::CollectOrdered;
+
 use super::inventory::{GENERATED_COLUMNS_VERSION_MIN, Inventory, TableInfo};
 use super::options::Options;
 use crate::postgres::quote;
@@ -165,7 +167,8 @@ pub fn shortfalls(inventory: &Inventory, options: &Options) -> Vec<String> {
         warnings.push("no table is captured yet".to_owned());
     }
 
-    let captured: BTreeSet<u32> = inventory.selected().flat_map(|table| table.shape.storage()).collect();
+    let captured: BTreeSet<u32> =
+        inventory.selected().flat_map(|table| table.shape.storage()).collect_ordered();
     let is_missed = |table: &&TableInfo| {
         !options.tables.included.is_empty()
             && options.includes(&table.schema, &table.name)

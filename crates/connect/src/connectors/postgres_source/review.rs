@@ -5,6 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use klamm_util::ordered::CollectOrdered;
+
 use super::inventory::{Inventory, TableInfo};
 use super::ledger::{Entry, Job};
 use super::obstacles::{expected, harm, hazard, record_flaws, shortfalls};
@@ -32,7 +34,7 @@ pub async fn review(session: &mut Session<'_>) -> TaskResult<()> {
     let mut inventory = session.catalog.inventory(options).await?;
     let rest_ms = (REST_FACTOR * session.now().since_ms(started)).clamp(REST_MS_MIN, REST_MS_MAX);
     let published: BTreeSet<u32> =
-        inventory.selected().filter(|table| table.is_published()).map(|table| table.oid).collect();
+        inventory.selected().filter(|table| table.is_published()).map(|table| table.oid).collect_ordered();
     let failures = publishing::maintain(session, &mut inventory).await?;
 
     let mut tables = expected(&inventory, options);
@@ -58,7 +60,8 @@ pub async fn review(session: &mut Session<'_>) -> TaskResult<()> {
         }
     }
 
-    let tables: BTreeMap<_, _> = tables.into_iter().map(|table| (table.full_name(), table.clone())).collect();
+    let tables: BTreeMap<_, _> =
+        tables.into_iter().map(|table| (table.full_name(), table.clone())).collect_ordered();
     for name in session.ledger.names().iter().filter(|name| !tables.contains_key(*name)) {
         tracing::warn!(
             "connector {}: {name} is no longer captured; its topic keeps its rows",
@@ -68,7 +71,7 @@ pub async fn review(session: &mut Session<'_>) -> TaskResult<()> {
         session.ledger.set(name, None);
     }
 
-    let oids: BTreeSet<u32> = inventory.tables.iter().map(|table| table.oid).collect();
+    let oids: BTreeSet<u32> = inventory.tables.iter().map(|table| table.oid).collect_ordered();
     session.ledger.summary.newest_oid =
         session.ledger.summary.newest_oid.max(oids.last().copied().unwrap_or(0));
     session.tables = tables;

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use klamm_util::sort::SharedSort;
 use serde::{Deserialize, Serialize};
 
 use crate::postgres::pgoutput::RelationColumn;
@@ -144,7 +145,7 @@ impl Shape {
     /// Notes that the stream has passed every change that was made with a former column.
     pub fn retire_former_columns(&mut self) {
         self.former_columns.iter_mut().for_each(|column| column.column_type = None);
-        self.former_columns.sort_by(|a, b| a.name.cmp(&b.name));
+        self.former_columns.shared_sort_by(|a, b| a.name.cmp(&b.name));
         self.former_columns.dedup();
     }
 

@@ -6,6 +6,7 @@ use std::str::FromStr;
 use klamm_client::Error;
 use klamm_client::admin::{Acl, AclFilter, Operation, PatternType, Permission, ResourceType};
 use klamm_protocol::error_code::ErrorCode;
+use klamm_util::sort::SharedSort;
 
 use crate::display::pluralize;
 use crate::page::form::Form;
@@ -100,7 +101,7 @@ pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page) -> PageR
 
     let matches = context.search_filter();
     acls.retain(|acl| matches(&acl.principal) || matches(&acl.name));
-    acls.sort_by(|a, b| (&a.principal, a).cmp(&(&b.principal, b)));
+    acls.shared_sort_by(|a, b| (&a.principal, a).cmp(&(&b.principal, b)));
 
     let actions = context.may_change.then_some(Label::new("Actions").with_key("change"));
     let columns = Vec::from_iter(COLUMNS.into_iter().chain(actions));

@@ -10,6 +10,7 @@ use klamm_client::{Error, OwnedRecord, Position, TopicPartition};
 use klamm_http::Slot;
 use klamm_protocol::topics::TOPIC_NAME_BYTES_MAX;
 use klamm_util::ordered::{CollectOrdered, singleton};
+use klamm_util::sort::SharedSort;
 
 use crate::display::truncate;
 use crate::lag::pair::Status;
@@ -201,7 +202,7 @@ impl RequestContext<'_> {
         );
         let sort_column = self.input.one_of("sort", &names)?;
         if let Some((_, key)) = sort_columns.iter().find(|(column, _)| *column == sort_column) {
-            items.sort_by_cached_key(|item| std::cmp::Reverse(key(item)));
+            items.shared_sort_by_key(|item| std::cmp::Reverse(key(item)));
             direction = "descending";
         }
         let sort_link = |column: &'static str| {

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use klamm_client::admin::{GroupDescription, GroupMember};
 use klamm_client::{Error, Offsets, TopicPartition};
 use klamm_util::ordered::CollectOrdered;
+use klamm_util::sort::SharedSort;
 
 use super::components::{Bounds, SortColumn, joined, show_missing};
 use super::waiting::{show_queue, show_scheduled};
@@ -106,7 +107,7 @@ pub(super) async fn detail(context: &RequestContext<'_>, page: &mut Page, name: 
     let pair = |partition: &TopicPartition| view.pair(partition);
 
     let mut rows = Vec::from_iter(owners);
-    rows.sort_by_cached_key(|(partition, _)| {
+    rows.shared_sort_by_key(|(partition, _)| {
         std::cmp::Reverse(
             pair(partition)
                 .map(|pair| (pair.status(), pair.verdict.age_ms))

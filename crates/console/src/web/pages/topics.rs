@@ -1,5 +1,7 @@
 //! The read-only topic pages: the list of topics and the details of one topic.
 
+use klamm_util::sort::SharedSort;
+
 use super::components::{Bounds, SortColumn, joined, show_missing, show_throughput};
 use super::waiting::show_scheduled;
 use crate::display::{format_bytes, format_duration, pluralize};
@@ -201,7 +203,7 @@ fn show_groups(context: &RequestContext<'_>, page: &mut Page, row: &TopicRow) ->
 
     page.heading("Groups");
     let mut groups = Vec::from_iter(&row.lags);
-    groups.sort_by_cached_key(|(_, lag)| std::cmp::Reverse(**lag));
+    groups.shared_sort_by_key(|(_, lag)| std::cmp::Reverse(**lag));
     page.table(context.paginate(
         "groups",
         &labels!["Group", "Status", "Lag"],

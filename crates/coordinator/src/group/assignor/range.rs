@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use klamm_protocol::ids::TopicId;
+use klamm_util::sort::SharedSort;
 
 use super::{Assignment, GroupSpec, MemberSpec, partition_id};
 
@@ -35,7 +36,7 @@ impl Remainder {
 
 pub(super) fn assign(group: &GroupSpec) -> BTreeMap<Arc<str>, Assignment> {
     let mut members: Vec<(&Arc<str>, &MemberSpec)> = group.members.iter().collect();
-    members.sort_by_key(|(id, member)| (member.instance_id.is_none(), &member.instance_id, *id));
+    members.shared_sort_by_key(|(id, member)| (member.instance_id.is_none(), &member.instance_id, *id));
 
     let mut topics: BTreeMap<TopicId, Remainder> = BTreeMap::new();
     for topic in group.members.values().flat_map(|member| member.subscribed.iter()) {

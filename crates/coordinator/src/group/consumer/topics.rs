@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use klamm_cluster::image::{MetadataDelta, MetadataImage, TopicImage};
 use klamm_protocol::ids::TopicId;
+use klamm_util::sort::SharedSort;
 use xxhash_rust::xxh3::{Xxh3Default, xxh3_64};
 
 /// The version of Kafka's hash format.
@@ -98,7 +99,7 @@ fn topic_hash(image: &MetadataImage, topic: &TopicImage) -> u64 {
         hash_int(&mut hasher, index.0);
         let racks = partition.replicas.iter().filter_map(|node| image.broker(*node)?.rack.as_deref());
         let mut racks: Vec<&str> = racks.collect();
-        racks.sort_unstable();
+        racks.shared_sort();
         for rack in racks {
             hash_int(&mut hasher, i32::try_from(rack.encode_utf16().count()).unwrap_or(i32::MAX));
             text(&mut hasher, rack);

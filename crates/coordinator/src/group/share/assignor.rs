@@ -8,6 +8,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use klamm_protocol::ids::TopicId;
+use klamm_util::sort::SharedSort;
 
 use super::super::assignor::Assignment;
 use super::group::iter_partitions;
@@ -61,7 +62,7 @@ fn distribute<'a>(
 
     // The first members get an extra partition. Prefer those that can keep one, then those with the fewest
     // partitions of other topics.
-    members.sort_by_cached_key(|(index, previous)| {
+    members.shared_sort_by_key(|(index, previous)| {
         (Reverse(previous.len()), iter_partitions(&targets[*index]).count())
     });
 

@@ -9,6 +9,7 @@ use klamm_protocol::messages::streams_group_describe::{
 };
 use klamm_protocol::messages::streams_group_records::TopicInfo;
 use klamm_protocol::wire::WireStr;
+use klamm_util::sort::SharedSort;
 
 use super::super::record::wire;
 use super::super::{GroupCoordinator, GroupCtx};
@@ -80,10 +81,10 @@ fn describe_topology(topology: &Topology, image: Option<&MetadataImage>) -> desc
             state_changelog_topics: subtopology.state_changelog_topics.iter().map(describe).collect(),
             repartition_source_topics: subtopology.repartition_source_topics.iter().map(describe).collect(),
         };
-        result.source_topics.sort();
-        result.repartition_sink_topics.sort();
-        result.state_changelog_topics.sort_by(|a, b| a.name.cmp(&b.name));
-        result.repartition_source_topics.sort_by(|a, b| a.name.cmp(&b.name));
+        result.source_topics.shared_sort();
+        result.repartition_sink_topics.shared_sort();
+        result.state_changelog_topics.shared_sort_by(|a, b| a.name.cmp(&b.name));
+        result.repartition_source_topics.shared_sort_by(|a, b| a.name.cmp(&b.name));
         result
     });
     described::Topology { epoch: topology.epoch(), subtopologies: Some(subtopologies.collect()) }

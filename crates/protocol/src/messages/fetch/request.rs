@@ -56,6 +56,7 @@ impl Default for FetchRequest {
 impl Structure for FetchRequest {
     const SIZE_MIN: usize = 21;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 12;
         let mut this = Self {
@@ -85,6 +86,7 @@ impl Structure for FetchRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 12;
         if version <= 14 {
@@ -157,12 +159,14 @@ impl Default for ReplicaState {
 impl Structure for ReplicaState {
     const SIZE_MIN: usize = 13;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { replica_id: d.i32()?, replica_epoch: d.i64()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i32(self.replica_id);
         s.i64(self.replica_epoch);
@@ -210,6 +214,7 @@ impl Default for FetchPartition {
 impl Structure for FetchPartition {
     const SIZE_MIN: usize = 16;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 12;
         let mut this = Self {
@@ -235,6 +240,7 @@ impl Structure for FetchPartition {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 12;
         s.i32(self.partition);
@@ -282,6 +288,7 @@ pub struct FetchTopic {
 impl Structure for FetchTopic {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 12;
         let this = Self {
@@ -295,6 +302,7 @@ impl Structure for FetchTopic {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 12;
         if version <= 12 {
@@ -325,6 +333,7 @@ pub struct ForgottenTopic {
 impl Structure for ForgottenTopic {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 12;
         let this = Self {
@@ -338,6 +347,7 @@ impl Structure for ForgottenTopic {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 12;
         if version <= 12 {

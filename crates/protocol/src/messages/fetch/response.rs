@@ -23,6 +23,7 @@ pub struct FetchResponse {
 impl Structure for FetchResponse {
     const SIZE_MIN: usize = 8;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 12;
         let mut this = Self {
@@ -44,6 +45,7 @@ impl Structure for FetchResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 12;
         s.throttle_time_ms(self.throttle_time_ms);
@@ -90,12 +92,14 @@ impl Default for EpochEndOffset {
 impl Structure for EpochEndOffset {
     const SIZE_MIN: usize = 13;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { epoch: d.i32()?, end_offset: d.i64()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i32(self.epoch);
         s.i64(self.end_offset);
@@ -122,12 +126,14 @@ impl Default for LeaderIdAndEpoch {
 impl Structure for LeaderIdAndEpoch {
     const SIZE_MIN: usize = 9;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { leader_id: d.i32()?, leader_epoch: d.i32()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i32(self.leader_id);
         s.i32(self.leader_epoch);
@@ -154,12 +160,14 @@ impl Default for SnapshotId {
 impl Structure for SnapshotId {
     const SIZE_MIN: usize = 13;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { end_offset: d.i64()?, epoch: d.i32()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i64(self.end_offset);
         s.i32(self.epoch);
@@ -180,6 +188,7 @@ pub struct AbortedTransaction {
 impl Structure for AbortedTransaction {
     const SIZE_MIN: usize = 16;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 12;
         let this = Self { producer_id: d.i64()?, first_offset: d.i64()? };
@@ -189,6 +198,7 @@ impl Structure for AbortedTransaction {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 12;
         s.i64(self.producer_id);
@@ -248,6 +258,7 @@ impl Default for PartitionData {
 impl Structure for PartitionData {
     const SIZE_MIN: usize = 30;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 12;
         let mut this = Self {
@@ -277,6 +288,7 @@ impl Structure for PartitionData {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 12;
         s.i32(self.partition_index);
@@ -345,6 +357,7 @@ pub struct FetchableTopicResponse {
 impl Structure for FetchableTopicResponse {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 12;
         let this = Self {
@@ -358,6 +371,7 @@ impl Structure for FetchableTopicResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 12;
         if version <= 12 {
@@ -390,6 +404,7 @@ pub struct NodeEndpoint {
 impl Structure for NodeEndpoint {
     const SIZE_MIN: usize = 11;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this =
             Self { node_id: d.i32()?, host: d.string(true)?, port: d.i32()?, rack: d.nullable_string(true)? };
@@ -397,6 +412,7 @@ impl Structure for NodeEndpoint {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i32(self.node_id);
         s.string(&self.host, true)?;

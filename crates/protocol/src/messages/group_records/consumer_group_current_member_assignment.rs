@@ -17,10 +17,12 @@ pub struct ConsumerGroupCurrentMemberAssignmentKey {
 impl Structure for ConsumerGroupCurrentMemberAssignmentKey {
     const SIZE_MIN: usize = 4;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         Ok(Self { group_id: d.string(false)?, member_id: d.string(false)? })
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.group_id, false)?;
         s.string(&self.member_id, false)?;
@@ -53,6 +55,7 @@ pub struct ConsumerGroupCurrentMemberAssignmentValue {
 impl Structure for ConsumerGroupCurrentMemberAssignmentValue {
     const SIZE_MIN: usize = 12;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             member_epoch: d.i32()?,
@@ -65,6 +68,7 @@ impl Structure for ConsumerGroupCurrentMemberAssignmentValue {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.member_epoch);
         s.i32(self.previous_member_epoch);
@@ -103,6 +107,7 @@ impl Default for TopicPartitions {
 impl Structure for TopicPartitions {
     const SIZE_MIN: usize = 18;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let mut this = Self {
             topic_id: d.uuid()?,
@@ -119,6 +124,7 @@ impl Structure for TopicPartitions {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.uuid(self.topic_id);
         s.array(&self.partitions, true, version)?;

@@ -18,10 +18,12 @@ pub struct ConsumerGroupMemberMetadataKey {
 impl Structure for ConsumerGroupMemberMetadataKey {
     const SIZE_MIN: usize = 4;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         Ok(Self { group_id: d.string(false)?, member_id: d.string(false)? })
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.group_id, false)?;
         s.string(&self.member_id, false)?;
@@ -78,6 +80,7 @@ impl Default for ConsumerGroupMemberMetadataValue {
 impl Structure for ConsumerGroupMemberMetadataValue {
     const SIZE_MIN: usize = 12;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let mut this = Self {
             instance_id: d.nullable_string(true)?,
@@ -100,6 +103,7 @@ impl Structure for ConsumerGroupMemberMetadataValue {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.nullable_string(self.instance_id.as_ref(), true)?;
         s.nullable_string(self.rack_id.as_ref(), true)?;
@@ -137,12 +141,14 @@ pub struct ClassicProtocol {
 impl Structure for ClassicProtocol {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { name: d.string(true)?, metadata: d.bytes(true)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.name, true)?;
         s.bytes(&self.metadata, true)?;
@@ -163,12 +169,14 @@ pub struct ClassicMemberMetadata {
 impl Structure for ClassicMemberMetadata {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { session_timeout_ms: d.i32()?, supported_protocols: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.session_timeout_ms);
         s.array(&self.supported_protocols, true, version)?;

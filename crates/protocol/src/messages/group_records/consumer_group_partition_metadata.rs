@@ -15,10 +15,12 @@ pub struct ConsumerGroupPartitionMetadataKey {
 impl Structure for ConsumerGroupPartitionMetadataKey {
     const SIZE_MIN: usize = 2;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         Ok(Self { group_id: d.string(false)? })
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.group_id, false)?;
         Ok(())
@@ -42,12 +44,14 @@ pub struct ConsumerGroupPartitionMetadataValue {
 impl Structure for ConsumerGroupPartitionMetadataValue {
     const SIZE_MIN: usize = 2;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { topics: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.array(&self.topics, true, version)?;
         s.tag_count([]);
@@ -74,12 +78,14 @@ pub struct PartitionMetadata {
 impl Structure for PartitionMetadata {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { partition: d.i32()?, racks: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.partition);
         s.array(&self.racks, true, version)?;
@@ -104,6 +110,7 @@ pub struct TopicMetadata {
 impl Structure for TopicMetadata {
     const SIZE_MIN: usize = 23;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             topic_id: d.uuid()?,
@@ -115,6 +122,7 @@ impl Structure for TopicMetadata {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.uuid(self.topic_id);
         s.string(&self.topic_name, true)?;

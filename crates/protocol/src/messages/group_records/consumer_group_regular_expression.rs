@@ -16,10 +16,12 @@ pub struct ConsumerGroupRegularExpressionKey {
 impl Structure for ConsumerGroupRegularExpressionKey {
     const SIZE_MIN: usize = 4;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         Ok(Self { group_id: d.string(false)?, regular_expression: d.string(false)? })
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.group_id, false)?;
         s.string(&self.regular_expression, false)?;
@@ -48,12 +50,14 @@ pub struct ConsumerGroupRegularExpressionValue {
 impl Structure for ConsumerGroupRegularExpressionValue {
     const SIZE_MIN: usize = 18;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { topics: d.array(true, version)?, version: d.i64()?, timestamp: d.i64()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.array(&self.topics, true, version)?;
         s.i64(self.version);

@@ -17,10 +17,12 @@ pub struct ConsumerGroupTargetAssignmentMemberKey {
 impl Structure for ConsumerGroupTargetAssignmentMemberKey {
     const SIZE_MIN: usize = 4;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         Ok(Self { group_id: d.string(false)?, member_id: d.string(false)? })
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.group_id, false)?;
         s.string(&self.member_id, false)?;
@@ -45,12 +47,14 @@ pub struct ConsumerGroupTargetAssignmentMemberValue {
 impl Structure for ConsumerGroupTargetAssignmentMemberValue {
     const SIZE_MIN: usize = 2;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { topic_partitions: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.array(&self.topic_partitions, true, version)?;
         s.tag_count([]);
@@ -77,12 +81,14 @@ pub struct TopicPartition {
 impl Structure for TopicPartition {
     const SIZE_MIN: usize = 18;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { topic_id: d.uuid()?, partitions: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.uuid(self.topic_id);
         s.array(&self.partitions, true, version)?;

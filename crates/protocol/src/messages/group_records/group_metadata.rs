@@ -16,10 +16,12 @@ pub struct GroupMetadataKey {
 impl Structure for GroupMetadataKey {
     const SIZE_MIN: usize = 2;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         Ok(Self { group: d.string(false)? })
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.group, false)?;
         Ok(())
@@ -66,6 +68,7 @@ impl Default for GroupMetadataValue {
 impl Structure for GroupMetadataValue {
     const SIZE_MIN: usize = 14;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 4;
         let this = Self {
@@ -82,6 +85,7 @@ impl Structure for GroupMetadataValue {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 4;
         s.string(&self.protocol_type, flexible)?;
@@ -145,6 +149,7 @@ impl Default for MemberMetadata {
 impl Structure for MemberMetadata {
     const SIZE_MIN: usize = 15;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 4;
         let this = Self {
@@ -163,6 +168,7 @@ impl Structure for MemberMetadata {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 4;
         s.string(&self.member_id, flexible)?;

@@ -18,10 +18,12 @@ pub struct LegacyOffsetCommitKey {
 impl Structure for LegacyOffsetCommitKey {
     const SIZE_MIN: usize = 8;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         Ok(Self { group: d.string(false)?, topic: d.string(false)?, partition: d.i32()? })
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.group, false)?;
         s.string(&self.topic, false)?;
@@ -51,10 +53,12 @@ pub struct LegacyOffsetCommitValue {
 impl Structure for LegacyOffsetCommitValue {
     const SIZE_MIN: usize = 18;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         Ok(Self { offset: d.i64()?, metadata: d.string(false)?, commit_timestamp: d.i64()? })
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i64(self.offset);
         s.string(&self.metadata, false)?;

@@ -19,10 +19,12 @@ pub struct OffsetCommitKey {
 impl Structure for OffsetCommitKey {
     const SIZE_MIN: usize = 8;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         Ok(Self { group: d.string(false)?, topic: d.string(false)?, partition: d.i32()? })
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.group, false)?;
         s.string(&self.topic, false)?;
@@ -71,6 +73,7 @@ impl Default for OffsetCommitValue {
 impl Structure for OffsetCommitValue {
     const SIZE_MIN: usize = 18;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let flexible = version >= 4;
         let mut this = Self {
@@ -93,6 +96,7 @@ impl Structure for OffsetCommitValue {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let flexible = version >= 4;
         s.i64(self.offset);

@@ -14,6 +14,7 @@ pub struct AbortTransactionRecord {
 impl Structure for AbortTransactionRecord {
     const SIZE_MIN: usize = 1;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let mut this = Self { reason: None };
         d.tagged_fields(|d, tag| {
@@ -26,6 +27,7 @@ impl Structure for AbortTransactionRecord {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let present = [self.reason.is_some()];
         s.tag_count(present);

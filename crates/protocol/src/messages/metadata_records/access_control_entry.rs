@@ -29,6 +29,7 @@ pub struct AccessControlEntryRecord {
 impl Structure for AccessControlEntryRecord {
     const SIZE_MIN: usize = 24;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             id: d.uuid()?,
@@ -44,6 +45,7 @@ impl Structure for AccessControlEntryRecord {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.uuid(self.id);
         s.i8(self.resource_type);

@@ -14,6 +14,7 @@ pub struct BeginTransactionRecord {
 impl Structure for BeginTransactionRecord {
     const SIZE_MIN: usize = 1;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let mut this = Self { name: None };
         d.tagged_fields(|d, tag| {
@@ -26,6 +27,7 @@ impl Structure for BeginTransactionRecord {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         let present = [self.name.is_some()];
         s.tag_count(present);

@@ -25,6 +25,7 @@ pub struct BrokerRegistrationChangeRecord {
 impl Structure for BrokerRegistrationChangeRecord {
     const SIZE_MIN: usize = 13;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let mut this = Self {
             broker_id: d.i32()?,
@@ -47,6 +48,7 @@ impl Structure for BrokerRegistrationChangeRecord {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.broker_id);
         s.i64(self.broker_epoch);

@@ -14,12 +14,14 @@ pub struct ClearElrRecord {
 impl Structure for ClearElrRecord {
     const SIZE_MIN: usize = 2;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { topic_name: d.string(true)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.topic_name, true)?;
         s.tag_count([]);

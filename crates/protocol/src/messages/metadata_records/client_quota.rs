@@ -20,6 +20,7 @@ pub struct ClientQuotaRecord {
 impl Structure for ClientQuotaRecord {
     const SIZE_MIN: usize = 12;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             entity: d.array(true, version)?,
@@ -31,6 +32,7 @@ impl Structure for ClientQuotaRecord {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.array(&self.entity, true, version)?;
         s.string(&self.key, true)?;
@@ -66,12 +68,14 @@ impl Default for EntityData {
 impl Structure for EntityData {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { entity_type: d.string(true)?, entity_name: d.nullable_string(true)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.entity_type, true)?;
         s.nullable_string(self.entity_name.as_ref(), true)?;

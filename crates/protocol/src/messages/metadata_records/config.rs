@@ -31,6 +31,7 @@ impl Default for ConfigRecord {
 impl Structure for ConfigRecord {
     const SIZE_MIN: usize = 5;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             resource_type: d.i8()?,
@@ -42,6 +43,7 @@ impl Structure for ConfigRecord {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i8(self.resource_type);
         s.string(&self.resource_name, true)?;

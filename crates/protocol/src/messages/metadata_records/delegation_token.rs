@@ -26,6 +26,7 @@ pub struct DelegationTokenRecord {
 impl Structure for DelegationTokenRecord {
     const SIZE_MIN: usize = 29;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             owner: d.string(true)?,
@@ -40,6 +41,7 @@ impl Structure for DelegationTokenRecord {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.owner, true)?;
         s.string(&self.requester, true)?;

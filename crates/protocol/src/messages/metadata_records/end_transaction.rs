@@ -11,12 +11,14 @@ pub struct EndTransactionRecord {}
 impl Structure for EndTransactionRecord {
     const SIZE_MIN: usize = 1;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self {};
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.tag_count([]);
         Ok(())

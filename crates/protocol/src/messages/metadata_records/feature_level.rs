@@ -16,12 +16,14 @@ pub struct FeatureLevelRecord {
 impl Structure for FeatureLevelRecord {
     const SIZE_MIN: usize = 4;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { name: d.string(true)?, feature_level: d.i16()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.name, true)?;
         s.i16(self.feature_level);

@@ -59,6 +59,7 @@ impl Default for PartitionRecord {
 impl Structure for PartitionRecord {
     const SIZE_MIN: usize = 37;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let mut this = Self {
             partition_id: d.i32()?,
@@ -87,6 +88,7 @@ impl Structure for PartitionRecord {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.partition_id);
         s.uuid(self.topic_id);

@@ -53,6 +53,7 @@ impl Default for PartitionChangeRecord {
 impl Structure for PartitionChangeRecord {
     const SIZE_MIN: usize = 21;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let mut this = Self {
             partition_id: d.i32()?,
@@ -85,6 +86,7 @@ impl Structure for PartitionChangeRecord {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.partition_id);
         s.uuid(self.topic_id);

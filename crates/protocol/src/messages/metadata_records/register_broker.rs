@@ -53,6 +53,7 @@ impl Default for RegisterBrokerRecord {
 impl Structure for RegisterBrokerRecord {
     const SIZE_MIN: usize = 33;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let mut this = Self {
             broker_id: d.i32()?,
@@ -78,6 +79,7 @@ impl Structure for RegisterBrokerRecord {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.broker_id);
         if version >= 2 {
@@ -138,6 +140,7 @@ pub struct BrokerEndpoint {
 impl Structure for BrokerEndpoint {
     const SIZE_MIN: usize = 7;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             name: d.string(true)?,
@@ -149,6 +152,7 @@ impl Structure for BrokerEndpoint {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.name, true)?;
         s.string(&self.host, true)?;
@@ -173,6 +177,7 @@ pub struct BrokerFeature {
 impl Structure for BrokerFeature {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this =
             Self { name: d.string(true)?, min_supported_version: d.i16()?, max_supported_version: d.i16()? };
@@ -180,6 +185,7 @@ impl Structure for BrokerFeature {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.name, true)?;
         s.i16(self.min_supported_version);

@@ -23,6 +23,7 @@ pub struct RegisterControllerRecord {
 impl Structure for RegisterControllerRecord {
     const SIZE_MIN: usize = 24;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             controller_id: d.i32()?,
@@ -35,6 +36,7 @@ impl Structure for RegisterControllerRecord {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.controller_id);
         s.uuid(self.incarnation_id);
@@ -69,6 +71,7 @@ pub struct ControllerEndpoint {
 impl Structure for ControllerEndpoint {
     const SIZE_MIN: usize = 7;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             name: d.string(true)?,
@@ -80,6 +83,7 @@ impl Structure for ControllerEndpoint {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.name, true)?;
         s.string(&self.host, true)?;
@@ -104,6 +108,7 @@ pub struct ControllerFeature {
 impl Structure for ControllerFeature {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this =
             Self { name: d.string(true)?, min_supported_version: d.i16()?, max_supported_version: d.i16()? };
@@ -111,6 +116,7 @@ impl Structure for ControllerFeature {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.name, true)?;
         s.i16(self.min_supported_version);

@@ -15,12 +15,14 @@ pub struct RemoveAccessControlEntryRecord {
 impl Structure for RemoveAccessControlEntryRecord {
     const SIZE_MIN: usize = 17;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { id: d.uuid()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.uuid(self.id);
         s.tag_count([]);

@@ -14,12 +14,14 @@ pub struct RemoveDelegationTokenRecord {
 impl Structure for RemoveDelegationTokenRecord {
     const SIZE_MIN: usize = 2;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { token_id: d.string(true)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.token_id, true)?;
         s.tag_count([]);

@@ -16,12 +16,14 @@ pub struct RemoveUserScramCredentialRecord {
 impl Structure for RemoveUserScramCredentialRecord {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { name: d.string(true)?, mechanism: d.i8()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.name, true)?;
         s.i8(self.mechanism);

@@ -26,6 +26,7 @@ pub struct UserScramCredentialRecord {
 impl Structure for UserScramCredentialRecord {
     const SIZE_MIN: usize = 10;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             name: d.string(true)?,
@@ -39,6 +40,7 @@ impl Structure for UserScramCredentialRecord {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.name, true)?;
         s.i8(self.mechanism);

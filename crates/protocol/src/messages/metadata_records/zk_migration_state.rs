@@ -14,12 +14,14 @@ pub struct ZkMigrationStateRecord {
 impl Structure for ZkMigrationStateRecord {
     const SIZE_MIN: usize = 2;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { zk_migration_state: d.i8()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i8(self.zk_migration_state);
         s.tag_count([]);

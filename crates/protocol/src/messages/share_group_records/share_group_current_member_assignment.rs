@@ -17,10 +17,12 @@ pub struct ShareGroupCurrentMemberAssignmentKey {
 impl Structure for ShareGroupCurrentMemberAssignmentKey {
     const SIZE_MIN: usize = 4;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         Ok(Self { group_id: d.string(false)?, member_id: d.string(false)? })
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.group_id, false)?;
         s.string(&self.member_id, false)?;
@@ -51,6 +53,7 @@ pub struct ShareGroupCurrentMemberAssignmentValue {
 impl Structure for ShareGroupCurrentMemberAssignmentValue {
     const SIZE_MIN: usize = 11;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             member_epoch: d.i32()?,
@@ -62,6 +65,7 @@ impl Structure for ShareGroupCurrentMemberAssignmentValue {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.member_epoch);
         s.i32(self.previous_member_epoch);
@@ -91,12 +95,14 @@ pub struct TopicPartitions {
 impl Structure for TopicPartitions {
     const SIZE_MIN: usize = 18;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { topic_id: d.uuid()?, partitions: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.uuid(self.topic_id);
         s.array(&self.partitions, true, version)?;

@@ -16,10 +16,12 @@ pub struct ShareGroupMemberMetadataKey {
 impl Structure for ShareGroupMemberMetadataKey {
     const SIZE_MIN: usize = 4;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         Ok(Self { group_id: d.string(false)?, member_id: d.string(false)? })
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.group_id, false)?;
         s.string(&self.member_id, false)?;
@@ -61,6 +63,7 @@ impl Default for ShareGroupMemberMetadataValue {
 impl Structure for ShareGroupMemberMetadataValue {
     const SIZE_MIN: usize = 5;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             rack_id: d.nullable_string(true)?,
@@ -72,6 +75,7 @@ impl Structure for ShareGroupMemberMetadataValue {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.nullable_string(self.rack_id.as_ref(), true)?;
         s.string(&self.client_id, true)?;

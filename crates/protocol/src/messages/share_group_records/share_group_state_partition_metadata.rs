@@ -15,10 +15,12 @@ pub struct ShareGroupStatePartitionMetadataKey {
 impl Structure for ShareGroupStatePartitionMetadataKey {
     const SIZE_MIN: usize = 2;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         Ok(Self { group_id: d.string(false)? })
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.group_id, false)?;
         Ok(())
@@ -46,6 +48,7 @@ pub struct ShareGroupStatePartitionMetadataValue {
 impl Structure for ShareGroupStatePartitionMetadataValue {
     const SIZE_MIN: usize = 4;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             initializing_topics: d.array(true, version)?,
@@ -56,6 +59,7 @@ impl Structure for ShareGroupStatePartitionMetadataValue {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.array(&self.initializing_topics, true, version)?;
         s.array(&self.initialized_topics, true, version)?;
@@ -86,6 +90,7 @@ pub struct TopicPartitionsInfo {
 impl Structure for TopicPartitionsInfo {
     const SIZE_MIN: usize = 19;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this =
             Self { topic_id: d.uuid()?, topic_name: d.string(true)?, partitions: d.array(true, version)? };
@@ -93,6 +98,7 @@ impl Structure for TopicPartitionsInfo {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.uuid(self.topic_id);
         s.string(&self.topic_name, true)?;
@@ -114,12 +120,14 @@ pub struct TopicInfo {
 impl Structure for TopicInfo {
     const SIZE_MIN: usize = 18;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { topic_id: d.uuid()?, topic_name: d.string(true)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.uuid(self.topic_id);
         s.string(&self.topic_name, true)?;

@@ -18,6 +18,7 @@ pub struct StreamsGroupDescribeRequest {
 impl Structure for StreamsGroupDescribeRequest {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             group_ids: d.array(true, version)?,
@@ -28,6 +29,7 @@ impl Structure for StreamsGroupDescribeRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.array(&self.group_ids, true, version)?;
         s.bool(self.include_authorized_operations);

@@ -16,12 +16,14 @@ pub struct StreamsGroupDescribeResponse {
 impl Structure for StreamsGroupDescribeResponse {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { throttle_time_ms: d.i32()?, groups: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.throttle_time_ms(self.throttle_time_ms);
         s.array(&self.groups, true, version)?;
@@ -44,12 +46,14 @@ pub struct Endpoint {
 impl Structure for Endpoint {
     const SIZE_MIN: usize = 4;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { host: d.string(true)?, port: d.u16()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.host, true)?;
         s.u16(self.port);
@@ -72,12 +76,14 @@ pub struct TaskOffset {
 impl Structure for TaskOffset {
     const SIZE_MIN: usize = 14;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { subtopology_id: d.string(true)?, partition: d.i32()?, offset: d.i64()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.subtopology_id, true)?;
         s.i32(self.partition);
@@ -101,6 +107,7 @@ pub struct Assignment {
 impl Structure for Assignment {
     const SIZE_MIN: usize = 4;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             active_tasks: d.array(true, version)?,
@@ -111,6 +118,7 @@ impl Structure for Assignment {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.array(&self.active_tasks, true, version)?;
         s.array(&self.standby_tasks, true, version)?;
@@ -132,12 +140,14 @@ pub struct TaskIds {
 impl Structure for TaskIds {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { subtopology_id: d.string(true)?, partitions: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.subtopology_id, true)?;
         s.array(&self.partitions, true, version)?;
@@ -158,12 +168,14 @@ pub struct KeyValue {
 impl Structure for KeyValue {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { key: d.string(true)?, value: d.string(true)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.key, true)?;
         s.string(&self.value, true)?;
@@ -188,6 +200,7 @@ pub struct TopicInfo {
 impl Structure for TopicInfo {
     const SIZE_MIN: usize = 9;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             name: d.string(true)?,
@@ -199,6 +212,7 @@ impl Structure for TopicInfo {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.name, true)?;
         s.i32(self.partitions);
@@ -229,6 +243,7 @@ pub struct TopologyDescriptionNode {
 impl Structure for TopologyDescriptionNode {
     const SIZE_MIN: usize = 7;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             name: d.string(true)?,
@@ -242,6 +257,7 @@ impl Structure for TopologyDescriptionNode {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.name, true)?;
         s.i8(self.node_type);
@@ -272,6 +288,7 @@ pub struct Subtopology {
 impl Structure for Subtopology {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             subtopology_id: d.string(true)?,
@@ -284,6 +301,7 @@ impl Structure for Subtopology {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.subtopology_id, true)?;
         s.array(&self.source_topics, true, version)?;
@@ -307,12 +325,14 @@ pub struct Topology {
 impl Structure for Topology {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { epoch: d.i32()?, subtopologies: d.nullable_array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.epoch);
         s.nullable_array(self.subtopologies.as_ref(), true, version)?;
@@ -359,6 +379,7 @@ pub struct Member {
 impl Structure for Member {
     const SIZE_MIN: usize = 28;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             member_id: d.string(true)?,
@@ -381,6 +402,7 @@ impl Structure for Member {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.member_id, true)?;
         s.i32(self.member_epoch);
@@ -414,12 +436,14 @@ pub struct TopologyDescriptionSubtopology {
 impl Structure for TopologyDescriptionSubtopology {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { subtopology_id: d.string(true)?, nodes: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.subtopology_id, true)?;
         s.array(&self.nodes, true, version)?;
@@ -440,6 +464,7 @@ pub struct TopologyDescriptionGlobalStore {
 impl Structure for TopologyDescriptionGlobalStore {
     const SIZE_MIN: usize = 15;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             source: TopologyDescriptionNode::read(d, version)?,
@@ -449,6 +474,7 @@ impl Structure for TopologyDescriptionGlobalStore {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         self.source.write(s, version)?;
         self.processor.write(s, version)?;
@@ -469,12 +495,14 @@ pub struct TopologyDescription {
 impl Structure for TopologyDescription {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { subtopologies: d.array(true, version)?, global_stores: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.array(&self.subtopologies, true, version)?;
         s.array(&self.global_stores, true, version)?;
@@ -534,6 +562,7 @@ impl Default for DescribedGroup {
 impl Structure for DescribedGroup {
     const SIZE_MIN: usize = 20;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             error_code: d.i16()?,
@@ -553,6 +582,7 @@ impl Structure for DescribedGroup {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.error_code(self.error_code);
         s.nullable_message(self.error_message.as_ref(), true)?;

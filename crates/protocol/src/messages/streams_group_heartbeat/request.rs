@@ -70,6 +70,7 @@ impl Default for StreamsGroupHeartbeatRequest {
 impl Structure for StreamsGroupHeartbeatRequest {
     const SIZE_MIN: usize = 27;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             group_id: d.string(true)?,
@@ -94,6 +95,7 @@ impl Structure for StreamsGroupHeartbeatRequest {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.group_id, true)?;
         s.string(&self.member_id, true)?;
@@ -131,12 +133,14 @@ pub struct KeyValue {
 impl Structure for KeyValue {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { key: d.string(true)?, value: d.string(true)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.key, true)?;
         s.string(&self.value, true)?;
@@ -161,6 +165,7 @@ pub struct TopicInfo {
 impl Structure for TopicInfo {
     const SIZE_MIN: usize = 9;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             name: d.string(true)?,
@@ -172,6 +177,7 @@ impl Structure for TopicInfo {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.name, true)?;
         s.i32(self.partitions);
@@ -194,12 +200,14 @@ pub struct RequestEndpoint {
 impl Structure for RequestEndpoint {
     const SIZE_MIN: usize = 4;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { host: d.string(true)?, port: d.u16()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.host, true)?;
         s.u16(self.port);
@@ -222,12 +230,14 @@ pub struct TaskOffset {
 impl Structure for TaskOffset {
     const SIZE_MIN: usize = 14;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { subtopology_id: d.string(true)?, partition: d.i32()?, offset: d.i64()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.subtopology_id, true)?;
         s.i32(self.partition);
@@ -249,12 +259,14 @@ pub struct RequestTaskIds {
 impl Structure for RequestTaskIds {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { subtopology_id: d.string(true)?, partitions: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.subtopology_id, true)?;
         s.array(&self.partitions, true, version)?;
@@ -277,6 +289,7 @@ pub struct CopartitionGroup {
 impl Structure for CopartitionGroup {
     const SIZE_MIN: usize = 4;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             source_topics: d.array(true, version)?,
@@ -287,6 +300,7 @@ impl Structure for CopartitionGroup {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.array(&self.source_topics, true, version)?;
         s.array(&self.source_topic_regex, true, version)?;
@@ -318,6 +332,7 @@ pub struct Subtopology {
 impl Structure for Subtopology {
     const SIZE_MIN: usize = 8;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             subtopology_id: d.string(true)?,
@@ -332,6 +347,7 @@ impl Structure for Subtopology {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.subtopology_id, true)?;
         s.array(&self.source_topics, true, version)?;
@@ -357,12 +373,14 @@ pub struct Topology {
 impl Structure for Topology {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { epoch: d.i32()?, subtopologies: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.epoch);
         s.array(&self.subtopologies, true, version)?;

@@ -67,6 +67,7 @@ impl Default for StreamsGroupHeartbeatResponse {
 impl Structure for StreamsGroupHeartbeatResponse {
     const SIZE_MIN: usize = 34;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             throttle_time_ms: d.i32()?,
@@ -90,6 +91,7 @@ impl Structure for StreamsGroupHeartbeatResponse {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.throttle_time_ms(self.throttle_time_ms);
         s.error_code(self.error_code);
@@ -144,12 +146,14 @@ pub struct Status {
 impl Structure for Status {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { status_code: d.i8()?, status_detail: d.string(true)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.i8(self.status_code);
         s.message(&self.status_detail, true)?;
@@ -170,12 +174,14 @@ pub struct TopicPartition {
 impl Structure for TopicPartition {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { topic: d.string(true)?, partitions: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.topic, true)?;
         s.array(&self.partitions, true, version)?;
@@ -196,12 +202,14 @@ pub struct ResponseTaskIds {
 impl Structure for ResponseTaskIds {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { subtopology_id: d.string(true)?, partitions: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.subtopology_id, true)?;
         s.array(&self.partitions, true, version)?;
@@ -222,12 +230,14 @@ pub struct ResponseEndpoint {
 impl Structure for ResponseEndpoint {
     const SIZE_MIN: usize = 4;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { host: d.string(true)?, port: d.u16()? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.host, true)?;
         s.u16(self.port);
@@ -250,6 +260,7 @@ pub struct EndpointToPartitions {
 impl Structure for EndpointToPartitions {
     const SIZE_MIN: usize = 7;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             user_endpoint: ResponseEndpoint::read(d, version)?,
@@ -260,6 +271,7 @@ impl Structure for EndpointToPartitions {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         self.user_endpoint.write(s, version)?;
         s.array(&self.active_partitions, true, version)?;

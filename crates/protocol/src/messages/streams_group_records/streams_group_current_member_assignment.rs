@@ -16,10 +16,12 @@ pub struct StreamsGroupCurrentMemberAssignmentKey {
 impl Structure for StreamsGroupCurrentMemberAssignmentKey {
     const SIZE_MIN: usize = 4;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         Ok(Self { group_id: d.string(false)?, member_id: d.string(false)? })
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.group_id, false)?;
         s.string(&self.member_id, false)?;
@@ -60,6 +62,7 @@ pub struct StreamsGroupCurrentMemberAssignmentValue {
 impl Structure for StreamsGroupCurrentMemberAssignmentValue {
     const SIZE_MIN: usize = 16;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             member_epoch: d.i32()?,
@@ -76,6 +79,7 @@ impl Structure for StreamsGroupCurrentMemberAssignmentValue {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.member_epoch);
         s.i32(self.previous_member_epoch);
@@ -122,6 +126,7 @@ impl Default for StreamsGroupCurrentMemberAssignmentValueTaskIds {
 impl Structure for StreamsGroupCurrentMemberAssignmentValueTaskIds {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let mut this = Self {
             subtopology_id: d.string(true)?,
@@ -138,6 +143,7 @@ impl Structure for StreamsGroupCurrentMemberAssignmentValueTaskIds {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.subtopology_id, true)?;
         s.array(&self.partitions, true, version)?;

@@ -14,10 +14,12 @@ pub struct StreamsGroupMetadataKey {
 impl Structure for StreamsGroupMetadataKey {
     const SIZE_MIN: usize = 2;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         Ok(Self { group_id: d.string(false)? })
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.group_id, false)?;
         Ok(())
@@ -58,6 +60,7 @@ impl Default for StreamsGroupMetadataValue {
 impl Structure for StreamsGroupMetadataValue {
     const SIZE_MIN: usize = 13;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let mut this = Self {
             epoch: d.i32()?,
@@ -76,6 +79,7 @@ impl Structure for StreamsGroupMetadataValue {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.epoch);
         s.i64(self.metadata_hash);
@@ -113,12 +117,14 @@ pub struct LastAssignmentConfig {
 impl Structure for LastAssignmentConfig {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { key: d.string(true)?, value: d.string(true)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.key, true)?;
         s.string(&self.value, true)?;

@@ -16,10 +16,12 @@ pub struct StreamsGroupTargetAssignmentMemberKey {
 impl Structure for StreamsGroupTargetAssignmentMemberKey {
     const SIZE_MIN: usize = 4;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         Ok(Self { group_id: d.string(false)?, member_id: d.string(false)? })
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.group_id, false)?;
         s.string(&self.member_id, false)?;
@@ -48,6 +50,7 @@ pub struct StreamsGroupTargetAssignmentMemberValue {
 impl Structure for StreamsGroupTargetAssignmentMemberValue {
     const SIZE_MIN: usize = 4;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             active_tasks: d.array(true, version)?,
@@ -58,6 +61,7 @@ impl Structure for StreamsGroupTargetAssignmentMemberValue {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.array(&self.active_tasks, true, version)?;
         s.array(&self.standby_tasks, true, version)?;
@@ -86,12 +90,14 @@ pub struct StreamsGroupTargetAssignmentMemberValueTaskIds {
 impl Structure for StreamsGroupTargetAssignmentMemberValueTaskIds {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { subtopology_id: d.string(true)?, partitions: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.subtopology_id, true)?;
         s.array(&self.partitions, true, version)?;

@@ -14,10 +14,12 @@ pub struct StreamsGroupTargetAssignmentMetadataKey {
 impl Structure for StreamsGroupTargetAssignmentMetadataKey {
     const SIZE_MIN: usize = 2;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         Ok(Self { group_id: d.string(false)? })
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.group_id, false)?;
         Ok(())
@@ -43,6 +45,7 @@ pub struct StreamsGroupTargetAssignmentMetadataValue {
 impl Structure for StreamsGroupTargetAssignmentMetadataValue {
     const SIZE_MIN: usize = 5;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let mut this = Self { assignment_epoch: d.i32()?, assignment_timestamp: 0 };
         d.tagged_fields(|d, tag| {
@@ -55,6 +58,7 @@ impl Structure for StreamsGroupTargetAssignmentMetadataValue {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.assignment_epoch);
         let present = [self.assignment_timestamp != 0];

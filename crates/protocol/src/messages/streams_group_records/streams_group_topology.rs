@@ -14,10 +14,12 @@ pub struct StreamsGroupTopologyKey {
 impl Structure for StreamsGroupTopologyKey {
     const SIZE_MIN: usize = 2;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         Ok(Self { group_id: d.string(false)? })
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.group_id, false)?;
         Ok(())
@@ -43,12 +45,14 @@ pub struct StreamsGroupTopologyValue {
 impl Structure for StreamsGroupTopologyValue {
     const SIZE_MIN: usize = 6;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self { epoch: d.i32()?, subtopologies: d.array(true, version)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.epoch);
         s.array(&self.subtopologies, true, version)?;
@@ -76,12 +80,14 @@ pub struct TopicConfig {
 impl Structure for TopicConfig {
     const SIZE_MIN: usize = 3;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
         let this = Self { key: d.string(true)?, value: d.string(true)? };
         d.no_tagged_fields()?;
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
         s.string(&self.key, true)?;
         s.string(&self.value, true)?;
@@ -106,6 +112,7 @@ pub struct TopicInfo {
 impl Structure for TopicInfo {
     const SIZE_MIN: usize = 9;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             name: d.string(true)?,
@@ -117,6 +124,7 @@ impl Structure for TopicInfo {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.name, true)?;
         s.i32(self.partitions);
@@ -141,6 +149,7 @@ pub struct CopartitionGroup {
 impl Structure for CopartitionGroup {
     const SIZE_MIN: usize = 4;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             source_topics: d.array(true, version)?,
@@ -151,6 +160,7 @@ impl Structure for CopartitionGroup {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.array(&self.source_topics, true, version)?;
         s.array(&self.source_topic_regex, true, version)?;
@@ -182,6 +192,7 @@ pub struct Subtopology {
 impl Structure for Subtopology {
     const SIZE_MIN: usize = 8;
 
+    #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
         let this = Self {
             subtopology_id: d.string(true)?,
@@ -196,6 +207,7 @@ impl Structure for Subtopology {
         Ok(this)
     }
 
+    #[inline(never)]
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.string(&self.subtopology_id, true)?;
         s.array(&self.source_topics, true, version)?;

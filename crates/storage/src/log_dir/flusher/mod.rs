@@ -164,7 +164,7 @@ impl DirState {
     }
 
     /// Records that `partition` has unflushed appends that readers or producers are waiting for.
-    pub(crate) fn add_for_commit<H: Host, F: Flushable + 'static>(&self, host: &H, partition: &Arc<F>) {
+    pub(crate) fn add_for_commit<F: Flushable + 'static>(&self, host: &Host, partition: &Arc<F>) {
         // The partition is almost always listed already, so the fast path touches only a flag and no
         // reference count.
         if !partition.dirty_flags().for_commit.swap(true, Ordering::SeqCst) {
@@ -173,13 +173,13 @@ impl DirState {
     }
 
     /// Like [`DirState::add_for_commit`], for a partition that the flusher itself requeues.
-    fn requeue_for_commit<H: Host>(&self, host: &H, partition: Arc<dyn Flushable>) {
+    fn requeue_for_commit(&self, host: &Host, partition: Arc<dyn Flushable>) {
         if !partition.dirty_flags().for_commit.swap(true, Ordering::SeqCst) {
             self.list_for_commit(host, partition);
         }
     }
 
-    fn list_for_commit<H: Host>(&self, host: &H, partition: Arc<dyn Flushable>) {
+    fn list_for_commit(&self, host: &Host, partition: Arc<dyn Flushable>) {
         if self.flusher.lock_schedule().list(partition, || host.mono()) {
             self.flusher.changed.notify_one();
         }
@@ -193,7 +193,7 @@ impl DirState {
     /// This first yields to the tasks that are ready to append on this thread. Otherwise they would all be
     /// blocked behind the one that flushes, each would then find itself alone, and no round would ever cover
     /// two of them.
-    pub async fn commit<H: Host>(&self, host: &H) {
+    pub async fn commit(&self, host: &Host) {
         tokio::task::yield_now().await;
 
         // A write-back in progress may be flushing the same segment, and a network worker must not wait for that.
@@ -223,11 +223,11 @@ impl DirState {
     }
 
     /// Runs the directory's flusher task until [`DirState::stop_flusher`] is called.
-    pub async fn run_flusher<H: Host>(self: Arc<Self>, host: H) {
+    pub async fn run_flusher(self: Arc<Self>, host: Host) {
         tokio::join!(self.run_commits(&host), self.run_write_backs(&host));
     }
 
-    async fn run_commits<H: Host>(self: &Arc<Self>, host: &H) {
+    async fn run_commits(self: &Arc<Self>, host: &Host) {
         let mut running = FuturesUnordered::new();
         while !self.flusher.is_stopped.load(Ordering::SeqCst) {
             let now = host.mono();
@@ -250,7 +250,7 @@ impl DirState {
         while running.next().await.is_some() {}
     }
 
-    fn timed_round<H: Host>(self: Arc<Self>, host: H, round: Round) -> impl FnOnce() + Send + 'static {
+    fn timed_round(self: Arc<Self>, host: Host, round: Round) -> impl FnOnce() + Send + 'static {
         move || {
             let started = host.mono();
             self.commit_round(&host, &round);
@@ -272,7 +272,7 @@ impl DirState {
 }
 
 /// Waits until `changed` is notified or `due` is reached.
-async fn changed_or_due<H: Host>(host: &H, changed: &Notify, due: Option<MonoMs>) {
+async fn changed_or_due(host: &Host, changed: &Notify, due: Option<MonoMs>) {
     let timer = async {
         match due {
             Some(due) => host.sleep_until(due).await,

@@ -34,7 +34,7 @@ type Job = (Arc<dyn Flushable>, u64, FlushJob);
 
 impl DirState {
     /// Runs and ends a round for partitions that readers or producers are waiting for.
-    pub(super) fn commit_round<H: Host>(&self, host: &H, round: &Round) {
+    pub(super) fn commit_round(&self, host: &Host, round: &Round) {
         let _guard = RoundGuard(self);
         let started_us = host.mono_us();
         let mut jobs =
@@ -80,14 +80,14 @@ impl DirState {
     }
 
     /// Runs a round that fully flushes `partitions`, and returns those whose flush was postponed.
-    pub(super) fn write_back_round<H: Host>(
+    pub(super) fn write_back_round(
         &self,
-        host: &H,
+        host: &Host,
         partitions: Vec<Arc<dyn Flushable>>,
     ) -> Vec<Arc<dyn Flushable>> {
         let _guard = RoundGuard(self);
         let jobs = self.begin_jobs(partitions, |partition| partition.begin_flush_for_write_back());
-        let chunk_bytes = WRITE_OUT_BYTES / H::SCALE_DOWN_FACTOR;
+        let chunk_bytes = WRITE_OUT_BYTES / host.scale_down_factor();
         let written = jobs.iter().try_for_each(|(partition, _, job)| partition.write_out(job, chunk_bytes));
         if let Err(error) = written {
             self.fail_all(error, &jobs);
@@ -115,9 +115,9 @@ impl DirState {
     }
 
     /// Writes to the journal the jobs for which that is sufficient, and returns the other jobs.
-    fn commit_via_journal<H: Host>(
+    fn commit_via_journal(
         &self,
-        host: &H,
+        host: &Host,
         journal: &CommitJournal,
         round: &Round,
         jobs: Vec<Job>,
@@ -168,9 +168,9 @@ impl DirState {
 
     /// Flushes the segments, and returns the partitions that were postponed for lack of file descriptors.
     /// Those lose no data, and their waiters keep waiting.
-    fn flush_jobs<H: Host>(
+    fn flush_jobs(
         &self,
-        host: &H,
+        host: &Host,
         jobs: Vec<Job>,
         file_system: Option<&dyn FileSystem>,
     ) -> Vec<Arc<dyn Flushable>> {
@@ -188,9 +188,9 @@ impl DirState {
         postponed
     }
 
-    fn flush_file_system<H: Host>(
+    fn flush_file_system(
         &self,
-        host: &H,
+        host: &Host,
         jobs: Vec<Job>,
         file_system: &dyn FileSystem,
     ) -> Vec<Arc<dyn Flushable>> {
@@ -227,7 +227,7 @@ impl DirState {
         }
     }
 
-    fn flush_files<H: Host>(&self, host: &H, jobs: Vec<Job>) -> Vec<Arc<dyn Flushable>> {
+    fn flush_files(&self, host: &Host, jobs: Vec<Job>) -> Vec<Arc<dyn Flushable>> {
         let run = |(partition, bytes, job): Job| (partition, bytes, job.run().map(drop));
         let results = match jobs.len() {
             1 => jobs.into_iter().map(run).collect(),
@@ -240,9 +240,9 @@ impl DirState {
 
     /// Reports the result of a flush to its partition. Returns the partition if it must wait for another
     /// round.
-    fn finish_job<H: Host>(
+    fn finish_job(
         &self,
-        host: &H,
+        host: &Host,
         partition: Arc<dyn Flushable>,
         bytes: u64,
         result: Result<(), LogError>,

@@ -14,7 +14,7 @@ use super::*;
 use crate::partition::Partition;
 use crate::partition::waker::ProduceWaker;
 use crate::testing::{append_one, append_value, directory_on, partition_in};
-use klamm_host::RealHost;
+use klamm_host::Host;
 
 fn start_round(dir: &DirState) -> Round {
     dir.flusher.lock_schedule().start(MonoMs(0))
@@ -35,7 +35,7 @@ fn is_sync(operation: &DiskOperation) -> bool {
 
 #[tokio::test]
 async fn partition_deleted_before_its_flush_does_not_take_the_directory_offline() {
-    let host = RealHost::new();
+    let host = Host::real();
     let disk = MemoryDisk::new();
     let waker = Arc::<ProduceWaker>::default();
     let dir = directory_on(&disk);
@@ -68,7 +68,7 @@ async fn partition_deleted_before_its_flush_does_not_take_the_directory_offline(
 
 #[tokio::test]
 async fn after_a_failed_round_nothing_is_flushed_and_every_append_fails() {
-    let host = RealHost::new();
+    let host = Host::real();
     let disk = MemoryDisk::new();
     let dir = directory_on(&disk);
     let wakers: [Arc<ProduceWaker>; 2] = Default::default();
@@ -92,7 +92,7 @@ async fn after_a_failed_round_nothing_is_flushed_and_every_append_fails() {
 
 #[tokio::test]
 async fn after_a_failed_journal_flush_no_log_in_the_round_is_flushed() {
-    let host = RealHost::new();
+    let host = Host::real();
     let disk = MemoryDisk::new();
     let dir = directory_on(&disk);
     let wakers: [Arc<ProduceWaker>; 2] = Default::default();
@@ -123,7 +123,7 @@ async fn after_a_failed_journal_flush_no_log_in_the_round_is_flushed() {
 
 #[tokio::test]
 async fn write_back_writes_in_chunks_and_stops_at_the_first_failure() {
-    let host = RealHost::new();
+    let host = Host::real();
     let disk = MemoryDisk::new();
     let waker = Arc::<ProduceWaker>::default();
     let dir = directory_on(&disk);
@@ -163,7 +163,7 @@ async fn write_back_writes_in_chunks_and_stops_at_the_first_failure() {
 
 #[tokio::test]
 async fn round_that_becomes_due_during_an_inline_flush_runs_after_it() {
-    let host = RealHost::new();
+    let host = Host::real();
     let disk = MemoryDisk::new();
     let waker = Arc::<ProduceWaker>::default();
     let dir = directory_on(&disk);
@@ -189,7 +189,7 @@ async fn round_that_becomes_due_during_an_inline_flush_runs_after_it() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn single_waiter_flushes_inline_even_after_one_slow_flush() {
-    let host = RealHost::new();
+    let host = Host::real();
     let disk = MemoryDisk::new();
     let waker = Arc::<ProduceWaker>::default();
     let dir = directory_on(&disk);
@@ -205,7 +205,7 @@ async fn single_waiter_flushes_inline_even_after_one_slow_flush() {
 
 #[tokio::test]
 async fn ready_appends_are_covered_by_the_same_round() {
-    let host = RealHost::new();
+    let host = Host::real();
     let disk = MemoryDisk::new();
     let dir = directory_on(&disk);
     tokio::spawn(dir.clone().run_flusher(host.clone()));
@@ -244,7 +244,7 @@ fn a_round_that_panics_takes_the_directory_offline() {
 
 #[tokio::test]
 async fn a_waiter_does_not_block_its_network_worker_on_a_slow_disk() {
-    let host = RealHost::new();
+    let host = Host::real();
     let disk = MemoryDisk::new();
     let waker = Arc::<ProduceWaker>::default();
     let dir = directory_on(&disk);
@@ -259,7 +259,7 @@ async fn a_waiter_does_not_block_its_network_worker_on_a_slow_disk() {
 
 #[tokio::test]
 async fn only_a_follower_on_a_slow_disk_starts_a_round_during_another() {
-    let host = RealHost::new();
+    let host = Host::real();
     for is_slow in [false, true] {
         let disk = MemoryDisk::new();
         let dir = directory_on(&disk);
@@ -300,7 +300,7 @@ async fn only_a_follower_on_a_slow_disk_starts_a_round_during_another() {
 
 #[tokio::test]
 async fn a_round_for_partitions_that_are_durable_already_does_not_use_the_disk() {
-    let host = RealHost::new();
+    let host = Host::real();
     let disk = MemoryDisk::new();
     let dir = directory_on(&disk);
     let partitions = [0, 1].map(|index| partition_in(&dir, &disk, index, Durability::Flushed));
@@ -320,7 +320,7 @@ async fn a_round_for_partitions_that_are_durable_already_does_not_use_the_disk()
 
 #[tokio::test]
 async fn a_truncating_partition_leaves_the_journal_and_stays_out() {
-    let host = RealHost::new();
+    let host = Host::real();
     let disk = MemoryDisk::new();
     let dir = directory_on(&disk);
     let partitions = [0, 1].map(|index| partition_in(&dir, &disk, index, Durability::Flushed));
@@ -353,7 +353,7 @@ async fn a_truncating_partition_leaves_the_journal_and_stays_out() {
 
 #[tokio::test]
 async fn with_too_many_open_files_appends_and_reads_leave_none_open() {
-    let host = RealHost::new();
+    let host = Host::real();
     let disk = MemoryDisk::new();
     let dir = directory_on(&disk);
     let [busy, idle] = [0, 1].map(|index| partition_in(&dir, &disk, index, Durability::PageCache));
@@ -378,7 +378,7 @@ async fn with_too_many_open_files_appends_and_reads_leave_none_open() {
 
 #[tokio::test]
 async fn with_too_many_open_files_truncations_leave_none_open() {
-    let host = RealHost::new();
+    let host = Host::real();
     let disk = MemoryDisk::new();
     let partition = partition_in(&directory_on(&disk), &disk, 0, Durability::PageCache);
     for _ in 0..2 {

@@ -32,7 +32,7 @@ const JOURNAL_RETRY_MS: u64 = 60_000;
 
 impl DirFlusher {
     /// Requests the creation of a journal, because rounds are covering several partitions.
-    pub(super) fn request_journal<H: Host>(&self, host: &H) {
+    pub(super) fn request_journal(&self, host: &Host) {
         let is_due = host.mono().0 >= self.journal_retry_at_ms.load(Ordering::Relaxed);
         let may_create = is_due && self.may_have_journal.load(Ordering::Relaxed);
         if may_create && !self.is_journal_requested.swap(true, Ordering::SeqCst) {
@@ -71,9 +71,9 @@ impl DirFlusher {
 impl DirState {
     /// Records that `partition` has `bytes` more unflushed bytes with no waiter. They are flushed within
     /// `delay_ms`.
-    pub(crate) fn add_for_write_back<H: Host, F: Flushable + 'static>(
+    pub(crate) fn add_for_write_back<F: Flushable + 'static>(
         &self,
-        host: &H,
+        host: &Host,
         partition: &Arc<F>,
         bytes: u64,
         delay_ms: u64,
@@ -92,7 +92,7 @@ impl DirState {
     }
 
     /// Requeues a partition that could not be flushed for the next write-back.
-    fn requeue_for_write_back<H: Host>(&self, host: &H, partition: Arc<dyn Flushable>) {
+    fn requeue_for_write_back(&self, host: &Host, partition: Arc<dyn Flushable>) {
         if !partition.dirty_flags().for_write_back.swap(true, Ordering::SeqCst) {
             self.flusher.lock_dirty().write_back.push(partition);
         }
@@ -100,9 +100,9 @@ impl DirState {
     }
 
     /// Lists `partitions` for write-back before their batches are written to the journal.
-    pub(super) fn add_journaled<'a, H: Host>(
+    pub(super) fn add_journaled<'a>(
         &self,
-        host: &H,
+        host: &Host,
         partitions: impl Iterator<Item = &'a Arc<dyn Flushable>>,
     ) {
         {
@@ -115,11 +115,11 @@ impl DirState {
         self.flusher.set_write_back_due(host.mono().plus_ms(WRITE_BACK_DELAY_MS));
     }
 
-    pub(super) fn expedite_write_back<H: Host>(&self, host: &H) {
+    pub(super) fn expedite_write_back(&self, host: &Host) {
         self.flusher.set_write_back_due(host.mono());
     }
 
-    pub(super) async fn run_write_backs<H: Host>(self: &Arc<Self>, host: &H) {
+    pub(super) async fn run_write_backs(self: &Arc<Self>, host: &Host) {
         while !self.flusher.is_stopped.load(Ordering::SeqCst) {
             let due = self.flusher.lock_dirty().write_back_due;
             if due.is_none_or(|due| due > host.mono()) {
@@ -145,9 +145,9 @@ impl DirState {
 
     /// Runs write-backs until the journal has no copies of a partition's batches. The partition must be closed or truncating,
     /// which keeps new ones out. This blocks.
-    pub(crate) fn remove_copies<H: Host>(
+    pub(crate) fn remove_copies(
         &self,
-        host: &H,
+        host: &Host,
         topic: TopicId,
         index: PartitionIndex,
     ) -> Result<(), LogError> {
@@ -174,7 +174,7 @@ impl DirState {
     }
 
     /// Runs one write-back, and clears a half of the journal. Returns whether both have succeeded.
-    fn write_back<H: Host>(&self, host: &H, uncleared: &mut Option<FullHalf>) -> bool {
+    fn write_back(&self, host: &Host, uncleared: &mut Option<FullHalf>) -> bool {
         let journal = self.flusher.journal.get();
         // Switch halves first, so that anything journaled from now on belongs to the next write-back.
         if uncleared.is_none() {
@@ -207,9 +207,9 @@ impl DirState {
 
     /// Creates the commit journal if there is enough disk space. Without it, a commit of many partitions
     /// flushes many files.
-    fn create_journal<H: Host>(&self, host: &H) {
+    fn create_journal(&self, host: &Host) {
         let disk = host.disk();
-        let half_bytes = JOURNAL_HALF_BYTES / H::SCALE_DOWN_FACTOR;
+        let half_bytes = JOURNAL_HALF_BYTES / host.scale_down_factor();
         let room_bytes = 2 * u64::from(half_bytes) * JOURNAL_FREE_SPACE_FACTOR;
         let has_space = !disk.available_bytes(&self.path).is_ok_and(|available| available < room_bytes);
         if has_space && self.cap.can_absorb(2 * u64::from(half_bytes)) {

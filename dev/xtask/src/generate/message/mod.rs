@@ -133,7 +133,9 @@ impl MessageCode<'_> {
             true => signature.to_owned(),
             false => signature.replace(&format!("{stream_param}: &mut"), &format!("_{stream_param}: &mut")),
         };
-        write!(text, "\nfn {head}{version}: i16) -> {result} {{\n{line}{body}}}\n")?;
+
+        // An inlined structure is optimised again at each level of nesting, which makes the crate's build 60% slower.
+        write!(text, "\n#[inline(never)]\nfn {head}{version}: i16) -> {result} {{\n{line}{body}}}\n")?;
         Ok(())
     }
 

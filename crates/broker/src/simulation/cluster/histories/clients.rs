@@ -4,8 +4,7 @@ use std::cell::RefCell;
 use std::pin::pin;
 use std::rc::Rc;
 
-use klamm_host::Host;
-use klamm_host::sim::{SimHost, SimTransport};
+use klamm_host::sim::SimHost;
 use klamm_protocol::messages::fetch::PartitionData;
 use klamm_protocol::records::{ScannedEntry, check_crc, scan_batches};
 use klamm_protocol::wire::{Records, Request};
@@ -47,7 +46,7 @@ struct IdleConnection {
     node: i32,
     /// The value of the node's [`ProcessStatus::changes`] when the connection was last used.
     changes: u64,
-    peer: Peer<SimTransport>,
+    peer: Peer,
 }
 
 pub(super) struct Clients {
@@ -83,7 +82,7 @@ impl Clients {
         &self.statuses[node as usize - 1]
     }
 
-    fn take_connection(&self, node: i32) -> Option<Peer<SimTransport>> {
+    fn take_connection(&self, node: i32) -> Option<Peer> {
         let mut idle = self.idle.borrow_mut();
         idle.retain(|connection| connection.changes == self.status(connection.node).changes.get());
         let position = idle.iter().position(|connection| connection.node == node)?;

@@ -7,7 +7,6 @@
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use klamm_host::Host;
 use klamm_log::disk::{Disk, DiskOperation, Fault};
 
 use super::clients::PartitionState;

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeSet;
 
-use klamm_host::Host;
 use klamm_protocol::messages::create_topics::CreatableTopicConfig;
 use klamm_protocol::messages::elect_leaders::TopicPartitions;
 use klamm_protocol::wire::Request;
