@@ -22,7 +22,7 @@ use crate::request::append_error_code;
 /// How long a write waits for the in-sync replicas.
 const TIMEOUT_MS: u16 = 10_000;
 
-/// Describes a topic with the broker's default partition count and replication factor.
+/// Describes a topic with the controller's default partition count and replication factor.
 pub(crate) fn new_topic(name: &str, configs: &[(&str, &str)]) -> NewTopic {
     NewTopic {
         name: name.to_owned(),

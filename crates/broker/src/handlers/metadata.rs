@@ -17,6 +17,7 @@ use std::collections::BTreeSet;
 use klamm_cluster::acl::Operation;
 use klamm_cluster::controller::{NewTopic, is_internal};
 use klamm_cluster::image::{MetadataImage, PartitionImage, TopicImage};
+use klamm_config::BrokerConfig;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{TopicId, Uuid};
 use klamm_protocol::messages::metadata::{
@@ -110,10 +111,23 @@ fn topics_to_create(broker: &Broker, image: &MetadataImage, request: &MetadataRe
             if is_internal(name) {
                 find_coordinator::internal_topic_named(&broker.config, name)
             } else {
-                Some(new_topic(name, &[]))
+                Some(auto_created_topic(&broker.config, name))
             }
         })
         .collect()
+}
+
+/// As in Kafka, a default that this broker's configuration sets takes precedence over the controller's.
+fn auto_created_topic(config: &BrokerConfig, name: &str) -> NewTopic {
+    let is_set = |key: &str| config.layers.static_config.contains_key(key);
+    let mut topic = new_topic(name, &[]);
+    if is_set("num.partitions") {
+        topic.partition_count = config.num_partitions;
+    }
+    if is_set("default.replication.factor") {
+        topic.replication_factor = i16::try_from(config.default_replication_factor).unwrap_or(1);
+    }
+    topic
 }
 
 fn build_response(

@@ -17,6 +17,7 @@ mod idle_partitions;
 mod many_partitions;
 mod metadata_upkeep;
 mod mirrors;
+mod new_topics;
 mod operations;
 mod quotas_and_sessions;
 mod read_replicas;

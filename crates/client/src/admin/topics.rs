@@ -17,7 +17,7 @@ use crate::partition::{Position, TopicPartition, by_topic, to_wire_str, topic_pa
 
 /// The specification of a topic, for [`Admin::create_topics`].
 ///
-/// Anything that you do not set takes the broker's default.
+/// Anything that you do not set takes the controller's default.
 ///
 /// # Examples
 ///
@@ -40,17 +40,17 @@ pub struct NewTopic {
 }
 
 impl NewTopic {
-    /// Creates the specification of a topic with this name and the broker's defaults.
+    /// Creates the specification of a topic with this name and the controller's defaults.
     pub fn new(name: impl AsRef<str>) -> Self {
         Self { name: name.as_ref().to_owned(), ..Self::default() }
     }
 
-    /// Sets the number of partitions. `None` selects the broker's default.
+    /// Sets the number of partitions. `None` selects the controller's default.
     pub fn partitions(self, count: impl Into<Option<i32>>) -> Self {
         Self { partitions: count.into(), ..self }
     }
 
-    /// Sets the number of replicas of each partition. `None` selects the broker's default.
+    /// Sets the number of replicas of each partition. `None` selects the controller's default.
     pub fn replication_factor(self, count: impl Into<Option<i16>>) -> Self {
         Self { replication_factor: count.into(), ..self }
     }

@@ -1,0 +1,46 @@
+//! Tests how many replicas a new topic gets, and on which brokers.
+
+use klamm_cluster::image::PartitionImage;
+use klamm_protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic};
+
+use super::{CONTROLLER, Cluster, NODES, run};
+
+impl Cluster {
+    /// Has `node` auto-create a topic, and returns its partitions as soon as it knows them.
+    async fn auto_create(&mut self, node: i32, name: &'static str) -> Vec<PartitionImage> {
+        let topics = Some(vec![MetadataRequestTopic { name: Some(name.into()), ..Default::default() }]);
+        self.send_request(
+            node,
+            &MetadataRequest { topics, allow_auto_topic_creation: true, ..Default::default() },
+        )
+        .await
+        .unwrap();
+        self.wait_until("the topic exists", async |cluster| {
+            cluster.broker(node).image.load().topic_by_name(name).is_some()
+        })
+        .await;
+        self.partition_states(node, name)
+    }
+}
+
+#[test]
+fn each_default_comes_from_the_broker_if_it_sets_one_and_otherwise_from_the_controller() {
+    run(1, &[], async |cluster| {
+        cluster.use_dedicated_controller();
+        for (node, setting) in [
+            (1, "default.replication.factor=3"),
+            (2, "num.partitions=1"),
+            (CONTROLLER, "default.replication.factor=2"),
+            (CONTROLLER, "num.partitions=4"),
+        ] {
+            cluster.machine(node).settings.push(setting.to_owned());
+        }
+        cluster.start(CONTROLLER);
+        cluster.start_with_topic(&NODES).await;
+
+        for (node, name, expected) in [(1, "a", (4, 3)), (2, "b", (1, 2)), (3, "c", (4, 2))] {
+            let partitions = cluster.auto_create(node, name).await;
+            assert_eq!((partitions.len(), partitions[0].replicas.len()), expected, "broker {node}");
+        }
+    });
+}
