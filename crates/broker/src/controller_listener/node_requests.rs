@@ -180,7 +180,9 @@ pub(super) async fn heartbeat(
     };
     let now = node.host.mono();
     let outcome = node.with_liveness(active.epoch, |liveness| {
-        liveness.handle_heartbeat(now, &image, registration, &heartbeat)
+        let outcome = liveness.handle_heartbeat(now, &image, registration, &heartbeat);
+        active.set_stalled_brokers(liveness.stalled());
+        outcome
     });
 
     for controller_request in heartbeat_changes(&node, &image, registration, &request, outcome.command) {

@@ -59,7 +59,10 @@ pub(crate) fn handle(cx: RequestContext, mut frame: Frame) -> HandlerOutcome {
         }
         (Some(_), _) => ErrorCode::RebootstrapRequired,
     };
-    meta.reply(&response(broker, meta, error))
+
+    // Klamm's client can then say why its next request closes the connection.
+    let is_stalled = broker.dirs.node.is_stalled() && request.client_software_name == "klamm-client";
+    meta.reply(&ApiVersionsResponse { is_stalled, ..response(broker, meta, error) })
 }
 
 fn response(broker: &Broker, meta: RequestMeta, error: ErrorCode) -> ApiVersionsResponse {

@@ -4,12 +4,13 @@
 //! resulting records and reports which of them are committed. The controller stops when the leader epoch
 //! ends, and waiting callers then get an error that directs them to another controller.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use klamm_cluster::controller::requests::TypedRequest;
 use klamm_cluster::controller::{Controller, ControllerCommand};
 use klamm_cluster::record::MetadataRecord;
-use klamm_protocol::ids::{LeaderEpoch, Offset};
+use klamm_protocol::ids::{LeaderEpoch, NodeId, Offset};
+use klamm_util::sync::Poison;
 use tokio::sync::{mpsc, oneshot};
 
 use super::controller_host::{CommandOutcome, ControllerHost, ControllerMessage};
@@ -27,6 +28,7 @@ pub(crate) struct ActiveController {
     pub(crate) epoch: LeaderEpoch,
     pub(super) log: MetadataLog,
     commands: mpsc::Sender<ControllerMessage>,
+    stalled_brokers: Arc<Mutex<Vec<NodeId>>>,
 }
 
 impl ActiveController {
@@ -54,11 +56,16 @@ impl ActiveController {
             let (reply_to, _) = oneshot::channel();
             let _ = commands.try_send(ControllerMessage { command, reply_to });
         }
-        host.spawn(
-            "controller",
-            ControllerHost::new(host.clone(), log.clone(), controller, metrics).run(receiver),
-        );
-        Self { epoch, log, commands }
+
+        let controller_host = ControllerHost::new(host.clone(), log.clone(), controller, metrics);
+        let stalled_brokers = controller_host.stalled_brokers.clone();
+        host.spawn("controller", controller_host.run(receiver));
+        Self { epoch, log, commands, stalled_brokers }
+    }
+
+    /// Calls [`Controller::set_stalled_brokers`] before the next decision.
+    pub(crate) fn set_stalled_brokers(&self, brokers: Vec<NodeId>) {
+        *self.stalled_brokers.lock().unpoisoned() = brokers;
     }
 
     /// Returns whether this node has stopped leading the quorum.

@@ -10,10 +10,11 @@
 //! - If the log rejects a decision, that decision and all later ones are rolled back.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use klamm_cluster::controller::{Controller, ControllerCommand, ControllerReply, DecisionContext};
-use klamm_protocol::ids::Offset;
+use klamm_protocol::ids::{NodeId, Offset};
+use klamm_util::sync::Poison;
 use tokio::sync::{mpsc, oneshot};
 
 use super::error::ControllerCallError;
@@ -46,6 +47,7 @@ pub(super) struct ControllerHost {
     /// Uncommitted commands, in the order in which they were decided.
     pending: VecDeque<PendingCommand>,
     metrics: Arc<QuorumMetrics>,
+    pub(super) stalled_brokers: Arc<Mutex<Vec<NodeId>>>,
 }
 
 struct PendingCommand {
@@ -64,7 +66,7 @@ impl ControllerHost {
         controller: Controller,
         metrics: Arc<QuorumMetrics>,
     ) -> Self {
-        Self { host, log, controller, pending: VecDeque::new(), metrics }
+        Self { host, log, controller, pending: VecDeque::new(), metrics, stalled_brokers: Arc::default() }
     }
 
     #[cfg(test)]
@@ -97,6 +99,7 @@ impl ControllerHost {
     /// Decides a command and queues its records for the next write.
     pub(super) fn decide(&mut self, command: ControllerCommand, reply_to: ReplySender) {
         let started_us = self.host.mono_us();
+        self.controller.set_stalled_brokers(self.stalled_brokers.lock().unpoisoned().clone());
         let before = self.controller.clone();
         let mut reply = None;
         let host = &self.host;

@@ -4,6 +4,7 @@
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
@@ -51,6 +52,8 @@ struct Shared {
     runtime: Arc<dyn Runtime>,
     address: String,
     settings: ConnectionSettings,
+    /// Whether the broker has reported a hanging disk when the connection was opened.
+    is_stalled: AtomicBool,
 }
 
 impl Drop for Handle {
@@ -81,8 +84,14 @@ impl Connection {
         settings: ConnectionSettings,
     ) -> Self {
         let core = Mutex::new(Core::new(address.clone(), settings.limits, runtime.mono()));
-        let shared =
-            Arc::new(Shared { core, signal: Signal::default(), runtime: runtime.clone(), address, settings });
+        let shared = Arc::new(Shared {
+            core,
+            signal: Signal::default(),
+            runtime: runtime.clone(),
+            address,
+            settings,
+            is_stalled: AtomicBool::new(false),
+        });
         let mut task = Task {
             shared: Handle(shared.clone()),
             stream,
@@ -199,6 +208,10 @@ impl Connection {
         })
     }
 
+    pub(crate) fn set_stalled(&self, is_stalled: bool) {
+        self.shared().is_stalled.store(is_stalled, Ordering::Relaxed);
+    }
+
     pub(crate) fn throttle(&self, ms: u64) {
         self.shared().update(|core| core.handle_throttle(self.shared().runtime.mono(), ms));
     }
@@ -221,9 +234,13 @@ struct Task {
 impl Task {
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<()> {
         if let Err(error) = std::task::ready!(self.exchange(context)) {
-            let Shared { core, address, settings, .. } = &*self.shared.0;
+            let Shared { core, address, settings, is_stalled, .. } = &*self.shared.0;
             let mut core = core.lock().ignore_poison();
-            let advice = settings.advice.get(core.response_count() as usize).copied().unwrap_or_default();
+            let advice = if is_stalled.load(Ordering::Relaxed) {
+                " after reporting that its disk hangs; connect to another broker"
+            } else {
+                settings.advice.get(core.response_count() as usize).copied().unwrap_or_default()
+            };
             tracing::info!(address, %error, "connection lost");
             core.end(tls::explain(address, &error, advice));
         }

@@ -181,6 +181,7 @@ impl Dialer {
             if version == 0 || !is_unsupported {
                 let response = connection.decode::<ApiVersionsRequest>(frame, version)?;
                 Error::check(response.error_code, address, None)?;
+                connection.set_stalled(response.is_stalled);
                 return Ok(ReadyConnection {
                     connection,
                     api_versions: Arc::new(BrokerVersions::from_response(&response)),

@@ -189,6 +189,12 @@ impl Liveness {
         unfenced.map(|broker| broker.id).filter(|node| !is_responsive(node)).collect()
     }
 
+    /// Returns the brokers whose last heartbeat has reported a hanging disk.
+    #[must_use]
+    pub fn stalled(&self) -> Vec<NodeId> {
+        self.sessions.iter().filter(|(_, session)| session.is_stalled).map(|(node, _)| *node).collect()
+    }
+
     /// Returns the lower and the upper median of the brokers' clocks and of `clock`, which is this controller's. If one
     /// clock is wrong, the right time still lies between them. Returns `None` if there is nothing to compare.
     #[must_use]

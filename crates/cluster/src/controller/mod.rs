@@ -87,13 +87,15 @@ pub struct Controller {
     replay: Replay,
     /// The other voters of the quorum at the time when this controller became active.
     other_voters: Vec<NodeId>,
+    /// The brokers whose last heartbeat has reported a hanging disk. The metadata does not record that.
+    stalled_brokers: Vec<NodeId>,
 }
 
 impl Controller {
     /// Creates a controller that continues from `replay`, which has already loaded a snapshot and the log.
     #[must_use]
     pub fn new(settings: ControllerSettings, replay: Replay) -> Self {
-        Self { settings, replay, other_voters: Vec::new() }
+        Self { settings, replay, other_voters: Vec::new(), stalled_brokers: Vec::new() }
     }
 
     /// Sets the voters of the quorum, any of which may become the next active controller.
@@ -101,6 +103,11 @@ impl Controller {
     pub fn with_voters(mut self, voters: Vec<NodeId>) -> Self {
         self.other_voters = voters.into_iter().filter(|node| *node != self.settings.node).collect();
         self
+    }
+
+    /// Sets the brokers that new partitions should avoid, because a disk of theirs hangs.
+    pub fn set_stalled_brokers(&mut self, brokers: Vec<NodeId>) {
+        self.stalled_brokers = brokers;
     }
 
     /// Returns the image on which decisions are based. It includes all appended records, committed or not.

@@ -104,7 +104,7 @@ impl Controller {
     ) -> Result<Vec<MetadataRecord>, ApiError> {
         let mut records = Vec::with_capacity(replicas.len());
         for (index, replicas) in (topic.partitions.len()..).zip(replicas) {
-            let partition = new_partition(self.image(), index, replicas)?;
+            let partition = new_partition(self.image(), &self.stalled_brokers, index, replicas)?;
             records.push(partition_record(topic.id.0, index as i32, &partition).into());
         }
         Ok(records)
@@ -122,6 +122,7 @@ impl Controller {
             // Continue the round-robin placement where the topic's last partition left off.
             return place_replicas(
                 self.image(),
+                &self.stalled_brokers,
                 additional,
                 replication_factor,
                 topic.partitions.len() as u64,

@@ -14,6 +14,7 @@ use crate::image::{MetadataImage, PartitionImage, RecoveryState};
 /// Returns the replica lists for `partition_count` partitions.
 pub(super) fn place_replicas(
     image: &MetadataImage,
+    stalled: &[NodeId],
     partition_count: usize,
     replication_factor: usize,
     start: u64,
@@ -32,12 +33,12 @@ pub(super) fn place_replicas(
             usable.len()
         ));
     }
-    if !usable.iter().any(|node| image.is_active(*node)) {
+    let active = able_to_serve(image, stalled, &usable);
+    if active.is_empty() {
         return reject("All brokers are currently fenced, or have all their log directories cordoned.");
     }
 
-    let (active, inactive): (Vec<NodeId>, Vec<NodeId>) =
-        usable.iter().partition(|node| image.is_active(**node));
+    let inactive: Vec<NodeId> = usable.into_iter().filter(|node| !active.contains(node)).collect();
     let rack = |node: &NodeId| image.broker(*node).and_then(|broker| broker.rack.as_deref());
     let count_in_same_rack =
         |node: &NodeId, among: &[NodeId]| among.iter().filter(|other| rack(other) == rack(node)).count();
@@ -109,13 +110,14 @@ pub(super) fn check_reassignment(
     Ok(())
 }
 
-/// Builds a new partition on `replicas`. The first active replica is the leader.
+/// Builds a new partition on `replicas`. The first replica that can serve is the leader.
 pub(super) fn new_partition(
     image: &MetadataImage,
+    stalled: &[NodeId],
     partition_id: usize,
     replicas: Vec<NodeId>,
 ) -> Result<PartitionImage, ApiError> {
-    let isr: Vec<NodeId> = replicas.iter().copied().filter(|node| image.is_active(*node)).collect();
+    let isr = able_to_serve(image, stalled, &replicas);
     let Some(leader) = isr.first().copied() else {
         let message = format!(
             "All brokers specified in the manual partition assignment for partition {partition_id} are fenced or in \
@@ -143,4 +145,11 @@ pub(super) fn new_partition(
         leader_epoch: LeaderEpoch(0),
         partition_epoch: 0,
     })
+}
+
+/// Returns the active brokers among `nodes`. Stalled ones are left out like fenced ones, unless there are no others.
+fn able_to_serve(image: &MetadataImage, stalled: &[NodeId], nodes: &[NodeId]) -> Vec<NodeId> {
+    let active = nodes.iter().copied().filter(|node| image.is_active(*node));
+    let (stalled, healthy): (Vec<NodeId>, Vec<NodeId>) = active.partition(|node| stalled.contains(node));
+    if healthy.is_empty() { stalled } else { healthy }
 }

@@ -94,7 +94,7 @@ impl Controller {
             })
         }));
         for (index, replicas) in replicas.iter().cloned().enumerate() {
-            let partition = new_partition(self.image(), index, replicas)?;
+            let partition = new_partition(self.image(), &self.stalled_brokers, index, replicas)?;
             records.push(partition_record(id.0, index as i32, &partition).into());
         }
         Ok((created, records))
@@ -139,7 +139,13 @@ impl Controller {
             return Err(ApiError::new(ErrorCode::InvalidPartitions, message));
         }
         let start = (cx.random)();
-        place_replicas(self.image(), partition_count as usize, replication_factor as usize, start)
+        place_replicas(
+            self.image(),
+            &self.stalled_brokers,
+            partition_count as usize,
+            replication_factor as usize,
+            start,
+        )
     }
 
     fn manual_replicas(&self, topic: &NewTopic) -> Result<Vec<Vec<NodeId>>, ApiError> {

@@ -88,6 +88,8 @@ pub struct ApiVersionsResponse {
     pub finalized_features: Vec<FinalizedFeatureKey>,
     /// Versions 3+, tag 3, ignorable.
     pub zk_migration_ready: bool,
+    /// Versions 3+, tag 10000, ignorable.
+    pub is_stalled: bool,
 }
 
 impl Default for ApiVersionsResponse {
@@ -100,6 +102,7 @@ impl Default for ApiVersionsResponse {
             finalized_features_epoch: -1,
             finalized_features: Vec::new(),
             zk_migration_ready: false,
+            is_stalled: false,
         }
     }
 }
@@ -118,6 +121,7 @@ impl Structure for ApiVersionsResponse {
             finalized_features_epoch: -1,
             finalized_features: Vec::new(),
             zk_migration_ready: false,
+            is_stalled: false,
         };
         if flexible {
             d.tagged_fields(|d, tag| {
@@ -126,6 +130,7 @@ impl Structure for ApiVersionsResponse {
                     1 => this.finalized_features_epoch = d.i64()?,
                     2 => this.finalized_features = d.array(true, version)?,
                     3 => this.zk_migration_ready = d.bool()?,
+                    10000 => this.is_stalled = d.bool()?,
                     _ => return Ok(false),
                 }
                 Ok(true)
@@ -148,6 +153,7 @@ impl Structure for ApiVersionsResponse {
                 self.finalized_features_epoch != -1,
                 !self.finalized_features.is_empty(),
                 self.zk_migration_ready,
+                self.is_stalled,
             ];
             s.tag_count(present);
             if present[0] {
@@ -161,6 +167,9 @@ impl Structure for ApiVersionsResponse {
             }
             if present[3] {
                 s.tagged(3, &self.zk_migration_ready, version)?;
+            }
+            if present[4] {
+                s.tagged(10000, &self.is_stalled, version)?;
             }
         }
         Ok(())

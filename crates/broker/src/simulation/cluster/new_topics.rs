@@ -1,6 +1,7 @@
 //! Tests how many replicas a new topic gets, and on which brokers.
 
 use klamm_cluster::image::PartitionImage;
+use klamm_protocol::ids::NodeId;
 use klamm_protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic};
 
 use super::{CONTROLLER, Cluster, NODES, run};
@@ -42,5 +43,30 @@ fn each_default_comes_from_the_broker_if_it_sets_one_and_otherwise_from_the_cont
             let partitions = cluster.auto_create(node, name).await;
             assert_eq!((partitions.len(), partitions[0].replicas.len()), expected, "broker {node}");
         }
+    });
+}
+
+#[test]
+fn new_partitions_avoid_a_broker_for_as_long_as_its_disk_hangs() {
+    run(1, &["num.partitions=3", "default.replication.factor=2"], async |cluster| {
+        cluster.use_dedicated_controller();
+        cluster.machine(2).settings.push("default.replication.factor=3".to_owned());
+        cluster.start(CONTROLLER);
+        let topic = cluster.start_with_topic(&NODES).await;
+        let stalled = NodeId(3);
+        cluster.machine(3).disk.set_slow("/", 70_000);
+        cluster.produce(1, topic, "late").await;
+        cluster.sleep(40_000).await;
+
+        assert!(cluster.broker(1).image.load().is_active(stalled));
+        assert!(cluster.auto_create(1, "a").await.iter().all(|state| !state.replicas.contains(&stalled)));
+        for state in cluster.auto_create(2, "b").await {
+            assert_eq!((state.replicas[2], state.isr.len(), state.partition_epoch), (stalled, 2, 0));
+        }
+
+        cluster.heal();
+        cluster.wait_until("the broker has recovered", async |cluster| cluster.is_synced(3)).await;
+        cluster.sleep(3_000).await;
+        assert!(cluster.auto_create(1, "c").await.iter().any(|state| state.leader == stalled));
     });
 }

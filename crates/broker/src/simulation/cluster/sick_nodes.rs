@@ -82,6 +82,14 @@ fn writes_resume_within_a_minute_whichever_disk_hangs() {
             assert!(resumed_ms < 55_000, "node {node}: {resumed_ms} ms");
             assert!(cluster.reports(node, ConditionKind::StalledDisk) && !cluster.is_synced(node));
 
+            for software in ["klamm-client", "librdkafka"] {
+                let request = message!(api_versions::ApiVersionsRequest { client_software_name = software.into(), client_software_version = "1".into() });
+                for other in NODES {
+                    let is_stalled = cluster.send_request(other, &request).await.unwrap().is_stalled;
+                    assert_eq!(is_stalled, other == node && software == "klamm-client");
+                }
+            }
+
             cluster.settle().await;
             assert_eq!(cluster.consume(node, 3).await[..3], VALUES);
         });
