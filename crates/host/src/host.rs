@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use klamm_log::disk::{Disk, RealDisk};
-use klamm_protocol::time::{Clocks, MonoMs, WallMs};
+use klamm_protocol::time::{BootMs, Clocks, MonoMs, WallMs};
 
 use crate::clock::ReferenceClock;
 use crate::machine::{AnyJob, AnyOutput, BoxFuture, Machine, Pool};
@@ -54,6 +54,11 @@ impl Host {
         self.0.mono_us()
     }
 
+    /// The current time on the monotonic clock that counts sleep.
+    pub fn boot_time(&self) -> BootMs {
+        self.0.boot_time()
+    }
+
     /// The time on the system's clock, which may be wrong. Use [`Host::wall`] instead.
     pub fn system_wall(&self) -> WallMs {
         self.0.system_wall()
@@ -66,12 +71,12 @@ impl Host {
 
     /// The current wall-clock time. It is the cluster's time if the system's clock disagrees with that.
     pub fn wall(&self) -> WallMs {
-        self.reference_clock().correct(self.system_wall(), || self.mono())
+        self.reference_clock().correct(self.system_wall(), || self.boot_time())
     }
 
     /// The wall-clock time together with the reference time, for decisions about what has expired.
     pub fn clocks(&self) -> Clocks {
-        self.reference_clock().clocks(self.system_wall(), self.mono())
+        self.reference_clock().clocks(self.system_wall(), self.boot_time())
     }
 
     /// Waits until the monotonic clock reaches `at`.

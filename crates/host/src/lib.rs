@@ -23,7 +23,7 @@ mod socket;
 mod tcp;
 mod transport;
 
-pub use clock::ReferenceClock;
+pub use clock::{JumpProbation, ReferenceClock};
 pub use host::Host;
 pub use machine::Pool;
 pub use out_queue::{OutPart, OutQueue};

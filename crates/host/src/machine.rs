@@ -10,7 +10,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use klamm_log::disk::Disk;
-use klamm_protocol::time::{MonoMs, WallMs};
+use klamm_protocol::time::{BootMs, MonoMs, WallMs};
 
 use crate::clock::ReferenceClock;
 use crate::panics::Panics;
@@ -37,6 +37,7 @@ pub(crate) trait Machine: Send + Sync {
     fn scale_down_factor(&self) -> u32;
     fn mono(&self) -> MonoMs;
     fn mono_us(&self) -> u64;
+    fn boot_time(&self) -> BootMs;
     fn system_wall(&self) -> WallMs;
     fn reference_clock(&self) -> &ReferenceClock;
     fn random(&self) -> u128;

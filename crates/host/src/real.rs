@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant, SystemTime};
 
 use klamm_log::disk::{Disk, WatchedDisk, thread_waits};
-use klamm_protocol::time::{MonoMs, WallMs};
+use klamm_protocol::time::{BootMs, MonoMs, WallMs};
 use klamm_util::sync::Poison;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::Semaphore;
@@ -46,7 +46,7 @@ impl RealMachine {
         let cold_reads = Arc::new(Semaphore::new(COLD_READS_MAX));
         let core_count = std::thread::available_parallelism().map_or(1, NonZeroUsize::get);
         let cpu_jobs = Arc::new(Semaphore::new(core_count));
-        let reference_clock = ReferenceClock::new(system_wall(), MonoMs(0));
+        let reference_clock = ReferenceClock::new(system_wall(), boot_time());
         let disk = Arc::new(WatchedDisk::new(disk));
         Self {
             started: Instant::now(),
@@ -71,6 +71,10 @@ impl Machine for RealMachine {
 
     fn mono_us(&self) -> u64 {
         u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX)
+    }
+
+    fn boot_time(&self) -> BootMs {
+        boot_time()
     }
 
     fn system_wall(&self) -> WallMs {
@@ -200,6 +204,23 @@ impl Machine for RealMachine {
             Ok(tokio::net::lookup_host((name, 0)).await?.map(|address| address.ip()).collect())
         })
     }
+}
+
+/// This goes through the C library like the other clocks, so that a tool such as libfaketime sees all of them.
+#[allow(unsafe_code, reason = "rustix bypasses the C library")]
+fn boot_time() -> BootMs {
+    #[cfg(target_os = "linux")]
+    const CLOCK: libc::clockid_t = libc::CLOCK_BOOTTIME;
+    // On macOS this clock counts sleep, and `Instant` uses another one.
+    #[cfg(not(target_os = "linux"))]
+    const CLOCK: libc::clockid_t = libc::CLOCK_MONOTONIC;
+
+    // SAFETY: `timespec` is a plain C struct for which all zeros is a valid value.
+    let mut time: libc::timespec = unsafe { std::mem::zeroed() };
+    // SAFETY: the call only writes to `time`, which outlives it.
+    let result = unsafe { libc::clock_gettime(CLOCK, &raw mut time) };
+    assert_eq!(result, 0, "the system has a monotonic clock");
+    BootMs(time.tv_sec as u64 * 1_000 + time.tv_nsec as u64 / 1_000_000)
 }
 
 fn system_wall() -> WallMs {

@@ -36,6 +36,19 @@ impl MonoMs {
     }
 }
 
+/// Milliseconds on a monotonic clock that, unlike [`MonoMs`], keeps running while the machine is suspended. It carries a time of
+/// day forward. Timeouts do not use it, because all of them would expire when the machine wakes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BootMs(pub u64);
+
+impl BootMs {
+    /// Returns the milliseconds since `earlier`, or 0 if that is later.
+    #[must_use]
+    pub const fn since_ms(self, earlier: Self) -> u64 {
+        self.0.saturating_sub(earlier.0)
+    }
+}
+
 /// The wall-clock time, together with the time that the clock would show if it had not been adjusted since
 /// the process started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

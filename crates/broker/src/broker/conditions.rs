@@ -5,6 +5,7 @@
 use klamm_cluster::config::validate_cordons;
 use klamm_cluster::config::{ConfigLayers, broker_synonyms};
 use klamm_config::BrokerConfig;
+use klamm_host::JumpProbation;
 use klamm_protocol::ids::PartitionIndex;
 use klamm_storage::log_dirs::{DiskState, LogDirs};
 use klamm_storage::partition::registry::LocalReplica;
@@ -220,8 +221,13 @@ impl Broker {
         ]
     }
 
-    fn clock_skew_ms(&self) -> i64 {
-        self.host.reference_clock().skew_ms(self.host.system_wall(), self.host.mono())
+    /// In a cluster, a wrong clock would delete the records of the other replicas too.
+    pub(crate) fn accepts_clock_jumps(&self) -> bool {
+        self.controller.remote().is_none()
+    }
+
+    pub(crate) fn clock_skew_ms(&self) -> i64 {
+        self.host.reference_clock().skew_ms(self.host.system_wall(), self.host.boot_time())
     }
 
     pub(crate) fn clock_condition(&self) -> Option<Condition> {
@@ -229,6 +235,9 @@ impl Broker {
         let seconds = skew_ms / 1_000;
         Some(ConditionKind::WrongClock.with(if self.host.reference_clock().is_from_cluster() {
             format!("the clock differs from the other nodes' by {seconds:+} s; synchronize the clocks")
+        } else if self.accepts_clock_jumps() && JumpProbation::covers(skew_ms) {
+            let minutes = JumpProbation::LENGTH_MS / 60_000;
+            format!("the clock has jumped by {seconds:+} s; if the new time is wrong, correct it within {minutes} minutes of the jump, or records will expire by it")
         } else {
             format!("the clock has jumped by {seconds:+} s, which expires no records; correct it, or restart the node if the new time is right")
         }))

@@ -12,7 +12,7 @@ use klamm_config::ControllerQuorum;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::DirectoryId;
 use klamm_protocol::messages::broker_heartbeat::{BrokerHeartbeatRequest, BrokerHeartbeatResponse};
-use klamm_protocol::time::{MonoMs, WallMs};
+use klamm_protocol::time::{BootMs, MonoMs, WallMs};
 use tokio::sync::watch;
 
 use crate::kraft::client::ControllerClient;
@@ -111,7 +111,7 @@ impl Membership {
             status_sender,
         };
 
-        host.reference_clock().adopt(Some(WallMs::ANY), host.mono());
+        host.reference_clock().adopt(Some(WallMs::ANY), host.boot_time());
         host.spawn("heartbeats", heartbeats.run());
 
         let controller_wait_ms =
@@ -210,6 +210,7 @@ impl HeartbeatTask {
             }
 
             let request = self.heartbeat(desired_state, &offline);
+            let asked_at = self.host.boot_time();
             let response = self.controller.send(sent_at.plus_ms(self.interval_ms), &request).await;
             if response == Err(ControllerCallError::Stopped) {
                 let reason = "the metadata log failed, so this broker cannot apply metadata changes; check the \
@@ -218,6 +219,9 @@ impl HeartbeatTask {
                 return;
             }
 
+            if let Ok(response) = &response {
+                self.adopt_cluster_time(asked_at, response);
+            }
             self.handle_response(sent_at, response.ok().as_ref());
             if self.status_sender.borrow().may_stop || self.status_sender.borrow().fatal_error.is_some() {
                 return;
@@ -297,6 +301,15 @@ impl HeartbeatTask {
         }
     }
 
+    fn adopt_cluster_time(&self, asked_at: BootMs, response: &BrokerHeartbeatResponse) {
+        let now = self.host.boot_time();
+        // The time in a response that has waited, for example while this machine slept, is out of date.
+        if response.error_code == ErrorCode::None.code() && now.since_ms(asked_at) <= self.interval_ms {
+            let cluster_time = WallMs(response.earliest_clock_ms)..=WallMs(response.latest_clock_ms);
+            self.host.reference_clock().adopt((response.earliest_clock_ms >= 0).then_some(cluster_time), now);
+        }
+    }
+
     fn handle_response(&mut self, sent_at: MonoMs, response: Option<&BrokerHeartbeatResponse>) {
         if let Some(Err(error)) = response.map(|response| ErrorCode::check(response.error_code)) {
             if !std::mem::replace(&mut self.has_warned, true) {
@@ -320,12 +333,6 @@ impl HeartbeatTask {
             .is_some_and(|since| self.host.mono().since_ms(since) > self.dir_failure_timeout_ms);
 
         let now = self.host.mono();
-        // The time in a response that has waited, for example during a pause of this process, is out of date.
-        if let Some(response) = response.filter(|_| now.since_ms(sent_at) <= self.interval_ms) {
-            let cluster_time = WallMs(response.earliest_clock_ms)..=WallMs(response.latest_clock_ms);
-            self.host.reference_clock().adopt((response.earliest_clock_ms >= 0).then_some(cluster_time), now);
-        }
-
         self.status_sender.send_if_modified(|status| {
             if response.is_some_and(|response| !response.is_fenced) {
                 let has_lapsed = status.contact.end > MonoMs(0) && now >= status.contact.end;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use klamm_cluster::controller::liveness::Heartbeat;
+use klamm_cluster::controller::liveness::{ClockReading, Heartbeat};
 use klamm_cluster::controller::requests::{self, TypedRequest};
 use klamm_cluster::controller::{
     AlterPartitions, ApiError, BrokerIdentity, ControllerCommand, DirectoryAssignment, IsrRequest,
@@ -175,7 +175,8 @@ pub(super) async fn heartbeat(
         metadata_offset: Offset(request.current_metadata_offset),
         wants_fence: request.want_fence,
         wants_shutdown: request.want_shut_down,
-        clock: (request.clock_ms >= 0).then_some(WallMs(request.clock_ms)),
+        clock: (request.clock_ms >= 0)
+            .then(|| ClockReading { shown: WallMs(request.clock_ms), at: node.host.boot_time() }),
         is_stalled: request.is_stalled,
     };
     let now = node.host.mono();
@@ -192,11 +193,11 @@ pub(super) async fn heartbeat(
     }
 
     let now = node.host.mono();
-    let cluster_time = node.with_liveness(active.epoch, |liveness| {
-        liveness.cluster_time(now, &image, node.config.node_id, node.host.system_wall())
-    });
+    let own = ClockReading { shown: node.host.system_wall(), at: node.host.boot_time() };
+    let cluster_time = node
+        .with_liveness(active.epoch, |liveness| liveness.cluster_time(now, &image, node.config.node_id, own));
     if !node.config.is_broker {
-        node.host.reference_clock().adopt(cluster_time.clone(), now);
+        node.host.reference_clock().adopt(cluster_time.clone(), own.at);
     }
     let cluster_time = cluster_time.filter(|_| heartbeat.clock.is_some());
     BrokerHeartbeatResponse {

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use klamm_host::JumpProbation;
 use klamm_protocol::time::MonoMs;
 use tokio::sync::watch;
 
@@ -15,10 +16,22 @@ const REPEAT_MS: u64 = 3_600_000;
 pub(super) async fn run(broker: Arc<Broker>, mut stop: watch::Receiver<bool>) {
     let mut logged_kinds = Vec::new();
     let mut repeat_at = MonoMs(0);
+    let mut probation = JumpProbation::default();
     loop {
         tokio::select! { biased;
             _ = stop.wait_for(|stop| *stop) => return,
             () = broker.host.sleep_until(broker.host.mono().plus_ms(CHECK_INTERVAL_MS)) => {}
+        }
+
+        let host = &broker.host;
+        if broker.accepts_clock_jumps()
+            && let Some(jump_ms) =
+                probation.check(host.reference_clock(), host.system_wall(), host.boot_time(), host.mono())
+        {
+            tracing::warn!(
+                seconds = jump_ms / 1_000,
+                "the clock's jump has lasted, so records now expire by the new time"
+            );
         }
 
         let conditions: Vec<_> = broker

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use klamm_protocol::ids::{NodeId, Offset};
-use klamm_protocol::time::{MonoMs, WallMs};
+use klamm_protocol::time::{BootMs, MonoMs, WallMs};
 use klamm_util::sort::SharedSort;
 
 use super::{BrokerIdentity, ControllerCommand};
@@ -31,9 +31,18 @@ pub struct Heartbeat {
     /// Whether the broker wants to shut down.
     pub wants_shutdown: bool,
     /// The time on the broker's system clock. Kafka does not send it.
-    pub clock: Option<WallMs>,
+    pub clock: Option<ClockReading>,
     /// Whether a disk of the broker hangs.
     pub is_stalled: bool,
+}
+
+/// What a node's system clock has shown.
+#[derive(Clone, Copy, Debug)]
+pub struct ClockReading {
+    /// The time on that clock.
+    pub shown: WallMs,
+    /// When the controller learned of it.
+    pub at: BootMs,
 }
 
 /// The result of handling a heartbeat.
@@ -58,7 +67,7 @@ struct BrokerSession {
     shutdown_offset: Option<Offset>,
     /// Whether the connection that carried the last heartbeat has closed.
     is_closed: bool,
-    clock: Option<WallMs>,
+    clock: Option<ClockReading>,
     is_stalled: bool,
 }
 
@@ -195,7 +204,7 @@ impl Liveness {
         self.sessions.iter().filter(|(_, session)| session.is_stalled).map(|(node, _)| *node).collect()
     }
 
-    /// Returns the lower and the upper median of the brokers' clocks and of `clock`, which is this controller's. If one
+    /// Returns the lower and the upper median of the brokers' clocks and of `own`, which is this controller's. If one
     /// clock is wrong, the right time still lies between them. Returns `None` if there is nothing to compare.
     #[must_use]
     pub fn cluster_time(
@@ -203,14 +212,15 @@ impl Liveness {
         now: MonoMs,
         image: &MetadataImage,
         controller: NodeId,
-        clock: WallMs,
+        own: ClockReading,
     ) -> Option<RangeInclusive<WallMs>> {
         let others =
             || self.sessions.iter().filter(|(node, _)| **node != controller).map(|(_, session)| session);
         let recent =
             others().filter(|session| now.since_ms(session.last_heartbeat_at) <= self.session_timeout_ms);
         let mut clocks: Vec<WallMs> = recent
-            .filter_map(|session| Some(session.clock?.plus_ms(now.since_ms(session.last_heartbeat_at))))
+            .filter_map(|session| session.clock)
+            .map(|reading| reading.shown.plus_ms(own.at.since_ms(reading.at)))
             .collect();
         if clocks.is_empty() {
             let awaits_others = others().next().is_none()
@@ -219,7 +229,7 @@ impl Liveness {
             return awaits_others.then_some(WallMs::ANY);
         }
 
-        clocks.push(clock);
+        clocks.push(own.shown);
         clocks.shared_sort();
         Some(clocks[(clocks.len() - 1) / 2]..=clocks[clocks.len() / 2])
     }

@@ -6,11 +6,11 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::ops::Deref;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use klamm_log::disk::{Disk, MemoryDisk, WatchedDisk};
-use klamm_protocol::time::{MonoMs, WallMs};
+use klamm_protocol::time::{BootMs, MonoMs, WallMs};
 use tokio::sync::oneshot;
 
 use super::job::{Job, Jobs, Worker};
@@ -56,6 +56,7 @@ struct Node {
     interleaves_jobs: bool,
     is_killed: AtomicBool,
     wall_ahead_ms: AtomicI64,
+    slept_ms: AtomicU64,
     panics: Panics,
     descriptors_max: AtomicUsize,
     reference_clock: ReferenceClock,
@@ -77,7 +78,7 @@ impl SimHost {
         let is_killed = AtomicBool::new(false);
         let wall_ahead_ms = AtomicI64::new(0);
         let node = Arc::new(Node {
-            reference_clock: ReferenceClock::new(WallMs(WALL_START_MS), MonoMs(0)),
+            reference_clock: ReferenceClock::new(WallMs(WALL_START_MS), BootMs(0)),
             watched_disk: Arc::new(WatchedDisk::new(disk.clone())),
             timeline,
             interface,
@@ -88,6 +89,7 @@ impl SimHost {
             interleaves_jobs,
             is_killed,
             wall_ahead_ms,
+            slept_ms: AtomicU64::new(0),
             panics: Panics::default(),
             descriptors_max: AtomicUsize::new(1 << 20),
         });
@@ -168,9 +170,12 @@ impl SimHost {
     /// Like [`SimHost::set_wall_ahead_ms`], for a clock that was already wrong when the process started.
     pub fn start_with_wall_ahead_ms(&self, ahead_ms: i64) {
         self.set_wall_ahead_ms(ahead_ms);
-        let start = self.system_wall();
-        self.node.reference_clock.adopt(Some(start..=start), self.mono());
-        self.node.reference_clock.adopt(None, self.mono());
+        self.node.reference_clock.restart_at(self.system_wall(), self.boot_time());
+    }
+
+    /// Moves the clocks as if the machine had just woken from a sleep of this length. Its timers have stood still.
+    pub fn wake_after_ms(&self, slept_ms: u64) {
+        self.node.slept_ms.fetch_add(slept_ms, Ordering::Relaxed);
     }
 
     /// Sets what [`Host::descriptors_max`] returns. The limit is not enforced.
@@ -265,13 +270,17 @@ impl Machine for Node {
         self.mono().0.saturating_mul(1_000)
     }
 
+    fn boot_time(&self) -> BootMs {
+        BootMs(self.mono().0 + self.slept_ms.load(Ordering::Relaxed))
+    }
+
     fn reference_clock(&self) -> &ReferenceClock {
         &self.reference_clock
     }
 
     fn system_wall(&self) -> WallMs {
         let ahead_ms = self.wall_ahead_ms.load(Ordering::Relaxed);
-        WallMs(WALL_START_MS + ahead_ms + i64::try_from(self.mono().0).unwrap_or(i64::MAX))
+        WallMs(WALL_START_MS + ahead_ms + i64::try_from(self.boot_time().0).unwrap_or(i64::MAX))
     }
 
     fn random(&self) -> u128 {

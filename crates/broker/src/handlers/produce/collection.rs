@@ -327,7 +327,18 @@ impl Collector<'_> {
         // Only decompression reveals a batch's size, so lower the limit and see whether the batch exceeds it.
         let is_limited = bytes_max < rules.decompressed_bytes_max;
         rules.decompressed_bytes_max = rules.decompressed_bytes_max.min(bytes_max);
-        let checked = match SCRATCH.with_borrow_mut(|scratch| validate_produce(records, &rules, scratch)) {
+        let validate = |rules: &ProduceRules| {
+            SCRATCH.with_borrow_mut(|scratch| validate_produce(records, rules, scratch))
+        };
+        let validated = validate(&rules).or_else(|reject| match reject.kind {
+            // If all clocks have jumped together, the cluster's time is out of date until the next heartbeats.
+            ProduceRejectKind::InvalidTimestamp if self.cx.broker.clock_skew_ms() != 0 => {
+                validate(&ProduceRules { now: self.cx.broker.host.system_wall(), ..rules.clone() })
+            }
+            _ => Err(reject),
+        });
+
+        let checked = match validated {
             Ok(batch) => scheduled::check(self.cx, topic, &partition, &batch, &rules).map(|()| batch),
             Err(reject) if is_limited && reject.kind == ProduceRejectKind::DecompressedTooLarge => {
                 return Ok(None);

@@ -13,6 +13,7 @@ use crate::simulation::share::message;
 use crate::simulation::{batch, produce_request};
 
 const SUCCESS: Option<ErrorCode> = Some(ErrorCode::None);
+const NIGHT_MS: u64 = 8 * 3_600_000;
 const VALUES: [&str; 3] = ["a", "b", "c"];
 const SETTINGS: [&str; 4] = [
     STATIC_QUORUM,
@@ -261,6 +262,57 @@ fn a_clock_that_is_a_month_ahead_deletes_nothing() {
 
         NODES.into_iter().for_each(|node| cluster.set_clock(node, MONTH_MS));
         cluster.wait_for_replicas_to_hold(&NODES, &[]).await;
+    });
+}
+
+#[test]
+fn a_cluster_keeps_the_right_time_after_its_machine_has_slept() {
+    run(1, &[], async |cluster| {
+        // With four clocks, the median still depends on a reading from before the sleep after the first heartbeat.
+        cluster.use_dedicated_controller();
+        cluster.start_all();
+        cluster.start_with_topic(&NODES).await;
+        cluster.sleep(5_000).await;
+        cluster.client.wake_after_ms(NIGHT_MS);
+        for node in cluster.nodes.clone() {
+            cluster.machine(node).process.as_ref().unwrap().host.wake_after_ms(NIGHT_MS);
+        }
+
+        for _ in 0..50 {
+            for node in NODES {
+                assert_eq!(cluster.broker(node).host.clocks(), cluster.client.wall().into(), "node {node}");
+            }
+            cluster.sleep(100).await;
+        }
+    });
+}
+
+#[test]
+fn right_timestamps_are_accepted_just_after_all_clocks_have_jumped() {
+    with_records(async |cluster, topic| {
+        cluster.sleep(5_000).await;
+        cluster.client.set_wall_ahead_ms(NIGHT_MS as i64);
+        NODES.into_iter().for_each(|node| cluster.set_clock(node, NIGHT_MS as i64));
+
+        cluster.write(1, topic, "d", Some("d")).await;
+        assert_eq!(cluster.consume(1, 4).await, ["a", "b", "c", "d"]);
+    });
+}
+
+#[test]
+fn a_single_node_accepts_a_jump_of_its_clock_once_it_has_lasted() {
+    run(1, &["log.retention.hours=4"], async |cluster| {
+        cluster.nodes = vec![1];
+        let topic = cluster.start_with_topic(&[1]).await;
+        cluster.write(1, topic, "a", Some("a")).await;
+        cluster.set_clock(1, NIGHT_MS as i64);
+
+        for (minutes, is_accepted) in [(59, false), (8, true)] {
+            cluster.sleep(minutes * 60_000).await;
+            assert_eq!(cluster.reports(1, ConditionKind::WrongClock), !is_accepted);
+            let fetched = cluster.send_request(1, &fetch_by_id_request(topic, 1)).await.unwrap();
+            assert_eq!(fetched.responses[0].partitions[0].log_start_offset, i64::from(is_accepted));
+        }
     });
 }
 
