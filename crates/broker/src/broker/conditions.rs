@@ -18,6 +18,9 @@ const HELD_BACK_MS_MIN: u64 = 30_000;
 /// The share of a limit above which it is reported.
 const NEAR_LIMIT_PERCENT: usize = 80;
 
+const ZOOKEEPER_IGNORED: &str = "zookeeper.connect has no effect, so any other broker with that setting is a separate cluster; \
+    configure KRaft with process.roles, or remove it if this is the only broker and no tool uses --zookeeper";
+
 /// The kinds of condition. Their names are labels of a metric, so they must not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ConditionKind {
@@ -108,6 +111,7 @@ impl Broker {
         let settings = overridden_settings(&self.config_layers.load(), &self.config)
             .into_iter()
             .chain(self.lone_bootstrap_server())
+            .chain(self.config.zookeeper.as_ref().map(|_| ZOOKEEPER_IGNORED.to_owned()))
             .chain(validate_cordons(&self.config_layers.load()).err().map(|error| error.to_string()));
         conditions.extend(settings.map(|message| ConditionKind::Misconfigured.with(message)));
         conditions

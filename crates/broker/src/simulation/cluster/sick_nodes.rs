@@ -455,3 +455,13 @@ fn a_setting_that_a_stored_value_overrides_is_reported() {
         );
     });
 }
+
+#[test]
+fn a_broker_that_is_configured_for_zookeeper_keeps_reporting_it() {
+    for settings in [&[][..], &["zookeeper.connect=zk:2181"]] {
+        run(1, settings, async |cluster| {
+            cluster.start_with_topic(&[1]).await;
+            assert_eq!(cluster.reports(1, ConditionKind::Misconfigured), !settings.is_empty());
+        });
+    }
+}
