@@ -55,7 +55,7 @@ impl BootMs {
 pub struct Clocks {
     /// The current wall-clock time.
     pub wall: WallMs,
-    /// The wall-clock time without any adjustments made since the process started.
+    /// The wall-clock time without any adjustments made since the process started, except those that the node has accepted.
     pub unadjusted_wall: WallMs,
 }
 

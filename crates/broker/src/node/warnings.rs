@@ -1,5 +1,5 @@
 //! Logs the conditions that no single event reports: a wrong clock, limits that clients are using up, and scheduled records
-//! that are held up.
+//! that are held up. On a standalone node, this task also accepts a jump of the clock that has lasted.
 
 use std::sync::Arc;
 

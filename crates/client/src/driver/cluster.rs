@@ -201,6 +201,7 @@ impl Cluster {
         Box::pin(async move {
             let (address, ready) = this.connect_to_target(&target, kind).await?;
             let response = ready.send_any(&mut *request, limits);
+            // The request is encoded now, so its memory need not wait for the response.
             drop(request);
 
             let (response, status) = response.await.inspect_err(|error| this.invalidate(&address, error))?;
