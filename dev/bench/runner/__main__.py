@@ -18,6 +18,8 @@ from klamm_nodes import NodeError
 DEFAULT_GROUPS = ["start", "node", "cluster", "partitions"]
 GROUPS = [*DEFAULT_GROUPS, "scaling"]
 PRODUCTS = ["flushed", "page-cache", "kafka"]
+WARM_UP_MINUTES = 10
+SECONDS_MAX = 300
 FLUSH_MS = 2
 FLUSH_MS_MAX = 100
 
@@ -32,22 +34,26 @@ def parse_options() -> argparse.Namespace:
     )
     add = parser.add_argument
     add("--klamm", type=Path, metavar="FILE", help="use this binary instead of the dist build")
+    add("--baseline", type=Path, metavar="FILE", help="also run this Klamm binary, flushed, and compare with it")
     add("--directory", type=Path, metavar="DIR", help="keep the data here (default: target/bench)")
     add("--quick", action="store_true", help="use fewer rounds, less data and fewer partitions")
     add("--rounds", type=count, metavar="N", help="the measured rounds (default: 5, 3 if quick, 1 for scaling)")
+    add("--seconds", type=count, metavar="S", help="the length of a Java produce run (default: 30, 3 if quick)")
+    add("--warm-up-minutes", type=minutes, metavar="M", help=f"limit Kafka's warm-up (default: {WARM_UP_MINUTES})")
     add("--group", choices=GROUPS, action="append", help="run only these groups of rows (default: all but scaling)")
     add("--product", choices=PRODUCTS, action="append", help="run only these columns")
     add("--workload", action="append", metavar="NAME", help="run only these workloads of a group")
     add("--partitions", type=count, action="append", metavar="N", help="the partition counts")
     add("--flush-ms", type=flush_time, metavar="MS", help=f"the flush time in the group scaling (default: {FLUSH_MS})")
     add("--set", action="append", metavar="KEY=VALUE", help="change a setting of Klamm")
-    add("--chart", type=Path, metavar="FILE", help="also draw the CPU rows, as SVG")
+    add("--chart", type=Path, metavar="FILE", help="also draw the Java client's CPU rows, as SVG")
     add("suite", nargs="?", choices=["brokers", *suites.SUITES], default="brokers", metavar="SUITE")
     add("arguments", nargs=argparse.REMAINDER, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.suite == "brokers" and options.arguments:
         parser.error("put the options before `brokers`, or leave that word out")
     for_brokers = ["quick", "rounds", "group", "product", "workload", "partitions", "flush_ms", "set", "chart"]
+    for_brokers += ["baseline", "seconds", "warm_up_minutes"]
     for name in for_brokers if options.suite != "brokers" else []:
         if getattr(options, name):
             parser.error(f"--{name.replace('_', '-')} is an option of `brokers`; a suite's options follow its name")
@@ -61,6 +67,12 @@ def parse_options() -> argparse.Namespace:
         options.rounds = options.scaling_rounds
     options.product = [it for it in PRODUCTS if it in (options.product or PRODUCTS)]
     options.rounds = options.rounds or (3 if options.quick else 5)
+    if options.baseline:
+        options.product.insert(1, "baseline")
+    options.seconds = options.seconds or (3 if options.quick else 30)
+    if options.seconds > SECONDS_MAX:
+        parser.error(f"--seconds must be at most {SECONDS_MAX}")
+    options.warm_up_minutes = options.warm_up_minutes or WARM_UP_MINUTES
     return options
 
 
@@ -68,6 +80,12 @@ def count(text: str) -> int:
     if not text.isdecimal() or int(text) == 0:
         raise argparse.ArgumentTypeError(f"{text!r} is not a positive whole number")
     return int(text)
+
+
+def minutes(text: str) -> float:
+    if not float(text) > 0:
+        raise argparse.ArgumentTypeError(f"{text!r} is not above 0")
+    return float(text)
 
 
 def flush_time(text: str) -> float:

@@ -5,38 +5,48 @@ import os
 import platform
 import resource
 import time
-from collections.abc import Callable
 from contextlib import ExitStack, closing
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 
 import nodes
 import partitions
 import scaling
 import tools
+import warmth
 from confluent_kafka import KafkaException
+from java_client import JavaClient
+from java_workloads import JavaBulk, JavaLatency, Rates
 from load import Admin, Input
-from report import CPU, Results, Row, number
+from nodes import SIZE_NAMES
+from report import CPU, JAVA, Results, Row, number
 from tools import BenchmarkError
-from workloads import DISK_P99, P99, RATE, Bulk, Samples, Steady
+from workloads import DISK_P99, P99, RATE, Bulk, Samples, Steady, Workload
 
-NODE_WORKLOADS = ["1k", "100b", "unbatched", "spread", "lz4", "zstd", "tls", "nagle", "steady", "beside"]
-CLUSTER_WORKLOADS = ["1k", "100b", "spread", "idempotent", "idempotent-spread", "steady"]
+JAVA_WORKLOADS = ["java", "java-tls", "java-spread", "java-latency"]
+NODE_WORKLOADS = [*JAVA_WORKLOADS, "1k", "100b", "unbatched", "spread", "lz4", "zstd", "tls", "nagle"]
+NODE_WORKLOADS += ["steady", "beside"]
+CLUSTER_WORKLOADS = ["java", "java-spread", "java-latency", "1k", "100b", "spread", "idempotent", "idempotent-spread"]
 WORKLOADS = {"node": NODE_WORKLOADS, "cluster": CLUSTER_WORKLOADS, "scaling": scaling.WORKLOADS}
 SPREAD_SETTINGS = ["batch.size=16384", "sticky.partitioning.linger.ms=0"]
 IDEMPOTENT = "enable.idempotence=true"
 # With more partitions only the first product runs, because each takes ten minutes or longer.
 COMPARED_PARTITIONS_MAX = 3_000
-
-Workload = Callable[[Admin], Samples]
+# The p99 of this many records rests on a hundred of them.
+LATENCY_COUNT = 10_000
+# The sizes of the Java workloads in each product's unmeasured pass.
+SHORT_PASS_S = 3
+SHORT_LATENCY_COUNT = 2_000
+# Shorter runs would spend much of Kafka's warm-up on creating and deleting topics.
+WARM_UP_RUN_S = 10
 
 
 def check(options: argparse.Namespace) -> None:
     """Fail before the build if a program is missing or an option cannot be used."""
     tools.require("kcat", "kcat")
     tools.require("openssl", "openssl")
-    if "kafka" in options.product:
-        tools.kafka_libraries()
+    if options.baseline and not (options.baseline.is_file() and os.access(options.baseline, os.X_OK)):
+        raise BenchmarkError(f"--baseline needs a Klamm binary, but {options.baseline} is not an executable file")
     if "scaling" in options.group:
         tools.require("rustc", "rustup")
         tools.require("prlimit", "util-linux")
@@ -52,6 +62,12 @@ def check(options: argparse.Namespace) -> None:
     if options.chart and not ("kafka" in options.product and options.chart.parent.is_dir()):
         raise BenchmarkError("--chart needs the product kafka, and a file in a directory that exists")
 
+    selected = set(options.workload or known)
+    if options.chart and selected.isdisjoint(JAVA_WORKLOADS):
+        raise BenchmarkError(f"--chart needs one of the workloads {', '.join(JAVA_WORKLOADS)}")
+    if "kafka" in options.product or not selected.isdisjoint([*JAVA_WORKLOADS, "window"]):
+        tools.kafka_libraries()
+
 
 def run(options: argparse.Namespace, klamm: Path, directory: Path) -> None:
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -61,10 +77,11 @@ def run(options: argparse.Namespace, klamm: Path, directory: Path) -> None:
     try:
         if "start" in options.group:
             suite.measure_start()
-        if "node" in options.group:
-            suite.measure_rounds(1, NODE_WORKLOADS)
-        if "cluster" in options.group:
-            suite.measure_rounds(3, CLUSTER_WORKLOADS)
+        with suite.java:
+            if "node" in options.group:
+                suite.measure_rounds(1, NODE_WORKLOADS)
+            if "cluster" in options.group:
+                suite.measure_rounds(3, CLUSTER_WORKLOADS)
         if "partitions" in options.group:
             suite.measure_partitions()
         if "scaling" in options.group:
@@ -74,7 +91,7 @@ def run(options: argparse.Namespace, klamm: Path, directory: Path) -> None:
     finally:
         # The rows that were measured before a failure are still worth having.
         suite.add_quotients()
-        print(suite.results.table())
+        print(suite.results.table(), *suite.notes, sep="\n\n")
     minutes = (time.monotonic() - started_s) / 60
     machine = f"{os.cpu_count()} cores, Linux {platform.release()}"
     peer = f", Kafka {tools.KAFKA_VERSION}" if "kafka" in options.product else ""
@@ -86,9 +103,14 @@ def run(options: argparse.Namespace, klamm: Path, directory: Path) -> None:
 class Suite:
     def __init__(self, options: argparse.Namespace, klamm: Path, directory: Path) -> None:
         self.options = options
-        self.klamm = nodes.under_test(klamm, options.set or [])
+        self.programs = dict.fromkeys(options.product, nodes.under_test(klamm, options.set or []))
+        if options.baseline:
+            self.programs["baseline"] = nodes.under_test(options.baseline.resolve(), options.set or [])
         self.directory = directory
         self.results = Results()
+        self.notes: list[str] = []
+        self.java = JavaClient()
+        self.rates: Rates = {}
         self.certificate = nodes.create_certificate(directory)
         self.steady_s = 2 if options.quick else 5
         self.input = cache(self.create_input)
@@ -96,8 +118,32 @@ class Suite:
     def create_input(self, count: int, record_bytes: int) -> Input:
         return Input.create(self.directory, count // (2 if self.options.quick else 1), record_bytes)
 
-    def workload(self, name: str, node_count: int) -> Workload:
-        prefix = "One node" if node_count == 1 else "Three nodes"
+    def workloads(self, names: list[str], node_count: int, duration_s: float, latency_count: int) -> list[Workload]:
+        return [
+            self.java_workload(name, node_count, duration_s, latency_count)
+            if name in JAVA_WORKLOADS
+            else self.librdkafka_workload(name, node_count)
+            for name in names
+        ]
+
+    def java_workload(self, name: str, node_count: int, duration_s: float, latency_count: int) -> Workload:
+        prefix = f"{SIZE_NAMES[node_count]}, {JAVA}"
+        bulk = partial(JavaBulk, self.java, self.rates, duration_s)
+        match name:
+            case "java":
+                consume_label = f"{prefix}: consume 1 KiB" if node_count == 1 else None
+                return bulk(f"{prefix}: produce 1 KiB", 1, consume_label)
+            case "java-tls":
+                return bulk(f"{prefix}: produce 1 KiB, TLS", certificate=self.certificate)
+            case "java-spread":
+                consume_label = f"{prefix}: consume 1 KiB from 100 partitions" if node_count == 1 else None
+                return bulk(f"{prefix}: produce 1 KiB to 100 partitions", 100, consume_label)
+            case _:
+                assert name == "java-latency"
+                return JavaLatency(self.java, f"{prefix}: one record at a time", latency_count)
+
+    def librdkafka_workload(self, name: str, node_count: int) -> Workload:
+        prefix = f"{SIZE_NAMES[node_count]}, {'librdkafka' if name in ('steady', 'beside') else 'kcat'}"
         large = self.input(400_000 if node_count == 1 else 200_000, 1024)
         match name:
             case "1k":
@@ -146,7 +192,7 @@ class Suite:
         label = "One node: first start"
         for round_number in range(self.options.rounds):
             for product in self.turns(round_number):
-                with nodes.prepare(product, self.klamm, self.directory, 1) as cluster:
+                with nodes.prepare(product, self.programs[product], self.directory, 1) as cluster:
                     os.sync()
                     started_s = time.monotonic()
                     cluster.start(pause_s=0.0005)
@@ -160,58 +206,67 @@ class Suite:
         names = [it for it in names if it in (self.options.workload or names)]
         if not names:
             return
-        workloads = [self.workload(name, node_count) for name in names]
+        seconds = self.options.seconds
+        workloads = self.workloads(names, node_count, seconds, LATENCY_COUNT)
         certificate = self.certificate if node_count == 1 else None
         with ExitStack() as stack:
             admins = {}
             for product in self.options.product:
-                prepared = nodes.prepare(product, self.klamm, self.directory, node_count, certificate)
+                prepared = nodes.prepare(product, self.programs[product], self.directory, node_count, certificate)
                 cluster = stack.enter_context(prepared)
                 cluster.start()
                 admins[product] = Admin(cluster)
-            if "kafka" in admins:
-                self.warm_up(admins["kafka"], workloads)
+
+            # Kafka's warm-up also warms the client, so the short pass after it estimates the rates well.
+            if kafka := admins.get("kafka"):
+                tools.progress(f"warming Kafka up for at most {self.options.warm_up_minutes:g} minutes")
+                warm_up = self.workloads(names, node_count, min(seconds, WARM_UP_RUN_S), LATENCY_COUNT)
+                outcome = warmth.warm_up(kafka, warm_up, self.options.warm_up_minutes)
+                self.notes.append(f"{SIZE_NAMES[node_count]}: {outcome}")
+            tools.progress("running an unmeasured pass")
+            for workload in self.workloads(names, node_count, min(seconds, SHORT_PASS_S), SHORT_LATENCY_COUNT):
+                for admin in admins.values():
+                    workload(admin)
+
+            meter = warmth.CompilerMeter(kafka.cluster) if kafka else None
             for round_number in range(self.options.rounds):
                 for workload in workloads:
                     for product in self.turns(round_number):
                         self.record(product, workload(admins[product]))
-            label = f"{'One node' if node_count == 1 else 'Three nodes'}: after these workloads"
+            if meter:
+                self.notes[-1] += f" They used {meter.share():.1%} in the measured rounds."
+
+            label = f"{SIZE_NAMES[node_count]}: after these workloads"
             for product, admin in admins.items():
                 self.record(product, {Row(label, "Memory per node, MiB"): admin.cluster.resident_mib()})
 
-    def warm_up(self, kafka: Admin, workloads: list[Workload]) -> None:
-        """Run all workloads until Java's compilers have had time for them."""
-        duration_s = 45 if self.options.quick else 120
-        tools.progress(f"warming Kafka up for {duration_s} seconds")
-        end_s = time.monotonic() + duration_s
-        while time.monotonic() < end_s:
-            for workload in workloads:
-                workload(kafka)
-
     def measure_partitions(self) -> None:
+        # Three Kafka nodes with thousands of partitions overload a small machine, which says little about Kafka.
+        products = [product for product in self.options.product if product != "kafka"]
         for count in self.options.partitions or ([1_000] if self.options.quick else [3_000, 30_000]):
-            for product in self.options.product:
-                if product != self.options.product[0] and count > COMPARED_PARTITIONS_MAX:
+            for product in products:
+                if product != products[0] and count > COMPARED_PARTITIONS_MAX:
                     tools.progress(f"{product} is left out with {count:,} partitions")
                     continue
-                with nodes.prepare(product, self.klamm, self.directory, 3) as cluster:
+                with nodes.prepare(product, self.programs[product], self.directory, 3) as cluster:
                     cluster.start()
                     idle_s = 10 if self.options.quick else 30
                     self.record(product, partitions.measure(cluster, count, idle_s, self.steady_s))
 
     def measure_scaling(self) -> None:
-        with closing(scaling.measure(self.options, self.klamm, self.directory)) as results:
-            for samples in results:
-                self.record("flushed", samples)
+        programs = {product: self.programs[product] for product in ("flushed", "baseline") if product in self.programs}
+        with closing(scaling.measure(self.options, programs, self.directory)) as results:
+            for product, samples in results:
+                self.record(product, samples)
 
     def add_quotients(self) -> None:
         """Add the rows that compare two workloads of the same product, or Klamm's two durabilities."""
         for verb, variant in [("produce", "TLS"), ("produce", "TLS with Nagle's algorithm"), ("fetch", "TLS")]:
-            plain = f"One node: {verb} 1 KiB"
+            plain = f"One node, kcat: {verb} 1 KiB"
             row = Row(f"{plain}, {variant}", "CPU relative to plaintext")
             self.results.add_quotient(row, Row(row.workload, CPU), Row(plain, CPU))
-        three = "Three nodes: produce 1 KiB"
-        one = Row("One node: produce 1 KiB", CPU)
+        three = "Three nodes, kcat: produce 1 KiB"
+        one = Row("One node, kcat: produce 1 KiB", CPU)
         self.results.add_quotient(Row(three, "CPU relative to one node"), Row(three, CPU), one)
         for workload in (f"{three}, idempotent", f"{three} to 100 partitions, idempotent"):
             flushed = self.results.median(Row(workload, RATE), "flushed")

@@ -78,6 +78,10 @@ class Admin:
             return []
         return [partition for it in topics for partition in it.partitions.values()]
 
+    def leader(self, topic: str) -> int:
+        """Return the node that leads the topic's first partition."""
+        return int(self.client.list_topics(topic, STEP_TIMEOUT_S).topics[topic].partitions[0].leader)
+
     def create(self, topic: str, partition_count: int) -> None:
         request = [NewTopic(topic, partition_count)]
         timeouts = {"operation_timeout": STEP_TIMEOUT_S, "request_timeout": STEP_TIMEOUT_S}
@@ -90,6 +94,8 @@ class Admin:
         write_to_each(self.cluster, [name], partition_count)
         yield name
         self.client.delete_topics([name])[name].result()
+        # Deleting gigabytes takes seconds, which must not overlap the next measurement.
+        self.cluster.wait_until(f"the files of {name} are deleted", lambda: not self.cluster.has_files(name), 0.05)
 
 
 def kcat(bootstrap: str, topic: str, settings: Sequence[str], *arguments: object) -> list[str]:

@@ -1,12 +1,15 @@
 """Gives Klamm and Kafka the same properties, and adds up the resource usage of their nodes."""
 
 import json
+import os
+import re
 import shutil
 import socket
 import struct
 import subprocess
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from functools import cache
 from pathlib import Path
 
 import tools
@@ -14,14 +17,19 @@ from klamm_nodes import CLUSTER_ID, Cluster, Kafka, Klamm, Node, Settings, free_
 
 # No step takes nearly this long, so a step that does has stalled.
 STEP_TIMEOUT_S = 900
-DURABILITIES = {"flushed": "flushed", "page-cache": "page_cache"}
-# These are the options of Kafka's own start script.
-JAVA_OPTIONS = ["-Xms1g", "-Xmx1g", "-XX:+UseG1GC", "-XX:MaxGCPauseMillis=20"]
-JAVA_OPTIONS += ["-XX:InitiatingHeapOccupancyPercent=35", "-XX:MaxInlineLevel=15"]
+DURABILITIES = {"flushed": "flushed", "page-cache": "page_cache", "baseline": "flushed"}
+SIZE_NAMES = {1: "One node", 3: "Three nodes"}
+# These are the options of Kafka's own start scripts.
+JAVA_TUNING = ["-XX:+UseG1GC", "-XX:MaxGCPauseMillis=20"]
+JAVA_TUNING += ["-XX:InitiatingHeapOccupancyPercent=35", "-XX:MaxInlineLevel=15"]
+# The CPU time of a compiler thread can only be read while it exists, so idle ones must not exit.
+JAVA_OPTIONS = ["-Xms1g", "-Xmx1g", *JAVA_TUNING, "-XX:-UseDynamicNumberOfCompilerThreads"]
+# The kernel truncates the name of a thread to 15 bytes.
+COMPILER_NAMES = ("C1 CompilerThre", "C2 CompilerThre")
 
 
 class MeasuredCluster(Cluster):
-    """The nodes of one product, which is `flushed`, `page-cache` or `kafka`. Each is both broker and controller."""
+    """The nodes of one product, which is `kafka` or a key of `DURABILITIES`. Each is both broker and controller."""
 
     def __init__(self, product: str, klamm: Klamm, directory: Path, size: int) -> None:
         program = Kafka(tools.java(*JAVA_OPTIONS)) if product == "kafka" else klamm
@@ -35,7 +43,25 @@ class MeasuredCluster(Cluster):
         return ",".join(node.address for node in self.running())
 
     def cpu_s(self) -> float:
-        return sum(node.cpu_seconds() for node in self.running())
+        """Return the CPU time of all nodes, without that of Java's compilers."""
+        compiler_s = self.compiler_cpu_s()
+        return sum(node.cpu_seconds() for node in self.running()) - compiler_s
+
+    def compiler_cpu_s(self) -> float:
+        if self.product != "kafka":
+            return 0
+        return sum(thread_cpu_s(thread) for node in self.running() for thread in compiler_threads(node.pid))
+
+    def written_bytes(self) -> int:
+        """Return the bytes that the nodes have written directly, or have left for the kernel to write back."""
+        return sum(read_field(Path(f"/proc/{node.pid}/io"), "write_bytes") for node in self.running())
+
+    def replica_bytes(self, topic: str) -> int:
+        """Return the size of the segments of all replicas of a topic."""
+        return sum(file.stat().st_size for node in self.nodes for file in node.data.glob(f"{topic}-*/*.log"))
+
+    def has_files(self, topic: str) -> bool:
+        return any(name.startswith(f"{topic}-") for node in self.running() for name in os.listdir(node.data))
 
     def resident_mib(self, field: str = "VmRSS") -> float:
         """Return the mean of a field of /proc/PID/status over the nodes."""
@@ -46,8 +72,34 @@ class MeasuredCluster(Cluster):
         return int(json.loads(state.read_text())["leaderId"])
 
 
+@cache
+def compiler_threads(pid: int) -> list[Path]:
+    """Return the directories in /proc of a JVM's compiler threads."""
+    threads = []
+    for thread in Path(f"/proc/{pid}/task").iterdir():
+        # Other threads can exit at any time.
+        with suppress(FileNotFoundError, ProcessLookupError):
+            if (thread / "comm").read_text().startswith(COMPILER_NAMES):
+                threads.append(thread)
+    if not threads:
+        raise tools.BenchmarkError("Kafka's JVM has no C1 or C2 compiler threads; use a JDK with HotSpot")
+    return threads
+
+
+def thread_cpu_s(thread: Path) -> float:
+    # This file counts nanoseconds, whereas `stat` counts ticks of 10 ms.
+    return int((thread / "schedstat").read_text().split()[0]) / 1e9
+
+
+def read_field(file: Path, name: str) -> int:
+    """Return a number from a file in /proc whose lines have the form `NAME: NUMBER`."""
+    found = re.search(rf"^{name}:\s+(\d+)", file.read_text(), re.MULTILINE)
+    assert found is not None, f"{file} has no field {name}"
+    return int(found[1])
+
+
 def knows(node: Node, topic: str) -> bool:
-    """Ask one node for a topic's metadata. A client library would choose the node itnode."""
+    """Ask one node for a topic's metadata. A client library would choose the node itself."""
     name = struct.pack(">h", len(topic)) + topic.encode()
     # This is Metadata, version 1, without a client id.
     request = struct.pack(">hhihi", 3, 1, 0, -1, 1) + name
@@ -111,6 +163,7 @@ def common_settings(size: int) -> dict[str, object]:
         "share.coordinator.state.topic.replication.factor": size,
         "share.coordinator.state.topic.min.isr": min(size, 2),
         "auto.create.topics.enable": "false",
+        "group.initial.rebalance.delay.ms": 0,
         # With 0, Kafka would look for files to delete every millisecond.
         "log.segment.delete.delay.ms": 100,
     }

@@ -1,4 +1,4 @@
-"""Measures three nodes that have thousands of partitions, each with three replicas."""
+"""Measures three Klamm nodes that have thousands of partitions, each with three replicas."""
 
 import os
 import time
@@ -12,12 +12,11 @@ from report import Row
 from workloads import Samples, Steady
 
 PARTITIONS_PER_TOPIC = 100
-KAFKA_WARM_UP_S = 45
 
 
 def measure(cluster: MeasuredCluster, partition_count: int, idle_s: float, steady_s: float) -> Samples:
     """Create the partitions in a new cluster, leave them idle, and then kill and restart a node."""
-    label = f"{partition_count:,} partitions on three nodes"
+    label = f"Three nodes, librdkafka: {partition_count:,} partitions"
     topics = [f"idle-{it}" for it in range(partition_count // PARTITIONS_PER_TOPIC)]
     admin = Admin(cluster)
     empty_mib = cluster.resident_mib()
@@ -37,13 +36,9 @@ def measure(cluster: MeasuredCluster, partition_count: int, idle_s: float, stead
         100 * (cluster.cpu_s() - cpu_before_s) / idle_s
     )
     samples[Row(label, "Memory per node, MiB")] = cluster.resident_mib()
-    steady_label = f"500 records/s beside {partition_count:,} idle partitions"
-    if cluster.product == "kafka":
-        Steady(steady_label, KAFKA_WARM_UP_S)(admin)
-    else:
-        # Kafka's resident memory grows with its garbage, so it says nothing about a replica.
-        added_kib = 1024 * (cluster.resident_mib() - empty_mib)
-        samples[Row(label, "Additional memory per replica, KiB")] = added_kib / partition_count
+    added_kib = 1024 * (cluster.resident_mib() - empty_mib)
+    samples[Row(label, "Additional memory per replica, KiB")] = added_kib / partition_count
+    steady_label = f"Three nodes, librdkafka: 500 records/s beside {partition_count:,} idle partitions"
     samples |= Steady(steady_label, steady_s)(admin)
 
     def partitions_are(condition: Callable[[PartitionMetadata], bool]) -> bool:

@@ -5,13 +5,33 @@ from collections import defaultdict
 from html import escape
 from typing import NamedTuple
 
-HEADINGS = {"flushed": "Klamm, flushed", "page-cache": "Klamm, page cache", "kafka": "Kafka"}
+HEADINGS = {
+    "flushed": "Klamm, flushed",
+    "page-cache": "Klamm, page cache",
+    "baseline": "Baseline, flushed",
+    "kafka": "Kafka",
+}
+JAVA = "Java"
 CPU = "CPU per record, us"
 
 
 class Row(NamedTuple):
     workload: str
     metric: str
+
+
+class Comparison(NamedTuple):
+    """A column with the ratios of some products to a peer."""
+
+    heading: str
+    products: tuple[str, ...]
+    peer: str
+
+
+COMPARISONS = [
+    Comparison("Ratios to Kafka", ("flushed", "page-cache", "baseline"), "kafka"),
+    Comparison("Flushed to baseline", ("flushed",), "baseline"),
+]
 
 
 class Results:
@@ -28,10 +48,14 @@ class Results:
         samples = self.samples.get(row, {}).get(product)
         return statistics.median(samples) if samples else None
 
-    def ratio(self, row: Row, product: str) -> float | None:
+    def ratio(self, row: Row, product: str, peer: str = "kafka") -> float | None:
         own = self.median(row, product)
-        kafka = self.median(row, "kafka")
-        return own / kafka if own is not None and kafka else None
+        other = self.median(row, peer)
+        return own / other if own is not None and other else None
+
+    def ratio_cell(self, row: Row, comparison: Comparison) -> str:
+        ratios = [self.ratio(row, product, comparison.peer) for product in comparison.products]
+        return ", ".join(number(ratio, 3 if ratio >= 1 else 2) for ratio in ratios if ratio is not None)
 
     def add_quotient(self, row: Row, dividend: Row, divisor: Row) -> None:
         """Add a row that divides the medians of two others, for each product that has both."""
@@ -42,21 +66,27 @@ class Results:
                 self.add(product, {row: upper / lower})
 
     def table(self) -> str:
-        headings = ["Workload", "Metric", *HEADINGS.values(), "Ratios to Kafka"]
+        """Return a Markdown table without empty columns."""
+        products = [product for product in HEADINGS if any(product in row for row in self.samples.values())]
+        comparisons = [column for column in COMPARISONS if any(self.ratio_cell(row, column) for row in self.samples)]
+        headings = ["Workload", "Metric", *(HEADINGS[product] for product in products)]
+        headings += [column.heading for column in comparisons]
+
         lines = [headings, ["---"] * len(headings)]
         for workload in dict.fromkeys(row.workload for row in self.samples):
             for index, row in enumerate(it for it in self.samples if it.workload == workload):
-                cells = [summary(self.samples[row].get(product, [])) for product in HEADINGS]
-                ratios = [self.ratio(row, product) for product in ("flushed", "page-cache")]
-                ratio_cell = ", ".join(number(it, 2) for it in ratios if it is not None)
-                lines.append([workload if index == 0 else "", row.metric, *cells, ratio_cell])
+                cells = [summary(self.samples[row].get(product, [])) for product in products]
+                cells += [self.ratio_cell(row, column) for column in comparisons]
+                lines.append([workload if index == 0 else "", row.metric, *cells])
         return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
     def chart(self) -> str:
-        """Return an SVG bar chart of Klamm's CPU time per record as a share of Kafka's."""
+        """Return an SVG bar chart of Klamm's CPU time per record as a share of Kafka's, with the Java client."""
         colours = {"flushed": "#1f6f8b", "page-cache": "#e0a030"}
-        rows = [it for it in self.samples if it.metric == CPU and self.median(it, "kafka")]
-        left, scale, top, step = 360, 380, 64, 32
+        rows = [it for it in self.samples if it.metric == CPU and JAVA in it.workload and self.median(it, "kafka")]
+        left, top, step = 360, 64, 32
+        ratio_max = max([1.0, *(self.ratio(row, product) or 0 for row in rows for product in colours)])
+        scale = round(380 / ratio_max)
         bottom = top + step * len(rows)
         parts = [text(16, 24, "CPU time per record, as a share of Kafka's", 'font-weight="bold"')]
         for index, (product, colour) in enumerate(colours.items()):
@@ -65,7 +95,7 @@ class Results:
             for position, row in enumerate(rows):
                 if (ratio := self.ratio(row, product)) is not None:
                     y = top + step * position + 13 * index
-                    width = round(scale * min(ratio, 1.05))
+                    width = round(scale * ratio)
                     parts += [bar(left, y, width, colour), text(left + width + 5, y + 10, number(ratio, 2))]
         for position, row in enumerate(rows):
             parts.append(text(left - 8, top + step * position + 17, row.workload, 'text-anchor="end"'))

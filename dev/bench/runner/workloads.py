@@ -1,4 +1,4 @@
-"""The workloads that run in rounds, on one node or on three. Each returns one sample per row."""
+"""The workloads that run librdkafka in rounds, on one node or on three. Each returns one sample per row."""
 
 import mmap
 import os
@@ -11,14 +11,17 @@ from pathlib import Path
 
 import load
 from load import Admin, Input
+from nodes import DURABILITIES
 from report import CPU, Row, percentile_ms
 
 RATE = "Thousand records/s"
 P99 = "p99 latency, ms"
 DISK_P99 = "p99 of a bare flush loop at the same time, ms"
+WRITTEN = "Bytes written to the device per replica byte"
 TOPIC_NUMBERS = count()
 
 Samples = dict[Row, float]
+Workload = Callable[[Admin], Samples]
 
 
 @dataclass(frozen=True)
@@ -51,7 +54,10 @@ class Bulk:
         with admin.topic(f"bulk-{next(TOPIC_NUMBERS)}", self.partition_count) as topic:
             settle(len(cluster.nodes) * self.records.count * self.records.record_bytes)
             settings = [*self.settings, *security]
+            written_before = cluster.written_bytes()
             samples = measure(self.label, lambda: load.produce(bootstrap, topic, self.records, settings))
+            written_bytes = cluster.written_bytes() - written_before
+            samples[Row(self.label, WRITTEN)] = written_bytes / cluster.replica_bytes(topic)
             if self.fetch_label:
                 os.sync()
                 total = self.records.count + self.partition_count
@@ -69,6 +75,7 @@ class Steady:
 
     def __call__(self, admin: Admin) -> Samples:
         cluster = admin.cluster
+        is_flushed = DURABILITIES.get(cluster.product) == "flushed"
         with ExitStack() as stack:
             topic = stack.enter_context(admin.topic(f"steady-{next(TOPIC_NUMBERS)}", 1))
             if self.beside:
@@ -76,7 +83,7 @@ class Steady:
             settle(2 << 30 if self.beside else 0)
             if self.beside:
                 stack.enter_context(load.producing(cluster.running_bootstrap(), other, self.beside))
-            if cluster.product == "flushed":
+            if is_flushed:
                 file = cluster.directory / "probe"
                 probe = stack.enter_context(load.flushing_steadily(file, self.duration_s))
             cpu_before_s = cluster.cpu_s()
@@ -85,7 +92,7 @@ class Steady:
         samples = {} if self.beside else {Row(self.label, CPU): cpu_us}
         samples[Row(self.label, "p50 latency, ms")] = percentile_ms(latencies_s, 0.5)
         samples[Row(self.label, P99)] = percentile_ms(latencies_s, 0.99)
-        if cluster.product == "flushed":
+        if is_flushed:
             samples[Row(self.label, DISK_P99)] = percentile_ms(probe.result(), 0.99)
         return samples
 

@@ -49,16 +49,20 @@ class SlowDisk:
     flush_ms: float
 
     @contextmanager
-    def cluster(self, descriptors_max: int | None = None) -> Iterator[MeasuredCluster]:
-        """Start three nodes, which are killed and deleted at the end of the block."""
+    def cluster(self, descriptors_max: int | None = None, node_count: int = 3) -> Iterator[MeasuredCluster]:
+        """Start the nodes, which are killed and deleted at the end of the block."""
         # Klamm raises its soft limit to the hard limit, so both are set.
         limit = ["prlimit", f"--nofile={descriptors_max}:{descriptors_max}"] if descriptors_max else []
         klamm = replace(self.klamm, wrapper=[*limit, *self.klamm.wrapper])
-        with nodes.prepare("flushed", klamm, self.data, 3) as cluster:
+        with nodes.prepare("flushed", klamm, self.data, node_count) as cluster:
             cluster.start()
             if not all((self.counts_directory / str(node.pid)).exists() for node in cluster.nodes):
                 raise BenchmarkError("the slow disk needs a dynamically linked binary")
             yield cluster
+
+    def running(self, klamm: Klamm) -> "SlowDisk":
+        """Return the same disk with another binary."""
+        return replace(self, klamm=replace(klamm, wrapper=self.klamm.wrapper))
 
     def counts(self, *running: Node) -> Counts:
         """Return the sum of the nodes' calls since each was last started."""

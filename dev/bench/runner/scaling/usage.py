@@ -1,11 +1,11 @@
 """Reads the threads and the written bytes of nodes from /proc."""
 
-import re
 import threading
 from pathlib import Path
 from typing import Self
 
 from klamm_nodes import Node
+from nodes import read_field
 
 PEAK_THREADS = "Peak threads of any node"
 SAMPLE_PAUSE_S = 0.02
@@ -36,7 +36,7 @@ class ThreadSampler:
     def sample(self) -> None:
         for pid in self.pids:
             try:
-                self.peak = max(self.peak, read_field(pid, "status", "Threads"))
+                self.peak = max(self.peak, read_field(Path(f"/proc/{pid}/status"), "Threads"))
             except (FileNotFoundError, ProcessLookupError):
                 # The workload has killed this node.
                 continue
@@ -44,10 +44,4 @@ class ThreadSampler:
 
 def written_bytes(node: Node) -> int:
     """Return the bytes that the node has passed to `write` and its variants since it started."""
-    return read_field(node.pid, "io", "wchar")
-
-
-def read_field(pid: int, file: str, name: str) -> int:
-    found = re.search(rf"^{name}:\s+(\d+)", Path(f"/proc/{pid}/{file}").read_text(), re.MULTILINE)
-    assert found is not None, f"{file} has no field {name}"
-    return int(found[1])
+    return read_field(Path(f"/proc/{node.pid}/io"), "wchar")
