@@ -34,7 +34,7 @@ use crate::broker::membership::{LocalLogs, Membership};
 use crate::kraft::applier::PublishedMetadata;
 use crate::kraft::client::ControllerClient;
 use crate::kraft::error::ControllerCallError;
-use crate::kraft::follower::spawn_follower;
+use crate::kraft::follower::{FollowerHandle, spawn_follower};
 use crate::kraft::member::{MemberHandle, observer_member_settings};
 use crate::kraft::observed::ObservedCluster;
 use crate::kraft::remote::RemoteController;
@@ -144,7 +144,7 @@ pub(super) async fn join(
     let follower = spawn_follower(host, applier, &image, observed);
 
     let has_lost_records =
-        report_shortened(host, quorum, &client, identity, &dirs, &image, &published).await?;
+        report_shortened(host, quorum, &client, identity, &dirs, &follower, &published).await?;
 
     let logs = LocalLogs {
         dirs: dirs.clone(),
@@ -216,20 +216,27 @@ async fn report_shortened(
     client: &ControllerClient,
     identity: BrokerIdentity,
     dirs: &Arc<LogDirs>,
-    image: &MetadataImage,
+    follower: &FollowerHandle,
     published: &PublishedMetadata,
 ) -> Result<bool, StartError> {
     let listed = dirs.clone();
     let shortened = host.offload(Pool::Flush, move || listed.shortened()).await;
     let has_any = !shortened.is_empty();
-    let shortened = shortened_replicas(image, identity.node, shortened, &published.topics.load());
+    let shortened =
+        shortened_replicas(&published.image.load(), identity.node, shortened, &published.topics.load());
 
     if !shortened.is_empty() {
         let lost = Vec::from_iter(
             shortened.iter().map(|replica| DirectoryAssignment { directory: DirectoryId::LOST, ..*replica }),
         );
-        report_lost(host, client, identity, &lost, host.mono().plus_ms(quorum.registration_timeout_ms))
-            .await?;
+        let deadline = host.mono().plus_ms(quorum.registration_timeout_ms);
+        report_lost(host, client, identity, &lost, deadline).await?;
+
+        // With an older image, the broker would take the report back although the partition has no leader.
+        tokio::select! { biased;
+            () = follower.wait_for(|| is_registered(&published.image.load(), identity, &lost, dirs)) => {}
+            () = host.sleep_until(deadline) => {}
+        }
         shortened.into_iter().for_each(|replica| dirs.record_later(replica));
     }
 
