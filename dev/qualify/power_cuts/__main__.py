@@ -19,7 +19,7 @@ from machines import enter_namespaces
 from reporting import listing, progress, report
 
 from .clients import Clients
-from .controls import guard_refuses_other_mounts, page_cache_loses_records
+from .controls import cut_loses_write_cache, guard_refuses_other_mounts, page_cache_loses_records
 from .cuts import Cuts
 from .disks import FILLER, ROOT, can_cut_power, mount_root
 from .plan import CONTROL, LAYOUTS
@@ -77,7 +77,7 @@ def main(file_system: str, layout: str, seed: str, seconds: str) -> bool:
     with Rack(file_system, LAYOUTS[layout], overrides) as rack:
         rack.start().wait_for_success("cluster", "health")
         if layout == CONTROL:
-            return report(partial(control, rack, seed))
+            return report(partial(cut_loses_write_cache, file_system)) and report(partial(control, rack, seed))
 
         is_intact = report(partial(endure, rack, f"{seed} {name}", deadline)) and report(partial(final_state, rack))
         return all([is_intact, report(partial(no_false_alarms, rack)), report(logs)])

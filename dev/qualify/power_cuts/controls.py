@@ -1,5 +1,8 @@
 """Tests of the stage itself: it must leave other mounts alone, and it must notice a loss."""
 
+import mmap
+import os
+
 from machines import shell
 
 from .cuts import Cuts
@@ -25,6 +28,23 @@ def guard_refuses_other_mounts(file_system: str) -> str:
 
     (other.path / "proof").write_text("this file system still works")
     return "the guard refuses another image, and a directory without its image"
+
+
+def cut_loses_write_cache(file_system: str) -> str:
+    """A direct overwrite reaches the disk's cache at once, so only losing that cache can undo it."""
+    disk = Disk("cached", file_system, has_cache=True)
+    file = os.open(disk.path / "page", os.O_WRONLY | os.O_CREAT | os.O_DIRECT, 0o600)
+    with mmap.mmap(-1, mmap.PAGESIZE) as page:
+        os.pwrite(file, page, 0)
+        os.fsync(file)
+        page[0] = 1
+        os.pwrite(file, page, 0)
+    os.close(file)
+
+    disk.cut_power()
+    disk.restore_power()
+    assert (disk.path / "page").read_bytes() == bytes(mmap.PAGESIZE), "a cut must keep exactly the flushed write"
+    return "a cut loses a direct write that was not flushed"
 
 
 def page_cache_loses_records(cuts: Cuts) -> str:

@@ -36,14 +36,17 @@ def mount_root() -> None:
 
 
 class Disk:
-    def __init__(self, name: str, file_system: str) -> None:
+    """The image of a disk with a write cache is on another disk. A flush reaches that one as an `fsync` of the image."""
+
+    def __init__(self, name: str, file_system: str, *, has_cache: bool = False, size_bytes: int = IMAGE_BYTES) -> None:
         self.file_system = file_system
         self.path = ROOT / name
-        self.image = ROOT / f"{name}.image"
+        self.medium = Disk(f"{name}-medium", "ext4", size_bytes=2 * size_bytes) if has_cache else None
+        self.image: Path = (self.medium.path if self.medium else ROOT) / f"{name}.image"
 
         self.path.mkdir()
         with self.image.open("xb") as image:
-            image.truncate(IMAGE_BYTES)
+            image.truncate(size_bytes)
         shell(f"mkfs.{file_system} -q {MKFS_OPTIONS.get(file_system, '')} {self.image} >/dev/null")
         self.mount()
 
@@ -54,9 +57,17 @@ class Disk:
         shell(f"umount {self.path}")
 
     def cut_power(self) -> None:
-        """Discards all that the file system has not yet written to the image. It must then be mounted again."""
+        """Discards all that the file system has not yet written, and the write cache. Call `restore_power` next."""
         with open_own_mount(self.path, self.image, self.file_system) as directory:
             fcntl.ioctl(directory, SHUTDOWN, NO_LOG_FLUSH)
+        if self.medium:
+            self.medium.cut_power()
+
+    def restore_power(self) -> None:
+        self.unmount()
+        if self.medium:
+            self.medium.restore_power()
+        self.mount()
 
     def fill(self) -> None:
         """Takes all free space, and keeps it across a cut."""

@@ -36,7 +36,8 @@ class Rack(Cluster):
         self.disks: dict[Node, list[Disk]] = {}
         for node_id, count in enumerate(disk_counts, start=1):
             node = Node(f"node-{node_id}", product, node_id)
-            self.disks[node] = [Disk(f"node-{node_id}-{number}", file_system) for number in range(count)]
+            names = [f"node-{node_id}-{number}" for number in range(count)]
+            self.disks[node] = [Disk(name, file_system, has_cache=True) for name in names]
         self.store = Disk("store", file_system)
         super().__init__(self.disks, RECOVERY_S)
 
@@ -63,8 +64,7 @@ class Rack(Cluster):
             with node.log.open("a") as log:
                 print("--- power cut", file=log)
         for disk in disks:
-            disk.unmount()
-            disk.mount()
+            disk.restore_power()
 
     def wait_for_success(self, *arguments: str) -> None:
         """Repeats a `klamm` command until it succeeds."""
