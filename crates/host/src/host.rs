@@ -152,6 +152,11 @@ impl Host {
         self.0.can_flush_inline()
     }
 
+    /// Returns whether a job may sleep until another thread wakes it. In a simulation, it must end instead.
+    pub fn can_park_jobs(&self) -> bool {
+        self.0.can_park_jobs()
+    }
+
     /// Runs the write `job` on the calling thread and records its duration in `pressure`.
     ///
     /// While the directory is slow, this thread's other tasks are first moved to another thread. That costs

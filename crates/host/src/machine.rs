@@ -50,6 +50,7 @@ pub(crate) trait Machine: Send + Sync {
     fn offload(&self, pool: Pool, job: AnyJob) -> BoxFuture<'_, AnyOutput>;
     /// Returns the outputs in the order of the jobs.
     fn run_parallel(&self, jobs: Vec<AnyJob>, threads: usize) -> Vec<AnyOutput>;
+    fn can_park_jobs(&self) -> bool;
     fn can_flush_inline(&self) -> bool;
     /// Calls `job` exactly once.
     fn maybe_slow(&self, pressure: &DirPressure, job: &mut dyn FnMut());

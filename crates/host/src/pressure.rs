@@ -11,8 +11,6 @@ use klamm_protocol::time::MonoMs;
 /// the first long write, later writes are therefore watched to see whether the thread blocked in the kernel.
 #[derive(Debug, Default)]
 pub struct DirPressure {
-    /// The minimum time for which the directory is considered slow after a slow write.
-    slow_ms_min: u64,
     is_never_watched: bool,
     slow_until_ms: AtomicU64,
     watched_until_ms: AtomicU64,
@@ -31,13 +29,6 @@ impl DirPressure {
     /// How long after a long write the following writes are watched for the cause.
     const WATCHED_FOR_MS: u64 = 10_000;
 
-    /// Creates a tracker for flushes. A flush always takes longer than two thread switches, so one slow flush
-    /// marks the directory for the maximum time.
-    #[must_use]
-    pub fn for_flushes() -> Self {
-        Self { slow_ms_min: Self::SLOW_MS_MAX, ..Self::default() }
-    }
-
     /// Creates a tracker for an in-memory directory. A busy machine cannot make it slow; only explicitly
     /// recording a write that blocked can.
     #[must_use]
@@ -54,7 +45,7 @@ impl DirPressure {
         }
         self.watched_until_ms.store(ended.plus_ms(Self::WATCHED_FOR_MS).0, Ordering::Relaxed);
         if has_waited == Some(true) {
-            let slow_for_ms = (took_ms * Self::SLOW_FACTOR).clamp(self.slow_ms_min, Self::SLOW_MS_MAX);
+            let slow_for_ms = (took_ms * Self::SLOW_FACTOR).min(Self::SLOW_MS_MAX);
             self.slow_until_ms.fetch_max(ended.plus_ms(slow_for_ms).0, Ordering::Relaxed);
         }
     }
@@ -90,9 +81,6 @@ mod tests {
         pressure.record_write(MonoMs(10), MonoMs(20), Some(true));
         assert!(pressure.is_slow(MonoMs(119)));
         assert!(!pressure.is_slow(MonoMs(120)));
-        let flush_pressure = DirPressure::for_flushes();
-        flush_pressure.record_write(MonoMs(10), MonoMs(20), Some(true));
-        assert!(flush_pressure.is_slow(MonoMs(1_019)) && !flush_pressure.is_slow(MonoMs(1_020)));
         pressure.record_write(MonoMs(1_000), MonoMs(61_000), Some(true));
         pressure.record_write(MonoMs(61_000), MonoMs(61_005), Some(true));
         assert!(pressure.is_slow(MonoMs(61_999)), "a short stall does not shorten the period of a long one");

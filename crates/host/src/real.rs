@@ -164,6 +164,10 @@ impl Machine for RealMachine {
             .collect()
     }
 
+    fn can_park_jobs(&self) -> bool {
+        true
+    }
+
     fn can_flush_inline(&self) -> bool {
         true
     }

@@ -14,7 +14,6 @@ use crate::config::LogConfig;
 use crate::disk::{Disk, OpenMode};
 use crate::error::LogError;
 use crate::files::{self, INDEX, LOG, TIME_INDEX};
-use crate::prefill::Prefill;
 use crate::segment::{
     Entry, OFFSET_ENTRY_BYTES, OffsetEntry, OffsetIndex, Segment, SegmentFile, TIME_ENTRY_BYTES, TimeEntry,
     TimeIndex, write_entries,
@@ -25,7 +24,6 @@ pub(crate) struct ActiveSegment {
     /// The size in bytes of the complete batches in the file, which are published or about to be.
     pub size: u32,
     pub shape: SegmentShape,
-    pub prefill: Prefill,
     bytes_since_entry: u32,
     largest_time_entry: TimeEntry,
     /// The number of index entries in memory. The `_written` fields count how many of them are in the files.
@@ -115,7 +113,6 @@ impl ActiveSegment {
         Self {
             size: segment.size_bytes(),
             shape: SegmentShape { size: segment.size_bytes(), ..SegmentShape::new(base_offset, created) },
-            prefill: Prefill::new(segment.size_bytes(), 0),
             bytes_since_entry: 0,
             largest_time_entry: times
                 .last()

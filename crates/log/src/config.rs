@@ -27,11 +27,10 @@ pub struct LogConfig {
     pub is_compacted: bool,
     /// Whether the log lists its closed segments, so that it notices lost files when it is opened.
     pub detects_holes: bool,
+    /// Whether a new leader epoch becomes durable with its first batch, instead of before it.
+    pub defers_epochs: bool,
     /// `remote.storage.enable`: the log start offset may lie below the first local segment.
     pub is_tiered: bool,
-    /// Whether to fill the space ahead of the log end with zeros, which speeds up small flushes. This is set
-    /// when responses wait for their records to be flushed.
-    pub is_prefilled: bool,
     /// `producer.id.expiration.ms`: the state of a producer expires after it has been idle for this long.
     pub producer_id_expiration_ms: i64,
     /// `transaction.partition.verification.enable`: the first batch of a transaction is accepted only after
@@ -72,8 +71,8 @@ impl Default for LogConfig {
             is_compacted: false,
             detects_holes: false,
             link_state: None,
+            defers_epochs: false,
             is_tiered: false,
-            is_prefilled: false,
             producer_id_expiration_ms: 24 * 60 * 60 * 1000,
             verifies_transactions: true,
         }

@@ -14,11 +14,11 @@
 //! - Directory entries become durable before file contents, and file contents before the target is published.
 //! - A flush publishes its target and nothing later, and nothing that was truncated in the meantime (see
 //!   `log/tests/crash.rs`).
+//! - The leader epoch checkpoint covers every flushed batch.
 //! - A failed flush is never retried, and no more of the log counts as durable after it.
 //! - The flushes of one log run one at a time, because the operating system reports a lost write only once.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use klamm_protocol::ids::Offset;
 use klamm_protocol::records::BatchHeader;
@@ -46,6 +46,7 @@ pub struct FlushJob {
     generation: u64,
     dir_changes: u64,
     truncations: u64,
+    epoch_changes: u64,
     files: Vec<Arc<SegmentFile>>,
     /// The closed segments whose indexes must be flushed, because recovery does not rebuild indexes below the
     /// recovery point.
@@ -60,6 +61,7 @@ impl PartitionView {
         let first = segments.floor(limits.flushed.segment_base);
 
         // Read the counters after the limits, so that they include every file that the limits refer to.
+        let epoch_changes = self.flush.epoch_changes.count();
         let dir_changes = self.flush.dir_changes.count();
         let truncations = self.flush.truncations.count();
 
@@ -77,6 +79,7 @@ impl PartitionView {
             generation: limits.generation,
             dir_changes,
             truncations,
+            epoch_changes,
             files: Vec::new(),
             index_bases: Vec::new(),
         };
@@ -103,11 +106,6 @@ impl PartitionView {
         self.flush.failure()
     }
 
-    /// Returns how many flushes have synced this log's files individually.
-    pub(crate) fn individual_flush_count(&self) -> u64 {
-        self.flush.individual_flushes.load(Ordering::Relaxed)
-    }
-
     /// Remembers the segments in `removed` that still have unflushed bytes. Call this before removing them
     /// from the head of the view.
     pub(crate) fn record_released(&self, removed: &[Arc<Segment>]) {
@@ -131,6 +129,10 @@ impl PartitionView {
     /// Records that a failed write left bytes past the log end and that they were truncated.
     pub(crate) fn record_truncation(&self) {
         self.flush.truncations.increment();
+    }
+
+    pub(crate) fn has_unflushed_epochs(&self) -> bool {
+        !self.flush.epoch_changes.are_durable(self.flush.epoch_changes.count())
     }
 
     pub(crate) fn mark_dir_durable(&self) {
@@ -160,7 +162,8 @@ impl FlushJob {
     /// Returns the number of sync calls that [`FlushJob::run`] makes.
     #[must_use]
     pub fn sync_count(&self) -> usize {
-        self.files.len() + files::INDEX_FILES * self.index_bases.len() + usize::from(self.has_dir_changes())
+        let others = usize::from(self.has_dir_changes()) + usize::from(self.has_epoch_changes());
+        self.files.len() + files::INDEX_FILES * self.index_bases.len() + others
     }
 
     /// Writes the unflushed bytes of the active segment back to the device in chunks of `chunk_bytes`, if
@@ -202,7 +205,6 @@ impl FlushJob {
             LogError::Io { source, .. } if source.kind() == std::io::ErrorKind::NotFound => {}
             _ => flush.record_error(error),
         })?;
-        flush.individual_flushes.fetch_add(1, Ordering::Relaxed);
         Ok(self.publish())
     }
 
@@ -227,20 +229,17 @@ impl FlushJob {
         Some(self.target.position.saturating_sub(self.journal_from?))
     }
 
-    /// Appends the batches that are not durable yet to `into`. Returns `false` if a copy would not make them
-    /// durable.
-    pub(crate) fn copy_new_batches(&self, into: &mut Vec<u8>) -> Result<bool, LogError> {
+    /// Fills `into`, which has [`FlushJob::copy_bytes`], with the batches that are not durable yet. Returns `false` if a
+    /// copy would not make them durable.
+    pub(crate) fn copy_new_batches(&self, into: &mut [u8]) -> Result<bool, LogError> {
         // After a truncation, the positions belong to other batches.
         let is_current = self.generation == self.view.generation();
         let Some(from) = self.journal_from.filter(|_| is_current) else { return Ok(false) };
-        let Some(file) = self.files.last().filter(|_| from < self.target.position) else { return Ok(true) };
-        let start = into.len();
-        into.resize(start + (self.target.position - from) as usize, 0);
-        let read = file.get().and_then(|open| read_full_at(&*open, &mut into[start..], u64::from(from)));
-        match read {
+        let Some(file) = self.files.last().filter(|_| !into.is_empty()) else { return Ok(into.is_empty()) };
+        match file.get().and_then(|open| read_full_at(&*open, into, u64::from(from))) {
             // Recovery restores only the batch with the next offset, but a follower also copies the gaps of compaction.
-            Ok(count) if start + count == into.len() => {
-                Ok(end_without_gaps(self.durable_end, &into[start..]) == Some(self.target.offset))
+            Ok(count) if count == into.len() => {
+                Ok(end_without_gaps(self.durable_end, into) == Some(self.target.offset))
             }
             // Something else has shortened the file. The flush of the file will detect that.
             Ok(_) => Ok(false),
@@ -289,11 +288,18 @@ impl FlushJob {
         !self.view.flush.dir_changes.are_durable(self.dir_changes)
     }
 
+    fn has_epoch_changes(&self) -> bool {
+        !self.view.flush.epoch_changes.are_durable(self.epoch_changes)
+    }
+
     fn sync(&self) -> Result<(), LogError> {
         let FlushState { disk, dir, .. } = &self.view.flush;
         // Sync the directory first. Otherwise a file's content could be durable without its directory entry.
         if self.has_dir_changes() {
             disk.sync_dir(dir).map_err(LogError::io("sync", dir))?;
+        }
+        if self.has_epoch_changes() {
+            files::sync_if_exists(&**disk, &dir.join(files::LEADER_EPOCH_CHECKPOINT))?;
         }
         if !self.index_bases.is_empty() {
             files::sync_if_exists(&**disk, &dir.join(files::SEGMENT_LIST))?;
@@ -313,6 +319,7 @@ impl FlushJob {
 
     fn publish(&self) -> LogPosition {
         self.view.flush.dir_changes.mark_durable(self.dir_changes);
+        self.view.flush.epoch_changes.mark_durable(self.epoch_changes);
         if !self.files.is_empty() {
             self.view.flush.truncations.mark_durable(self.truncations);
         }

@@ -23,12 +23,12 @@ pub(crate) struct FlushState {
     /// Counts truncations of the active segment after failed writes. Until a truncation is durable, the
     /// device may still hold the failed batches at positions that now belong to other batches.
     pub truncations: ChangeCounter,
+    /// Counts unflushed writes to the leader epoch checkpoint.
+    pub epoch_changes: ChangeCounter,
     /// Segments that were removed from the head of the view while they had bytes that may not be durable. If
     /// their removal is not durable either, recovery finds them and they must be complete, because recovery
     /// discards everything after a gap.
     released: Mutex<Vec<Arc<SegmentFile>>>,
-    /// The number of flushes that synced this log's files individually, whether or not a caller was waiting.
-    pub individual_flushes: AtomicU64,
     /// Held while a flush runs.
     flush_lock: DiskMutex<()>,
     /// The reason for the first flush failure.
@@ -72,14 +72,13 @@ impl FlushState {
         let truncations = ChangeCounter::new(0);
         let released = Mutex::default();
         let flush_lock = DiskMutex::default();
-        let individual_flushes = AtomicU64::new(0);
         Self {
             disk,
             dir,
             dir_changes,
             truncations,
+            epoch_changes: ChangeCounter::new(0),
             released,
-            individual_flushes,
             flush_lock,
             failure: OnceLock::new(),
         }

@@ -2,17 +2,25 @@
 //!
 //! This is used to serve `OffsetForLeaderEpoch` requests (KIP-101, KIP-320).
 //!
+//! Replacing the checkpoint takes two flushes, and a failover starts an epoch in thousands of logs. A new epoch is therefore
+//! added in place, and flushed with the segment. That changes only the count and the end of the file, so a power cut leaves
+//! the earlier entries intact.
+//!
 //! **Invariant:** both the epochs and the start offsets are strictly increasing.
 
+use std::io::ErrorKind;
 use std::path::Path;
 
 use klamm_protocol::ids::{LeaderEpoch, Offset};
 
 use crate::directory::checkpoint::{format_lines, parse_lines, read_lines, write_lines};
-use crate::disk::Disk;
+use crate::disk::{Disk, OpenMode, write_all_at};
 use crate::error::LogError;
 use crate::files::LEADER_EPOCH_CHECKPOINT;
 use crate::limits::OFFSET_MAX;
+
+/// A larger checkpoint is not extended in place. This is enough for 30,000 epochs.
+const EXTENDED_BYTES_MAX: u64 = 1 << 20;
 
 /// The start of one leader epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -111,12 +119,27 @@ impl LeaderEpochs {
         true
     }
 
+    /// Reads the checkpoint in `dir`.
     ///
     /// # Errors
     /// Fails if the file cannot be read or is malformed.
     pub fn load(disk: &dyn Disk, dir: &Path) -> Result<Self, LogError> {
         let path = dir.join(LEADER_EPOCH_CHECKPOINT);
         Self::from_lines(read_lines(disk, &path)?.unwrap_or_default(), &path)
+    }
+
+    /// Returns the intact entries of a checkpoint that a power cut has torn, or `None` if it is whole or has other damage.
+    pub(crate) fn load_torn(disk: &dyn Disk, dir: &Path) -> Option<Self> {
+        let path = dir.join(LEADER_EPOCH_CHECKPOINT);
+        let text = String::from_utf8(disk.read_file(&path, 2 * EXTENDED_BYTES_MAX).ok()?).ok()?;
+        if text.ends_with('\n') && Self::decode(text.clone().into_bytes(), &path).is_ok() {
+            return None;
+        }
+
+        let written = text.split('\0').next()?;
+        let lines = written.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n'));
+        let entries = lines.map(str::to_owned).enumerate().skip(2).collect();
+        Self::from_lines(entries, &path).ok().filter(|_| written.is_empty() || written.starts_with('0'))
     }
 
     pub(crate) fn decode(bytes: Vec<u8>, path: &Path) -> Result<Self, LogError> {
@@ -143,6 +166,34 @@ impl LeaderEpochs {
 
     pub(crate) fn store(&self, disk: &dyn Disk, dir: &Path) -> Result<(), LogError> {
         write_lines(disk, &dir.join(LEADER_EPOCH_CHECKPOINT), self.lines())
+    }
+
+    /// Adds the epochs that the checkpoint lacks to it, without a flush. Returns `false` if the file must be replaced instead.
+    pub(crate) fn extend_checkpoint(&self, disk: &dyn Disk, dir: &Path) -> Result<bool, LogError> {
+        let path = dir.join(LEADER_EPOCH_CHECKPOINT);
+        let extended = match disk.read_file(&path, EXTENDED_BYTES_MAX) {
+            Ok(old) => self.extended(&old, &path),
+            Err(error) => (error.kind() == ErrorKind::NotFound).then(|| self.encode()),
+        };
+        let Some(text) = extended else { return Ok(false) };
+        let written =
+            disk.open(&path, OpenMode::Create).and_then(|file| write_all_at(&*file, text.as_bytes(), 0));
+        written.map(|()| true).map_err(LogError::io("write", &path))
+    }
+
+    /// Returns the checkpoint `old` with the later epochs added, unless that would move or change one of its entries.
+    fn extended(&self, old: &[u8], path: &Path) -> Option<String> {
+        let stored =
+            Self::decode(old.to_vec(), path).ok().filter(|stored| stored.encode().as_bytes() == old)?;
+        let latest = stored.latest().map(|entry| entry.leader_epoch);
+        let mut all = stored.clone();
+        for entry in self.0.iter().filter(|entry| Some(entry.leader_epoch) > latest) {
+            all.assign(entry.leader_epoch, entry.start_offset);
+        }
+
+        let digits = |epochs: &Self| epochs.0.len().max(1).ilog10();
+        let is_extension = all.0.starts_with(&stored.0) && all.latest() == self.latest();
+        (is_extension && digits(&all) == digits(&stored)).then(|| all.encode())
     }
 
     pub(crate) fn encode(&self) -> String {

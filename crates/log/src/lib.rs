@@ -32,7 +32,6 @@ mod holes;
 mod journal;
 mod log;
 mod plan;
-mod prefill;
 mod removal;
 mod repair;
 mod reserve;

@@ -21,7 +21,6 @@ use crate::files::{self, INDEX, LOG, TIME_INDEX, remove_if_exists};
 use crate::flush::FlushJob;
 use crate::leader_epochs::LeaderEpochs;
 use crate::limits::{LogLimits, LogPosition};
-use crate::prefill::Prefill;
 use crate::producer::{ProducerState, Verifications, write_snapshot};
 use crate::read::{PartitionView, Segments};
 use crate::removal::PendingRemovals;
@@ -49,8 +48,10 @@ pub struct Log {
     /// The location of the last snapshot's offset, as a segment base offset and a position. A snapshot that
     /// was found at startup has position 0.
     pub(crate) snapshot_position: (Offset, u32),
-    /// Whether the epochs differ from their checkpoint, which must then be written before the next batch.
-    pub(crate) has_unstored_epochs: bool,
+    /// Whether the latest epoch is only in memory, because it has no batch yet.
+    pub(crate) has_unwritten_epoch: bool,
+    /// Whether the checkpoint cannot be extended, and must be replaced before the next batch.
+    pub(crate) has_stale_checkpoint: bool,
     pub(crate) poisoned: Option<String>,
     pub(crate) is_interrupted: bool,
     /// The listed segments that were not found when the log was opened.
@@ -132,7 +133,7 @@ impl Log {
         // The epoch is only stored with its first batch, so that starting with 20,000 idle partitions flushes
         // nothing.
         if self.epochs.assign(epoch, end) {
-            self.has_unstored_epochs = true;
+            self.has_unwritten_epoch = true;
             self.view.publish_epochs(self.epochs.clone());
         }
         Ok(())
@@ -198,14 +199,7 @@ impl Log {
     /// This does not write `.kafka_cleanshutdown`, which belongs to the log directory.
     pub fn close(mut self) -> Result<(), LogError> {
         self.check_not_poisoned()?;
-        let was_trimmed = self.trim_prefill()?;
         self.view.begin_flush().run()?;
-        if was_trimmed {
-            // Sync explicitly, because the flush does nothing if there are no new batches.
-            let file = self.active.segment.file();
-            let synced = file.get().and_then(|open| open.sync_data());
-            synced.map_err(LogError::io("flush", file.path()))?;
-        }
         self.write_shutdown_files(true)?;
         files::sync_indexes(&*self.disk, &self.dir, self.active.segment.base_offset())?;
         self.disk.sync_dir(&self.dir).map_err(LogError::io("sync", &self.dir))
@@ -219,7 +213,6 @@ impl Log {
     /// See [`Log::close`].
     pub fn close_unsynced(mut self) -> Result<FlushJob, LogError> {
         self.check_not_poisoned()?;
-        self.trim_prefill()?;
         self.write_shutdown_files(false)?;
         Ok(self.view.begin_flush())
     }
@@ -238,6 +231,9 @@ impl Log {
         for segment in self.view.segments().iter() {
             let write_error = LogError::io("write the .txnindex of", segment.file().path());
             ignore_disk_full(segment.transactions.write_missing().map_err(write_error))?;
+        }
+        if self.has_stale_checkpoint {
+            ignore_disk_full(self.store_epochs())?;
         }
         ignore_disk_full(self.take_snapshot(self.view.limits().end.offset, is_durable))
     }
@@ -290,6 +286,31 @@ impl Log {
         self.view.publish_unstable(self.producers.unstable().copied().collect());
     }
 
+    /// Adds new epochs to the checkpoint, if possible without a flush.
+    pub(crate) fn extend_epochs(&mut self) -> Result<(), LogError> {
+        if self.has_stale_checkpoint || !self.config.defers_epochs {
+            return self.store_epochs();
+        }
+        match self.epochs.extend_checkpoint(&*self.disk, &self.dir) {
+            Ok(true) => {}
+            Ok(false) => return self.store_epochs(),
+            Err(error) => {
+                // The file may be torn.
+                self.has_stale_checkpoint = true;
+                self.epochs = (*self.view.leader_epochs()).clone();
+                return Err(error);
+            }
+        }
+
+        // The file may be new.
+        self.view.record_dir_change();
+        self.view.flush.epoch_changes.increment();
+        self.has_unwritten_epoch = false;
+        self.view.publish_epochs(self.epochs.clone());
+        Ok(())
+    }
+
+    /// Durably replaces the leader epoch checkpoint.
     pub(crate) fn store_epochs(&mut self) -> Result<(), LogError> {
         if let Err(error) = self.epochs.store(&*self.disk, &self.dir) {
             // Revert to the published epochs. Otherwise the next append would assume that the epoch is
@@ -301,7 +322,8 @@ impl Log {
             }
             return Err(error);
         }
-        self.has_unstored_epochs = false;
+        self.has_stale_checkpoint = false;
+        self.has_unwritten_epoch = false;
         self.view.publish_epochs(self.epochs.clone());
         Ok(())
     }
@@ -326,24 +348,11 @@ impl Log {
         Ok(())
     }
 
-    /// Truncates the unused prefilled space, so that a closed segment ends with its last batch. Returns
-    /// whether the file may have been shortened.
-    pub(crate) fn trim_prefill(&mut self) -> Result<bool, LogError> {
-        let size = self.active.size;
-        let has_prefill = self.active.prefill.extends_past(size);
-        if has_prefill {
-            let file = self.active.segment.file();
-            let truncated = file.get_for_writing().and_then(|open| open.set_len(u64::from(size)));
-            truncated.map_err(LogError::io("truncate", file.path()))?;
-            self.active.prefill = Prefill::new(size, self.view.individual_flush_count());
-        }
-        Ok(has_prefill)
-    }
-
     /// Closes the active segment and starts a new one at `base`, which is the offset of the next batch.
     pub(crate) fn roll(&mut self, base: Offset, now: WallMs) -> Result<(), LogError> {
         // If the next segment survived a power cut without this one's tail, recovery would take the gap for compaction's.
-        if self.config.is_compacted {
+        // A closed segment may also be deleted, and recovery could then not find its epochs.
+        if self.config.is_compacted || self.view.has_unflushed_epochs() {
             self.flush()?;
         }
 
@@ -351,7 +360,6 @@ impl Log {
             .finish(&*self.disk, &self.dir)
             .map_err(LogError::io("write the indexes of", self.active.segment.file().path()))?;
         self.take_snapshot(base, false)?;
-        self.trim_prefill()?;
 
         let next = match ActiveSegment::create(&self.disk, &self.dir, base, now) {
             Ok(next) => next,
@@ -382,7 +390,6 @@ impl Log {
         self.list_segments();
 
         self.active = next;
-        self.active.prefill = Prefill::new(0, self.view.individual_flush_count());
         self.version += 1;
 
         let end = LogPosition { segment_base: base, position: 0, ..self.view.limits().end };

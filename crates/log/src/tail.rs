@@ -1,7 +1,7 @@
 //! Classifies the bytes that follow the last valid batch in a segment.
 //!
-//! A torn write leaves a prefix of its batches, and prefilled space leaves an end mark followed by zeros.
-//! Both can be truncated safely. A valid batch after an invalid one indicates corruption instead, and an
+//! A torn write leaves a prefix of its batches. Klamm up to 0.2.0, and Kafka with `preallocate`, prefill segments with
+//! zeros. Both tails can be truncated safely. A valid batch after an invalid one indicates corruption instead, and an
 //! operator may need those bytes.
 //!
 //! The search tries every byte position, because a corrupt length field hides the start of the next batch. A
@@ -14,9 +14,10 @@ use klamm_protocol::ids::Offset;
 use klamm_protocol::records::BATCH_HEADER_BYTES;
 
 use crate::disk::{Disk, OpenMode, ReadAt, read_full_at, write_all_at};
-use crate::prefill::END_MARK;
 use crate::segment::{Entry, is_intact};
 
+/// The start of prefilled space: a batch header with base offset 0 and a length of 2 GiB.
+const END_MARK: [u8; 12] = [0, 0, 0, 0, 0, 0, 0, 0, 0x7f, 0xff, 0xff, 0xff];
 const CHUNK_BYTES: usize = 1 << 20;
 /// The maximum distance from the expected offset at which a batch after invalid bytes is considered valid.
 const OFFSETS_AHEAD_MAX: i64 = 1 << 31;

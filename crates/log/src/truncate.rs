@@ -125,7 +125,6 @@ impl Log {
         copy().map_err(LogError::io("write", &path))?;
 
         // The newest segment goes first, so that a crash leaves no gap.
-        self.trim_prefill()?;
         let moved = segments[index + 1..].iter().rev().try_for_each(|segment| {
             self.disk.rename(segment.file().path(), &files::segment_file(to, segment.base_offset(), LOG))?;
             self.disk.sync_dir(to)
@@ -361,7 +360,7 @@ impl Log {
     /// Stores the epochs after their batches have been removed. If the disk is full, the next append stores them instead.
     /// Until then the files are as a crash at this point would leave them.
     fn store_truncated_epochs(&mut self) -> Result<(), LogError> {
-        self.has_unstored_epochs = true;
+        self.has_stale_checkpoint = true;
         self.view.publish_epochs(self.epochs.clone());
         self.store_epochs().or_else(|error| if error.is_disk_failure() { Err(error) } else { Ok(()) })
     }

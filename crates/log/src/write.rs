@@ -5,8 +5,7 @@
 //! fails, the log is poisoned.
 //!
 //! A group of batches with a roll in the middle needs one write on each side of the roll, and the first write
-//! stays in effect if the second fails. Prefilling with zeros to speed up later flushes (see
-//! [`crate::prefill`]) is a separate write, and its failure does not fail the append.
+//! stays in effect if the second fails.
 
 use std::io::{self, IoSlice};
 use std::sync::Arc;
@@ -14,12 +13,11 @@ use std::sync::Arc;
 use klamm_protocol::records::BATCH_HEADER_BYTES;
 use klamm_protocol::time::WallMs;
 
-use crate::disk::{DiskFile, ZEROS, write_all_vectored_at};
+use crate::disk::{DiskFile, write_all_vectored_at};
 use crate::error::{AppendError, LogError};
 use crate::limits::{LogLimits, LogPosition};
 use crate::log::Log;
 use crate::plan::{AppendPlan, BatchAppendInfo, PlanStep, PlannedBatch};
-use crate::prefill::{END_MARK, Prefill};
 use crate::segment::{AbortedTransaction, Entry};
 
 impl Log {
@@ -82,16 +80,12 @@ impl Log {
         let file = Arc::clone(segment.file());
         let handle = file.get_for_writing().map_err(LogError::io("open", file.path()))?;
         let position = self.active.size;
-        let size = run.iter().fold(position, |at, batch| at + batch.header.batch_bytes);
 
         // Each header has a slice of its own, so that assigning offsets needs no copy of the records.
-        let mut slices = Vec::with_capacity(run.len() * 2 + 1);
+        let mut slices = Vec::with_capacity(run.len() * 2);
         for batch in run {
             slices.push(IoSlice::new(&batch.head));
             slices.push(IoSlice::new(&batch.bytes[BATCH_HEADER_BYTES..]));
-        }
-        if self.active.prefill.fits_end_mark(size) {
-            slices.push(IoSlice::new(&END_MARK));
         }
 
         if let Err(error) = write_all_vectored_at(&*handle, &mut slices, u64::from(position)) {
@@ -100,7 +94,6 @@ impl Log {
         }
 
         file.record_write(plan.now);
-        self.extend_prefill(&*handle, size);
         self.publish_run(run, plan.now);
         Ok(())
     }
@@ -108,10 +101,7 @@ impl Log {
     /// Removes whatever a failed write has left after `position`, or poisons the log if that fails too.
     fn undo_write(&mut self, handle: &dyn DiskFile, position: u32, error: &io::Error) {
         match handle.set_len(u64::from(position)) {
-            Ok(()) => {
-                self.active.prefill = Prefill::new(position, self.view.individual_flush_count());
-                self.view.record_truncation();
-            }
+            Ok(()) => self.view.record_truncation(),
             Err(truncate_error) => {
                 self.poison(format!(
                     "a failed write ({error}) whose partial data could not be truncated ({truncate_error})"
@@ -120,45 +110,14 @@ impl Log {
         }
     }
 
-    /// Prefills the file with zeros after the batches that end at `size`, if that speeds up later flushes.
-    /// The next flush includes the zeros.
-    fn extend_prefill(&mut self, file: &dyn DiskFile, size: u32) {
-        if !self.config.is_prefilled {
-            return;
-        }
-
-        let flushes = self.view.individual_flush_count();
-        let mut remaining = self.active.prefill.window(size, flushes, self.config.segment_bytes) as usize;
-        if remaining == 0 {
-            return;
-        }
-
-        let mut slices = Vec::with_capacity(remaining.div_ceil(ZEROS.len()) + 1);
-        if remaining >= END_MARK.len() {
-            slices.push(IoSlice::new(&END_MARK));
-            remaining -= END_MARK.len();
-        }
-        while remaining > 0 {
-            let len = remaining.min(ZEROS.len());
-            slices.push(IoSlice::new(&ZEROS[..len]));
-            remaining -= len;
-        }
-
-        // Ignore errors, because the batches are already written. A disk without space for the zeros may
-        // still have space for the next batch, and a failing disk will fail that write too.
-        if write_all_vectored_at(file, &mut slices, u64::from(size)).is_ok() {
-            self.active.prefill.mark_written();
-        }
-    }
-
-    /// Records new leader epochs in the checkpoint before their first batches are written to the log.
+    /// Records new leader epochs before their first batches are written to the log.
     fn record_leader_epochs(&mut self, run: &[&PlannedBatch]) -> Result<(), LogError> {
         let latest = self.epochs.latest().map_or(-1, |entry| entry.leader_epoch.0);
-        let mut is_changed = self.has_unstored_epochs;
+        let mut has_new = self.has_unwritten_epoch;
         for batch in run.iter().filter(|batch| batch.header.leader_epoch.0 > latest) {
-            is_changed |= self.epochs.assign(batch.header.leader_epoch, batch.header.base_offset);
+            has_new |= self.epochs.assign(batch.header.leader_epoch, batch.header.base_offset);
         }
-        if is_changed { self.store_epochs() } else { Ok(()) }
+        if has_new || self.has_stale_checkpoint { self.extend_epochs() } else { Ok(()) }
     }
 
     /// Adds written batches to the indexes and the producer state, and then makes them visible to readers.

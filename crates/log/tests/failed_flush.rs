@@ -118,13 +118,13 @@ fn journal_clear_and_journal_write_both_report_a_write_back_failure() {
         assert!(round.add(TopicId(Uuid(5000)), PartitionIndex(0), &job).unwrap());
         round
     };
-    assert!(journal.write(round(2), false));
+    assert!(journal.write(&mut round(2), ()));
     journal.flush(0).unwrap();
     let full = journal.switch_half();
-    let next = round(3);
+    let mut next = round(3);
     disk.fail_write_back(Path::new("/logs/klamm-commit-journal")).unwrap();
     assert!(journal.clear(&full).is_err());
-    assert!(journal.write(next, false));
+    assert!(journal.write(&mut next, ()));
     for slot in 0..CommitJournal::FLUSHES_MAX {
         assert!(journal.flush(slot).is_err(), "rounds that overlap must all learn of the failure");
     }

@@ -6,9 +6,9 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use crate::support::{EPOCH, NOW, append, create, open_params, plain_batch, small_config};
-use klamm_log::disk::{Disk, DiskFile, Fault, MemoryDisk, OpenMode, write_all_at};
+use klamm_log::disk::{Disk, DiskFile, DiskOperation, Fault, MemoryDisk, OpenMode, RealDisk, write_all_at};
 use klamm_log::{
-    AppendContext, AppendOrigin, CommitJournal, JournalRound, JournaledBatches, Log, LogConfig,
+    AppendContext, AppendOrigin, CommitJournal, JournalRound, JournaledBatches, LeaderEpochs, Log, LogConfig,
     OpenLogOptions, read_journal, remove_journal, rewrite_journal,
 };
 use klamm_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, TopicId, Uuid};
@@ -23,7 +23,7 @@ fn log_dir() -> &'static Path {
 }
 
 fn config() -> LogConfig {
-    LogConfig { segment_bytes: 1 << 20, ..small_config() }
+    LogConfig { segment_bytes: 1 << 20, defers_epochs: true, ..small_config() }
 }
 
 /// Creates a log with one flushed record, and a journal in its log directory.
@@ -39,7 +39,7 @@ fn log_with_journal(disk: &MemoryDisk) -> (Log, CommitJournal) {
 fn commit(log: &mut Log, journal: &CommitJournal) -> bool {
     let job = log.begin_flush().unwrap();
     let mut round = JournalRound::new();
-    let is_written = round.add(TOPIC, PARTITION, &job).unwrap() && journal.write(round, false);
+    let is_written = round.add(TOPIC, PARTITION, &job).unwrap() && journal.write(&mut round, ());
     if is_written {
         journal.flush(0).unwrap();
         job.finish_journaled().unwrap();
@@ -126,7 +126,7 @@ fn journal_half_has_a_fixed_capacity_and_is_ignored_once_cleared() {
         }
         count += 1;
     }
-    assert!(journal.is_nearly_full() && count > 10, "{count}");
+    assert!(journal.free_bytes() < HALF_BYTES / 4 && count > 10, "{count}");
 
     let full = journal.switch_half();
     assert!(commit(&mut log, &journal), "the other half should be empty");
@@ -225,23 +225,95 @@ proptest! {
 }
 
 #[test]
-fn a_padded_round_ends_with_its_page_and_reads_like_any_other() {
-    let disk = MemoryDisk::new();
-    let (mut log, _) = log_with_journal(&disk);
-    let journal = CommitJournal::create(&disk, log_dir(), 3 * 4_096).unwrap();
-    for (timestamp, is_padded) in [(2, false), (3, true), (4, true), (5, false)] {
+fn rounds_start_on_page_boundaries_on_a_real_disk() {
+    let (mut log, _) = log_with_journal(&MemoryDisk::new());
+    let dir = tempfile::tempdir().unwrap();
+    let journal = CommitJournal::create(&RealDisk, dir.path(), 256 << 10).unwrap();
+    for timestamp in 2..5 {
         append(&mut log, &[plain_batch(&[timestamp])]);
-        let job = log.begin_flush().unwrap();
-        let mut round = JournalRound::new();
-        assert!(round.add(TOPIC, PARTITION, &job).unwrap() && journal.write(round, is_padded));
-        journal.flush(0).unwrap();
-        job.finish_journaled().unwrap();
+        assert!(commit(&mut log, &journal));
     }
 
-    let bytes = disk.read_file(&log_dir().join("klamm-commit-journal"), 1 << 20).unwrap();
+    let bytes = RealDisk.read_file(&dir.path().join("klamm-commit-journal"), 1 << 20).unwrap();
     assert!(bytes[4_096..].starts_with(b"KCJ1") && bytes[8_192..].starts_with(b"KCJ1"));
-    assert_eq!(read_journal(&disk, log_dir()).unwrap().len(), 1);
-    assert!((0..20).all(|seed| recover(&disk.after_power_cut(seed), Offset(1)).0 == 5));
+    assert_eq!(read_journal(&RealDisk, dir.path()).unwrap().len(), 1);
+    journal.clear(&journal.switch_half()).unwrap();
+    assert!(read_journal(&RealDisk, dir.path()).unwrap().is_empty());
+}
+
+#[test]
+fn no_round_counts_after_a_failed_write_to_its_half() {
+    let disk = MemoryDisk::new();
+    let (mut log, journal) = log_with_journal(&disk);
+    append(&mut log, &[plain_batch(&[2])]);
+    disk.inject(Fault::Write(ErrorKind::StorageFull));
+    assert!(!commit(&mut log, &journal));
+    assert!(!commit(&mut log, &journal), "recovery would stop at the missing round");
+
+    journal.clear(&journal.switch_half()).unwrap();
+    assert!(commit(&mut log, &journal));
+    assert!((0..20).all(|seed| recover(&disk.after_power_cut(seed), Offset(1)).0 == 2));
+}
+
+fn append_in_epoch(log: &mut Log, epoch: i32) {
+    let context = AppendContext { now: NOW, leader_epoch: LeaderEpoch(epoch), origin: AppendOrigin::Client };
+    let plan = log.plan(&context, &[plain_batch(&[2])]);
+    log.write(plan)[0].as_ref().unwrap();
+}
+
+fn stored_epoch(disk: &MemoryDisk, dir: &Path) -> (i32, i64) {
+    let latest = LeaderEpochs::load(disk, dir).unwrap().latest().unwrap();
+    (latest.leader_epoch.0, latest.start_offset.0)
+}
+
+#[test]
+fn a_new_epoch_needs_no_flush_of_its_own_and_survives_kills_and_power_cuts() {
+    let disk = MemoryDisk::new();
+    let (mut log, journal) = log_with_journal(&disk);
+    let _ = disk.take_journal();
+    append_in_epoch(&mut log, 40);
+    let is_sync = |operation: &_| matches!(operation, DiskOperation::Sync(_) | DiskOperation::SyncDir(_));
+    assert!(!disk.take_journal().iter().any(is_sync));
+
+    let killed = disk.fork();
+    assert_eq!(stored_epoch(&killed, log.dir()), (40, 1), "Kafka and earlier releases read this file");
+    assert!(commit(&mut log, &journal));
+    for crashed in (0..40).map(|seed| disk.after_power_cut(seed)).chain([killed]) {
+        assert_eq!(recover(&crashed, Offset(1)).0, 2);
+        assert_eq!(stored_epoch(&crashed.after_power_cut(1), log.dir()), (40, 1));
+    }
+}
+
+#[test]
+fn a_power_cut_keeps_the_epochs_of_flushed_batches() {
+    let disk = MemoryDisk::new();
+    let (mut log, _) = log_with_journal(&disk);
+    // The count in the checkpoint gains a digit.
+    for epoch in 40..52 {
+        let flushed = log.view().leader_epochs();
+        append_in_epoch(&mut log, epoch);
+        for crashed in (0..20).map(|seed| disk.after_power_cut(seed)) {
+            recover(&crashed, log.recovery_point());
+            assert!(
+                LeaderEpochs::load(&crashed, log.dir()).unwrap().entries().starts_with(flushed.entries())
+            );
+        }
+        log.flush().unwrap();
+    }
+}
+
+#[test]
+fn recovery_completes_a_torn_epoch_checkpoint() {
+    let disk = MemoryDisk::new();
+    let (mut log, _) = log_with_journal(&disk);
+    append_in_epoch(&mut log, 40);
+    for (count, tail) in [(2, ""), (2, "40"), (1, "40 1\n"), (1, "\0\0\0\0\0"), (2, "\x000 1\n")] {
+        let crashed = disk.fork();
+        let torn = format!("0\n{count}\n{EPOCH} 0\n{tail}").into_bytes();
+        crashed.tamper(&log.dir().join("leader-epoch-checkpoint"), |bytes| *bytes = torn).unwrap();
+        assert_eq!(recover(&crashed, Offset(1)).0, 2);
+        assert_eq!(LeaderEpochs::load(&crashed, log.dir()).unwrap(), *log.view().leader_epochs());
+    }
 }
 
 /// Recovery would stop at the gap, and lose the batches after it.

@@ -137,7 +137,7 @@ pub fn wait_for_all_in_sync(bootstrap: &str, step: &str) {
     assert!(all.is_some(), "{step}: the ISR sizes are {:?}", clients::isr_sizes(bootstrap, TOPIC));
 }
 
-/// Returns the contents of a partition's segments, without the preallocated zeros at their ends.
+/// Returns the contents of a partition's segments.
 ///
 /// # Panics
 /// Panics if the segments cannot be read.
@@ -149,13 +149,7 @@ pub fn log_bytes(data: &Path, partition: i32) -> Vec<u8> {
         .filter(|path| path.extension().is_some_and(|suffix| suffix == "log"))
         .collect();
     segments.sort();
-    let mut bytes = Vec::new();
-    for segment in segments {
-        bytes.extend(std::fs::read(segment).expect("a segment"));
-        let end = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
-        bytes.truncate(end);
-    }
-    bytes
+    segments.iter().flat_map(|segment| std::fs::read(segment).expect("a segment")).collect()
 }
 
 /// Reads the entire topic and compares it with the acknowledgements.

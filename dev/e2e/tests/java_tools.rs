@@ -189,7 +189,7 @@ fn the_dump_tool_reads_our_files() {
     let lines: String = (0..50).map(|n| format!("value {n}\n")).collect();
     run_tool(&tools, PRODUCER, &broker, &["--topic", "dumped"], &lines);
 
-    // Flushing records one at a time makes the broker preallocate space past the log end.
+    // A segment ends with its last batch, even while the broker runs.
     clients::create_topic(&broker.bootstrap(), "live", 1, &[]);
     let producer = clients::producer(&broker.bootstrap(), &[]);
     for number in 0..20 {
@@ -202,7 +202,7 @@ fn the_dump_tool_reads_our_files() {
     let live = first_file(&data.join("live-0"), "log");
     let dumped = tools.run(DUMP_LOG, &["--files", live.to_str().expect("UTF-8")], b"").success();
     assert_eq!(dumped.matches("baseOffset: ").count(), 20, "{dumped}");
-    assert!(dumped.contains("invalid bytes at the end"), "{dumped}");
+    assert!(!dumped.contains("invalid bytes at the end"), "{dumped}");
     broker.stop();
 
     let dump = |path: &Path, extra_arguments: &[&str]| {

@@ -196,7 +196,7 @@ fn end(producer: u8, is_commit: bool) -> Step {
 }
 
 /// The initial steps, which write a few segments and flush only some of the data. In flushed mode, they flush
-/// often enough to trigger prefilling.
+/// more often.
 fn initial_steps(has_producers: bool, is_flushed_mode: bool, seed: u64) -> Vec<Step> {
     let mut steps = Vec::new();
     for n in 0..10 {

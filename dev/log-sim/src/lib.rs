@@ -21,5 +21,5 @@ mod world;
 
 pub use minimise::{minimise, transcript};
 pub use sabotage::Sabotage;
-pub use step::{Case, PlannedStep, PowerCut, Step};
+pub use step::{Case, FaultKind, PlannedStep, PowerCut, Step};
 pub use world::{Stats, Violation, run};

@@ -114,7 +114,7 @@ impl Simulation {
                 segment_bytes: 1500,
                 index_interval_bytes: 250,
                 is_compacted: case.is_compacted,
-                is_prefilled: case.is_flushed_mode,
+                defers_epochs: true,
                 ..LogConfig::default()
             },
             is_flushed_mode: case.is_flushed_mode,

@@ -1,6 +1,8 @@
 //! Tests that acknowledged data survives every simulated power cut, and that sabotaged disks are detected.
 
-use klamm_log_sim::{Case, Sabotage, Stats, minimise, run, transcript};
+use klamm_log_sim::{
+    Case, FaultKind, PlannedStep, PowerCut, Sabotage, Stats, Step, minimise, run, transcript,
+};
 
 /// Enough seeds for more than 10,000 power cuts.
 const SEEDS: u64 = 2_400;
@@ -44,10 +46,21 @@ fn the_same_seed_gives_the_same_run() {
     }
 }
 
+/// Random cases rarely have these steps in this order.
+fn failed_flush_and_power_cut(seed: u64) -> Case {
+    let append = Step::Append { batches: 1, seed };
+    let fault = Step::Fault { kind: FaultKind::Sync, after: 0 };
+    let steps = [append, Step::Flush, append, fault, Step::Flush, append, Step::Flush];
+    let mut steps = Vec::from(steps.map(|step| PlannedStep { step, cut: None }));
+    steps.push(PlannedStep { step: append, cut: Some(PowerCut { after: 0, seed, again_after: None }) });
+    Case { seed, is_flushed_mode: true, has_producers: false, is_compacted: false, steps }
+}
+
 #[test]
 fn every_sabotage_is_detected_and_minimised_to_a_few_steps() {
     for sabotage in Sabotage::ALL {
-        let found = (0..SABOTAGE_SEEDS).map(Case::generate).find(|case| stats_of(case, sabotage).is_none());
+        let mut cases = (0..4).map(failed_flush_and_power_cut).chain((0..SABOTAGE_SEEDS).map(Case::generate));
+        let found = cases.find(|case| stats_of(case, sabotage).is_none());
         let case = found.unwrap_or_else(|| panic!("{sabotage:?} was not detected"));
         let minimised = minimise(&case, sabotage);
         assert!(minimised.steps.len() <= 12, "{sabotage:?}: {}", transcript(&minimised, sabotage));

@@ -30,6 +30,7 @@ use klamm_cluster::image::MetadataDelta;
 use klamm_coordinator::contract::{Coordinator, CoordinatorRequest, Ctx, Outcome, ReplyKey};
 use klamm_protocol::ids::Offset;
 use klamm_protocol::time::MonoMs;
+use klamm_storage::log_dir::flusher::Urgency;
 use tokio::sync::{Notify, oneshot, watch};
 
 use super::commits::{CommitQueue, ReplySender};
@@ -89,7 +90,7 @@ impl<C: Coordinator> PendingReply<C> {
 async fn commit_and_wait<T>(host: &Host, dirty: Option<Arc<DirState>>, reply: impl Future<Output = T>) -> T {
     let commit = async {
         if let Some(dir) = dirty {
-            dir.commit(host).await;
+            dir.commit(host, Urgency::Waiter).await;
         }
     };
     tokio::join!(commit, reply).1

@@ -79,7 +79,7 @@ pub(crate) struct ParkedProduce {
     pending_batch_count: u32,
 }
 
-/// The batches of all produce requests that arrived in one socket read.
+/// The batches of consecutive produce requests, which are appended together.
 #[derive(Default)]
 pub(crate) struct ProduceGroup {
     entries: Vec<PendingBatch>,
@@ -92,6 +92,22 @@ pub(crate) struct ProduceGroup {
     /// A partition in a directory whose disk cap is behind with deleting old records. The connection waits for
     /// that eviction before it handles more requests.
     pub(crate) awaiting_eviction: Option<Arc<Partition>>,
+}
+
+impl ProduceGroup {
+    /// Returns the number of requests that expect a response.
+    pub(crate) fn request_count(&self) -> usize {
+        self.slots.len()
+    }
+
+    pub(crate) fn size_bytes(&self) -> usize {
+        self.entries.iter().map(|entry| entry.batch.bytes.len()).sum()
+    }
+
+    /// Returns whether every batch waits for its commit.
+    pub(crate) fn is_acks_all(&self) -> bool {
+        self.entries.iter().all(|entry| entry.ticket.waits_for_commit)
+    }
 }
 
 /// A validated batch that waits for its append.

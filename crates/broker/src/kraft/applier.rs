@@ -278,9 +278,9 @@ impl Applier {
             index_interval_bytes: unsigned(config.index_interval_bytes),
             is_compacted: config.cleanup_policy.compact,
             detects_holes: true,
+            defers_epochs: true,
             is_tiered: config.remote_storage_enable,
             link_state: config.mirror_link.as_ref().map(|link| link.state),
-            is_prefilled: config.durability == Durability::Flushed,
             producer_id_expiration_ms: self.producer_id_expiration_ms(),
             verifies_transactions: coordinator::are_transactions_verified(&self.published.layers.load()),
         }

@@ -1,7 +1,8 @@
 //! A client connection. It reads from the socket, splits the input into frames and passes them to the
 //! handlers. Responses are sent in request order, and all that are ready are sent together.
 //!
-//! Only consecutive Produce requests overlap: those that arrive in one read are handled as a group. Every
+//! Only consecutive Produce requests overlap: those that arrive in one read are handled as a group, and
+//! so are those of a full [`window`]. Every
 //! other request, and a Produce request that needs verification, is a barrier. A barrier starts after all
 //! earlier responses are ready, and ends before the next request starts, because Kafka handles one request at
 //! a time.
@@ -19,6 +20,7 @@
 mod budget;
 mod requests;
 mod stalls;
+mod window;
 
 use std::future::Future;
 use std::net::SocketAddr;
@@ -30,6 +32,7 @@ use klamm_protocol::time::MonoMs;
 use tokio::sync::watch;
 
 use self::budget::DeferredRequest;
+use self::window::Window;
 use super::rare_events::RareEvents;
 use crate::broker::Broker;
 use crate::handlers;
@@ -179,6 +182,8 @@ fn new_connection(
         out: OutQueue::default(),
         slots: Slots::default(),
         group: ProduceGroup::default(),
+        window: Window::default(),
+        held_until: None,
         uncommitted: Vec::new(),
         waiting_barrier: None,
         barrier: None,
@@ -224,6 +229,9 @@ struct Connection {
     slots: Slots<ParkedProduce, Response>,
     /// The batches that are validated but not yet appended.
     group: ProduceGroup,
+    window: Window,
+    /// Set while `group` waits for more requests.
+    held_until: Option<MonoMs>,
     /// The log directories that must flush this turn's appends.
     uncommitted: Vec<Arc<DirState>>,
     /// A barrier request that waits until all earlier requests have completed.
@@ -318,15 +326,15 @@ impl Connection {
 
             // Complete parked requests before handling frames. A waiting or unread frame may depend on these
             // slots, and their wakeup has already been consumed.
-            self.finish_parked()?;
-            self.handle_requests()?;
+            let answered_count = self.finish_parked()?;
+            self.handle_requests(answered_count)?;
 
             let is_socket_full = self.send_queued()?;
             self.account_for_turn();
 
             // Commit after all appends, so that the requests of one read share a flush.
             while let Some(dir) = self.uncommitted.pop() {
-                dir.commit(&self.broker.host).await;
+                dir.commit(&self.broker.host, self.window.urgency()).await;
             }
             if let Some(partition) = self.group.awaiting_eviction.take() {
                 Box::pin(partition.wait_for_eviction(&self.broker.host, self.broker.host.mono())).await;
@@ -360,8 +368,8 @@ impl Connection {
     }
 
     /// Handles this turn's frames and queues the responses that are ready, even if one of the frames is invalid.
-    fn handle_requests(&mut self) -> Result<(), CloseReason> {
-        let handled = self.handle_frames();
+    fn handle_requests(&mut self, answered_count: usize) -> Result<(), CloseReason> {
+        let handled = self.handle_frames(answered_count);
         if handled.is_err() {
             // The requests before the invalid frame are still valid.
             let _ = self.append_group();
@@ -414,7 +422,7 @@ impl Connection {
 
     /// Gives back the memory that a sleeping connection does not need.
     fn prepare_to_sleep(&mut self) {
-        if self.deferred.is_none() {
+        if self.deferred.is_none() && self.held_until.is_none() {
             self.input.release_unused();
         }
         self.out.shrink();
@@ -532,13 +540,14 @@ impl Connection {
         MonoMs(self.turn_us / 1_000)
     }
 
-    /// Stores the append results from other threads in their response slots.
-    fn finish_parked(&mut self) -> Result<(), CloseReason> {
+    /// Stores the append results from other threads in their response slots. Returns the number of queued responses.
+    fn finish_parked(&mut self) -> Result<usize, CloseReason> {
+        let waiting_count = self.slots.len();
         for completion in self.waker.take() {
             handlers::produce::complete(&self.context, &mut self.slots, completion)?;
         }
         self.queue_ready_responses();
-        Ok(())
+        Ok(waiting_count - self.slots.len())
     }
 
     /// Queues the ready responses for sending, in request order.
@@ -601,6 +610,7 @@ impl Connection {
 
         let host = &self.broker.host;
         let collected = async { host.sleep_until(host.mono().plus_ms(AWAITED_MS_MAX)).await };
+        let held = async { host.sleep_until(self.held_until.unwrap_or_default()).await };
         let retry = async { host.sleep_until(host.mono().plus_ms(RETRY_MS)).await };
         // A fetch that had to wait does all its work here, between turns, so its time is charged here.
         let barrier_done = std::future::poll_fn(|task| match &mut self.barrier {
@@ -619,6 +629,7 @@ impl Connection {
                 Err(error) => Err(CloseReason::Io(error.to_string())),
             },
             () = collected, if is_collecting => Ok(Event::SlowRequest),
+            () = held, if self.held_until.is_some() => Ok(Event::Woken),
             () = retry, if is_starved || self.deferred.is_some() => Ok(Event::MemoryRetry),
         }
     }

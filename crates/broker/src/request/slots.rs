@@ -31,6 +31,10 @@ impl<P, R> Default for Slots<P, R> {
 }
 
 impl<P, R> Slots<P, R> {
+    pub(crate) fn len(&self) -> usize {
+        self.queue.len()
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.queue.is_empty()
     }

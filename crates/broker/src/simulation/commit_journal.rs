@@ -117,3 +117,30 @@ fn journal_is_removed_by_a_clean_stop_or_by_the_next_start_after_a_kill() {
         assert!(!disk.exists(journal).expect("the disk should be powered on"));
     }
 }
+
+#[test]
+fn one_flush_covers_the_whole_window_of_a_producer() {
+    let disk = Arc::new(MemoryDisk::default());
+    sim::run_on(1, disk.clone(), |host| async move {
+        let running = start(&host).await;
+        let mut client = Client::connect(&host, &running);
+        client.create_topic("t", 1).await;
+        disk.set_slow("/data", 40);
+
+        // The last window is not full.
+        let count = 203;
+        for number in 0..count + 5 {
+            if number >= 5 {
+                client.receive().await.expect("every request gets a response");
+            }
+            if number < count {
+                host.sleep_until(host.mono().plus_ms(2)).await;
+                client.send(&produce_request("t", 0, batch(&["a"])), 9).await;
+            }
+        }
+
+        let flush_count: u64 = running.broker().dirs.states().map(|dir| dir.commit_stats()[0]).sum();
+        assert!(flush_count <= 45, "{count} requests took {flush_count} flushes");
+        assert_eq!(values(&client.call(&fetch_request("t", 0, 0, 0), 11).await).len(), count);
+    });
+}

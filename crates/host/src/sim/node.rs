@@ -335,6 +335,10 @@ impl Machine for Node {
         jobs.into_iter().map(|job| job()).collect()
     }
 
+    fn can_park_jobs(&self) -> bool {
+        false
+    }
+
     fn can_flush_inline(&self) -> bool {
         !self.disk.is_slow()
     }

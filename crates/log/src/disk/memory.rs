@@ -395,6 +395,7 @@ impl Disk for MemoryDisk {
         state.faults.check_descriptors()?;
 
         let content = match (state.names.find(path), mode) {
+            (_, OpenMode::WriteDirect) => return Err(io::ErrorKind::Unsupported.into()),
             (Some(Node::Dir(_)), _) => return Err(io::ErrorKind::IsADirectory.into()),
             (Some(_), OpenMode::CreateNew) => return Err(io::ErrorKind::AlreadyExists.into()),
             (Some(Node::File(file)), _) => file,

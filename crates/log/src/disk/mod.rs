@@ -30,9 +30,6 @@ pub const IO_SLICES_MAX: usize = 1024;
 /// a larger alignment rejects the read, and is then read through the page cache.
 pub const DIRECT_ALIGN_BYTES: usize = 4096;
 
-/// A block of zeros for prefilling disk space.
-pub(crate) static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
-
 /// How [`Disk::open`] opens a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpenMode {
@@ -40,6 +37,9 @@ pub enum OpenMode {
     Read,
     /// Opens an existing file for reading and writing.
     Write,
+    /// Opens an existing file for writes that bypass the page cache, which must be aligned to [`DIRECT_ALIGN_BYTES`].
+    /// Where the system does not support that, opening or writing fails with `Unsupported` or `InvalidInput`.
+    WriteDirect,
     /// Opens a file for reading and writing, and creates it if it does not exist. Existing content is kept.
     Create,
     /// Creates a file for reading and writing. Fails if it already exists.

@@ -11,7 +11,7 @@ mod portable;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, IoSlice};
 use std::os::fd::{AsFd, BorrowedFd};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -38,12 +38,15 @@ const WRITE_BYTES_MAX: usize = 64 * 1024;
 /// The number of [`RealFile`]s. It is global because the limit on descriptors applies to the whole process.
 static OPEN_FILE_COUNT: AtomicU64 = AtomicU64::new(0);
 
-struct RealFile(File);
+struct RealFile {
+    file: File,
+    is_direct: bool,
+}
 
 impl RealFile {
-    fn new(file: File) -> Self {
+    fn new(file: File, is_direct: bool) -> Self {
         OPEN_FILE_COUNT.fetch_add(1, Ordering::Relaxed);
-        Self(file)
+        Self { file, is_direct }
     }
 }
 
@@ -66,10 +69,13 @@ impl Disk for RealDisk {
         match mode {
             OpenMode::Read => &mut options,
             OpenMode::Write => options.write(true),
+            OpenMode::WriteDirect => {
+                options.write(true).custom_flags(system::DIRECT_FLAG.ok_or(io::ErrorKind::Unsupported)?)
+            }
             OpenMode::Create => options.write(true).create(true).truncate(false),
             OpenMode::CreateNew => options.write(true).create_new(true),
         };
-        Ok(Arc::new(RealFile::new(options.open(path)?)))
+        Ok(Arc::new(RealFile::new(options.open(path)?, mode == OpenMode::WriteDirect)))
     }
 
     fn has_many_open_files(&self) -> bool {
@@ -174,61 +180,61 @@ fn truncate_slices<'a>(slices: &'a [IoSlice<'_>], mut len_bytes: usize) -> Vec<I
 
 impl ReadAt for RealFile {
     fn read_at(&self, buf: &mut [u8], position: u64) -> io::Result<usize> {
-        self.0.read_at(buf, position)
+        self.file.read_at(buf, position)
     }
 }
 
 impl DiskFile for RealFile {
     fn read_at_nonblocking(&self, buf: &mut [u8], position: u64) -> io::Result<usize> {
-        system::read_at_nonblocking(&self.0, buf, position)
+        system::read_at_nonblocking(&self.file, buf, position)
     }
 
     fn read_direct(&self, buf: &mut [u8], position: u64) -> io::Result<usize> {
-        system::read_direct(&self.0, buf, position)
+        system::read_direct(&self.file, buf, position)
     }
 
     fn write_vectored_at(&self, slices: &[IoSlice<'_>], position: u64) -> io::Result<usize> {
-        let len_bytes = next_write_len(slices, position);
+        let len_bytes = if self.is_direct { usize::MAX } else { next_write_len(slices, position) };
         match truncate_slices(slices, len_bytes).as_slice() {
-            [one] => self.0.write_at(one, position),
-            several => Ok(rustix::io::pwritev(&self.0, several, position)?),
+            [one] => self.file.write_at(one, position),
+            several => Ok(rustix::io::pwritev(&self.file, several, position)?),
         }
     }
 
     fn write_out(&self, position: u64, len_bytes: u64) -> io::Result<()> {
-        system::write_out(&self.0, position, len_bytes)
+        system::write_out(&self.file, position, len_bytes)
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.0.sync_data()
+        self.file.sync_data()
     }
 
     fn sync_all(&self) -> io::Result<()> {
-        self.0.sync_all()
+        self.file.sync_all()
     }
 
     fn set_len(&self, len_bytes: u64) -> io::Result<()> {
-        self.0.set_len(len_bytes)
+        self.file.set_len(len_bytes)
     }
 
     fn len(&self) -> io::Result<u64> {
-        Ok(self.0.metadata()?.len())
+        Ok(self.file.metadata()?.len())
     }
 
     fn fd(&self) -> Option<BorrowedFd<'_>> {
-        Some(self.0.as_fd())
+        Some(self.file.as_fd())
     }
 
     fn residency(&self, position: u64, len_bytes: u64) -> Residency {
-        residency(&self.0, position, len_bytes)
+        residency(&self.file, position, len_bytes)
     }
 
     fn is_uncached(&self, position: u64, len_bytes: u64) -> bool {
-        system::cached_pages(&self.0, position, len_bytes) == Some(0)
+        system::cached_pages(&self.file, position, len_bytes) == Some(0)
     }
 
     fn evict_clean_pages(&self, position: u64, len_bytes: u64) -> io::Result<()> {
-        system::evict_clean_pages(&self.0, position, len_bytes)
+        system::evict_clean_pages(&self.file, position, len_bytes)
     }
 }
 

@@ -7,6 +7,8 @@
 //! recovery restores the batches that had not reached the segments (see [`restore`]).
 //! `docs/adr/0014-commit-journal.md` has the reasons and the measurements.
 //!
+//! Rounds are padded to whole pages, and bypass the page cache if the file system allows that.
+//!
 //! The flusher, not this module, decides which rounds use the journal and when segments are flushed. The
 //! journal deliberately stores no file names. A copy belongs to an offset in a topic partition, so it applies
 //! only where that log ends, whichever file that is.
@@ -16,6 +18,7 @@
 //! incomplete round is ignored. A log is truncated only while the journal has no copy of its batches (see
 //! [`CommitJournal::has_copies`]).
 
+mod buffer;
 mod read;
 mod restore;
 mod round;
@@ -28,7 +31,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use klamm_protocol::ids::{PartitionIndex, TopicId};
 use klamm_util::sync::Poison;
 
-use crate::disk::{Disk, DiskFile, DiskMutex, OpenMode, ZEROS, write_all_at};
+use self::buffer::AlignedBuffer;
+use crate::disk::{DIRECT_ALIGN_BYTES, Disk, DiskFile, DiskMutex, OpenMode, write_all_at};
 use crate::error::LogError;
 
 pub use read::{JournaledTails, read_journal};
@@ -39,8 +43,14 @@ pub use round::JournalRound;
 /// directories.
 pub const JOURNAL: &str = "klamm-commit-journal";
 
-/// The unit in which the kernel writes a file back. It does not write a page while an earlier write of it is in progress.
-const PAGE_BYTES: usize = 4096;
+/// The size of the direct writes that fill a new journal with zeros. Other I/O waits for one of them.
+const FILL_BYTES: usize = 256 << 10;
+/// A half has space for at least this many small rounds. The tiny journals of simulations thus get less padding.
+const ROUNDS_MIN: usize = 64;
+
+/// The outcome of a round's write, which is locked until it is known. It is `true` if the round and all earlier ones of its
+/// half were written.
+type WriteOutcome = Arc<DiskMutex<bool>>;
 
 /// The writer of a log directory's commit journal.
 pub struct CommitJournal {
@@ -50,11 +60,14 @@ pub struct CommitJournal {
     file_for_clearing: Arc<dyn DiskFile>,
     path: PathBuf,
     half_bytes: u32,
-    writer: DiskMutex<Writer>,
+    /// The size of a round is a multiple of this.
+    block_bytes: usize,
+    writer: Mutex<Writer>,
     /// The partitions that have copies in each half.
     partitions: Mutex<[BTreeSet<(TopicId, PartitionIndex)>; 2]>,
 }
 
+#[derive(Clone)]
 struct Writer {
     /// The half that rounds are written to: 0 or 1.
     half: u8,
@@ -64,13 +77,20 @@ struct Writer {
     /// The number of rounds in the current half. `position` is where the next round starts within that half.
     round_count: u32,
     position: u32,
+    last_write: Option<WriteOutcome>,
+}
+
+impl Writer {
+    fn new(half: u8, generation: u64) -> Self {
+        Self { half, generation, round_count: 0, position: 0, last_write: None }
+    }
 }
 
 /// A half of the journal that accepts no more rounds.
 #[must_use = "pass the half to `CommitJournal::clear` so that it can be reused"]
 pub struct FullHalf {
     half: u8,
-    has_rounds: bool,
+    last_write: Option<WriteOutcome>,
 }
 
 impl CommitJournal {
@@ -84,64 +104,59 @@ impl CommitJournal {
     /// Returns [`LogError::Io`] if a disk operation fails. No file is left behind in that case.
     pub fn create(disk: &dyn Disk, dir: &Path, half_bytes: u32) -> Result<Self, LogError> {
         let path = dir.join(JOURNAL);
-        let create_file = || {
-            let file = disk.open(&path, OpenMode::Create)?;
-            file.set_len(0)?;
-
-            // After a larger write, the kernel would treat several pages as one.
-            let mut position = 0;
-            while position < 2 * u64::from(half_bytes) {
-                let count = (2 * u64::from(half_bytes) - position).min(PAGE_BYTES as u64);
-                write_all_at(&*file, &ZEROS[..count as usize], position)?;
-                position += count;
+        let block_bytes = DIRECT_ALIGN_BYTES.min(half_bytes as usize / ROUNDS_MIN).max(round::HEADER_BYTES);
+        let create = |mode, write_bytes| {
+            disk.open(&path, OpenMode::Create)?.set_len(0)?;
+            let file = disk.open(&path, mode)?;
+            let zeros = AlignedBuffer::zeroed(write_bytes);
+            let file_bytes = 2 * half_bytes as usize;
+            for position in (0..file_bytes).step_by(write_bytes) {
+                write_all_at(&*file, &zeros[..write_bytes.min(file_bytes - position)], position as u64)?;
             }
+            // A device with larger blocks rejects this write.
+            write_all_at(&*file, &zeros[..block_bytes], u64::from(half_bytes))?;
 
             file.sync_all()?;
             disk.sync_dir(dir)?;
-            let files = (0..Self::FLUSHES_MAX).map(|_| disk.open(&path, OpenMode::Write));
-            Ok((files.collect::<io::Result<_>>()?, file))
+            io::Result::Ok(Self {
+                files: (0..Self::FLUSHES_MAX).map(|_| disk.open(&path, mode)).collect::<io::Result<_>>()?,
+                file_for_clearing: file,
+                path: path.clone(),
+                half_bytes,
+                block_bytes,
+                writer: Mutex::new(Writer::new(0, 1)),
+                partitions: Mutex::default(),
+            })
         };
 
-        match create_file() {
-            Ok((files, file_for_clearing)) => {
-                let writer = Writer { half: 0, generation: 1, round_count: 0, position: 0 };
-                let writer = DiskMutex::new(writer);
-                Ok(Self { files, file_for_clearing, path, half_bytes, writer, partitions: Mutex::default() })
-            }
-            Err(error) => {
-                let _ = disk.remove_file(&path);
-                Err(LogError::io("create", &path)(error))
-            }
-        }
+        let created = create(OpenMode::WriteDirect, FILL_BYTES).or_else(|error| match error.kind() {
+            // After a larger write, the page cache would treat several pages as one.
+            ErrorKind::Unsupported | ErrorKind::InvalidInput => create(OpenMode::Write, DIRECT_ALIGN_BYTES),
+            _ => Err(error),
+        });
+        created.map_err(LogError::io("create", &path)).inspect_err(|_| drop(disk.remove_file(&path)))
     }
 
-    /// Writes a round, which the next [`CommitJournal::flush`] makes durable. Returns `false` if the round does not fit into
-    /// the current half or the write fails, in which case the round has no effect.
+    /// Writes and empties a round, which the next [`CommitJournal::flush`] makes durable. Calls may overlap.
     ///
-    /// With `is_padded`, the round ends with its page, so that the flush of the next round need not wait for this one's.
+    /// `guard` is dropped before the write, once [`CommitJournal::has_copies`] includes the round. Returns `false` if the
+    /// round does not fit into the current half, or if a write to that half has failed.
     #[must_use]
-    pub fn write(&self, mut round: JournalRound, is_padded: bool) -> bool {
-        let mut writer = self.lock_writer();
-        if is_padded {
-            let start = writer.position as usize;
-            round.pad_to((start + round.len_bytes()).next_multiple_of(PAGE_BYTES) - start);
-        }
-        let end = u64::from(writer.position) + round.len_bytes() as u64;
-        if end > u64::from(self.half_bytes) {
-            return false;
-        }
+    pub fn write<G>(&self, round: &mut JournalRound, guard: G) -> bool {
+        round.pad(self.block_bytes);
+        let outcome = WriteOutcome::default();
+        let mut is_written = outcome.lock().unpoisoned();
+        let reserved = self.reserve(round, &outcome);
+        drop(guard);
 
-        let keys = round.take_keys();
-        let bytes = round.finish(writer.generation, writer.round_count);
-        let position = self.half_start(writer.half) + u64::from(writer.position);
-        if write_all_at(&*self.files[0], &bytes, position).is_err() {
-            return false;
+        if let Some(Writer { half, generation, round_count, position, last_write }) = reserved {
+            let position = self.half_start(half) + u64::from(position);
+            let written = write_all_at(&*self.files[0], round.finish(generation, round_count), position);
+            // Recovery reads a round only if all earlier ones are complete.
+            *is_written = last_write.is_none_or(|earlier| *earlier.lock().unpoisoned()) && written.is_ok();
         }
-
-        self.partitions.lock().unpoisoned()[usize::from(writer.half)].extend(keys);
-        writer.position = u32::try_from(end).expect("the end is within one half");
-        writer.round_count += 1;
-        true
+        round.clear();
+        *is_written
     }
 
     /// Makes all written rounds durable. Calls that overlap must each have their own `slot`, which is below
@@ -159,10 +174,16 @@ impl CommitJournal {
         self.partitions.lock().unpoisoned().iter().any(|half| half.contains(&(topic, partition)))
     }
 
-    /// Returns whether the current half is more than three quarters full.
+    /// Returns the size of each half.
     #[must_use]
-    pub fn is_nearly_full(&self) -> bool {
-        self.lock_writer().position > self.half_bytes / 4 * 3
+    pub fn half_bytes(&self) -> u32 {
+        self.half_bytes
+    }
+
+    /// Returns the space that is left in the current half.
+    #[must_use]
+    pub fn free_bytes(&self) -> u32 {
+        self.half_bytes - self.lock_writer().position
     }
 
     /// Switches to the other half, which must have been cleared, and returns the current one. The batches in
@@ -170,10 +191,9 @@ impl CommitJournal {
     /// now has covered those logs.
     pub fn switch_half(&self) -> FullHalf {
         let mut writer = self.lock_writer();
-        let full = FullHalf { half: writer.half, has_rounds: writer.round_count > 0 };
-        if full.has_rounds {
-            let half = 1 - writer.half;
-            *writer = Writer { half, generation: writer.generation + 1, round_count: 0, position: 0 };
+        let full = FullHalf { half: writer.half, last_write: writer.last_write.take() };
+        if full.last_write.is_some() {
+            *writer = Writer::new(1 - writer.half, writer.generation + 1);
         }
         full
     }
@@ -183,14 +203,32 @@ impl CommitJournal {
     /// # Errors
     /// See [`CommitJournal::flush`].
     pub fn clear(&self, full: &FullHalf) -> Result<(), LogError> {
-        if !full.has_rounds {
-            return Ok(());
-        }
-        write_all_at(&*self.file_for_clearing, &[0; round::HEADER_BYTES], self.half_start(full.half))
-            .and_then(|()| self.file_for_clearing.sync_data())
-            .map_err(LogError::io("clear", &self.path))?;
+        let Some(last_write) = &full.last_write else { return Ok(()) };
+        // A write that is still running could undo the clearing.
+        drop(last_write.lock().unpoisoned());
+
+        write_all_at(
+            &*self.file_for_clearing,
+            &AlignedBuffer::zeroed(self.block_bytes),
+            self.half_start(full.half),
+        )
+        .and_then(|()| self.file_for_clearing.sync_data())
+        .map_err(LogError::io("clear", &self.path))?;
         self.partitions.lock().unpoisoned()[usize::from(full.half)].clear();
         Ok(())
+    }
+
+    /// Reserves space for a round, and returns the writer's state from before that.
+    fn reserve(&self, round: &JournalRound, outcome: &WriteOutcome) -> Option<Writer> {
+        let mut writer = self.lock_writer();
+        let end = u32::try_from(writer.position as usize + round.len_bytes()).ok();
+        let before = writer.clone();
+        writer.position = end.filter(|end| *end <= self.half_bytes)?;
+        writer.round_count += 1;
+        writer.last_write = Some(Arc::clone(outcome));
+
+        self.partitions.lock().unpoisoned()[usize::from(writer.half)].extend(round.keys());
+        Some(before)
     }
 
     fn half_start(&self, half: u8) -> u64 {
@@ -213,7 +251,7 @@ pub fn rewrite_journal(disk: &dyn Disk, dir: &Path, tails: &JournaledTails) -> R
     }
 
     // The round fills the first half, and the second is empty.
-    let mut bytes = round.finish(1, 0);
+    let mut bytes = round.finish(1, 0).to_vec();
     bytes.resize(2 * bytes.len(), 0);
     let path = dir.join(JOURNAL);
     disk.write_file_atomically(&path, &bytes).map_err(LogError::io("replace", &path))

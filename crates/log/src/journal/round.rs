@@ -18,10 +18,11 @@
 //!
 //! The entries may end with zeros, which read as entries without batches.
 
-use bytes::{Buf, Bytes};
+use bytes::{Buf, BufMut, Bytes};
 use crc_fast::{CrcAlgorithm, checksum};
 use klamm_protocol::ids::{PartitionIndex, TopicId, Uuid};
 
+use super::buffer::AlignedBuffer;
 use super::restore::JournaledBatches;
 use crate::error::LogError;
 use crate::flush::FlushJob;
@@ -32,9 +33,9 @@ const ENTRY_HEADER_BYTES: usize = 24;
 /// The checksum covers everything after the magic and the checksum itself.
 const CHECKED_FROM: usize = 8;
 
-/// A buffer that collects the batches for one round of group commit.
+/// A buffer that collects the batches for one round of group commit. It is empty again once it has been written.
 pub struct JournalRound {
-    bytes: Vec<u8>,
+    bytes: AlignedBuffer,
     /// The partition of each entry.
     keys: Vec<(TopicId, PartitionIndex)>,
 }
@@ -51,7 +52,7 @@ impl JournalRound {
     /// Creates an empty round.
     #[must_use]
     pub fn new() -> Self {
-        Self { bytes: vec![0; HEADER_BYTES], keys: Vec::new() }
+        Self { bytes: AlignedBuffer::zeroed(HEADER_BYTES), keys: Vec::new() }
     }
 
     /// Adds the batches that `job` would make durable. Returns `false`, and adds nothing, if a copy of the
@@ -66,40 +67,44 @@ impl JournalRound {
         partition: PartitionIndex,
         job: &FlushJob,
     ) -> Result<bool, LogError> {
-        let start = self.begin_entry((topic, partition));
-        let copied = job.copy_new_batches(&mut self.bytes);
-        match copied {
-            Ok(true) => self.end_entry(start),
-            _ => {
-                self.bytes.truncate(start);
-                self.keys.pop();
-            }
+        let Some(count) = job.copy_bytes() else { return Ok(false) };
+        let start = self.bytes.len();
+        let copied = job.copy_new_batches(self.add_entry((topic, partition), count as usize));
+        if !matches!(copied, Ok(true)) {
+            self.bytes.truncate(start);
+            self.keys.pop();
         }
         copied
     }
 
-    /// Adds batches that were read from a journal.
-    pub(super) fn add_copies(&mut self, key: (TopicId, PartitionIndex), batches: &JournaledBatches) {
-        let start = self.begin_entry(key);
-        batches.iter().for_each(|batch| self.bytes.extend_from_slice(batch));
-        self.end_entry(start);
-    }
-
-    pub(super) fn len_bytes(&self) -> usize {
+    /// Returns the size of the round without its padding.
+    #[must_use]
+    pub fn len_bytes(&self) -> usize {
         self.bytes.len()
     }
 
-    pub(super) fn pad_to(&mut self, len_bytes: usize) {
-        assert!(len_bytes >= self.bytes.len());
-        self.bytes.resize(len_bytes, 0);
+    /// Adds batches that were read from a journal.
+    pub(super) fn add_copies(&mut self, key: (TopicId, PartitionIndex), batches: &JournaledBatches) {
+        let mut space = self.add_entry(key, batches.iter().map(Bytes::len).sum());
+        batches.iter().for_each(|batch| space.put_slice(batch));
     }
 
-    pub(super) fn take_keys(&mut self) -> Vec<(TopicId, PartitionIndex)> {
-        std::mem::take(&mut self.keys)
+    pub(super) fn pad(&mut self, block_bytes: usize) {
+        let len = self.bytes.len();
+        self.bytes.grow(len.next_multiple_of(block_bytes) - len).fill(0);
     }
 
-    pub(super) fn finish(self, generation: u64, number: u32) -> Vec<u8> {
-        let mut bytes = self.bytes;
+    pub(super) fn keys(&self) -> &[(TopicId, PartitionIndex)] {
+        &self.keys
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.bytes.truncate(HEADER_BYTES);
+        self.keys.clear();
+    }
+
+    pub(super) fn finish(&mut self, generation: u64, number: u32) -> &[u8] {
+        let bytes = &mut *self.bytes;
         let entries_bytes = u32::try_from(bytes.len() - HEADER_BYTES).unwrap_or(u32::MAX);
         bytes[8..16].copy_from_slice(&generation.to_be_bytes());
         bytes[16..20].copy_from_slice(&number.to_be_bytes());
@@ -111,21 +116,14 @@ impl JournalRound {
         bytes
     }
 
-    /// Adds an entry's header, and returns its position.
-    fn begin_entry(&mut self, (topic, partition): (TopicId, PartitionIndex)) -> usize {
-        let start = self.bytes.len();
-        self.bytes.extend_from_slice(&topic.0.0.to_be_bytes());
-        self.bytes.extend_from_slice(&partition.0.to_be_bytes());
-        self.bytes.extend_from_slice(&[0; 4]);
+    /// Adds an entry, and returns the space for its `count` bytes of batches.
+    fn add_entry(&mut self, (topic, partition): (TopicId, PartitionIndex), count: usize) -> &mut [u8] {
         self.keys.push((topic, partition));
-        start
-    }
-
-    /// Fills in the size of the entry at `start`.
-    fn end_entry(&mut self, start: usize) {
-        let count = self.bytes.len() - start - ENTRY_HEADER_BYTES;
-        let count = u32::try_from(count).expect("a segment is smaller than 4 GiB");
-        self.bytes[start + 20..start + ENTRY_HEADER_BYTES].copy_from_slice(&count.to_be_bytes());
+        let mut space = self.bytes.grow(ENTRY_HEADER_BYTES + count);
+        space.put_u128(topic.0.0);
+        space.put_i32(partition.0);
+        space.put_u32(u32::try_from(count).expect("a segment is smaller than 4 GiB"));
+        space
     }
 }
 

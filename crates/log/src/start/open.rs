@@ -54,11 +54,18 @@ impl Log {
         report.leftovers = leftovers::clean_up(&**disk, dir)?;
         let existing_segments = segment_bases(&**disk, dir)?;
 
-        let mut epochs = load_epochs(&**disk, dir, &mut report)?;
+        let torn = if options.was_clean || !options.config.defers_epochs {
+            None
+        } else {
+            LeaderEpochs::load_torn(&**disk, dir)
+        };
+        let is_torn = torn.is_some();
+        let mut epochs = torn.map_or_else(|| load_epochs(&**disk, dir, &mut report), Ok)?;
         let stored = epochs.clone();
 
-        let recovered = Recovery::new(&options, &mut epochs, &mut report).run(existing_segments)?;
-        let Recovered { mut segments, mut active, end, below_log_start } = recovered;
+        let mut recovery = Recovery::new(&options, &mut epochs, &mut report);
+        recovery.is_checkpoint_torn = is_torn;
+        let Recovered { mut segments, mut active, end, below_log_start } = recovery.run(existing_segments)?;
 
         let first_base = segments.first().map_or(active.shape.base_offset, |segment| segment.base_offset());
         let listed =
@@ -93,7 +100,10 @@ impl Log {
         let is_emptied = options.log_start > Offset(0) && log_start == end.offset;
         epochs.truncate_from_end(if is_emptied { end.offset.plus(1) } else { end.offset });
         epochs.truncate_from_start(log_start);
-        if epochs != stored {
+        let may_be_unflushed = options.config.defers_epochs
+            && !options.was_clean
+            && stored.latest().is_some_and(|latest| latest.start_offset >= options.recovery_point);
+        if epochs != stored || is_torn || may_be_unflushed {
             epochs.store(&**disk, dir)?;
         }
 
@@ -113,7 +123,8 @@ impl Log {
             version: 0,
             last_snapshot: rebuilt.last_snapshot,
             snapshot_position: (Offset(-1), 0),
-            has_unstored_epochs: false,
+            has_unwritten_epoch: false,
+            has_stale_checkpoint: false,
             poisoned: None,
             is_interrupted: false,
             missing_segments: Vec::new(),

@@ -43,6 +43,8 @@ pub(crate) struct Recovery<'a> {
     epochs: &'a mut LeaderEpochs,
     /// Whether a leader epoch checkpoint existed. Epochs are compared only if it did.
     has_epochs: bool,
+    /// Whether that checkpoint may have lost its last entries.
+    pub is_checkpoint_torn: bool,
     /// The number of durable batches that agree with the checkpoint, minus the number that contradict it.
     epoch_agreement: i64,
     report: &'a mut RecoveryReport,
@@ -64,7 +66,7 @@ impl<'a> Recovery<'a> {
         report: &'a mut RecoveryReport,
     ) -> Self {
         let has_epochs = epochs.latest().is_some();
-        Self { options, epochs, has_epochs, epoch_agreement: 0, report }
+        Self { options, epochs, has_epochs, is_checkpoint_torn: false, epoch_agreement: 0, report }
     }
 
     /// Recovers the segments with these base offsets and sizes, which are in ascending order.

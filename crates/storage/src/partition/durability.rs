@@ -17,7 +17,7 @@ use super::acks::AppendOwner;
 use super::waiters::FetchWait;
 use super::{AppendFailure, AppendResult, Partition, Ticket};
 use crate::log_dir::DirState;
-use crate::log_dir::flusher::{DirtyFlags, Flushable};
+use crate::log_dir::flusher::{DirtyFlags, Flushable, Urgency};
 use klamm_host::Host;
 
 /// The topic settings that determine when records are flushed and committed.
@@ -186,7 +186,7 @@ impl Partition {
                 return;
             }
 
-            self.request_commit(host).request_round_for_follower();
+            self.request_commit(host).commit(host, Urgency::Follower).await;
             wait.ready().await;
         }
     }
@@ -268,8 +268,12 @@ impl Flushable for Partition {
         self.release_acks();
     }
 
-    fn flush_postponed(&self, now: MonoMs, bytes: u64, error: &LogError) {
+    fn flush_abandoned(&self, bytes: u64) {
         self.unflushed_bytes.fetch_add(bytes, Ordering::SeqCst);
+    }
+
+    fn flush_postponed(&self, now: MonoMs, bytes: u64, error: &LogError) {
+        self.flush_abandoned(bytes);
         if self.error_throttle.should_log_error(now) {
             tracing::error!(
                 topic = %self.topic, partition = %self.index, %error,

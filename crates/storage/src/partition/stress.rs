@@ -19,6 +19,7 @@ use klamm_protocol::records::{BATCH_HEADER_BYTES, BatchBuilder, RecordIter, Scan
 use super::acks::AppendOwner;
 use super::waker::ProduceWaker;
 use super::{AppendGroup, AppendOutcome, Partition, Ticket};
+use crate::log_dir::flusher::Urgency;
 use crate::testing::{directory_on, partition_in, slow_down};
 use klamm_host::Host;
 
@@ -70,7 +71,7 @@ async fn connection(host: Host, partition: Arc<Partition>, number: u64) -> Vec<O
                     assert_eq!(offsets[ticket.slot as usize].replace(append_info.base_offset), None);
                 }
                 if has_parked {
-                    partition.request_commit(&host).commit(&host).await;
+                    partition.request_commit(&host).commit(&host, Urgency::Waiter).await;
                 }
             }
         }

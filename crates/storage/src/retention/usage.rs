@@ -6,7 +6,7 @@
 //!
 //! **Invariant:** a file that cannot be examined counts as empty, so an error never causes an eviction.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -28,19 +28,19 @@ pub(super) struct Scan {
 
 /// Scans the log directory `path`, whose open logs are `partitions`. This blocks.
 pub(super) fn scan(disk: &dyn Disk, path: &Path, partitions: &[Arc<Partition>]) -> Scan {
-    let mut open = BTreeMap::new();
+    let mut open = BTreeSet::new();
     for partition in partitions {
-        open.insert(PartitionDirectory::live_name(&partition.topic, partition.index), partition);
+        open.insert(PartitionDirectory::live_name(&partition.topic, partition.index));
     }
     let mut scan = Scan { volume_bytes: disk.total_bytes(path).ok(), ..Scan::default() };
     for entry in disk.list_dir(path).unwrap_or_default() {
         let path = path.join(&entry.name);
         if !entry.is_dir {
             scan.other_bytes += file_bytes(disk, &path);
-        } else if let Some(partition) = open.get(&entry.name) {
+        } else if open.contains(&entry.name) {
             // The retention task itself keeps track of the segments that are waiting to be unlinked.
             let is_counted = |name: &str| !name.ends_with(".log") && !name.ends_with(".deleted");
-            scan.other_bytes += files_bytes(disk, &path, is_counted) + prefilled_bytes(disk, partition);
+            scan.other_bytes += files_bytes(disk, &path, is_counted);
         } else if PartitionDirectory::parse(&entry.name)
             .is_some_and(|directory| directory.kind == DirectoryKind::Delete)
         {
@@ -50,13 +50,6 @@ pub(super) fn scan(disk: &dyn Disk, path: &Path, partitions: &[Arc<Partition>]) 
         }
     }
     scan
-}
-
-/// Returns the size of the zeros after the last batch of the active segment.
-fn prefilled_bytes(disk: &dyn Disk, partition: &Partition) -> u64 {
-    let (_, segments) = partition.view.load();
-    let file_bytes = file_bytes(disk, segments.active().file().path());
-    file_bytes.saturating_sub(segments.active().size_bytes().into())
 }
 
 fn files_bytes(disk: &dyn Disk, dir: &Path, is_counted: impl Fn(&str) -> bool) -> u64 {

@@ -23,7 +23,7 @@ impl Simulation {
         let mut round = JournalRound::new();
         let can_journal = round.add(TOPIC_ID, PartitionIndex(0), &job).map_err(error_text)?;
         let written = match &self.journal {
-            Some(journal) if can_journal && journal.write(round, false) => journal.flush(0).map(|()| true),
+            Some(journal) if can_journal && journal.write(&mut round, ()) => journal.flush(0).map(|()| true),
             _ => Ok(false),
         };
 

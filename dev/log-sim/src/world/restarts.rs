@@ -131,8 +131,6 @@ impl Simulation {
         let mut log = if exists {
             let (log, report) = Log::open(open).map_err(error_text)?;
             if was_clean && !report.truncations.is_empty() {
-                // A clean shutdown must trim preallocated space, because Kafka's tools would treat the
-                // leftover zeros as corruption.
                 return Err(format!(
                     "the log needed truncation after a clean shutdown: {:?}",
                     report.truncations

@@ -4,7 +4,9 @@
 use bytes::Bytes;
 use klamm_cluster::quota::Quota;
 use klamm_protocol::api_key::ApiKey;
+use klamm_protocol::time::MonoMs;
 
+use super::window::InFlight;
 use super::{BarrierRequest, Connection, TURN_FRAMES_MAX, TURN_US_MAX};
 use crate::handlers;
 use crate::handlers::context::RequestContext;
@@ -15,7 +17,7 @@ use crate::request::{CloseReason, Frame, HandlerOutcome};
 
 impl Connection {
     /// Handles complete frames, up to the limit for one turn. Returns their number.
-    pub(super) fn handle_frames(&mut self) -> Result<usize, CloseReason> {
+    pub(super) fn handle_frames(&mut self, answered_count: usize) -> Result<usize, CloseReason> {
         let mut handled_count = 0;
         if self.is_peer_closed && self.is_long_poll {
             // Cancel the long poll, because the peer is no longer there to read its response.
@@ -65,8 +67,24 @@ impl Connection {
             }
         }
 
-        self.append_group()?;
+        self.append_or_hold_group(answered_count)?;
         Ok(handled_count)
+    }
+
+    /// Appends the collected requests, unless more are about to arrive that can share their flush.
+    fn append_or_hold_group(&mut self, answered: usize) -> Result<(), CloseReason> {
+        let collected = self.group.request_count();
+        let appended = self.slots.len() - collected;
+        let requests = InFlight { answered, appended, collected, collected_bytes: self.group.size_bytes() };
+
+        let may_get_more = !self.is_blocked() && self.may_read();
+        match self.window.hold_until_us(self.turn_us, requests) {
+            Some(until_us) if may_get_more && self.group.is_acks_all() => {
+                self.held_until = Some(MonoMs(until_us.div_ceil(1_000)));
+                Ok(())
+            }
+            _ => self.append_group(),
+        }
     }
 
     /// Parks a produce request in its response slot, or returns it if it is a barrier.
@@ -135,6 +153,7 @@ impl Connection {
     }
 
     pub(super) fn append_group(&mut self) -> Result<(), CloseReason> {
+        self.held_until = None;
         let Self { context, group, slots, waker, uncommitted, .. } = self;
         handlers::produce::append(context, group, slots, waker, uncommitted)
     }

@@ -87,8 +87,7 @@ fn invalid_acknowledgements_are_rejected_and_change_nothing() {
 
 #[test]
 fn a_full_disk_rejects_acknowledgements_and_uses_up_no_delivery_attempts() {
-    // With this durability, no space is preallocated in segments.
-    run(&["klamm.durability=page_cache"], async |queue| {
+    run(&[], async |queue| {
         let mut member = queue.member("a").await;
         queue.produce(0, &["x"; 2]).await;
         member.acquire(2).await;

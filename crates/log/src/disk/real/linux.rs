@@ -17,6 +17,8 @@ use crate::disk::{FileSystem, Residency};
 /// the measurements.
 const DIRECT_READ_BYTES_MAX: usize = 64 * 1024;
 
+pub(super) const DIRECT_FLAG: Option<i32> = Some(libc::O_DIRECT);
+
 const FAR_PAST_EOF: u64 = 1 << 62;
 
 /// A file system, identified by any open file on it. Here that file is a directory.

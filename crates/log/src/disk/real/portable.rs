@@ -9,6 +9,8 @@ use std::sync::atomic::{AtomicI64, Ordering};
 
 use crate::disk::FileSystem;
 
+pub(super) const DIRECT_FLAG: Option<i32> = None;
+
 /// Returns a different value on every call, because this system does not count how often a thread has blocked.
 /// Any slow operation is therefore treated as having blocked.
 #[must_use]

@@ -33,6 +33,8 @@ pub(crate) trait Flushable: Send + Sync {
     fn write_out(&self, job: &FlushJob, chunk_bytes: u32) -> Result<(), LogError>;
     /// Called after a successful flush of `bytes` bytes, once the new durable end offset has been published.
     fn flushed(&self, bytes: u64);
+    /// Called when a flush is left to another round. The `bytes` carry over to that one.
+    fn flush_abandoned(&self, bytes: u64);
     /// Called when a flush could not start. The `bytes` carry over to the next flush, and waiters keep
     /// waiting.
     fn flush_postponed(&self, now: MonoMs, bytes: u64, error: &LogError);

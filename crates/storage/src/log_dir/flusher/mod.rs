@@ -6,8 +6,8 @@
 //!
 //! A waiter first lets all other ready appends run. If it is then still the only waiter on an idle and quick disk,
 //! it flushes inline, which avoids a switch to another thread (see
-//! `ready_appends_are_covered_by_the_same_round` in `storage/src/log_dir/flusher/tests.rs`). Otherwise the
-//! directory's flusher task runs the round, when the [`schedule`] says so. `docs/adr/0002-group-commit.md` has the
+//! `ready_appends_are_covered_by_the_same_round` in `storage/src/log_dir/flusher/tests.rs`). Otherwise one of the
+//! directory's [`threads`] runs the round, when the [`schedule`] says so. `docs/adr/0002-group-commit.md` has the
 //! measurements. Data that no one is waiting for is flushed concurrently by [`write_back`].
 //!
 //! This module does not decide when an append is acknowledged, which is up to the partition, and it does not
@@ -18,28 +18,30 @@
 //! again (see
 //! `after_a_failed_round_nothing_is_flushed_and_every_append_fails` in `storage/src/log_dir/flusher/tests.rs`).
 
+mod copy_limit;
 mod flushable;
 mod rounds;
 mod schedule;
 #[cfg(test)]
 mod tests;
+mod threads;
 mod write_back;
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock};
 
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
-use klamm_host::{DirPressure, Host, Pool};
+use klamm_host::{DirPressure, Host};
 use klamm_log::disk::{Disk, DiskMutex, FileSystem};
-use klamm_log::{CommitJournal, FullHalf};
+use klamm_log::{CommitJournal, FullHalf, JournalRound};
 use klamm_protocol::time::MonoMs;
 use klamm_util::sync::Poison;
 use tokio::sync::Notify;
 
 pub(crate) use self::flushable::Flushable;
-use self::schedule::{ROUNDS_MAX, Round, Schedule, Urgency};
+pub use self::schedule::Urgency;
+use self::schedule::{SLOTS_MAX, Schedule};
+use self::threads::Dispatch;
 use crate::log_dir::DirState;
 
 /// The flush interval for partitions with page cache durability. It limits how much recovery has to read.
@@ -70,22 +72,24 @@ struct DirtySet {
 
 /// The flusher of one log directory.
 pub(crate) struct DirFlusher {
-    /// The file system handles of the commit rounds, by slot. Write-back has its own too, because each handle
+    /// The file system handle of the commit rounds. Write-back has its own, because each handle
     /// reports a write error only once.
-    file_systems: [Option<Arc<dyn FileSystem>>; ROUNDS_MAX],
+    file_system: Option<Arc<dyn FileSystem>>,
     write_back_file_system: Option<Arc<dyn FileSystem>>,
-    /// Tracks flush latency only, because a disk with slow flushes may still have fast appends.
+    /// Tracks inline flushes only, because a disk with slow flushes may still have fast appends.
     pressure: DirPressure,
-    schedule: Mutex<Schedule>,
+    dispatch: Mutex<Dispatch>,
+    wake_thread: Condvar,
+    wake_task: Notify,
     dirty: Mutex<DirtySet>,
     /// The number of bytes appended since the last write-back.
     write_back_bytes: AtomicU64,
-    changed: Notify,
     write_back_changed: Notify,
-    /// The commit journal, which stores copies of new batches from several partitions. It is created once a
-    /// round covers more than one partition.
+    /// The commit journal, which is created once the directory has had a few rounds.
     journal: OnceLock<CommitJournal>,
-    /// Held from the decision to copy a partition's batches until the copies are written, but not while they are flushed.
+    /// The buffers of the journal rounds, by slot.
+    copies: [Mutex<JournalRound>; SLOTS_MAX],
+    /// Locked from the decision to copy a partition's batches until the journal lists the copies.
     copying: DiskMutex<()>,
     /// A full half of the journal that could not be cleared yet. Locked during a write-back.
     uncleared: DiskMutex<Option<FullHalf>>,
@@ -106,16 +110,20 @@ impl DirFlusher {
     /// Creates the flusher. Call this before the first write to the directory, because a file system handle
     /// reports only the failures that occur after it was opened.
     pub fn new(disk: &dyn Disk, path: &Path) -> Self {
+        let file_system = disk.file_system(path).ok();
+        let schedule = Schedule::new(file_system.is_some());
         Self {
-            file_systems: std::array::from_fn(|_| disk.file_system(path).ok()),
+            file_system,
             write_back_file_system: disk.file_system(path).ok(),
-            pressure: DirPressure::for_flushes(),
-            schedule: Mutex::default(),
+            pressure: DirPressure::default(),
+            dispatch: Mutex::new(Dispatch::new(schedule)),
+            wake_thread: Condvar::new(),
+            wake_task: Notify::new(),
             dirty: Mutex::default(),
             write_back_bytes: AtomicU64::new(0),
-            changed: Notify::new(),
             write_back_changed: Notify::new(),
             journal: OnceLock::new(),
+            copies: Default::default(),
             copying: DiskMutex::default(),
             uncleared: DiskMutex::new(None),
             is_journal_requested: AtomicBool::new(false),
@@ -126,30 +134,6 @@ impl DirFlusher {
             commit_stats: Default::default(),
             is_stopped: AtomicBool::new(false),
         }
-    }
-
-    /// Records that a caller waits for the listed partitions, and wakes the flusher task if a round can start sooner.
-    fn request(&self, mut schedule: MutexGuard<'_, Schedule>, urgency: Urgency) {
-        let is_sooner = !schedule.is_empty() && schedule.request(urgency) && schedule.next_start().is_some();
-        drop(schedule);
-        if is_sooner {
-            self.changed.notify_one();
-        }
-    }
-
-    /// Ends a round, and wakes the flusher task if another round is needed.
-    fn end_round(&self, round: &Round, flush_us: Option<u64>) {
-        let mut schedule = self.lock_schedule();
-        schedule.end(round, flush_us);
-        let has_more = !schedule.is_empty();
-        drop(schedule);
-        if has_more {
-            self.changed.notify_one();
-        }
-    }
-
-    fn lock_schedule(&self) -> MutexGuard<'_, Schedule> {
-        self.schedule.lock().unpoisoned()
     }
 
     fn lock_dirty(&self) -> MutexGuard<'_, DirtySet> {
@@ -180,82 +164,60 @@ impl DirState {
     }
 
     fn list_for_commit(&self, host: &Host, partition: Arc<dyn Flushable>) {
-        if self.flusher.lock_schedule().list(partition, || host.mono()) {
-            self.flusher.changed.notify_one();
-        }
+        let mut dispatch = self.flusher.lock_dispatch();
+        dispatch.schedule.list(partition, || host.mono_us());
+        self.flusher.unlock_and_wake(dispatch);
     }
 
     /// Requests a commit round for a waiter.
     ///
-    /// If the disk is idle and quick, and there is little to flush, the round runs inline. Otherwise the flusher
-    /// task runs it as soon as possible.
+    /// If the disk is idle and quick, and there is little to flush, the round runs inline. Otherwise a flush
+    /// thread runs it.
     ///
-    /// This first yields to the tasks that are ready to append on this thread. Otherwise they would all be
+    /// Before an inline round, this yields to the tasks that are ready to append on this thread. Otherwise they would all be
     /// blocked behind the one that flushes, each would then find itself alone, and no round would ever cover
     /// two of them.
-    pub async fn commit(&self, host: &Host) {
-        tokio::task::yield_now().await;
-
-        // A write-back in progress may be flushing the same segment, and a network worker must not wait for that.
-        let may_block = host.can_flush_inline()
-            && !self.is_delayed.load(Ordering::Relaxed)
-            && !self.flusher.is_writing_back.load(Ordering::SeqCst);
-        let mut schedule = self.flusher.lock_schedule();
-        if !may_block || !schedule.may_run_inline() {
-            // If nothing is listed, a round has already taken the partition, or another appender is about to list it, in
-            // which case a round is due soon.
-            return self.flusher.request(schedule, Urgency::Waiter);
+    pub async fn commit(&self, host: &Host, urgency: Urgency) {
+        let may_run = |schedule: &Schedule| {
+            urgency != Urgency::Stream && schedule.may_run_inline() && self.may_block_worker(host)
+        };
+        if may_run(&self.flusher.lock_dispatch().schedule) {
+            tokio::task::yield_now().await;
         }
 
-        let round = schedule.start(host.mono());
-        drop(schedule);
-        host.maybe_slow(&self.flusher.pressure, || self.commit_round(host, &round));
+        let mut dispatch = self.flusher.lock_dispatch();
+        dispatch.schedule.request(urgency);
+        let mut next = may_run(&dispatch.schedule).then(|| dispatch.schedule.start(host.mono_us()));
+        while let Some(Some(mut round)) = next {
+            drop(dispatch);
+            let flush_us = host.maybe_slow(&self.flusher.pressure, || self.run_round(host, &mut round));
+            dispatch = self.flusher.lock_dispatch();
+            dispatch.schedule.end(&round, flush_us);
+
+            // The journal round may have passed the partition on.
+            next =
+                (flush_us.is_none() && may_run(&dispatch.schedule)).then(|| dispatch.schedule.start_bypass());
+        }
+        self.flusher.unlock_and_wake(dispatch);
     }
 
-    /// Requests that the flusher task runs a commit round as soon as possible.
+    fn may_block_worker(&self, host: &Host) -> bool {
+        // A write-back in progress may be flushing the same segment, and a network worker must not wait for that.
+        host.can_flush_inline()
+            && !self.is_delayed.load(Ordering::Relaxed)
+            && !self.flusher.is_writing_back.load(Ordering::SeqCst)
+    }
+
+    /// Requests that a flush thread runs a commit round as soon as possible.
     pub fn request_round(&self) {
-        self.flusher.request(self.flusher.lock_schedule(), Urgency::Waiter);
-    }
-
-    /// Like [`DirState::request_round`], but on a slow disk the round does not wait for the running ones.
-    pub(crate) fn request_round_for_follower(&self) {
-        self.flusher.request(self.flusher.lock_schedule(), Urgency::Follower);
+        let mut dispatch = self.flusher.lock_dispatch();
+        dispatch.schedule.request(Urgency::Waiter);
+        self.flusher.unlock_and_wake(dispatch);
     }
 
     /// Runs the directory's flusher task until [`DirState::stop_flusher`] is called.
     pub async fn run_flusher(self: Arc<Self>, host: Host) {
-        tokio::join!(self.run_commits(&host), self.run_write_backs(&host));
-    }
-
-    async fn run_commits(self: &Arc<Self>, host: &Host) {
-        let mut running = FuturesUnordered::new();
-        while !self.flusher.is_stopped.load(Ordering::SeqCst) {
-            let now = host.mono();
-            let due = {
-                let mut schedule = self.flusher.lock_schedule();
-                let due = schedule.next_start();
-                if due.is_some_and(|due| due <= now) {
-                    let job = self.clone().timed_round(host.clone(), schedule.start(now));
-                    running.push(host.offload(Pool::Flush, job));
-                    continue;
-                }
-                due
-            };
-
-            tokio::select! { biased;
-                Some(()) = running.next() => {}
-                () = changed_or_due(host, &self.flusher.changed, due) => {}
-            }
-        }
-        while running.next().await.is_some() {}
-    }
-
-    fn timed_round(self: Arc<Self>, host: Host, round: Round) -> impl FnOnce() + Send + 'static {
-        move || {
-            let started = host.mono();
-            self.commit_round(&host, &round);
-            self.flusher.pressure.record_write(started, host.mono(), Some(true));
-        }
+        tokio::join!(self.run_threads(&host), self.run_write_backs(&host));
     }
 
     /// Returns the number of commit rounds and their total duration in microseconds.
@@ -266,7 +228,7 @@ impl DirState {
     /// Stops the flusher task. Any remaining dirty data is flushed when the logs are closed.
     pub fn stop_flusher(&self) {
         self.flusher.is_stopped.store(true, Ordering::SeqCst);
-        self.flusher.changed.notify_one();
+        self.flusher.wake_task.notify_one();
         self.flusher.write_back_changed.notify_one();
     }
 }

@@ -1,31 +1,30 @@
 //! A flush round: selects the system calls that make the partitions durable, and reports the results.
 //!
-//! A few files are flushed individually, and many files with a single sync of their file system. If the
-//! directory has a commit journal, new batches from several partitions are written to it instead (see
-//! `docs/adr/0014-commit-journal.md`).
+//! A journal round copies small appends to the commit journal (see `docs/adr/0014-commit-journal.md`), and passes the other
+//! partitions back to the schedule. Those are flushed individually, or with a single sync of their file system.
 //!
 //! **Invariants:** a partition is listed for write-back before its batches are written to the journal. A failed flush takes
-//! the directory offline before its round ends, because the next round in that slot would not see the error.
+//! the directory offline before its round ends, because the next round with that handle would not see the error.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use klamm_host::Host;
 use klamm_log::disk::FileSystem;
-use klamm_log::{CommitJournal, FlushJob, JournalRound, LogError};
+use klamm_log::{CommitJournal, FlushJob, LogError};
 use klamm_util::sync::Poison;
 
 use super::Flushable;
-use super::schedule::Round;
+use super::copy_limit::SMALL_BYTES_MAX;
+use super::schedule::{FILE_SYNCS_MAX, Round, RoundKind};
 use crate::log_dir::DirState;
 
-/// Above this many file syncs, one sync of the file system is cheaper.
-const FILE_SYNCS_MAX: usize = 8;
-/// A larger round bypasses the journal, because writing its data twice would cost more than it saves.
-const JOURNALED_BYTES_MAX: u64 = 1 << 20;
-/// So does a round with few files that have more new bytes than this on average. They are flushed at the same time.
-const JOURNALED_BYTES_PER_FILE_MAX: u64 = 48 << 10;
-
+/// The most that one round copies, which bounds its buffer. With its padding, that fits into 8 MiB.
+const ROUND_BYTES_MAX: u32 = (8 << 20) - 8_192;
+/// Only small appends may use the last part of a half of the journal, which is one in this many.
+const RESERVED_SHARE: u32 = 16;
+/// A directory whose rounds have only one partition gets a journal after this many rounds.
+const ROUNDS_BEFORE_JOURNAL: u64 = 32;
 /// The most data submitted to the device at once, which limits how long other I/O has to wait.
 const WRITE_OUT_BYTES: u32 = 128 << 10;
 
@@ -33,8 +32,9 @@ const WRITE_OUT_BYTES: u32 = 128 << 10;
 type Job = (Arc<dyn Flushable>, u64, FlushJob);
 
 impl DirState {
-    /// Runs and ends a round for partitions that readers or producers are waiting for.
-    pub(super) fn commit_round(&self, host: &Host, round: &Round) {
+    /// Runs a round for partitions that readers or producers are waiting for, and returns its duration if it has used the
+    /// disk. Partitions that it passes on are removed from it.
+    pub(super) fn run_round(&self, host: &Host, round: &mut Round) -> Option<u64> {
         let _guard = RoundGuard(self);
         let started_us = host.mono_us();
         let mut jobs =
@@ -45,38 +45,38 @@ impl DirState {
             self.finish_job(host, partition, bytes, job.finish_journaled().map(drop));
         }
         if jobs.is_empty() {
-            return self.flusher.end_round(round, None);
+            return None;
         }
 
-        if self.should_journal(&jobs) {
-            match self.flusher.journal.get() {
-                Some(journal) => jobs = self.commit_via_journal(host, journal, round, jobs),
-                None if jobs.len() > 1 => self.flusher.request_journal(host),
-                None => {}
+        let large_bytes = match (round.kind, self.flusher.journal.get()) {
+            (RoundKind::Journal { slot }, Some(journal)) => {
+                self.commit_via_journal(host, journal, slot, round, jobs)?
             }
-        }
-        for partition in self.flush_jobs(host, jobs, self.flusher.file_systems[round.slot].as_deref()) {
-            self.requeue_for_commit(host, partition);
-        }
+            (RoundKind::Journal { .. }, None) => {
+                let has_copies = jobs.iter().any(|(.., job)| job.copy_bytes().is_some());
+                if jobs.len() > 1 || has_copies && self.round_count() >= ROUNDS_BEFORE_JOURNAL {
+                    self.flusher.request_journal(host);
+                }
+                self.bypass_journal(round, jobs);
+                return None;
+            }
+            (kind, _) => {
+                let file_system =
+                    self.flusher.file_system.as_deref().filter(|_| kind == RoundKind::FileSystem);
+                let large_bytes = large_bytes(&jobs);
+                for partition in self.flush_jobs(host, jobs, file_system) {
+                    self.requeue_for_commit(host, partition);
+                }
+                large_bytes
+            }
+        };
 
         let flush_us = host.mono_us() - started_us;
+        self.flusher.lock_dispatch().schedule.copy_limit.record(started_us + flush_us, large_bytes, flush_us);
         let [count, total_us] = &self.flusher.commit_stats;
         count.fetch_add(1, Ordering::Relaxed);
         total_us.fetch_add(flush_us, Ordering::Relaxed);
-        self.flusher.end_round(round, Some(flush_us));
-    }
-
-    fn should_journal(&self, jobs: &[Job]) -> bool {
-        let bytes: u64 = jobs.iter().filter_map(|(.., job)| job.copy_bytes()).map(u64::from).sum();
-        let is_worthwhile = match jobs.len() {
-            // A write-back may be holding the flush lock of any log.
-            _ if self.flusher.is_writing_back.load(Ordering::SeqCst) => true,
-            // Flushing a single partition is as fast as journaling it.
-            1 => false,
-            count @ ..=FILE_SYNCS_MAX => bytes <= count as u64 * JOURNALED_BYTES_PER_FILE_MAX,
-            _ => true,
-        };
-        is_worthwhile && bytes <= JOURNALED_BYTES_MAX
+        Some(flush_us)
     }
 
     /// Runs a round that fully flushes `partitions`, and returns those whose flush was postponed.
@@ -114,47 +114,74 @@ impl DirState {
         jobs
     }
 
-    /// Writes to the journal the jobs for which that is sufficient, and returns the other jobs.
+    /// Commits the jobs that suit the journal, and passes the others on. Returns their [`large_bytes`], or `None`
+    /// if it has not flushed the journal.
     fn commit_via_journal(
         &self,
         host: &Host,
         journal: &CommitJournal,
-        round: &Round,
+        slot: usize,
+        round: &mut Round,
         jobs: Vec<Job>,
-    ) -> Vec<Job> {
+    ) -> Option<u64> {
+        let mut copies = self.flusher.copies[slot].lock().unpoisoned();
         let copying = self.flusher.copying.lock().unpoisoned();
-        let mut copies = JournalRound::new();
-        let (journaled, mut others): (Vec<Job>, Vec<Job>) =
-            jobs.into_iter().partition(|(partition, _, job)| {
-                let (topic_id, index) = partition.key();
-                // If the batches cannot be read, fall back to a flush, which reports the error.
-                partition.may_be_journaled() && copies.add(topic_id, index, job).unwrap_or(false)
-            });
-        if journaled.is_empty() {
-            return others;
+        let sizes = jobs.iter().filter_map(|(.., job)| job.copy_bytes());
+        let mut bytes_max = self.flusher.lock_dispatch().schedule.copy_limit.bytes_max();
+
+        // Copy all large appends or none. A request would wait for the flush of the rest anyway.
+        let room_bytes = journal.free_bytes().saturating_sub(journal.half_bytes() / RESERVED_SHARE);
+        let wanted_bytes: u64 = sizes.filter(|bytes| *bytes <= bytes_max).map(u64::from).sum();
+        if wanted_bytes > room_bytes.min(ROUND_BYTES_MAX).into() {
+            bytes_max = SMALL_BYTES_MAX;
         }
 
+        let (journaled, others): (Vec<Job>, Vec<Job>) = jobs.into_iter().partition(|(partition, _, job)| {
+            let (topic_id, index) = partition.key();
+            let fits = |bytes| bytes <= bytes_max && copies.len_bytes() <= (ROUND_BYTES_MAX - bytes) as usize;
+            // If the batches cannot be read, fall back to a flush, which reports the error.
+            job.copy_bytes().is_some_and(fits)
+                && partition.may_be_journaled()
+                && copies.add(topic_id, index, job).unwrap_or(false)
+        });
+        self.bypass_journal(round, others);
+        if journaled.is_empty() {
+            return None;
+        }
+        self.flusher.unlock_and_wake(self.flusher.lock_dispatch());
+
         self.add_journaled(host, journaled.iter().map(|(partition, ..)| partition));
-        let is_written = journal.write(copies, round.expects_overlap);
-        let is_nearly_full = journal.is_nearly_full();
-        drop(copying);
-        if is_nearly_full {
+        let is_written = journal.write(&mut copies, copying);
+        // Switch to the other half before another round of this size finds no room.
+        if u64::from(journal.free_bytes()) < u64::from(journal.half_bytes() / 4) + wanted_bytes {
             self.expedite_write_back(host);
         }
         if !is_written {
-            others.extend(journaled);
-            return others;
+            self.bypass_journal(round, journaled);
+            return None;
         }
 
-        if let Err(error) = journal.flush(round.slot) {
-            others.extend(journaled);
-            self.fail_all(error, &others);
-            return Vec::new();
+        let large_bytes = large_bytes(&journaled);
+        match journal.flush(slot) {
+            Ok(()) => {
+                for (partition, bytes, job) in journaled {
+                    self.finish_job(host, partition, bytes, job.finish_journaled().map(drop));
+                }
+            }
+            Err(error) => self.fail_all(error, &journaled),
         }
-        for (partition, bytes, job) in journaled {
-            self.finish_job(host, partition, bytes, job.finish_journaled().map(drop));
-        }
-        others
+        Some(large_bytes)
+    }
+
+    /// Passes partitions on to a round that flushes their own files. `jobs` are in the order of the round's partitions.
+    fn bypass_journal(&self, round: &mut Round, jobs: Vec<Job>) {
+        let mut jobs = jobs.into_iter().peekable();
+        let bypassing = Vec::from_iter(round.partitions.extract_if(.., |partition| {
+            let job = jobs.next_if(|(other, ..)| Arc::ptr_eq(partition, other));
+            job.inspect(|(_, bytes, _)| partition.flush_abandoned(*bytes)).is_some()
+        }));
+        assert!(jobs.next().is_none(), "every job belongs to the round");
+        self.flusher.lock_dispatch().schedule.bypass(bypassing);
     }
 
     /// Takes the directory offline and fails all `jobs`, because nothing may be flushed after a failure.
@@ -201,7 +228,7 @@ impl DirState {
                 path: self.path.clone(),
                 source,
             })
-            // XFS may leave the last bytes in the disk's write cache. Syncing any one file flushes that
+            // A file system may leave its last writes in the disk's write cache. Syncing any one file flushes that
             // cache.
             .and_then(|()| jobs.iter().find_map(|(_, _, job)| job.sync_one()).unwrap_or(Ok(())));
 
@@ -263,6 +290,11 @@ impl DirState {
         }
         None
     }
+}
+
+/// Returns the size of the jobs that are not small.
+fn large_bytes(jobs: &[Job]) -> u64 {
+    jobs.iter().map(|(_, bytes, _)| *bytes).filter(|bytes| *bytes > SMALL_BYTES_MAX.into()).sum()
 }
 
 /// Takes the directory offline if a round panics, because it is then unknown which data is durable and

@@ -1,146 +1,194 @@
-//! Decides when a commit round starts, and which partitions it takes. This module does no I/O.
+//! Decides when a round starts, and which partitions it takes. This module does no I/O.
 //!
-//! Rounds normally run one at a time, so that each covers as much as possible. A follower is the exception if the disk is
-//! slow. It fetches again only after its flush, so waiting for another round first would double its cycle, and a record
-//! that just misses a fetch waits for two cycles.
+//! ```text
+//! listed ──(little data)──> journal round ─────────────────────────> durable
+//!    │                            │ (no room, or a new segment)         ^
+//!    └─────(much data)──────> bypassing ──> file or file system round ──┘
+//! ```
 //!
-//! **Invariants:** a partition is in at most one round at a time. Each running round has a slot of its own, which selects
-//! its file handles.
+//! Journal rounds normally run one at a time, so that each covers as much as possible. A follower is the exception if the disk
+//! is slow. It fetches again only after its flush, so waiting for another round first would double its cycle, and a record
+//! that just misses a fetch waits for two cycles. No journal round waits for the other kinds.
+//!
+//! **Invariants:** a partition is in at most one round at a time. Each running journal round has a slot of its own, which
+//! selects its file handle. At most one round syncs the file system.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use klamm_log::CommitJournal;
-use klamm_protocol::time::MonoMs;
 
 use super::Flushable;
+use super::copy_limit::CopyLimit;
 
-/// How many commit rounds may run at a time.
-pub(super) const ROUNDS_MAX: usize = CommitJournal::FLUSHES_MAX;
-/// The delay from the first append to a commit round when there is no waiter, for partitions whose readers
-/// see only durable data. This causes at most 200 flushes per second, at 35 µs of CPU each.
-const COMMIT_DELAY_MS: u64 = 5;
-/// After a round larger than this, the next round starts no sooner than [`BULK_ROUND_MS`] after that round
-/// started. At such a high append rate, this reduces the number of flushes and producer wakeups.
-const BULK_BYTES: u64 = 128 << 10;
-const BULK_ROUND_MS: u64 = 2;
+/// How many journal rounds may run at a time.
+pub(super) const SLOTS_MAX: usize = CommitJournal::FLUSHES_MAX;
+/// How many files may be flushed at a time. If more are waiting, one sync of the file system is cheaper.
+pub(super) const FILE_SYNCS_MAX: usize = 8;
+/// The delay from the first append to a round when there is no waiter, for partitions whose readers
+/// see only durable data. This causes at most 200 flushes per second.
+const COMMIT_DELAY_US: u64 = 5_000;
+/// The time from one round to the next for [`Urgency::Stream`].
+const STREAM_INTERVAL_US: u64 = 2_000;
 /// The most unflushed bytes that a single waiter flushes inline. More would block its thread for too long.
-const INLINE_BYTES_MAX: u64 = 64 << 10;
+const INLINE_BYTES_MAX: u64 = 128 << 10;
 /// A disk is slow if its rounds take longer than this on average. Two thread switches are then a small part of a round.
 const QUICK_ROUND_US_MAX: u64 = 800;
 /// The number of rounds that the average follows.
 const AVERAGED_ROUNDS: u64 = 8;
 
-/// How soon the listed partitions must be flushed.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Urgency {
-    /// No one is waiting.
-    #[default]
-    None,
-    /// A producer or a reader is waiting.
+/// Who waits for a flush.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Urgency {
+    /// A producer that goes on sending in the meantime, so that fewer flushes do not slow it down.
+    Stream,
+    /// A producer or a reader.
     Waiter,
-    /// A follower is waiting, and fetches nothing in the meantime.
+    /// A follower, which fetches nothing in the meantime.
     Follower,
 }
 
-/// A commit round that has started. Pass it to [`Schedule::end`] afterwards.
-pub(super) struct Round {
-    pub(super) slot: usize,
-    pub(super) partitions: Vec<Arc<dyn Flushable>>,
-    /// Whether a follower waits for this round on a slow disk, so that the next round may start before it ends.
-    pub(super) expects_overlap: bool,
+/// What a round flushes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum RoundKind {
+    Journal { slot: usize },
+    File,
+    FileSystem,
 }
 
-/// The commit rounds of one log directory.
+/// A round that has started. Pass it to [`Schedule::end`] afterwards.
+pub(super) struct Round {
+    pub(super) kind: RoundKind,
+    pub(super) partitions: Vec<Arc<dyn Flushable>>,
+}
+
+/// The rounds of one log directory.
 #[derive(Default)]
 pub(super) struct Schedule {
+    pub(super) copy_limit: CopyLimit,
+    can_sync_file_system: bool,
     /// Partitions whose readers see only durable data, or that have a waiting producer.
     listed: Vec<Arc<dyn Flushable>>,
-    urgency: Urgency,
-    /// When the listed partitions are flushed if no one waits for them.
-    due: Option<MonoMs>,
-    not_before: MonoMs,
-    is_slot_taken: [bool; ROUNDS_MAX],
+    /// How many of those, from the front, have been found to have little data.
+    sorted_count: usize,
+    /// The same, for partitions that are still in an earlier round.
+    blocked: Vec<Arc<dyn Flushable>>,
+    /// Partitions whose own files must be flushed. They count as being in a round.
+    bypassing: VecDeque<Arc<dyn Flushable>>,
+    /// When the next journal round is due. This is `None` if no partition is listed.
+    due_us: Option<u64>,
+    /// The same for the blocked partitions.
+    blocked_due_us: Option<u64>,
+    has_follower: bool,
+    last_start_us: u64,
+    is_slot_taken: [bool; SLOTS_MAX],
+    file_round_count: usize,
+    is_syncing_file_system: bool,
     average_round_us: u64,
 }
 
 impl Schedule {
-    /// Lists a partition. Returns whether the next round may now be due sooner.
-    pub(super) fn list(&mut self, partition: Arc<dyn Flushable>, now: impl FnOnce() -> MonoMs) -> bool {
-        self.listed.push(partition);
-        let is_first = self.due.is_none();
-        self.due.get_or_insert_with(|| now().plus_ms(COMMIT_DELAY_MS));
-        is_first || self.urgency == Urgency::Follower
+    pub(super) fn new(can_sync_file_system: bool) -> Self {
+        Self { can_sync_file_system, ..Self::default() }
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.listed.is_empty()
+    pub(super) fn list(&mut self, partition: Arc<dyn Flushable>, now_us: impl FnOnce() -> u64) {
+        let due_us = if is_in_round(&partition) {
+            self.blocked.push(partition);
+            &mut self.blocked_due_us
+        } else {
+            self.listed.push(partition);
+            &mut self.due_us
+        };
+        due_us.get_or_insert_with(|| now_us() + COMMIT_DELAY_US);
     }
 
-    /// Records that a caller waits for the listed partitions. Returns whether the next round may now be due sooner.
-    pub(super) fn request(&mut self, urgency: Urgency) -> bool {
-        let before = self.urgency;
-        self.urgency = before.max(urgency);
-        self.urgency != before
+    /// Records that a caller waits for the listed partitions.
+    pub(super) fn request(&mut self, urgency: Urgency) {
+        // If nothing is listed, a round has already taken the partition, or another appender is about to list it.
+        for due_us in self.due_us.iter_mut().chain(&mut self.blocked_due_us) {
+            *due_us = match urgency {
+                Urgency::Stream => (self.last_start_us + STREAM_INTERVAL_US).min(*due_us),
+                Urgency::Waiter | Urgency::Follower => 0,
+            };
+            self.has_follower |= urgency == Urgency::Follower;
+        }
+        self.sort_out_large();
+    }
+
+    /// Takes over partitions from a journal round, so that their own files are flushed.
+    pub(super) fn bypass(&mut self, partitions: Vec<Arc<dyn Flushable>>) {
+        debug_assert!(partitions.iter().all(is_in_round));
+        self.bypassing.extend(partitions);
     }
 
     /// Returns when the next round should start, or `None` if that takes an append, a request or the end of a round.
-    pub(super) fn next_start(&self) -> Option<MonoMs> {
-        if self.listed.iter().all(is_in_round) {
-            return None;
-        }
+    pub(super) fn next_start_us(&self) -> Option<u64> {
+        if self.next_bypass().is_some() { Some(0) } else { self.next_slot().and(self.due_us) }
+    }
 
-        let running = self.running_count();
-        match self.urgency {
-            Urgency::Follower if running == 0 || self.is_slow() && running < ROUNDS_MAX => Some(MonoMs(0)),
-            _ if running > 0 => None,
-            Urgency::None => self.due.map(|due| due.max(self.not_before)),
-            Urgency::Waiter | Urgency::Follower => Some(self.not_before),
-        }
+    /// Returns when a sleeping thread should look for a round. Soon after one, another append is likely, which then need not
+    /// wake the thread only to set its timer.
+    pub(super) fn next_check_us(&self, now_us: u64) -> Option<u64> {
+        self.next_start_us()
+            .or((now_us < self.last_start_us + COMMIT_DELAY_US).then_some(now_us + COMMIT_DELAY_US))
+    }
+
+    /// Returns whether no round is running.
+    pub(super) fn is_idle(&self) -> bool {
+        !self.is_slot_taken.contains(&true) && self.file_round_count == 0 && !self.is_syncing_file_system
     }
 
     /// Returns whether a waiter may run the next round on its network worker.
     pub(super) fn may_run_inline(&self) -> bool {
-        self.running_count() == 0
+        self.is_idle()
             && !self.is_slow()
-            && matches!(&self.listed[..], [only] if only.unflushed_bytes() <= INLINE_BYTES_MAX)
+            && self.listed.len() + self.bypassing.len() == 1
+            && self
+                .listed
+                .iter()
+                .chain(&self.bypassing)
+                .all(|only| only.unflushed_bytes() <= INLINE_BYTES_MAX)
     }
 
-    /// Starts a round with the listed partitions that are in no other round. A later waiter must request another one.
-    pub(super) fn start(&mut self, now: MonoMs) -> Round {
-        let slot = self.is_slot_taken.iter().position(|is_taken| !is_taken).expect("a slot is free");
-        self.is_slot_taken[slot] = true;
+    /// Starts a round, if one is due.
+    pub(super) fn start(&mut self, now_us: u64) -> Option<Round> {
+        let round = self.start_journal_round(now_us).or_else(|| self.start_bypass())?;
+        self.last_start_us = now_us;
+        Some(round)
+    }
 
-        let partitions: Vec<_> = self.listed.extract_if(.., |partition| !is_in_round(partition)).collect();
-        for partition in &partitions {
-            let flags = partition.dirty_flags();
-            flags.in_round.store(true, Ordering::SeqCst);
-            // Use a swap instead of a store to synchronize with an appender that found the flag already set. This
-            // round must see that appender's data.
-            flags.for_commit.swap(false, Ordering::SeqCst);
-        }
-
-        let expects_overlap = self.urgency == Urgency::Follower && self.is_slow();
-        if self.listed.is_empty() {
-            self.urgency = Urgency::None;
-            self.due = None;
+    /// Starts a round for partitions that bypass the journal, if there are any and the disk has capacity for it.
+    pub(super) fn start_bypass(&mut self) -> Option<Round> {
+        let kind = self.next_bypass()?;
+        let count = if kind == RoundKind::File {
+            self.file_round_count += 1;
+            1
         } else {
-            // A follower whose partition stays listed asks again when that partition's round ends.
-            self.urgency = self.urgency.min(Urgency::Waiter);
-        }
-
-        if partitions.iter().map(|partition| partition.unflushed_bytes()).sum::<u64>() > BULK_BYTES {
-            self.not_before = now.plus_ms(BULK_ROUND_MS);
-        }
-        Round { slot, partitions, expects_overlap }
+            self.is_syncing_file_system = true;
+            self.bypassing.len()
+        };
+        Some(Round { kind, partitions: self.bypassing.drain(..count).collect() })
     }
 
     /// Ends a round. `flush_us` is its duration, if it has used the disk.
     pub(super) fn end(&mut self, round: &Round, flush_us: Option<u64>) {
-        assert!(std::mem::take(&mut self.is_slot_taken[round.slot]), "the round is running");
+        match round.kind {
+            RoundKind::Journal { slot } => assert!(std::mem::take(&mut self.is_slot_taken[slot])),
+            RoundKind::File => self.file_round_count -= 1,
+            RoundKind::FileSystem => assert!(std::mem::take(&mut self.is_syncing_file_system)),
+        }
+
         for partition in &round.partitions {
             partition.dirty_flags().in_round.store(false, Ordering::SeqCst);
         }
+        for partition in self.blocked.extract_if(.., |partition| !is_in_round(partition)) {
+            self.listed.push(partition);
+            self.due_us = self.due_us.into_iter().chain(self.blocked_due_us).min();
+        }
+        self.blocked_due_us.take_if(|_| self.blocked.is_empty());
+        self.sort_out_large();
 
         if let Some(flush_us) = flush_us {
             // One stall must not make a quick disk count as slow.
@@ -150,13 +198,65 @@ impl Schedule {
         }
     }
 
-    fn running_count(&self) -> usize {
-        self.is_slot_taken.iter().filter(|is_taken| **is_taken).count()
+    /// Starts a round with all listed partitions. A later waiter must request another one.
+    fn start_journal_round(&mut self, now_us: u64) -> Option<Round> {
+        self.due_us.filter(|due_us| *due_us <= now_us)?;
+        let slot = self.next_slot()?;
+        self.is_slot_taken[slot] = true;
+
+        // A follower whose partition is blocked asks again when that partition's round ends.
+        self.has_follower = false;
+        self.due_us = None;
+
+        self.sorted_count = 0;
+        self.listed.iter().for_each(enter_round);
+        Some(Round { kind: RoundKind::Journal { slot }, partitions: std::mem::take(&mut self.listed) })
+    }
+
+    /// Lets awaited partitions with much data bypass the journal at once. They could otherwise miss a sync of the file system
+    /// while they wait for a journal round.
+    fn sort_out_large(&mut self) {
+        if self.due_us != Some(0) {
+            return;
+        }
+
+        let bytes_max = u64::from(self.copy_limit.bytes_max());
+        let large =
+            self.listed.extract_if(self.sorted_count.., |partition| partition.unflushed_bytes() > bytes_max);
+        self.bypassing.extend(large.inspect(enter_round));
+        self.sorted_count = self.listed.len();
+        self.due_us.take_if(|_| self.listed.is_empty());
+    }
+
+    fn next_slot(&self) -> Option<usize> {
+        let may_start = !self.is_slot_taken.contains(&true) || self.has_follower && self.is_slow();
+        self.is_slot_taken
+            .iter()
+            .position(|is_taken| !is_taken)
+            .filter(|_| may_start && !self.listed.is_empty())
+    }
+
+    fn next_bypass(&self) -> Option<RoundKind> {
+        if self.bypassing.is_empty() || self.is_syncing_file_system {
+            None
+        } else if self.can_sync_file_system && self.bypassing.len() > FILE_SYNCS_MAX {
+            Some(RoundKind::FileSystem)
+        } else {
+            (self.file_round_count < FILE_SYNCS_MAX).then_some(RoundKind::File)
+        }
     }
 
     fn is_slow(&self) -> bool {
         self.average_round_us > QUICK_ROUND_US_MAX
     }
+}
+
+fn enter_round(partition: &Arc<dyn Flushable>) {
+    let flags = partition.dirty_flags();
+    flags.in_round.store(true, Ordering::SeqCst);
+    // Use a swap instead of a store to synchronize with an appender that found the flag already set. The
+    // round must see that appender's data.
+    flags.for_commit.swap(false, Ordering::SeqCst);
 }
 
 fn is_in_round(partition: &Arc<dyn Flushable>) -> bool {

@@ -10,6 +10,7 @@ use std::time::Duration;
 use klamm_cluster::config::Durability;
 use klamm_log::disk::{Disk, DiskOperation, Fault, MemoryDisk};
 
+use super::schedule::{Round, RoundKind};
 use super::*;
 use crate::partition::Partition;
 use crate::partition::waker::ProduceWaker;
@@ -17,15 +18,38 @@ use crate::testing::{append_one, append_value, directory_on, partition_in};
 use klamm_host::Host;
 
 fn start_round(dir: &DirState) -> Round {
-    dir.flusher.lock_schedule().start(MonoMs(0))
+    dir.request_round();
+    dir.flusher.lock_dispatch().schedule.start(0).expect("a round should be due")
+}
+
+fn next_start_us(dir: &DirState) -> Option<u64> {
+    dir.flusher.lock_dispatch().schedule.next_start_us()
+}
+
+fn end_round(dir: &DirState, round: &Round) {
+    let mut dispatch = dir.flusher.lock_dispatch();
+    dispatch.schedule.end(round, None);
+    dir.flusher.unlock_and_wake(dispatch);
+}
+
+fn run_alone(dir: &DirState, host: &Host, mut round: Round) {
+    dir.run_round(host, &mut round);
+    end_round(dir, &round);
+}
+
+/// Runs a round, and the rounds to which it passes partitions on.
+fn run(dir: &DirState, host: &Host, round: Round) {
+    let later = std::iter::from_fn(|| dir.flusher.lock_dispatch().schedule.start_bypass());
+    [round].into_iter().chain(later).for_each(|round| run_alone(dir, host, round));
 }
 
 /// Makes the schedule take the disk for a slow one.
-fn slow_down_flushes(dir: &DirState) {
-    let mut schedule = dir.flusher.lock_schedule();
+fn slow_down_flushes(dir: &Arc<DirState>, disk: &MemoryDisk) {
+    let partition = partition_in(dir, disk, 99, Durability::Flushed);
     for _ in 0..16 {
-        let round = schedule.start(MonoMs(0));
-        schedule.end(&round, Some(2_000));
+        partition.request_commit(&Host::real());
+        let round = start_round(dir);
+        dir.flusher.lock_dispatch().schedule.end(&round, Some(2_000));
     }
 }
 
@@ -54,7 +78,7 @@ async fn partition_deleted_before_its_flush_does_not_take_the_directory_offline(
 
     let dirty = start_round(&dir);
     assert_eq!(dirty.partitions.len(), 1);
-    dir.commit_round(&host, &dirty);
+    run(&dir, &host, dirty);
     assert!(!dir.is_offline());
 
     // The partition may have been listed again before it was deleted.
@@ -78,10 +102,10 @@ async fn after_a_failed_round_nothing_is_flushed_and_every_append_fails() {
     // This append arrives while the first round is failing.
     assert!(append_one(&host, &partitions[1], &wakers[1]));
     disk.inject(Fault::Sync(ErrorKind::Other));
-    dir.commit_round(&host, &first);
+    run(&dir, &host, first);
     assert!(dir.is_offline());
     let _ = disk.take_journal();
-    dir.commit_round(&host, &start_round(&dir));
+    run(&dir, &host, start_round(&dir));
     assert!(!disk.take_journal().iter().any(is_sync), "nothing should be flushed after a failed flush");
     for (partition, waker) in partitions.iter().zip(&wakers) {
         assert_eq!(partition.view.limits().flushed.offset.0, 0);
@@ -100,7 +124,7 @@ async fn after_a_failed_journal_flush_no_log_in_the_round_is_flushed() {
 
     // Only the first partition can use the journal, because the other one has never been flushed.
     assert!(append_one(&host, &partitions[0], &wakers[0]));
-    dir.commit_round(&host, &start_round(&dir));
+    run(&dir, &host, start_round(&dir));
     assert!(wakers[0].take()[0].result.is_ok());
 
     let journal = CommitJournal::create(&disk, &dir.path, 4_096).expect("the journal should fit on the disk");
@@ -111,7 +135,7 @@ async fn after_a_failed_journal_flush_no_log_in_the_round_is_flushed() {
 
     let _ = disk.take_journal();
     disk.inject(Fault::Sync(ErrorKind::Other));
-    dir.commit_round(&host, &start_round(&dir));
+    run(&dir, &host, start_round(&dir));
     assert!(dir.is_offline());
     // The disk does not record the sync that failed.
     assert!(!disk.take_journal().iter().any(is_sync), "nothing should be flushed after a failed flush");
@@ -170,14 +194,15 @@ async fn round_that_becomes_due_during_an_inline_flush_runs_after_it() {
     let partition = partition_in(&dir, &disk, 0, Durability::Flushed);
 
     // Simulate a waiter that is running a round and has already taken its partitions.
+    partition.request_commit(&host);
     let round = start_round(&dir);
     assert!(append_one(&host, &partition, &waker));
     tokio::spawn(dir.clone().run_flusher(host.clone()));
     dir.request_round();
     tokio::task::yield_now().await;
-    assert_eq!(dir.flusher.lock_schedule().next_start(), None);
+    assert_eq!(next_start_us(&dir), None);
 
-    dir.flusher.end_round(&round, None);
+    end_round(&dir, &round);
     let flushed = async {
         while partition.view.limits().flushed.offset.0 == 0 {
             tokio::task::yield_now().await;
@@ -198,7 +223,7 @@ async fn single_waiter_flushes_inline_even_after_one_slow_flush() {
     dir.flusher.pressure.record_write(host.mono(), host.mono().plus_ms(slow_ms), Some(true));
     assert!(append_one(&host, &partition, &waker));
     // The flusher task is not running, so the append can complete only through an inline flush.
-    dir.commit(&host).await;
+    dir.commit(&host, Urgency::Waiter).await;
     let completions = waker.take();
     assert!(completions.len() == 1 && completions[0].result.is_ok());
 }
@@ -210,14 +235,14 @@ async fn ready_appends_are_covered_by_the_same_round() {
     let dir = directory_on(&disk);
     tokio::spawn(dir.clone().run_flusher(host.clone()));
 
-    let producers = (0..8).map(|index| {
+    let producers = (0..9).map(|index| {
         let partition = partition_in(&dir, &disk, index, Durability::Flushed);
         let host = host.clone();
         let dir = dir.clone();
         let waker = Arc::<ProduceWaker>::default();
         tokio::spawn(async move {
             assert!(append_one(&host, &partition, &waker));
-            dir.commit(&host).await;
+            dir.commit(&host, Urgency::Waiter).await;
             tokio::time::timeout(Duration::from_secs(30), waker.woken())
                 .await
                 .expect("the append should complete");
@@ -249,12 +274,12 @@ async fn a_waiter_does_not_block_its_network_worker_on_a_slow_disk() {
     let waker = Arc::<ProduceWaker>::default();
     let dir = directory_on(&disk);
     let partition = partition_in(&dir, &disk, 0, Durability::Flushed);
-    slow_down_flushes(&dir);
+    slow_down_flushes(&dir, &disk);
 
     assert!(append_one(&host, &partition, &waker));
-    dir.commit(&host).await;
+    dir.commit(&host, Urgency::Waiter).await;
     assert!(waker.take().is_empty());
-    assert_eq!(dir.flusher.lock_schedule().next_start(), Some(MonoMs(0)));
+    assert_eq!(next_start_us(&dir), Some(0));
 }
 
 #[tokio::test]
@@ -264,38 +289,64 @@ async fn only_a_follower_on_a_slow_disk_starts_a_round_during_another() {
         let disk = MemoryDisk::new();
         let dir = directory_on(&disk);
         if is_slow {
-            slow_down_flushes(&dir);
+            slow_down_flushes(&dir, &disk);
         }
         let partitions: Vec<_> =
             (0..5).map(|index| partition_in(&dir, &disk, index, Durability::Flushed)).collect();
         let may_start_after_append = |index: usize| {
             assert!(append_one(&host, &partitions[index], &Arc::default()));
-            dir.request_round_for_follower();
-            dir.flusher.lock_schedule().next_start().is_some()
+            dir.flusher.lock_dispatch().schedule.request(Urgency::Follower);
+            next_start_us(&dir).is_some()
         };
 
         assert!(may_start_after_append(0));
         let first = start_round(&dir);
         assert!(append_one(&host, &partitions[1], &Arc::default()));
         dir.request_round();
-        assert_eq!(dir.flusher.lock_schedule().next_start(), None, "producers share the next round");
+        assert_eq!(next_start_us(&dir), None, "producers share the next round");
         assert_eq!(may_start_after_append(1), is_slow);
         if !is_slow {
             continue;
         }
 
-        assert_eq!(start_round(&dir).slot, 1);
+        assert_eq!(start_round(&dir).kind, RoundKind::Journal { slot: 1 });
         assert!(!may_start_after_append(0), "a partition is in one round at a time");
-        for index in 2..ROUNDS_MAX {
+        for index in 2..SLOTS_MAX {
             assert!(may_start_after_append(index));
             assert_eq!(start_round(&dir).partitions.len(), 1);
         }
         assert!(!may_start_after_append(4), "every slot is taken");
 
-        dir.flusher.end_round(&first, None);
+        end_round(&dir, &first);
         let last = start_round(&dir);
-        assert_eq!((last.slot, last.partitions.len()), (0, 2));
+        assert_eq!((last.kind, last.partitions.len()), (RoundKind::Journal { slot: 0 }, 2));
     }
+}
+
+#[tokio::test]
+async fn a_small_write_does_not_wait_for_the_files_of_large_ones() {
+    let host = Host::real();
+    let disk = MemoryDisk::new();
+    let dir = directory_on(&disk);
+    let partitions = [0, 1, 2].map(|index| partition_in(&dir, &disk, index, Durability::Flushed));
+    let append =
+        |index: usize, bytes| append_value(&host, &partitions[index], &Arc::default(), &vec![0; bytes]);
+    let committed = || partitions.each_ref().map(|partition| partition.is_committed());
+    assert!(append(0, 1) && append(1, 1) && append(2, 1));
+    run(&dir, &host, start_round(&dir));
+    assert!(dir.flusher.journal.set(CommitJournal::create(&disk, &dir.path, 512 << 10).unwrap()).is_ok());
+
+    assert!(append(0, 140_000) && append(1, 140_000) && append(2, 80_000));
+    run_alone(&dir, &host, start_round(&dir));
+    assert_eq!(committed(), [false, false, true]);
+
+    let hanging = start_round(&dir);
+    run_alone(&dir, &host, start_round(&dir));
+    assert!(append(2, 1));
+    run_alone(&dir, &host, start_round(&dir));
+    assert_eq!(committed(), [false, true, true]);
+    run_alone(&dir, &host, hanging);
+    assert_eq!(committed(), [true; 3]);
 }
 
 #[tokio::test]
@@ -309,12 +360,12 @@ async fn a_round_for_partitions_that_are_durable_already_does_not_use_the_disk()
     );
     for _ in 0..2 {
         partitions.iter().for_each(|partition| assert!(append_one(&host, partition, &Arc::default())));
-        dir.commit_round(&host, &start_round(&dir));
+        run(&dir, &host, start_round(&dir));
     }
 
     let _ = disk.take_journal();
     partitions.iter().for_each(|partition| partition.commit_soon(&host));
-    dir.commit_round(&host, &start_round(&dir));
+    run(&dir, &host, start_round(&dir));
     assert_eq!(disk.take_journal(), []);
 }
 
@@ -329,7 +380,7 @@ async fn a_truncating_partition_leaves_the_journal_and_stays_out() {
     );
     let commit = || {
         partitions.iter().for_each(|partition| assert!(append_one(&host, partition, &Arc::default())));
-        dir.commit_round(&host, &start_round(&dir));
+        run(&dir, &host, start_round(&dir));
     };
     let journaled = || {
         let tails = klamm_log::read_journal(&disk, &dir.path).expect("the journal can be read");

@@ -2,7 +2,7 @@
 //! rounds.
 //!
 //! Write-back limits how much recovery reads after a kill, and how much data the commit journal holds. It
-//! also creates the journal once commit rounds cover several partitions. Data left unflushed by `page_cache`
+//! also creates the journal when the commit rounds ask for one. Data left unflushed by `page_cache`
 //! durability is written to the device in chunks, so that other I/O waits for one chunk and not for all of
 //! it.
 //!
@@ -22,16 +22,15 @@ use super::{DirFlusher, Flushable, WRITE_BACK_BYTES_MAX, WRITE_BACK_DELAY_MS};
 use crate::log_dir::DirState;
 use klamm_host::{Host, Pool};
 
-/// The size of each half of the journal. If more than this is committed within a second, rounds flush the
-/// segments directly.
-const JOURNAL_HALF_BYTES: u32 = 16 << 20;
+/// The size of each half of the journal, and the smaller sizes for a directory with little space.
+const JOURNAL_HALF_BYTES: [u32; 3] = [16 << 20, 4 << 20, 1 << 20];
 /// The journal is created only if the free disk space is at least this many times its size.
 const JOURNAL_FREE_SPACE_FACTOR: u64 = 16;
 /// The delay before checking again whether there is enough space for the journal.
 const JOURNAL_RETRY_MS: u64 = 60_000;
 
 impl DirFlusher {
-    /// Requests the creation of a journal, because rounds are covering several partitions.
+    /// Requests the creation of a journal.
     pub(super) fn request_journal(&self, host: &Host) {
         let is_due = host.mono().0 >= self.journal_retry_at_ms.load(Ordering::Relaxed);
         let may_create = is_due && self.may_have_journal.load(Ordering::Relaxed);
@@ -214,10 +213,14 @@ impl DirState {
     /// flushes many files.
     fn create_journal(&self, host: &Host) {
         let disk = host.disk();
-        let half_bytes = JOURNAL_HALF_BYTES / host.scale_down_factor();
-        let room_bytes = 2 * u64::from(half_bytes) * JOURNAL_FREE_SPACE_FACTOR;
-        let has_space = !disk.available_bytes(&self.path).is_ok_and(|available| available < room_bytes);
-        if has_space && self.cap.can_absorb(2 * u64::from(half_bytes)) {
+        let available_bytes = disk.available_bytes(&self.path).unwrap_or(u64::MAX);
+        let fits = |half_bytes: &u32| {
+            let bytes = 2 * u64::from(*half_bytes);
+            bytes * JOURNAL_FREE_SPACE_FACTOR <= available_bytes && self.cap.can_absorb(bytes)
+        };
+        if let Some(half_bytes) =
+            JOURNAL_HALF_BYTES.iter().map(|bytes| bytes / host.scale_down_factor()).find(fits)
+        {
             match CommitJournal::create(&*disk, &self.path, half_bytes) {
                 Ok(journal) => {
                     self.cap.record_written(2 * u64::from(half_bytes));
@@ -230,7 +233,7 @@ impl DirState {
                 }
             }
         } else {
-            tracing::info!(directory = %self.path.display(), room_bytes, "not enough disk space for a commit journal; retrying later");
+            tracing::info!(directory = %self.path.display(), available_bytes, "not enough disk space for a commit journal; retrying later");
         }
         let retry = host.mono().plus_ms(JOURNAL_RETRY_MS);
         self.flusher.journal_retry_at_ms.store(retry.0, Ordering::Relaxed);
