@@ -176,7 +176,10 @@ impl Machine for RealMachine {
         let mut timed = |began: MonoMs| {
             let waits_before = pressure.is_watched(began).then(thread_waits);
             job();
-            pressure.record_write(began, self.mono(), waits_before.map(|before| thread_waits() != before));
+            let ended = self.mono();
+            if ended.since_ms(began) >= DirPressure::SLOW_WRITE_MS {
+                pressure.record_write(began, ended, waits_before.map(|before| thread_waits() != before));
+            }
         };
         let now = self.mono();
         if pressure.is_slow(now) && !is_current_thread_runtime() {

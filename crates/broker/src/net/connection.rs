@@ -459,7 +459,7 @@ impl Connection {
         }
 
         let mut read_bytes = 0;
-        while self.may_read() && read_bytes < TURN_READ_BYTES_MAX {
+        while self.may_read() && read_bytes < TURN_READ_BYTES_MAX && !self.input.has_large_frame() {
             let Some(buffer) = self.input.read_buffer() else {
                 self.starved_since.get_or_insert_with(|| self.broker.host.mono());
                 break;

@@ -23,6 +23,8 @@ const READ_BYTES_MIN: usize = 4 * 1024;
 /// Once [`READ_BYTES`] of a frame have arrived, space for the rest is allocated at once up to this size.
 /// Beyond it, the buffer grows by doubling.
 const WHOLE_FRAME_BYTES_MAX: usize = 1024 * 1024;
+/// From this size on, another turn costs less than moving a frame to a larger buffer.
+const LARGE_FRAME_BYTES_MIN: usize = 128 * 1024;
 /// The buffer space that a connection gets even when the memory budget is exhausted.
 const ALWAYS_GRANTED_BYTES: usize = 8 * 1024;
 /// Leftover data up to this size is copied out of a larger buffer, so that the buffer can be freed.
@@ -145,6 +147,11 @@ impl InputBuffer {
             Ok(Some(length)) => self.buffer.len() >= 4 + length,
             Err(_) => true,
         }
+    }
+
+    /// Returns whether a complete frame is waiting that is too large to be copied when the buffer grows.
+    pub(crate) fn has_large_frame(&self) -> bool {
+        matches!(self.declared_length(), Ok(Some(LARGE_FRAME_BYTES_MIN..))) && self.has_frame()
     }
 
     /// Releases the memory that the leftover data does not need. The connection calls this after a turn.
