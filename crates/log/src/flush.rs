@@ -162,7 +162,7 @@ impl FlushJob {
     /// Returns the number of sync calls that [`FlushJob::run`] makes.
     #[must_use]
     pub fn sync_count(&self) -> usize {
-        let others = usize::from(self.has_dir_changes()) + usize::from(self.has_epoch_changes());
+        let others = if self.has_epoch_changes() { 2 } else { usize::from(self.has_dir_changes()) };
         self.files.len() + files::INDEX_FILES * self.index_bases.len() + others
     }
 
@@ -294,12 +294,14 @@ impl FlushJob {
 
     fn sync(&self) -> Result<(), LogError> {
         let FlushState { disk, dir, .. } = &self.view.flush;
-        // Sync the directory first. Otherwise a file's content could be durable without its directory entry.
-        if self.has_dir_changes() {
-            disk.sync_dir(dir).map_err(LogError::io("sync", dir))?;
-        }
-        if self.has_epoch_changes() {
+        // The appender may have just replaced the checkpoint, so the directory is synced after it.
+        let has_epoch_changes = self.has_epoch_changes();
+        if has_epoch_changes {
             files::sync_if_exists(&**disk, &dir.join(files::LEADER_EPOCH_CHECKPOINT))?;
+        }
+        // Sync the directory before the segments. Otherwise their content could be durable without a directory entry.
+        if has_epoch_changes || self.has_dir_changes() {
+            disk.sync_dir(dir).map_err(LogError::io("sync", dir))?;
         }
         if !self.index_bases.is_empty() {
             files::sync_if_exists(&**disk, &dir.join(files::SEGMENT_LIST))?;

@@ -302,8 +302,6 @@ impl Log {
             }
         }
 
-        // The file may be new.
-        self.view.record_dir_change();
         self.view.flush.epoch_changes.increment();
         self.has_unwritten_epoch = false;
         self.view.publish_epochs(self.epochs.clone());

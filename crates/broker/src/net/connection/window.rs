@@ -22,7 +22,7 @@ const WAIT_US_MAX: u64 = 100_000;
 const BALANCE_WAITS_MAX: u64 = 8;
 /// A negative balance stops the gathering for this many times its amount, so that attempts cost at most 2% of the time.
 const PAUSE_FACTOR: u64 = 50;
-/// A producer without a window is streaming if it sends at least this much at once.
+/// A producer with a larger window is streaming if it sends at least this much at once.
 const STREAM_BYTES_MIN: usize = 16 << 10;
 
 /// A connection's Produce requests after a turn has read its input.
@@ -40,8 +40,8 @@ pub(super) struct InFlight {
 #[derive(Default)]
 pub(super) struct Window {
     is_gathering: bool,
-    /// Whether the producer has ever had more than a window in flight.
-    is_unlimited: bool,
+    /// The most requests that the producer has had in flight. With that many, it may be unable to send more.
+    peak: usize,
     is_streaming: bool,
     appended_at_us: u64,
     /// When the last appended request was answered, unless one is waiting.
@@ -64,10 +64,13 @@ impl Window {
         }
 
         let waited = answered + appended;
-        self.is_unlimited |= waited + collected > WINDOW_REQUESTS;
-        self.is_streaming = self.is_unlimited && waited > 0 && collected_bytes >= STREAM_BYTES_MIN;
+        self.peak = self.peak.max(waited + collected);
+        let has_large_window = self.peak > WINDOW_REQUESTS;
+        let can_send_more = has_large_window && waited + collected < self.peak;
+        self.is_streaming = can_send_more && waited > 0 && collected_bytes >= STREAM_BYTES_MIN;
+
         self.is_gathering |= waited > 0 && waited + collected == WINDOW_REQUESTS;
-        self.is_gathering &= !self.is_unlimited && now_us >= self.paused_until_us;
+        self.is_gathering &= !has_large_window && now_us >= self.paused_until_us;
         self.is_gathering &= collected_bytes / collected * WINDOW_REQUESTS <= HELD_BYTES_MAX;
 
         let until_us = if self.is_gathering { self.gather(now_us, collected) } else { None };
@@ -150,11 +153,13 @@ mod tests {
     }
 
     #[test]
-    fn a_producer_with_a_larger_window_streams_unless_its_request_is_alone() {
+    fn a_producer_with_a_larger_window_streams_unless_that_is_full_or_empty() {
         let mut window = gathering();
         assert_eq!(window.hold_until_us(10_100, requests(0, 0, 6)), None);
         assert_eq!(window.hold_until_us(10_200, requests(0, 4, 1)), None);
         assert_eq!(window.urgency(), Urgency::Stream);
+        assert_eq!(window.hold_until_us(10_300, requests(0, 5, 1)), None);
+        assert_eq!(window.urgency(), Urgency::Waiter);
         assert_eq!(window.hold_until_us(50_000, requests(0, 0, 1)), None);
         assert_eq!(window.urgency(), Urgency::Waiter);
     }
