@@ -59,9 +59,10 @@ class Disk:
     def cut_power(self) -> None:
         """Discards all that the file system has not yet written, and the write cache. Call `restore_power` next."""
         with open_own_mount(self.path, self.image, self.file_system) as directory:
+            # The cache goes first, because shutting ext4 down would flush it.
+            if self.medium:
+                self.medium.cut_power()
             fcntl.ioctl(directory, SHUTDOWN, NO_LOG_FLUSH)
-        if self.medium:
-            self.medium.cut_power()
 
     def restore_power(self) -> None:
         self.unmount()
