@@ -14,7 +14,7 @@
 //! - Directory entries become durable before file contents, and file contents before the target is published.
 //! - A flush publishes its target and nothing later, and nothing that was truncated in the meantime (see
 //!   `log/tests/crash.rs`).
-//! - The leader epoch checkpoint covers every flushed batch.
+//! - The leader epoch checkpoint covers every durable batch.
 //! - A failed flush is never retried, and no more of the log counts as durable after it.
 //! - The flushes of one log run one at a time, because the operating system reports a lost write only once.
 
@@ -67,13 +67,16 @@ impl PartitionView {
 
         let is_in_active = limits.flushed.segment_base == limits.end.segment_base;
         let unflushed_from = if is_in_active { limits.flushed.position } else { 0 };
+        // Once part of a segment has been flushed, its directory entry and all earlier segments are durable. Recovery
+        // rejects a batch whose epoch is not in the checkpoint.
+        let is_copy_enough = unflushed_from > 0
+            && self.flush.truncations.are_durable(truncations)
+            && self.flush.epoch_changes.are_durable(epoch_changes);
+
         let mut job = FlushJob {
             view: Arc::clone(self),
             target: limits.end,
-            // Once part of a segment has been flushed, its directory entry and all earlier segments are
-            // durable.
-            journal_from: (unflushed_from > 0 && self.flush.truncations.are_durable(truncations))
-                .then_some(limits.durable.position),
+            journal_from: is_copy_enough.then_some(limits.durable.position),
             durable_end: limits.durable.offset,
             unflushed_from,
             generation: limits.generation,

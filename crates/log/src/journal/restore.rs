@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::io;
 
 use bytes::Bytes;
-use klamm_protocol::ids::{LeaderEpoch, Offset};
+use klamm_protocol::ids::Offset;
 use klamm_protocol::records::BatchHeader;
 
 use crate::disk::{DiskFile, write_all_at};
@@ -34,11 +34,6 @@ impl JournaledBatches {
             self.0.split_off(&header.base_offset);
             self.0.insert(header.base_offset, batches.split_to(size_bytes));
         }
-    }
-
-    /// Returns the leader epoch of the batch that starts at `offset`.
-    pub(crate) fn epoch_at(&self, offset: Offset) -> Option<LeaderEpoch> {
-        Some(BatchHeader::parse(self.0.get(&offset)?).ok()?.leader_epoch)
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Bytes> {

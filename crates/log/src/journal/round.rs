@@ -56,7 +56,7 @@ impl JournalRound {
     }
 
     /// Adds the batches that `job` would make durable. Returns `false`, and adds nothing, if a copy of the
-    /// batches is not enough, because the job includes a new segment's directory entry, spans several
+    /// batches is not enough, because the job includes a new segment's directory entry or a new leader epoch, spans several
     /// segments or skips offsets.
     ///
     /// # Errors

@@ -318,7 +318,7 @@ impl Recovery<'_> {
             && let Some(header) = entry.header
             && let Some(checkpoint_epoch) = self.epochs.epoch_for_offset(entry.base_offset)
             && checkpoint_epoch != header.leader_epoch
-            && !self.starts_epoch(entry.base_offset, header.leader_epoch)
+            && !self.is_torn_off(header.leader_epoch)
         {
             return Err(InvalidBatch::WrongEpoch { expected: checkpoint_epoch, found: header.leader_epoch });
         }
@@ -326,11 +326,9 @@ impl Recovery<'_> {
         if walk.is_intact(entry)? { Ok(()) } else { Err(InvalidBatch::WrongCrc) }
     }
 
-    /// Returns whether a batch starts an epoch that a power cut has kept out of the checkpoint. If the batch was durable, the
-    /// journal has a copy, whose checksum covers the epoch. The batch's own CRC does not.
-    fn starts_epoch(&self, offset: Offset, epoch: LeaderEpoch) -> bool {
-        self.epochs.latest().is_none_or(|latest| latest.leader_epoch < epoch)
-            && (self.is_checkpoint_torn || self.options.journaled_batches.epoch_at(offset) == Some(epoch))
+    /// Returns whether `epoch` may be one that a torn checkpoint has lost.
+    fn is_torn_off(&self, epoch: LeaderEpoch) -> bool {
+        self.is_checkpoint_torn && self.epochs.latest().is_none_or(|latest| latest.leader_epoch < epoch)
     }
 
     /// Detects a corrupt base offset, which the CRC does not cover.
