@@ -6,6 +6,9 @@ use super::operator::{Election, Operator};
 use super::plan::LOG_DIRS;
 use crate::simulation::cluster::faults::MachineFault;
 
+/// The clients work for at least this long, in simulated time.
+const LOAD_MS_MIN: u64 = 70_000;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fault {
     Machine(MachineFault),
@@ -55,6 +58,9 @@ impl Operator<'_> {
             }
         }
         self.settle().await;
+
+        // One fault can stop all writes for most of a short run.
+        self.cluster.sleep(LOAD_MS_MIN.saturating_sub(self.cluster.client.mono().0)).await;
     }
 
     async fn inject_fault(&mut self, fault: Fault) {
