@@ -141,6 +141,8 @@ fn collect_responses(tools: &Tools, product: Product<'_>) -> BTreeMap<String, Ve
     let settings = [
         ("authorizer.class.name", AUTHORIZER),
         ("super.users", "User:ANONYMOUS"),
+        // Retention would move the start offset between the requests of two users.
+        ("log.retention.ms", "-1"),
         ("sasl.enabled.mechanisms", "PLAIN"),
         ("listener.name.sasl_plaintext.plain.sasl.jaas.config", &format!("{PLAIN} required{passwords};")),
     ];
