@@ -38,7 +38,7 @@ const QUICK_ROUND_US_MAX: u64 = 800;
 /// The number of rounds that the average follows.
 const AVERAGED_ROUNDS: u64 = 8;
 
-/// Who waits for a flush.
+/// The kind of caller that waits for a flush, which determines how soon its round starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Urgency {
     /// A producer that goes on sending in the meantime, so that fewer flushes do not slow it down.
