@@ -114,8 +114,8 @@ impl DirState {
         jobs
     }
 
-    /// Commits the jobs that suit the journal, and passes the others on. Returns their [`large_bytes`], or `None`
-    /// if it has not flushed the journal.
+    /// Commits the jobs that suit the journal, and passes the others on. Returns the [`large_bytes`] that it
+    /// has copied, or `None` if it has not flushed the journal.
     fn commit_via_journal(
         &self,
         host: &Host,
