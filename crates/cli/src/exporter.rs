@@ -19,6 +19,7 @@ use klamm_broker::{KafkaMetrics, MBean, MBeanValue};
 use klamm_commands::format_error;
 use klamm_exporter::{Attribute, Config, Exporter, Generation, Protection, Value};
 use klamm_http::{Credential, HttpPort, PortSettings, Signer};
+use klamm_util::prometheus::{kind_of, write_family, write_sample};
 use tokio::sync::Mutex;
 
 const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -290,8 +291,8 @@ impl Scraper {
             ),
         ] {
             let Some(value) = value.filter(|_| is_wanted(name)) else { continue };
-            let metric_type = if name.ends_with("_total") { "counter" } else { "gauge" };
-            text += &format!("# TYPE {name} {metric_type}\n{name} {value:?}\n");
+            write_family(&mut text, name, kind_of(name), "");
+            write_sample(&mut text, name, &[], &format_args!("{value:?}"));
         }
         Ok(text)
     }

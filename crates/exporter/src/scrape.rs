@@ -6,9 +6,9 @@
 //! - An attribute that a scrape has not seen is forgotten.
 
 use std::collections::BTreeMap;
-use std::fmt::Write;
 use std::sync::Arc;
 
+use klamm_util::prometheus::{Label, write_family, write_sample};
 use klamm_util::sort::SharedSort;
 
 use crate::attribute::{Attribute, Value};
@@ -49,8 +49,8 @@ struct Entry {
 
 struct Series {
     family: Arc<str>,
-    /// The labels as they are written, without the braces.
-    labels: Box<str>,
+    /// The names and values of the labels, in the order of their names.
+    labels: Box<[(Box<str>, Box<str>)]>,
     metric_type: MetricType,
     fixed_value: Option<f64>,
     factor: f64,
@@ -123,13 +123,7 @@ impl Exporter {
             let name = [family, if has_suffix { "_total" } else { "" }].concat();
 
             if is_wanted(&name) {
-                // Writing to a String cannot fail.
-                let _ = writeln!(
-                    text,
-                    "# HELP {name} {}\n# TYPE {name} {}",
-                    self.families[family],
-                    metric_type.name()
-                );
+                write_family(&mut text, &name, metric_type.name(), &self.families[family]);
                 self.write_samples(&name, samples, &mut text);
             }
         }
@@ -144,13 +138,10 @@ impl Exporter {
         let has_duplicates = samples.windows(2).any(|pair| pair[0].series.labels == pair[1].series.labels);
 
         for Sample { key, series, value } in samples {
-            let labels = &*series.labels;
-            let _ = match (has_duplicates, labels.is_empty()) {
-                (false, true) => writeln!(text, "{name} {value:?}"),
-                (false, false) => writeln!(text, "{name}{{{labels}}} {value:?}"),
-                (true, true) => writeln!(text, "{name}{{_objectname={}}} {value:?}", quoted(key)),
-                (true, false) => writeln!(text, "{name}{{_objectname={},{labels}}} {value:?}", quoted(key)),
-            };
+            let own = series.labels.iter().map(|(name, value)| -> Label<'_> { (name, value) });
+            let object_name: Label<'_> = ("_objectname", &key);
+            let labels = Vec::from_iter(has_duplicates.then_some(object_name).into_iter().chain(own));
+            write_sample(text, name, &labels, &format_args!("{value:?}"));
         }
     }
 
@@ -176,15 +167,15 @@ impl Exporter {
 
         let mut labels = BTreeMap::new();
         for [name, value] in mapping.labels.iter().filter(|label| !label.contains(&String::new())) {
-            labels.insert(safe_name(&name.replace(':', "_"), self.config.lowercases_labels), quoted(value));
+            labels.insert(safe_name(&name.replace(':', "_"), self.config.lowercases_labels), value);
         }
         labels.remove("_objectname");
-        let labels = Vec::from_iter(labels.iter().map(|(name, value)| format!("{name}={value}"))).join(",");
+        let labels = labels.into_iter().map(|(name, value)| (name.into(), value.as_str().into())).collect();
 
         let family = self.families.entry(name.into());
         let name = family.key().clone();
-        family.or_insert_with(|| escaped(&mapping.help.unwrap_or_else(|| default_help(attribute))));
-        Some(Series { family: name, labels: labels.into(), metric_type, fixed_value, factor: mapping.factor })
+        family.or_insert_with(|| mapping.help.unwrap_or_else(|| default_help(attribute)));
+        Some(Series { family: name, labels, metric_type, fixed_value, factor: mapping.factor })
     }
 }
 
@@ -212,12 +203,4 @@ fn without_reserved_suffixes(mut name: &str) -> &str {
         name = shorter;
     }
     name
-}
-
-fn escaped(text: &str) -> String {
-    text.replace('\\', r"\\").replace('\n', r"\n")
-}
-
-fn quoted(text: &str) -> String {
-    format!("\"{}\"", escaped(text).replace('"', "\\\""))
 }

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use klamm_util::prometheus::{kind_of, write_family, write_sample};
+
 use crate::clusters::now_ms;
 use crate::findings::{Finding, Kind};
 use crate::progress::Activity;
@@ -77,21 +79,27 @@ impl Metrics {
 
 impl fmt::Display for Metrics {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut family = |name: &str, help: &str, samples: Vec<(String, f64)>| {
-            let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
-            writeln!(f, "# HELP {name} {help}\n# TYPE {name} {kind}")?;
-            samples.iter().try_for_each(|(labels, value)| writeln!(f, "{name}{labels} {value}"))
+        let mut family = |name: &str, help: &str, samples: Vec<(Option<(&str, &str)>, f64)>| {
+            let mut text = String::new();
+            write_family(&mut text, name, kind_of(name), help);
+            for (label, value) in samples {
+                match label {
+                    Some((label, content)) => write_sample(&mut text, name, &[(label, &content)], &value),
+                    None => write_sample(&mut text, name, &[], &value),
+                }
+            }
+            f.write_str(&text)
         };
-        let single = |value: f64| vec![(String::new(), value)];
+        let single = |value: f64| vec![(None, value)];
         let by_topic = |value: fn(&TopicMetrics) -> f64| {
-            self.topics.iter().map(|(name, topic)| (format!("{{topic={name:?}}}"), value(topic))).collect()
+            self.topics.iter().map(|(name, topic)| (Some(("topic", name.as_str())), value(topic))).collect()
         };
         let states = [
             ("copying", self.copying_count),
             ("waiting", self.waiting_count),
             ("stopped", self.stopped_count),
         ];
-        let states = states.map(|(state, count)| (format!("{{state={state:?}}}"), count as f64));
+        let states = states.map(|(state, count)| (Some(("state", state)), count as f64));
 
         family(
             "klamm_mirror_lag_seconds",

@@ -1,14 +1,17 @@
 //! Writes an instance's metrics in the text format of Prometheus.
-//!
-//! No label needs escaping, because application IDs and the names of stores are valid as topic names.
 
-use std::fmt::{Display, Write};
+use std::fmt::Display;
+
+use klamm_util::prometheus::{Label, kind_of, write_family, write_sample};
 
 use crate::metrics::{StoreMetrics, TaskMetrics, TaskStatus};
 use crate::worker::{Counter, State, WorkerReport};
 
 /// A family's name, its help text, and how to read its value. It is a counter if its name ends with `_total`.
 type Family<T> = (&'static str, &'static str, fn(&T) -> Option<f64>);
+
+/// The labels of a sample, other than the application ID.
+type Labels = Vec<(&'static str, String)>;
 
 const STATES: [(State, &str); 4] = [
     (State::Rebalancing, "rebalancing"),
@@ -81,15 +84,16 @@ impl Scrape<'_> {
     }
 
     fn write_instance(&self, page: &mut Page<'_>) {
-        let states = STATES.map(|(state, name)| (label("state", name), f64::from(state == self.state)));
+        let states =
+            STATES.map(|(state, name)| (labelled(&[], "state", name), f64::from(state == self.state)));
         page.write("state", "1 for the state that the instance is in.", states);
 
         for Counter { name, help, value } in &self.counters {
-            page.write(&name.replace('-', "_"), help, [("", *value as f64)]);
+            page.write(&name.replace('-', "_"), help, [(Vec::new(), *value as f64)]);
         }
 
         let ages = (1..).zip(&self.workers).map(|(number, report)| {
-            (label("worker", number), seconds(self.now_ms.saturating_sub(report.at_ms) as i64))
+            (labelled(&[], "worker", number), seconds(self.now_ms.saturating_sub(report.at_ms) as i64))
         });
         page.write(
             "worker_report_age_seconds",
@@ -101,19 +105,19 @@ impl Scrape<'_> {
     fn write_tasks(&self, page: &mut Page<'_>) {
         // While a task moves within the instance, the reports of two workers may have it.
         let tasks = self.workers.iter().flat_map(|report| &report.tasks);
-        let tasks =
-            Vec::from_iter(tasks.map(|task| (label("worker", task.worker) + &label("task", task.id), task)));
+        let tasks = Vec::from_iter(
+            tasks.map(|task| (labelled(&labelled(&[], "worker", task.worker), "task", task.id), task)),
+        );
 
         let statuses = tasks.iter().flat_map(|(labels, task)| {
-            TASK_STATUSES.map(|(status, name)| {
-                (labels.clone() + &label("status", name), f64::from(status == task.status))
-            })
+            TASK_STATUSES
+                .map(|(status, name)| (labelled(labels, "status", name), f64::from(status == task.status)))
         });
         page.write("task_status", "1 for the status that the task has.", statuses);
         page.write_each(TASK_FAMILIES, &tasks);
 
         let stores = tasks.iter().flat_map(|(labels, task)| {
-            task.stores.iter().map(|store| (labels.clone() + &label("store", &store.name), store))
+            task.stores.iter().map(|store| (labelled(labels, "store", &store.name), store))
         });
         page.write_each(STORE_FAMILIES, &Vec::from_iter(stores));
     }
@@ -125,28 +129,31 @@ struct Page<'a> {
 }
 
 impl Page<'_> {
-    fn write_each<T>(&mut self, families: &[Family<T>], items: &[(String, &T)]) {
+    fn write_each<T>(&mut self, families: &[Family<T>], items: &[(Labels, &T)]) {
         for (name, help, read) in families {
-            self.write(name, help, items.iter().filter_map(|(labels, item)| Some((labels, read(item)?))));
+            self.write(
+                name,
+                help,
+                items.iter().filter_map(|(labels, item)| Some((labels.clone(), read(item)?))),
+            );
         }
     }
 
-    /// Writes one family. Each sample has its labels other than the application ID.
-    fn write(&mut self, name: &str, help: &str, samples: impl IntoIterator<Item = (impl Display, f64)>) {
-        let Self { text, application_id } = self;
+    fn write(&mut self, name: &str, help: &str, samples: impl IntoIterator<Item = (Labels, f64)>) {
         let name = format!("klamm_streams_{name}");
-        let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
+        write_family(&mut self.text, &name, kind_of(&name), help);
 
-        _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} {kind}");
         for (labels, value) in samples {
-            _ = writeln!(text, "{name}{{application_id=\"{application_id}\"{labels}}} {value}");
+            let mut all: Vec<Label<'_>> = vec![("application_id", &self.application_id)];
+            all.extend(labels.iter().map(|(name, text)| -> Label<'_> { (name, text) }));
+            write_sample(&mut self.text, &name, &all, &value);
         }
     }
 }
 
-/// Formats a label that follows another one.
-fn label(name: &str, value: impl Display) -> String {
-    format!(",{name}=\"{value}\"")
+/// Returns `labels` with one more.
+fn labelled(labels: &[(&'static str, String)], name: &'static str, value: impl Display) -> Labels {
+    [labels, &[(name, value.to_string())]].concat()
 }
 
 fn seconds(time_ms: i64) -> f64 {

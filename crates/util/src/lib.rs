@@ -7,6 +7,7 @@ pub mod backoff;
 pub mod duration;
 pub mod nearest;
 pub mod ordered;
+pub mod prometheus;
 pub mod properties;
 pub mod providers;
 pub mod random;

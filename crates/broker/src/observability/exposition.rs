@@ -1,8 +1,8 @@
-//! Writes OpenMetrics text for series that are built during a scrape.
-//!
-//! Their labels contain names chosen by clients, and `prometheus-client` does not escape label values.
+//! Collects the series that the broker builds during a scrape.
 
-use std::fmt::{Display, Write as _};
+use std::fmt::Display;
+
+use klamm_util::prometheus::{Label, write_family, write_sample};
 
 /// The label value that stands for all clients beyond a cap.
 pub(crate) const OTHER: &str = "other";
@@ -24,16 +24,13 @@ impl Exposition {
     /// Starts the metric family `klamm_NAME`.
     pub(crate) fn family(&mut self, name: &'static str, kind: &str, help: &str) {
         self.family = name;
-        let _ = writeln!(self.text, "# HELP klamm_{name} {help}.\n# TYPE klamm_{name} {kind}");
+        write_family(&mut self.text, &format!("klamm_{name}"), kind, &format!("{help}."));
     }
 
     /// Writes one sample of the current family.
     pub(crate) fn sample(&mut self, suffix: &str, labels: &[(&str, &str)], value: impl Display) {
-        let escaped = |text: &str| text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
-        let labels: Vec<_> =
-            labels.iter().map(|(name, text)| format!("{name}=\"{}\"", escaped(text))).collect();
-        let labels = if labels.is_empty() { String::new() } else { format!("{{{}}}", labels.join(",")) };
-        let _ = writeln!(self.text, "klamm_{}{suffix}{labels} {value}", self.family);
+        let labels = Vec::from_iter(labels.iter().map(|(name, text)| -> Label<'_> { (name, text) }));
+        write_sample(&mut self.text, &format!("klamm_{}{suffix}", self.family), &labels, &value);
     }
 
     /// Writes the `_count` and `_sum` samples for `count` events that took `total_us` in total.

@@ -1,7 +1,8 @@
 //! The metrics of this worker's tasks, in Prometheus's text format.
 
-use std::fmt::Write as _;
 use std::sync::atomic::Ordering::Relaxed;
+
+use klamm_util::prometheus::{kind_of, write_family, write_sample};
 
 use crate::task::{Phase, Progress};
 use crate::worker::Roster;
@@ -78,20 +79,15 @@ const METRICS: [Metric; 12] = [
 pub fn render(roster: &Roster, is_healthy: bool) -> String {
     let name = "klamm_connect_worker_healthy";
     let help = "1 if the worker can reach its cluster and is in its group.";
-    let mut text = format!("# HELP {name} {help}\n# TYPE {name} gauge\n{name} {}\n", u8::from(is_healthy));
+    let mut text = String::new();
+    write_family(&mut text, name, kind_of(name), help);
+    write_sample(&mut text, name, &[], &u8::from(is_healthy));
+
     for Metric { name, help, read } in METRICS {
-        let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
-        let _ = writeln!(
-            text,
-            "# HELP klamm_connect_task_{name} {help}\n# TYPE klamm_connect_task_{name} {kind}"
-        );
+        let name = format!("klamm_connect_task_{name}");
+        write_family(&mut text, &name, kind_of(&name), help);
         for ((connector, task), (_, progress)) in &roster.tasks {
-            let connector = connector.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
-            let _ = writeln!(
-                text,
-                "klamm_connect_task_{name}{{connector=\"{connector}\",task=\"{task}\"}} {}",
-                read(progress)
-            );
+            write_sample(&mut text, &name, &[("connector", connector), ("task", task)], &read(progress));
         }
     }
     text

@@ -6,11 +6,11 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::fmt::{Display, Write};
 
 use axum::body::Body;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
+use klamm_util::prometheus::{Label, write_family, write_sample};
 use klamm_util::sort::SharedSort;
 use tokio::sync::mpsc;
 
@@ -126,8 +126,10 @@ pub(super) fn respond(clusters: LagByCluster, failed_notifications: u64, query: 
 
     let counter_name = "klamm_lag_notices_failed_total";
     let (chunks, mut receiver) = mpsc::channel(1);
-    let text = format!("# TYPE {counter_name} counter\n{counter_name} {failed_notifications}\n");
-    tokio::spawn(Writer { text, name: "", line_prefix: String::new(), chunks }.write_all(clusters, names));
+    let mut text = String::new();
+    write_family(&mut text, counter_name, "counter", "");
+    write_sample(&mut text, counter_name, &[], &failed_notifications);
+    tokio::spawn(Writer { text, name: "", cluster: String::new(), chunks }.write_all(clusters, names));
     let body = Body::from_stream(futures_util::stream::poll_fn(move |context| {
         receiver.poll_recv(context).map(|chunk| chunk.map(std::io::Result::Ok))
     }));
@@ -176,8 +178,7 @@ fn write_unhealthy_groups(lag: &ClusterLag, out: &mut Writer) {
 struct Writer {
     text: String,
     name: &'static str,
-    /// The start of each line for the current family and cluster.
-    line_prefix: String,
+    cluster: String,
     chunks: mpsc::Sender<String>,
 }
 
@@ -187,15 +188,10 @@ impl Writer {
         for (name, scope) in
             FAMILIES.iter().filter(|(name, _)| names.split(',').any(|prefix| name.starts_with(prefix)))
         {
-            writeln!(self.text, "# TYPE {name} gauge").ok()?;
+            write_family(&mut self.text, name, "gauge", "");
             for (cluster, lag) in &clusters {
-                let burrow_label = if name.starts_with("burrow") {
-                    format!(",cluster=\"{cluster}\"")
-                } else {
-                    String::new()
-                };
                 self.name = name;
-                self.line_prefix = format!("{name}{{cluster_name=\"{cluster}\"{burrow_label}");
+                self.cluster.clone_from(cluster);
                 if name.starts_with("klamm") || lag.round_ms.is_some() && !lag.missing.contains_key("cluster")
                 {
                     self.write_family(*scope, lag).await?;
@@ -254,7 +250,7 @@ impl Writer {
                         .owner
                         .as_ref()
                         .map_or(["unknown"; 3], |owner| [&owner.host, &owner.member_id, &owner.client_id]);
-                    let labels: [(_, &dyn Display); 6] = [
+                    let labels: [Label<'_>; 6] = [
                         (label, &name),
                         ("topic", topic),
                         ("partition", index),
@@ -271,25 +267,17 @@ impl Writer {
         }
     }
 
-    fn sample(&mut self, labels: &[(&str, &dyn Display)], value: Option<i64>) {
+    fn sample(&mut self, labels: &[Label<'_>], value: Option<i64>) {
         let Some(value) = value else { return };
-        let text = &mut self.text;
-        text.push_str(&self.line_prefix);
-        for (name, label) in labels {
-            text.extend([",", name, "=\""]);
-            let start = text.len();
-            let _ = write!(text, "{label}");
-            if text[start..].bytes().any(|byte| matches!(byte, b'\\' | b'"' | b'\n')) {
-                let label = text.split_off(start);
-                text.push_str(&label.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n"));
-            }
-            text.push('"');
-        }
-        let _ = if self.name.ends_with("_seconds") {
-            writeln!(text, "}} {}.{:03}", value / 1_000, value % 1_000)
+        let cluster: [Label<'_>; 2] = [("cluster_name", &self.cluster), ("cluster", &self.cluster)];
+        let labels = [&cluster[..1 + usize::from(self.name.starts_with("burrow"))], labels].concat();
+
+        if self.name.ends_with("_seconds") {
+            let seconds = format!("{}.{:03}", value / 1_000, value % 1_000);
+            write_sample(&mut self.text, self.name, &labels, &seconds);
         } else {
-            writeln!(text, "}} {value}")
-        };
+            write_sample(&mut self.text, self.name, &labels, &value);
+        }
     }
 
     async fn send_if_full(&mut self) -> Option<()> {
