@@ -1,12 +1,18 @@
 //! Administrative logic that the command line, its imitations of Kafka's tools, and the console share.
 //!
-//! This crate parses input and makes plans. It prints nothing and changes nothing on its own: each front end shows a plan in its own
-//! way, asks for confirmation, and applies it.
+//! This crate parses input, judges changes, makes plans and decodes records. It changes nothing on its own: each front end shows a
+//! plan in its own way, asks for confirmation, and applies it.
 
 pub mod acls;
 pub mod collections;
 pub mod connect;
+pub mod format;
+pub mod groups;
 pub mod offsets;
+pub mod records;
+pub mod risks;
+pub mod settings;
 pub mod sizes;
 pub mod time;
+pub mod topics;
 pub mod units;

@@ -1,4 +1,4 @@
-//! Parses the times and durations that people type.
+//! Parses the times and durations that people type, and formats durations.
 
 use std::time::Duration;
 
@@ -41,6 +41,17 @@ pub fn parse_time_ms(text: &str, zone: &TimeZone, now: Timestamp) -> Option<i64>
 #[must_use]
 pub fn parse_duration(text: &str) -> Option<Duration> {
     parse_span(text)?.try_into().ok()
+}
+
+/// Formats a duration in the largest unit of which it has at least two.
+#[must_use]
+pub fn format_duration(ms: i64) -> String {
+    match ms / 1_000 {
+        seconds @ ..120 => format!("{seconds} s"),
+        seconds @ ..7_200 => format!("{} min", seconds / 60),
+        seconds @ ..172_800 => format!("{} h", seconds / 3_600),
+        seconds => format!("{} days", seconds / 86_400),
+    }
 }
 
 /// A final number without a unit counts as seconds.

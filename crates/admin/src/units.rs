@@ -1,9 +1,10 @@
 //! Converts the durations and sizes in the values of settings to the plain numbers that Kafka requires.
 
 use klamm_protocol::schedule::RETRY_BACKOFF_SETTING;
+use klamm_util::size::format_bytes;
 
 use crate::sizes::expand_size;
-use crate::time::parse_duration;
+use crate::time::{format_duration, parse_duration};
 
 /// The reason why a value is not a number of milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -37,4 +38,16 @@ pub fn expand_units(key: &str, value: &str) -> Result<String, InvalidDuration> {
         return Err(InvalidDuration::FractionOfMillisecond);
     }
     Ok(duration.as_millis().to_string())
+}
+
+/// Formats the value of a setting. A number of milliseconds or bytes is followed by its size in a larger unit.
+#[must_use]
+pub fn describe_value(key: &str, value: &str) -> String {
+    match value.parse().ok().filter(|number| *number < i64::MAX) {
+        Some(ms @ 1_000..) if key.ends_with(".ms") => format!("{ms} ({})", format_duration(ms)),
+        Some(bytes @ 1_024..) if key.ends_with(".bytes") => {
+            format!("{bytes} ({})", format_bytes(bytes as u64))
+        }
+        _ => value.to_owned(),
+    }
 }

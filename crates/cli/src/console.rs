@@ -92,7 +92,10 @@ pub fn run(args: ConsoleArgs) -> Result<ExitCode> {
 /// Returns the banner lines for the console and the lag monitor.
 pub fn banner_lines(console: &Console, port: &Port) -> [(&'static str, String); 2] {
     [
-        ("console", console.closed_reason().map_or(format!("{}/", port.url()), str::to_owned)),
+        (
+            "console",
+            console.closed_reason().map_or(format!("{}{}/", port.url(), console.path()), str::to_owned),
+        ),
         (
             "lag",
             console

@@ -31,6 +31,8 @@ const HOST: &str = "127.0.0.1";
 const FIRST_PORT: u16 = 9092;
 const FIRST_HTTP_PORT: u16 = 8080;
 const FIRST_REGISTRY_PORT: u16 = 8081;
+/// The port of `klamm connect`, which must stay free.
+const CONNECT_PORT: u16 = 8083;
 /// The delay before a node is restarted. It is long enough to watch the other nodes take over.
 const RESTART_DELAY_SECONDS: u64 = 10;
 
@@ -101,6 +103,19 @@ pub fn run(count: usize, config: &BrokerConfig, options: Options) -> anyhow::Res
         "with --dev-cluster, --apply needs a regular file"
     );
 
+    let data = &config.log_dirs[0];
+    if stored_cluster_id(data).is_some() {
+        let problem = format!("{} holds the data of a single node", data.display());
+        // Earlier releases have allowed this, and such a cluster must still start.
+        anyhow::ensure!(
+            has_nodes(data),
+            "{problem}; give the cluster its own directory with --set log.dirs=klamm-cluster"
+        );
+        tracing::warn!(
+            "{problem} as well; move the node-* directories to a new one, and name that with --set log.dirs"
+        );
+    }
+
     let configured_port = |key: &str, default: u16| match config.layers.static_config.get(key) {
         Some(value) => first_port(key, value),
         None => Ok(FirstPort::From(default)),
@@ -112,7 +127,7 @@ pub fn run(count: usize, config: &BrokerConfig, options: Options) -> anyhow::Res
     ];
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
-        let nodes = plan(count, &config.log_dirs[0], first_ports)?;
+        let nodes = plan(count, data, first_ports)?;
         let cluster_id = options
             .cluster_id
             .clone()
@@ -138,7 +153,9 @@ fn plan(count: usize, data: &Path, first_ports: [FirstPort; 3]) -> anyhow::Resul
         for (ports, first) in ports.iter_mut().zip(first_ports) {
             let (FirstPort::From(first) | FirstPort::Exactly(first)) = first else { continue };
             while ports.len() < wanted_count {
-                ports.push(ReservedPort::at_least(ports.last().map_or(first, |last| last.address.port()))?);
+                let port = ReservedPort::at_least(ports.last().map_or(first, |last| last.address.port()))?;
+                let is_connects = port.address.port() == CONNECT_PORT;
+                ports.push(if is_connects { ReservedPort::at_least(CONNECT_PORT + 1)? } else { port });
             }
         }
     }
@@ -156,6 +173,22 @@ fn plan(count: usize, data: &Path, first_ports: [FirstPort; 3]) -> anyhow::Resul
         })
     };
     (1..).zip(client_ports).map(node).collect()
+}
+
+/// Fails if a single node would take the directories of a dev cluster's nodes for stray partitions.
+pub fn check_not_in(log_dirs: &[PathBuf]) -> anyhow::Result<()> {
+    match log_dirs.iter().find(|data| has_nodes(data)) {
+        Some(data) => bail!(
+            "{} holds the nodes of a development cluster; start that with --dev-cluster, move its node-* directories \
+             elsewhere, or choose another directory with --set log.dirs=DIR",
+            data.display()
+        ),
+        None => Ok(()),
+    }
+}
+
+fn has_nodes(data: &Path) -> bool {
+    stored_cluster_id(&data.join("node-1")).is_some()
 }
 
 /// Returns the cluster ID stored in a data directory, if there is one.

@@ -37,12 +37,13 @@ mod store;
 mod supervised;
 mod supervisor;
 mod test_cluster;
+mod usage;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 /// Apache Kafka rebuilt in Rust: one small binary that speaks Kafka 4.4's protocol.
 #[derive(Parser)]
@@ -151,7 +152,11 @@ fn main() -> ExitCode {
 
 fn run_command() -> anyhow::Result<ExitCode> {
     let arguments = move_leading_options(std::env::args_os().collect());
-    let cli = Cli::try_parse_from(&arguments).unwrap_or_else(|error| {
+    let root =
+        if usage::wants_overview(&arguments) { usage::with_headings(Cli::command()) } else { Cli::command() };
+    let parsed = root.try_get_matches_from(&arguments).and_then(|matches| Cli::from_arg_matches(&matches));
+    let cli = parsed.unwrap_or_else(|mut error| {
+        usage::add_tip(&mut error, &Cli::command(), &arguments);
         test_cluster::report_usage_error(&arguments, &error);
         error.exit()
     });

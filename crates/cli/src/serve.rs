@@ -143,6 +143,7 @@ pub fn run(args: ServeArgs) -> anyhow::Result<ExitCode> {
         };
         return dev_cluster::run(usize::from(count), &config, options);
     }
+    dev_cluster::check_not_in(&config.log_dirs)?;
 
     raise_open_files_limit();
     let runtime = tokio::runtime::Builder::new_multi_thread()

@@ -271,6 +271,12 @@ impl<'a> ConsumedRecord<'a> {
         self.run.header.attributes.timestamp_type() == TimestampType::LogAppendTime
     }
 
+    /// Returns whether the record was written in a transaction. With `read_uncommitted`, that may have been aborted.
+    #[must_use]
+    pub fn is_transactional(&self) -> bool {
+        self.run.header.attributes.is_transactional()
+    }
+
     /// Returns the key, or `None` if it is null.
     #[must_use]
     pub fn key(&self) -> Option<&'a [u8]> {

@@ -134,7 +134,7 @@ fn show(plan: &Plan, file: &DeclarationFile, session: &mut Session) {
         tracing::warn!("{}", printable(&warning.in_file(&file.name)));
     }
     let rows = plan.changes.iter().map(|Change { action, risk, .. }| {
-        row![action.verb(), action.subject().to_string(), action.detail(), risk]
+        row![action.verb(), action.subject().to_string(), action.detail(), risk.map(|risk| risk.to_string())]
     });
     session.report.table("plan", "action subject change risk", rows);
 }

@@ -5,13 +5,14 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
+use klamm_admin::risks;
 use klamm_client::Admin;
 use klamm_client::admin::{ConfigChange, ConfigKind, ConfigResource};
 use klamm_protocol::schedule::{DELIVERY_LIMIT_SETTING, RETRY_BACKOFF_SETTING, unused_delays};
 use klamm_util::ordered::{CollectOrdered, singleton};
 
 use crate::report::row;
-use crate::session::{Options, Session, setting};
+use crate::session::{Consent, Options, Session, setting};
 
 /// The subcommands of `klamm config` that connect to a cluster.
 #[derive(Subcommand)]
@@ -73,7 +74,24 @@ struct ConfigTarget {
     /// Have the broker validate the change without applying it.
     #[arg(long)]
     dry_run: bool,
+    /// Do not ask before a change that can delete or lose records.
+    #[arg(short, long, conflicts_with = "dry_run")]
+    yes: bool,
 }
+
+impl ConfigTarget {
+    async fn change(self, changes: Changes, admin: &Admin, session: &mut Session) -> Result<()> {
+        let resource = resource(self.kind, &self.name);
+        let concerns = risks::of_settings(admin, &resource, &changes).await;
+        // A change that the broker would reject needs no question, and fails below.
+        if !concerns.is_empty() && validate(&resource, &changes, admin).await.is_ok() {
+            session.confirm_risks(&concerns, Consent { yes: self.yes, dry_run: self.dry_run })?;
+        }
+        apply(resource, changes, self.dry_run, admin, session).await
+    }
+}
+
+type Changes = BTreeMap<String, ConfigChange>;
 
 fn resource(kind: ConfigKind, name: &str) -> ConfigResource {
     ConfigResource::new(kind, if kind == ConfigKind::Broker && name == "default" { "" } else { name })
@@ -90,18 +108,10 @@ impl ConfigCommand {
             let admin = session.admin().await?;
             match command {
                 Self::Get(args) => get(args, &admin, session).await,
-                Self::Set(Set { what, values, .. }) => {
-                    set(resource(what.kind, &what.name), &values, what.dry_run, &admin, session).await
-                }
+                Self::Set(Set { what, values, .. }) => what.change(changes(&values), &admin, session).await,
                 Self::Unset(Unset { what, keys, .. }) => {
-                    change(
-                        resource(what.kind, &what.name),
-                        keys.into_iter().map(|key| (key, ConfigChange::Delete)).collect_ordered(),
-                        what.dry_run,
-                        &admin,
-                        session,
-                    )
-                    .await
+                    let changes = keys.into_iter().map(|key| (key, ConfigChange::Delete)).collect_ordered();
+                    what.change(changes, &admin, session).await
                 }
             }
         })
@@ -150,17 +160,11 @@ async fn get(Get { kind, name, keys, all, .. }: Get, admin: &Admin, session: &mu
     Ok(())
 }
 
-pub(crate) async fn set(
-    resource: ConfigResource,
-    values: &[(String, String)],
-    is_dry_run: bool,
-    admin: &Admin,
-    session: &mut Session,
-) -> Result<()> {
-    change(resource, changes(values), is_dry_run, admin, session).await
+pub(crate) async fn validate(resource: &ConfigResource, changes: &Changes, admin: &Admin) -> Result<()> {
+    Ok(admin.dry_run().alter_configs(singleton((resource.clone(), changes.clone()))).await?.one()?)
 }
 
-pub(crate) fn changes(values: &[(String, String)]) -> BTreeMap<String, ConfigChange> {
+pub(crate) fn changes(values: &[(String, String)]) -> Changes {
     let changes =
         values.iter().cloned().map(|(key, value)| match (key.strip_suffix('+'), key.strip_suffix('-')) {
             (Some(key), _) => (key.to_owned(), ConfigChange::Append(value)),
@@ -170,9 +174,9 @@ pub(crate) fn changes(values: &[(String, String)]) -> BTreeMap<String, ConfigCha
     changes.collect_ordered()
 }
 
-async fn change(
+pub(crate) async fn apply(
     resource: ConfigResource,
-    changes: BTreeMap<String, ConfigChange>,
+    changes: Changes,
     is_dry_run: bool,
     admin: &Admin,
     session: &mut Session,

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail};
 use clap::{ArgGroup, Args, Subcommand};
+use klamm_admin::groups::{self, fetch_positions, is_share, set_positions, total_lag};
 use klamm_admin::offsets::ResetTarget;
 use klamm_client::admin::{GroupDescription, GroupMember};
 use klamm_client::{Admin, Error, ErrorCode, Partitions, Position, TopicPartition};
@@ -14,7 +15,7 @@ use klamm_util::ordered::CollectOrdered;
 
 use crate::exit::{format_error, usage_error};
 use crate::redrive::Redrive;
-use crate::report::{row, to_strings};
+use crate::report::{printable, row, to_strings};
 use crate::session::{Consent, Selection, Session, partitions_of, read_text};
 use crate::spec::{self, OffsetSpec};
 use crate::streams::application::warn_that_state_stays;
@@ -196,10 +197,6 @@ async fn delete_offsets(
     Ok(())
 }
 
-fn is_share(group: &GroupDescription) -> bool {
-    group.group_type == "share"
-}
-
 impl Filter {
     fn matches(&self, group_type: &str, state: &str) -> bool {
         [(&self.types, group_type), (&self.states, state)].iter().all(|(allowed, actual)| {
@@ -230,8 +227,9 @@ async fn show(
     let groups = session.report.keep_successes(groups);
 
     let lags = lags(&groups, admin, session).await?;
+    warn_of_offsets_beyond_the_end(&lags);
     let rows = groups.iter().map(|(name, group)| {
-        let records = lags[name].values().filter_map(|lag| lag.records);
+        let records = Vec::from_iter(lags[name].values().filter_map(|lag| lag.records));
         let seconds = lags[name].values().filter(|lag| lag.records.is_some()).map(|lag| lag.seconds);
         let seconds = seconds.collect::<Option<Vec<_>>>().and_then(|seconds| seconds.into_iter().max());
         row![
@@ -239,7 +237,7 @@ async fn show(
             group.group_type,
             group.state,
             group.members.len(),
-            records.reduce(|sum, lag| sum + lag),
+            (!records.is_empty()).then(|| total_lag(&records)),
             seconds
         ]
     });
@@ -273,6 +271,19 @@ async fn show(
         None => {}
     }
     Ok(())
+}
+
+fn warn_of_offsets_beyond_the_end(lags: &Lags) {
+    for (name, partitions) in lags {
+        let beyond_end = partitions.iter().find(|(_, lag)| lag.records.is_some_and(|records| records < 0));
+        if let Some((partition, &Lag { committed: Some(committed), end: Some(end), .. })) = beyond_end {
+            tracing::warn!(
+                "group {}, {partition}: {}",
+                printable(name),
+                groups::describe_beyond_end(committed, end)
+            );
+        }
+    }
 }
 
 fn show_members(groups: &BTreeMap<String, GroupDescription>, session: &mut Session) {
@@ -395,11 +406,11 @@ async fn lags(
     for (topic_partition, lag) in lags.values_mut().flatten() {
         lag.end = ends.get(topic_partition).copied();
         lag.records =
-            lag.records.or(lag.end.zip(lag.committed).map(|(end, committed)| (end - committed).max(0)));
+            lag.records.or(lag.committed.zip(lag.end).map(|(committed, end)| groups::lag(committed, end)));
         lag.seconds =
             match first_unread(topic_partition, lag).map_or(Some(&None), |position| times.get(&position)) {
                 Some(Some(time_ms @ 0..)) => Some((spec::now_ms() - time_ms).max(0) / 1_000),
-                Some(None) => lag.records.map(|_| 0),
+                Some(None) => lag.records.filter(|records| *records >= 0).map(|_| 0),
                 _ => None,
             };
     }
@@ -428,7 +439,7 @@ impl Reset {
             );
         }
 
-        let current = offsets(admin, group, is_share).await?;
+        let current = fetch_positions(admin, group, is_share).await?;
         if current.is_empty() {
             tracing::warn!("group {group} has no offsets yet");
         }
@@ -471,13 +482,7 @@ impl Reset {
         warn_that_state_stays(admin, std::slice::from_ref(group)).await;
 
         if session.confirm(self.consent, "set these offsets")? {
-            let results = if is_share {
-                admin.alter_share_group_offsets(group, new_offsets).await?
-            } else {
-                let commits = new_offsets.into_iter().map(|(name, offset)| (name, offset.into()));
-                admin.alter_group_offsets(group, commits.collect_ordered()).await?
-            };
-            session.report.done("reset", results);
+            session.report.done("reset", set_positions(admin, group, is_share, new_offsets).await?);
         }
         Ok(())
     }
@@ -486,7 +491,7 @@ impl Reset {
 async fn export(group: &str, topics: &[Selection], admin: &Admin, session: &mut Session) -> Result<()> {
     let is_share =
         admin.describe_groups([group]).await?.one().is_ok_and(|description| is_share(&description));
-    let mut group_offsets = offsets(admin, group, is_share).await?;
+    let mut group_offsets = fetch_positions(admin, group, is_share).await?;
     if !topics.is_empty() {
         let selected = partitions_of(admin, topics).await?;
         group_offsets.retain(|topic_partition, _| selected.contains(topic_partition));
@@ -510,22 +515,6 @@ async fn export(group: &str, topics: &[Selection], admin: &Admin, session: &mut 
         })
         .collect();
     Ok(std::io::stdout().write_all(lines.as_bytes())?)
-}
-
-/// Returns the committed offsets of a group, or the start offsets of a share group.
-async fn offsets(admin: &Admin, group: &str, is_share: bool) -> Result<BTreeMap<TopicPartition, i64>> {
-    if is_share {
-        let offsets = admin.share_group_offsets([group]).await?.one()?;
-        return Ok(offsets
-            .into_iter()
-            .filter_map(|(topic_partition, offset)| Some((topic_partition, offset.start_offset?)))
-            .collect_ordered());
-    }
-    let offsets = admin.group_offsets([group]).await?.one()?;
-    Ok(offsets
-        .into_iter()
-        .map(|(topic_partition, commit)| (topic_partition, commit.offset))
-        .collect_ordered())
 }
 
 fn read_offsets(path: &Path, group: &str) -> Result<BTreeMap<TopicPartition, i64>> {

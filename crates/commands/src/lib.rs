@@ -6,6 +6,7 @@
 //! authenticate, 4 for partial success, and 130 for an interruption.
 
 mod acl;
+mod advice;
 mod apply;
 mod backup;
 mod bench;
@@ -16,7 +17,6 @@ mod consume;
 mod context;
 mod contexts;
 mod exit;
-pub mod format;
 mod group;
 mod inventory;
 pub mod kafka;
@@ -25,6 +25,7 @@ mod mirror;
 mod monitor;
 mod moves;
 mod name_filters;
+mod numbers;
 mod offsets_file;
 mod operations;
 mod produce;
@@ -47,6 +48,7 @@ mod user;
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
+pub use klamm_admin::format;
 pub use klamm_admin::sizes::expand_size;
 
 pub use crate::apply::explain_apply_error;

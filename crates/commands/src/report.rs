@@ -26,6 +26,7 @@ pub(crate) struct Report {
     object: serde_json::Map<String, Value>,
     text: String,
     failed: Vec<Value>,
+    pub(crate) first_error: Option<klamm_client::Error>,
     pub(crate) has_any_success: bool,
 }
 
@@ -69,6 +70,7 @@ impl Report {
     }
 
     fn add_failure(&mut self, name: String, error: &klamm_client::Error) {
+        self.first_error.get_or_insert_with(|| error.clone());
         let text = error.to_string();
         print_stderr(format_args!(
             "klamm: {}",

@@ -7,14 +7,16 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use clap::{Args, ValueEnum};
+use klamm_admin::format::{Field, RecordFields};
+use klamm_admin::records::{NumberType, RecordPart};
 use klamm_client::Properties;
 use klamm_client::schema_registry::{RegistryError, SchemaRegistry, escape};
-use klamm_schema::{JsonForm, KEY_SCHEMA_ID_HEADER, Schema, SchemaId, SchemaType, VALUE_SCHEMA_ID_HEADER};
+use klamm_schema::{JsonForm, Schema, SchemaId, SchemaType};
 use serde_json::{Value, json};
 
 use crate::exit::usage_error;
-use crate::format::{Field, RecordFields};
-use crate::session::read_text;
+use crate::numbers::Numbers;
+use crate::session::{DEFAULT_ADDRESS, read_text};
 
 const HEADING: &str = "Schemas";
 pub(crate) const UNKNOWN_SUBJECT: u32 = 40401;
@@ -23,12 +25,13 @@ const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Args)]
 #[command(next_help_heading = HEADING)]
 pub struct SchemaFormats {
-    /// The format of values in the topic. They are converted from and to JSON.
+    /// The format of values in the topic. Those with a schema are converted from and to JSON, and big-endian
+    /// numbers from and to text.
     #[arg(long, value_name = "KIND")]
-    value_format: Option<SchemaKind>,
-    /// The format of keys in the topic. They are converted from and to JSON.
+    value_format: Option<DataKind>,
+    /// The format of keys in the topic.
     #[arg(long, value_name = "KIND")]
-    key_format: Option<SchemaKind>,
+    key_format: Option<DataKind>,
     /// URL of the schema registry [default: the schema.registry.url property, or http://127.0.0.1:8081 if the
     /// broker is 127.0.0.1:9092]
     #[arg(long, value_name = "URL")]
@@ -71,10 +74,17 @@ pub enum SchemaKind {
     Protobuf,
 }
 
-#[derive(Clone, Copy, PartialEq)]
-enum RecordPart {
-    Key,
-    Value,
+#[derive(Clone, Copy, PartialEq, ValueEnum)]
+enum DataKind {
+    Avro,
+    #[value(alias = "json")]
+    JsonSchema,
+    Protobuf,
+    Int16,
+    Int32,
+    Int64,
+    Float,
+    Double,
 }
 
 /// The parts of a record (key, value or both) that have a schema, and the registry that holds the schemas.
@@ -94,31 +104,102 @@ pub(crate) struct Encoder {
 }
 
 impl SchemaFormats {
-    /// Connects to the registry. Returns `None` if both keys and values are plain bytes.
+    /// Connects to the registry. Returns `None` if neither keys nor values have a schema.
     pub(crate) async fn schemas(&self, properties: &Properties) -> Result<Option<Schemas>> {
-        let formats = [(RecordPart::Key, self.key_format), (RecordPart::Value, self.value_format)];
-        let parts = Vec::from_iter(formats.into_iter().filter_map(|(part, kind)| Some((part, kind?.into()))));
-        match (parts.is_empty(), &self.registry) {
-            (true, None) => return Ok(None),
-            (true, Some(_)) => return Err(usage_error("--registry requires --value-format or --key-format")),
-            (false, _) => {}
+        let parts = Vec::from_iter(self.kinds().filter_map(|(part, kind)| Some((part, kind.schema_type()?))));
+        if parts.is_empty() {
+            return Ok(None);
         }
         let registry = connect_registry(self.registry.as_deref(), properties).await?;
-        let form = if self.readable { JsonForm::Readable } else { JsonForm::Standard };
-        Ok(Some(Schemas { registry, form, parts }))
+        Ok(Some(Schemas { registry, form: self.form(), parts }))
     }
+
+    /// Fails if `--registry` would have no effect.
+    pub(crate) fn check_registry_is_used(&self) -> Result<()> {
+        if self.registry.is_some() && self.kinds().all(|(_, kind)| kind.schema_type().is_none()) {
+            return Err(usage_error("--registry requires --value-format or --key-format with a schema"));
+        }
+        Ok(())
+    }
+
+    /// Returns a client for the registry if its URL is known. This sends no request.
+    pub(crate) fn optional_registry(&self, properties: &Properties) -> Result<Option<SchemaRegistry>> {
+        let url = registry_url(self.registry.as_deref(), properties);
+        match url.map(|url| SchemaRegistry::with_properties(url, properties)).transpose() {
+            // The settings may be meant for an application.
+            Err(_) if self.registry.is_none() => Ok(None),
+            registry => Ok(registry?),
+        }
+    }
+
+    pub(crate) fn numbers(&self) -> Numbers {
+        Numbers(self.kinds().filter_map(|(part, kind)| Some((part, kind.number_type()?))).collect())
+    }
+
+    pub(crate) fn form(&self) -> JsonForm {
+        if self.readable { JsonForm::Readable } else { JsonForm::Standard }
+    }
+
+    fn kinds(&self) -> impl Iterator<Item = (RecordPart, DataKind)> {
+        let formats = [(RecordPart::Key, self.key_format), (RecordPart::Value, self.value_format)];
+        formats.into_iter().filter_map(|(part, kind)| Some((part, kind?)))
+    }
+}
+
+impl SchemaSources {
+    /// Fails if a part that is a number has been given a schema.
+    pub(crate) fn check_unused_for(&self, numbers: &Numbers) -> Result<()> {
+        for (part, number_type) in &numbers.0 {
+            if self.of(*part) != (None, None, None) {
+                return Err(usage_error(format!(
+                    "a {} of type {} has no schema",
+                    part.name(),
+                    number_type.name()
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the file, the ID and the message that were given for a part.
+    fn of(&self, part: RecordPart) -> (Option<&PathBuf>, Option<i32>, Option<&String>) {
+        match part {
+            RecordPart::Key => (self.key_schema.as_ref(), self.key_schema_id, self.key_message.as_ref()),
+            RecordPart::Value => {
+                (self.value_schema.as_ref(), self.value_schema_id, self.value_message.as_ref())
+            }
+        }
+    }
+}
+
+impl DataKind {
+    fn schema_type(self) -> Option<SchemaType> {
+        match self {
+            Self::Avro => Some(SchemaType::Avro),
+            Self::JsonSchema => Some(SchemaType::Json),
+            Self::Protobuf => Some(SchemaType::Protobuf),
+            _ => None,
+        }
+    }
+
+    fn number_type(self) -> Option<NumberType> {
+        NumberType::named(self.to_possible_value()?.get_name())
+    }
+}
+
+fn registry_url<'a>(url: Option<&'a str>, properties: &'a Properties) -> Option<&'a str> {
+    // The local registry is the default only for the local broker, because its schema IDs are meaningless in
+    // another cluster.
+    let addresses = properties.get("metadata.broker.list").or(properties.get("bootstrap.servers"));
+    let first = addresses.and_then(|all| all.split(',').next());
+    let local = matches!(first, Some(DEFAULT_ADDRESS | "localhost:9092")).then_some("http://127.0.0.1:8081");
+    url.or(properties.get("schema.registry.url")).or(local)
 }
 
 /// Connects to the registry at `url`, or else to the one that the properties name. Waits for a registry that
 /// is still starting, for as long as it would wait for a broker.
 pub(crate) async fn connect_registry(url: Option<&str>, properties: &Properties) -> Result<SchemaRegistry> {
-    // The local registry is the default only for the local broker, because its schema IDs are meaningless in
-    // another cluster.
-    let addresses = properties.get("metadata.broker.list").or(properties.get("bootstrap.servers"));
-    let first = addresses.and_then(|all| all.split(',').next());
-    let local = matches!(first, Some("127.0.0.1:9092" | "localhost:9092")).then_some("http://127.0.0.1:8081");
-    let url = url.or(properties.get("schema.registry.url")).or(local);
-    let url = url.ok_or_else(|| {
+    let url = registry_url(url, properties).ok_or_else(|| {
         usage_error(
             "no schema registry is configured; pass --registry URL or set the schema.registry.url property",
         )
@@ -145,8 +226,8 @@ impl Schemas {
         for (part, schema_type) in &self.parts {
             let name = part.name();
             let subject = part.subject(record.topic);
-            let header = part.take_header(record);
-            let Some(data) = part.field_mut(record) else { continue };
+            let header = take_schema_header(record, *part);
+            let Some(data) = record.part_mut(*part) else { continue };
             let Some((id, payload)) = klamm_schema::split_record(header.as_deref(), data) else {
                 return Ok(Err(anyhow!("the {name} has no schema ID")));
             };
@@ -169,12 +250,7 @@ impl Schemas {
         for (part, schema_type) in self.parts.iter().copied() {
             let name = part.name();
             let subject = part.subject(topic);
-            let (file, mut id, message) = match part {
-                RecordPart::Key => (&sources.key_schema, sources.key_schema_id, sources.key_message.clone()),
-                RecordPart::Value => {
-                    (&sources.value_schema, sources.value_schema_id, sources.value_message.clone())
-                }
-            };
+            let (file, mut id, message) = sources.of(part);
             if message.is_some() && schema_type != SchemaType::Protobuf {
                 return Err(usage_error(format!("--{name}-message requires --{name}-format protobuf")));
             }
@@ -191,7 +267,7 @@ impl Schemas {
                 result => result?,
             };
             check_type(&schema, schema_type).context(subject)?;
-            encoders.push(Encoder { part, form: self.form, id, schema, message });
+            encoders.push(Encoder { part, form: self.form, id, schema, message: message.cloned() });
         }
         Ok(encoders)
     }
@@ -215,8 +291,8 @@ impl Encoder {
     pub(crate) fn encode(&self, record: &mut RecordFields<'_>) -> Result<()> {
         // A schema ID header from the input is removed, because readers would prefer it to the ID in the
         // prefix.
-        self.part.take_header(record);
-        let Some(data) = self.part.field_mut(record) else { return Ok(()) };
+        take_schema_header(record, self.part);
+        let Some(data) = record.part_mut(self.part) else { return Ok(()) };
         let payload = || self.payload(std::str::from_utf8(data).context("the input is not UTF-8")?);
         let payload =
             payload().with_context(|| format!("the {} does not match its schema", self.part.name()))?;
@@ -247,23 +323,8 @@ impl Encoder {
     }
 }
 
-impl RecordPart {
-    fn name(self) -> &'static str {
-        if self == Self::Key { "key" } else { "value" }
-    }
-
-    fn subject(self, topic: &str) -> String {
-        format!("{topic}-{}", self.name())
-    }
-
-    fn field_mut<'a, 'b>(self, record: &'a mut RecordFields<'b>) -> &'a mut Field<'b> {
-        if self == Self::Key { &mut record.key } else { &mut record.value }
-    }
-
-    fn take_header<'a>(self, record: &mut RecordFields<'a>) -> Field<'a> {
-        let name = if self == Self::Key { KEY_SCHEMA_ID_HEADER } else { VALUE_SCHEMA_ID_HEADER };
-        record.headers.extract_if(.., |header| header.0 == name.as_bytes()).last()?.1
-    }
+fn take_schema_header<'a>(record: &mut RecordFields<'a>, part: RecordPart) -> Field<'a> {
+    record.headers.extract_if(.., |header| header.0 == part.schema_header().as_bytes()).last()?.1
 }
 
 impl From<SchemaKind> for SchemaType {

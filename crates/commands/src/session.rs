@@ -8,20 +8,26 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use clap::{Args, ValueEnum};
+use klamm_admin::format::Format;
+use klamm_admin::risks::Concern;
 use klamm_admin::sizes::expand_connector_size;
 use klamm_admin::units::expand_units;
 use klamm_client::{Admin, Partitions, Properties, TopicPartition};
 use klamm_util::ordered::CollectOrdered;
 use regex::Regex;
 
+use crate::advice;
 use crate::contexts::{Contexts, env_var};
 use crate::exit::{self, print_stderr, usage_error};
 use crate::progress::{self, Progress};
 use crate::report::Report;
 use crate::spec::{self, InvalidValue};
 
+pub(crate) const DEFAULT_ADDRESS: &str = "127.0.0.1:9092";
 /// How long a command waits for a broker that may still be starting, for example after `klamm serve &`.
 const STARTUP_WAIT_MS: u64 = 3_000;
+/// How long a command that has failed looks for the name that the user may have meant.
+const ADVICE_TIME_MAX: Duration = Duration::from_secs(3);
 
 #[derive(Args, Clone)]
 #[command(next_help_heading = "Cluster and output")]
@@ -76,6 +82,8 @@ pub(crate) struct Session {
     /// The client properties that the user configured. They override a command's defaults, and the command's
     /// flags override them.
     pub(crate) properties: Properties,
+    /// Whether the user has named a cluster.
+    pub(crate) has_address: bool,
     pub(crate) report: Report,
     is_quiet: bool,
 }
@@ -83,7 +91,6 @@ pub(crate) struct Session {
 impl Options {
     fn properties(&self) -> Result<Properties> {
         let mut properties = Properties::new()
-            .set("bootstrap.servers", "127.0.0.1:9092")
             .set("klamm.connect.wait.ms", STARTUP_WAIT_MS)
             .set("default.api.timeout.ms", 15_000)
             .set("topic.metadata.propagation.max.ms", 3_000);
@@ -156,15 +163,31 @@ impl Session {
         if !options.quiet {
             log_to_stderr(options.verbose);
         }
-        let mut session =
-            Self { properties: options.properties()?, report: Report::default(), is_quiet: options.quiet };
+        let chosen = options.properties()?;
+        let mut session = Self {
+            has_address: chosen.get("bootstrap.servers").or(chosen.get("metadata.broker.list")).is_some(),
+            properties: Properties::new().set("bootstrap.servers", DEFAULT_ADDRESS).and(&chosen),
+            report: Report::default(),
+            is_quiet: options.quiet,
+        };
         session.report.is_json = options.output == Output::Json;
         Ok(session)
     }
 
     fn finish(self, outcome: Result<()>) -> ExitCode {
+        let own_error = outcome.as_ref().err().and_then(anyhow::Error::downcast_ref);
+        let mut next_step = None;
+        if let Some(error) = own_error.or(self.report.first_error.as_ref()).filter(|_| !self.is_quiet) {
+            let _ = exit::block_on(Box::pin(async {
+                next_step = tokio::time::timeout(ADVICE_TIME_MAX, advice::next_step(error, &self)).await?;
+                Ok(())
+            }));
+        }
+
         let code = self.report.finish();
-        exit::finish(outcome.and(code.map_err(Into::into)))
+        let code = exit::finish(outcome.and(code.map_err(Into::into)));
+        next_step.inspect(|step| print_stderr(format_args!("klamm: {step}")));
+        code
     }
 
     pub(crate) async fn admin(&self) -> Result<Admin> {
@@ -194,13 +217,33 @@ impl Session {
         if !std::io::stdin().is_terminal() {
             return Err(usage_error(format!("nothing was changed; to {action}, add --yes")));
         }
+        self.ask(action).map(|()| true)
+    }
 
+    /// Warns about a change that needs no `--yes`, and asks first if a person is there to answer.
+    pub(crate) fn confirm_risks(&mut self, concerns: &[Concern], consent: Consent) -> Result<()> {
+        let is_in_foreground = rustix::termios::tcgetpgrp(std::io::stdin()) == Ok(rustix::process::getpgrp());
+        if concerns.is_empty()
+            || consent.yes
+            || consent.dry_run
+            || !is_in_foreground
+            || !std::io::stderr().is_terminal()
+        {
+            concerns.iter().for_each(|concern| tracing::warn!("{concern}"));
+            return Ok(());
+        }
+
+        concerns.iter().for_each(print_stderr);
+        self.ask("make this change")
+    }
+
+    fn ask(&mut self, action: &str) -> Result<()> {
         write!(std::io::stderr(), "{}{action}? [y/N] ", self.report.take_unshown_text())?;
         let answer = std::io::stdin().lines().next().transpose()?.unwrap_or_default();
         if !["y", "yes"].contains(&&*answer.trim().to_lowercase()) {
             bail!("nothing was changed");
         }
-        Ok(true)
+        Ok(())
     }
 }
 
@@ -246,6 +289,15 @@ pub(crate) fn connector_setting(text: &str) -> Result<(String, String), InvalidV
     let (key, value) = key_value(text)?;
     let value = expand_connector_size(&key, &value);
     Ok((key, value))
+}
+
+pub(crate) fn warn_of_unknown_modifiers(format: &Format) {
+    for text in &format.unknown_modifiers {
+        tracing::warn!(
+            "{text} has no known modifier, so its braces count as text; %k and %s take {{hex}}, {{base64}}, {{json}}, \
+             {{int16}}, {{int32}}, {{int64}}, {{float}} and {{double}}"
+        );
+    }
 }
 
 /// Compiles a pattern that must match the whole name.

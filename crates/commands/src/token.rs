@@ -5,10 +5,10 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use clap::Subcommand;
+use klamm_admin::format::iso_time;
 use klamm_client::Admin;
 use klamm_client::admin::DelegationToken;
 
-use crate::format::iso_time;
 use crate::report::row;
 use crate::session::Session;
 use crate::spec;

@@ -3,17 +3,20 @@
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use clap::{Args, Subcommand};
+use klamm_admin::risks;
+use klamm_admin::topics::{Role, Roles, is_internal};
 use klamm_client::admin::{
     AdminResults, ConfigEntry, ConfigKind, ConfigResource, ConfigSource, LogDir, NewPartitions,
     PartitionDescription, ReplicaSize, TopicDescription,
 };
 use klamm_client::{Admin, ErrorCode, NewTopic, Partitions, Position, TopicPartition};
-use klamm_protocol::topics::REMOTE_LOG_METADATA_TOPIC;
 use klamm_util::ordered::CollectOrdered;
 use regex::Regex;
 
+use crate::config;
+use crate::exit::usage_error;
 use crate::operations::mover::MoveOptions;
 use crate::operations::placement::set_replication_factor;
 use crate::report::row;
@@ -52,7 +55,7 @@ pub enum TopicCommand {
         replication_factor: Option<NonZeroUsize>,
         #[command(flatten)]
         moves: MoveOptions,
-        /// Skip the confirmation prompt of --replication-factor.
+        /// Skip the confirmation prompt.
         #[arg(short, long, conflicts_with = "dry_run")]
         yes: bool,
         #[command(flatten)]
@@ -65,7 +68,7 @@ pub enum TopicCommand {
     Delete {
         #[arg(value_name = "TOPIC", required_unless_present = "matching")]
         topics: Vec<String>,
-        /// Delete all topics whose whole name matches REGEX, except internal topics.
+        /// Delete all topics whose whole name matches REGEX, except internal topics and the schema registry's.
         #[arg(long = "match", value_name = "REGEX", value_parser = anchored, conflicts_with = "topics")]
         matching: Option<Regex>,
         /// Succeed even if a topic does not exist.
@@ -197,6 +200,11 @@ pub(crate) async fn run(command: TopicCommand, session: &mut Session) -> Result<
             scheduled::show(&Vec::from_iter(names.iter().map(String::as_str)), &admin, session).await?;
         }
         TopicCommand::Create { topics, shape, replication_factor, if_not_exists } => {
+            if shape.partitions.is_some() && !shape.replica_assignment.is_empty() {
+                return Err(usage_error(
+                    "--replica-assignment gives the number of partitions; omit --partitions",
+                ));
+            }
             let topics = topics.iter().map(|name| {
                 let topic = NewTopic::new(name)
                     .partitions(shape.partitions)
@@ -227,39 +235,50 @@ pub(crate) async fn run(command: TopicCommand, session: &mut Session) -> Result<
                             set_replication_factor(&topic.name, factor, &moves, consent, &admin, session);
                         Box::pin(change).await?
                     }
-                    None => shape.alter(topic, &admin, session).await?,
+                    None => shape.alter(topic, consent, &admin, session).await?,
                 }
             }
         }
         TopicCommand::Delete { topics, matching, if_exists, consent } => {
-            let selected = ListArgs { topics, matching, ..ListArgs::default() }.topics(&admin).await?;
-            let selected = session.report.keep_successes(ignoring_error(
-                selected,
-                if_exists,
-                ErrorCode::UNKNOWN_TOPIC_OR_PARTITION,
-            ));
-
-            session.report.table(
-                "plan",
-                "topic partitions",
-                selected
-                    .values()
-                    .filter(|_| !consent.yes)
-                    .map(|topic| row![topic.name, topic.partitions.len()]),
-            );
-            scheduled::warn_before_deletion(&Vec::from_iter(selected.keys().map(String::as_str)), &admin)
-                .await;
-            if !selected.is_empty()
-                && session.confirm(consent, "delete these topics and all their records")?
-            {
-                session.report.done("deleted", admin.delete_topics(selected.keys()).await?);
-            }
+            let selection = ListArgs { topics, matching, ..ListArgs::default() };
+            delete(&selection, if_exists, consent, &admin, session).await?
         }
         TopicCommand::Offsets { topics, at } => show_offsets(&topics, at, &admin, session).await?,
         TopicCommand::Scheduled(args) => args.run(&admin, session).await?,
         TopicCommand::Trim { topic, before, partitions, consent } => {
             trim(Selection { topic, partitions }, before, consent, &admin, session).await?
         }
+    }
+    Ok(())
+}
+
+async fn delete(
+    selection: &ListArgs,
+    if_exists: bool,
+    consent: Consent,
+    admin: &Admin,
+    session: &mut Session,
+) -> Result<()> {
+    let selected =
+        ignoring_error(selection.topics(admin).await?, if_exists, ErrorCode::UNKNOWN_TOPIC_OR_PARTITION);
+    let mut selected = session.report.keep_successes(selected);
+
+    let roles = Roles::fetch(admin).await;
+    selected.retain(|name, _| {
+        let is_skipped = selection.matching.is_some() && roles.of(name).is_some_and(Role::is_protected);
+        if let Some(concern) = risks::of_deletion(&roles, name) {
+            let note = if is_skipped { "; it is kept, unless you delete it by its name" } else { "" };
+            tracing::warn!("{concern}{note}");
+        }
+        !is_skipped
+    });
+
+    let rows =
+        selected.values().filter(|_| !consent.yes).map(|topic| row![topic.name, topic.partitions.len()]);
+    session.report.table("plan", "topic partitions", rows);
+    scheduled::warn_before_deletion(&Vec::from_iter(selected.keys().map(String::as_str)), admin).await;
+    if !selected.is_empty() && session.confirm(consent, "delete these topics and all their records")? {
+        session.report.done("deleted", admin.delete_topics(selected.keys()).await?);
     }
     Ok(())
 }
@@ -314,6 +333,9 @@ async fn trim(
             row![*topic_partition.topic, topic_partition.partition, start, before[topic_partition], end]
         }),
     );
+    if let Some(concern) = risks::of_deletion(&Roles::fetch(admin).await, &selection.topic) {
+        tracing::warn!("{concern}");
+    }
     scheduled::warn_before_trim(&selection.topic, &before, admin).await;
     if session.confirm(consent, "delete the records before the new start offsets")? {
         session.report.done("trimmed", admin.delete_records(before).await?);
@@ -353,15 +375,36 @@ async fn offset_ranges(
 }
 
 impl TopicSettings {
-    async fn alter(&self, topic: &TopicDescription, admin: &Admin, session: &mut Session) -> Result<()> {
+    async fn alter(
+        &self,
+        topic: &TopicDescription,
+        consent: Consent,
+        admin: &Admin,
+        session: &mut Session,
+    ) -> Result<()> {
         let resource = ConfigResource::new(ConfigKind::Topic, &topic.name);
+        let changes = config::changes(&self.configs);
         let count = self.partitions.or(Some(self.replica_assignment.len() as i32).filter(|count| *count > 0));
+        if count.is_none() && changes.is_empty() {
+            return Err(usage_error(
+                "specify what to alter with --partitions, --config or --replication-factor",
+            ));
+        }
 
         // Adding partitions cannot be undone, so the configuration is validated first.
-        if count.is_some() && !self.configs.is_empty() {
-            let changes = [(resource.clone(), crate::config::changes(&self.configs))];
-            admin.dry_run().alter_configs(changes.into()).await?.all()?;
+        let mut concerns = Vec::new();
+        if !changes.is_empty() {
+            match config::validate(&resource, &changes, admin).await {
+                Ok(()) => concerns = risks::of_settings(admin, &resource, &changes).await,
+                Err(error) if count.is_some() => return Err(error),
+                Err(_) => {}
+            }
         }
+        if count > Some(topic.partitions.len() as i32) {
+            let concern = risks::of_more_partitions(&Roles::fetch(admin).await, &topic.name);
+            concerns.push(concern.with_context(|| topic.name.clone())?);
+        }
+        session.confirm_risks(&concerns, consent)?;
 
         if let Some(count) = count {
             let new_partitions = [NewPartitions {
@@ -379,14 +422,10 @@ impl TopicSettings {
                 }
             }
         }
-
-        match (count, &self.configs[..]) {
-            (None, []) => Err(crate::exit::usage_error(
-                "specify what to alter with --partitions, --config or --replication-factor",
-            )),
-            (_, []) => Ok(()),
-            (_, configs) => crate::config::set(resource, configs, self.dry_run, admin, session).await,
+        if !changes.is_empty() {
+            config::apply(resource, changes, self.dry_run, admin, session).await?;
         }
+        Ok(())
     }
 }
 
@@ -395,11 +434,11 @@ impl ListArgs {
         let mut results = admin.describe_topics(&self.topics).await?;
         if self.topics.is_empty() {
             // Health filters include internal topics, because problems there matter just as much.
-            let listed = admin.list_topics().await?.into_iter().filter(|(_, topic)| {
-                self.internal
-                    || self.has_health_filter()
-                    || !topic.is_internal && topic.name != REMOTE_LOG_METADATA_TOPIC
-            });
+            let listed = admin
+                .list_topics()
+                .await?
+                .into_iter()
+                .filter(|(_, topic)| self.internal || self.has_health_filter() || !is_internal(topic));
             results.0.extend(listed.map(|(name, topic)| (name, Ok(topic))));
         }
         results.0.retain(|name, _| self.matching.as_ref().is_none_or(|pattern| pattern.is_match(name)));

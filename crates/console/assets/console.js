@@ -1,8 +1,10 @@
-// Optional enhancements: local times, copy buttons, keyboard shortcuts and automatic refresh. The pages work without
-// this script. It never inserts text as HTML.
+// Optional enhancements: local times, copy buttons, keyboard shortcuts, automatic refresh and the live view. The pages
+// work without this script. It never inserts text as HTML.
 "use strict";
 
 const REFRESH_MS = 10000;
+const FOLLOW_MS = 1000;
+const FOLLOWED_ROWS_MAX = 500;
 const all = (selector, within = document) => [...within.querySelectorAll(selector)];
 const isOn = (name) => localStorage.getItem(name) !== "off";
 
@@ -21,6 +23,21 @@ function localTime(date) {
   const offsetMs = -date.getTimezoneOffset() * 60000;
   const zone = offsetMs ? (offsetMs < 0 ? "-" : "+") + new Date(Math.abs(offsetMs)).toISOString().slice(11, 16) : "UTC";
   return `${new Date(+date + offsetMs).toISOString().slice(0, 19).replace("T", " ")} ${zone}`;
+}
+
+// The pages show local times, so a typed time without an offset is local too. The server would read it as UTC.
+function addLocalOffsets(form) {
+  for (const field of all("[name=from], [name=at]", form)) {
+    const [typed, date, time] = field.value.trim().match(/^(\d{4}-\d\d-\d\d)(?:[ T](\d\d:\d\d(?::\d\d(?:\.\d+)?)?))?$/i) ?? [];
+    const moment = new Date(`${date}T${time ?? "00:00"}`);
+    if (typed && !isNaN(moment)) field.value = `${date} ${time ?? "00:00"} ${localTime(moment).split(" ")[2]}`;
+  }
+}
+
+// An automatic request does not keep the session alive.
+async function load(url) {
+  const response = await fetch(url, { headers: { "Klamm-Refresh": "1" } });
+  return [response.status, new DOMParser().parseFromString(await response.text(), "text/html")];
 }
 
 function enhance(main) {
@@ -44,8 +61,7 @@ function isBusy(main) {
 async function refresh(main) {
   if (isOn("refresh") && !document.hidden && !isBusy(main)) {
     try {
-      const response = await fetch(location.href, { headers: { "Klamm-Refresh": "1" } });
-      const page = new DOMParser().parseFromString(await response.text(), "text/html");
+      const [, page] = await load(location.href);
       if (!isBusy(main)) {
         main.replaceChildren(...page.querySelector("main").childNodes);
         document.title = page.title;
@@ -57,6 +73,56 @@ async function refresh(main) {
     }
   }
   setTimeout(refresh, REFRESH_MS, main);
+}
+
+// Each page of the live view links to the next one. Its rows go on top of those that are already shown.
+function follow(main, bar) {
+  const view = { next: bar.querySelector("a").href, skipped: +bar.dataset.skipped, isPaused: false };
+  const status = make("span", { role: "status" });
+  const pause = make("button", {}, "Pause");
+  const notes = make("div", {}, ...all(".note", main));
+  const showStatus = () => {
+    const skipped = view.skipped ? ` ${view.skipped.toLocaleString("en")} records were skipped, because newer ones came too fast.` : "";
+    status.textContent = (view.isPaused ? "Paused." : "Following new messages.") + skipped;
+    pause.textContent = view.isPaused ? "Resume" : "Pause";
+  };
+  pause.onclick = () => {
+    view.isPaused = !view.isPaused;
+    showStatus();
+  };
+
+  function show(page) {
+    const nextBar = page.querySelector("[data-follow]");
+    const table = page.querySelector("table");
+    enhance(page);
+    // A warning about records stays until another one replaces it, because its rows stay too.
+    if (page.querySelector(".note") || notes.querySelector(".bad")) notes.replaceChildren(...all(".note", page));
+    if (!nextBar) return;
+    view.next = new URL(nextBar.querySelector("a").getAttribute("href"), location.href);
+    view.skipped += +nextBar.dataset.skipped;
+
+    if (table && main.querySelector("tbody")) main.querySelector("tbody").prepend(...all("tbody tr", table));
+    else if (table) main.append(table);
+    for (const row of all("tbody tr", main).slice(FOLLOWED_ROWS_MAX)) row.remove();
+  }
+
+  async function poll() {
+    if (!view.isPaused && !document.hidden) {
+      const [code, page] = await load(view.next).catch(() => [0, null]);
+      const problem = (text) => notes.replaceChildren(make("p", { className: "note bad", role: "alert" }, text));
+      if (code === 401) problem("Your session has ended. Reload the page to log in again.");
+      else if (!page?.querySelector("main")) problem("The console does not respond, so this page is out of date.");
+      else if (!view.isPaused) show(page);
+      view.isPaused ||= code >= 400 && code < 500;
+      showStatus();
+    }
+    setTimeout(poll, FOLLOW_MS);
+  }
+
+  bar.replaceChildren(pause, status);
+  bar.after(notes);
+  showStatus();
+  setTimeout(poll, FOLLOW_MS);
 }
 
 function settings() {
@@ -112,5 +178,7 @@ addEventListener("DOMContentLoaded", () => {
   listenToKeys(help);
   enhance(main);
   main.oninput = () => (main.dataset.typed = true);
+  main.onsubmit = (event) => addLocalOffsets(event.target);
+  for (const bar of all("[data-follow]")) follow(main, bar);
   if ("live" in main.dataset) setTimeout(refresh, REFRESH_MS, main);
 });

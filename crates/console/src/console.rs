@@ -111,6 +111,7 @@ impl Console {
         let site = port.map(|port| {
             Arc::new(Site {
                 port,
+                base: settings.base.clone(),
                 clusters,
                 node_info,
                 is_monitoring,
@@ -121,8 +122,10 @@ impl Console {
             })
         });
 
-        let base_url =
-            site.as_ref().filter(|site| site.closed_reason().is_none()).map(|site| site.port.url());
+        let base_url = site
+            .as_ref()
+            .filter(|site| site.closed_reason().is_none())
+            .map(|site| site.port.url() + site.base.as_str());
         let notifier = settings
             .webhook
             .take()
@@ -158,6 +161,12 @@ impl Console {
     /// [`klamm_http::Peer`] extension.
     pub fn router(&self) -> Router {
         self.router.clone()
+    }
+
+    /// Returns the path under which the routes are also served, such as `/kafka`, or an empty text.
+    #[must_use]
+    pub fn path(&self) -> &str {
+        self.site.as_ref().map_or("", |site| site.base.as_str())
     }
 
     /// If the pages deny access to all callers, returns the reason and the setting to change.

@@ -2,6 +2,8 @@
 
 use std::borrow::Cow;
 
+pub(crate) use klamm_admin::time::format_duration;
+
 /// The maximum length of a label or client name in metrics and in Burrow's API. Every topic name fits.
 const LABEL_BYTES_MAX: usize = 256;
 
@@ -13,15 +15,6 @@ pub(crate) fn label(name: &str) -> Cow<'_, str> {
     }
     let hash = format!("~{:016x}", xxhash_rust::xxh3::xxh3_64(name.as_bytes()));
     (name[..name.floor_char_boundary(LABEL_BYTES_MAX - hash.len())].to_owned() + &hash).into()
-}
-
-pub(crate) fn format_duration(ms: i64) -> String {
-    match ms / 1_000 {
-        seconds @ ..120 => format!("{seconds} s"),
-        seconds @ ..7_200 => format!("{} min", seconds / 60),
-        seconds @ ..172_800 => format!("{} h", seconds / 3_600),
-        seconds => format!("{} days", seconds / 86_400),
-    }
 }
 
 pub(crate) fn format_number(number: i64) -> String {

@@ -14,7 +14,7 @@ use tokio::sync::Notify;
 use crate::api::burrow;
 use crate::lag::cluster::ClusterLag;
 use crate::lag::incident::Notification;
-use crate::page::link::Link;
+use crate::page::link::Base;
 use crate::settings::{Webhook, WebhookFormat};
 
 const QUEUE_MAX: usize = 1_000;
@@ -78,7 +78,7 @@ impl Notifier {
         let url = self
             .base_url
             .as_ref()
-            .map(|base| format!("{base}{}", Link::to(["c", cluster, "groups", group]).as_str()));
+            .map(|base| format!("{base}{}", Base::default().link(["c", cluster, "groups", group]).as_str()));
         let summary = format!("{status}: group {group} in {cluster}");
         let state = if *is_open { "open" } else { "closed" };
         let time = |ms| jiff::Timestamp::from_millisecond(ms).unwrap_or_default().to_string();

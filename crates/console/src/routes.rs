@@ -39,6 +39,7 @@ pub(crate) fn router(site: Arc<Site>, runtime: Handle) -> Router {
     // If the console denies access to all callers, the broker keeps serving its own home page.
     let home_path = (site.node_info.is_none() || site.closed_reason().is_none()).then_some("/");
 
+    let base = site.base.as_str().to_owned();
     let sessions = Arc::<Sessions>::default();
     let handler = async move |request| {
         let site = site.clone();
@@ -62,23 +63,32 @@ pub(crate) fn router(site: Arc<Site>, runtime: Handle) -> Router {
         )
     };
 
-    let router = Router::new().route("/c/{*rest}", get(handler.clone()).post(handler.clone()));
-    let router = api::PATHS
-        .into_iter()
-        .chain(home_path)
-        .chain([START_PATH, CALLBACK_PATH])
-        .fold(router, |router, path| router.route(path, get(handler.clone())));
-    ASSETS.iter().fold(router, |router, asset| {
-        let asset_headers = [
-            (header::CONTENT_TYPE, asset.media_type),
-            (header::CACHE_CONTROL, "max-age=31536000, immutable"),
-        ];
-        router.route(&asset.path, get((HEADERS, asset_headers, asset.text)))
-    })
+    // A proxy may or may not remove the base from the path.
+    let mut router = Router::new();
+    for prefix in [Some(""), Some(&*base).filter(|base| !base.is_empty())].into_iter().flatten() {
+        router = router.route(&format!("{prefix}/c/{{*rest}}"), get(handler.clone()).post(handler.clone()));
+        let home_paths = if prefix.is_empty() { Vec::from_iter(home_path) } else { vec!["", "/"] };
+        for path in api::PATHS.into_iter().chain(home_paths).chain([START_PATH, CALLBACK_PATH]) {
+            router = router.route(&format!("{prefix}{path}"), get(handler.clone()));
+        }
+        for asset in &*ASSETS {
+            let asset_headers = [
+                (header::CONTENT_TYPE, asset.media_type),
+                (header::CACHE_CONTROL, "max-age=31536000, immutable"),
+            ];
+            router =
+                router.route(&format!("{prefix}{}", asset.path), get((HEADERS, asset_headers, asset.text)));
+        }
+    }
+    router
 }
 
 async fn dispatch(site: &Site, sessions: &Sessions, request: Request) -> Response {
-    let (request, body) = request.into_parts();
+    let (mut request, body) = request.into_parts();
+    let query = request.uri.query().map_or(String::new(), |query| format!("?{query}"));
+    let target = format!("{}{query}", site.base.strip(request.uri.path()));
+    request.uri = target.parse().unwrap_or(request.uri);
+
     let Peer(ip) = *request.extensions.get().expect("the HTTP port adds the peer address to every request");
     match request.uri.path() {
         "/" => web::home::handle(site, sessions, &request, ip).await,

@@ -15,13 +15,15 @@ use regex::Regex;
 use crate::lag::incident::NotificationPolicy;
 use crate::lag::pair::{Status, Timing};
 use crate::oidc::{self, OidcSettings, OidcSettingsError};
+use crate::page::link::Base;
 use crate::site::{Registry, RegistryAuth};
 
 /// The console's keys and their defaults. The broker's config definitions have the same defaults and document
 /// each key.
-const KEYS: [(&str, &str); 11] = [
+const KEYS: [(&str, &str); 12] = [
     ("klamm.cluster.name", "local"),
     ("klamm.clusters", ""),
+    ("klamm.console.path", ""),
     ("klamm.lag.commits", "auto"),
     ("klamm.lag.interval.ms", "10000"),
     ("klamm.lag.patience.ms", "90000"),
@@ -38,6 +40,7 @@ const WORKER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Which clusters the console monitors, how it monitors them, and where it sends notifications.
 pub struct ConsoleSettings {
     pub(crate) local_name: String,
+    pub(crate) base: Base,
     pub(crate) remote_clusters: BTreeMap<String, (Bootstrap, Authenticator)>,
     /// The schema registries by cluster name, including the local cluster.
     pub(crate) registries: BTreeMap<String, Registry>,
@@ -215,6 +218,12 @@ impl ConsoleSettings {
         let reader = SettingsReader(properties);
         let groups_key = "klamm.lag.notify.groups";
         let interval_ms = reader.ms("klamm.lag.interval.ms")?;
+        let base = Base::parse(reader.text("klamm.console.path")).ok_or_else(|| {
+            reader.invalid_value(
+                "klamm.console.path",
+                "a path such as /kafka, which begins with none of the console's own",
+            )
+        })?;
         let mut settings = Self {
             local_name: validated_name(reader.text("klamm.cluster.name"))?,
             remote_clusters: BTreeMap::new(),
@@ -233,7 +242,8 @@ impl ConsoleSettings {
                 repeat_ms: reader.ms("klamm.lag.notify.repeat.ms")?,
             },
             webhook: reader.webhook()?,
-            oidc: OidcSettings::from_properties(properties).map_err(Problem::Oidc)?,
+            oidc: OidcSettings::from_properties(properties, base.as_str()).map_err(Problem::Oidc)?,
+            base,
         };
 
         let local_name = reader.text("klamm.cluster.name");

@@ -13,6 +13,7 @@ use klamm_registry::RegistryClient;
 use crate::lag::cluster::ClusterLag;
 use crate::monitor::SharedLag;
 use crate::oidc::Provider;
+use crate::page::link::Base;
 use crate::snapshot::cache::UserCache;
 use crate::snapshot::rows::ClusterSnapshot;
 
@@ -29,6 +30,7 @@ pub type NodeInfo = Box<dyn Fn() -> Vec<(&'static str, String)> + Send + Sync>;
 
 pub(crate) struct Site {
     pub(crate) port: Port,
+    pub(crate) base: Base,
     pub(crate) clusters: BTreeMap<String, Cluster>,
     /// Set if the console runs inside a broker.
     pub(crate) node_info: Option<NodeInfo>,

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use klamm_admin::risks::Risk;
 use klamm_client::admin::{Acl, ConfigResource, QuotaEntity, ScramMechanism};
 
 use crate::model::Subject;
@@ -14,7 +15,7 @@ pub struct Change {
     /// The line that requires it.
     pub line: Option<usize>,
     /// The harm that it can do, if it needs the operator's explicit consent.
-    pub risk: Option<&'static str>,
+    pub risk: Option<Risk>,
 }
 
 /// A request to a cluster.

@@ -4,14 +4,14 @@
 
 use std::collections::BTreeMap;
 
+use klamm_admin::topics::is_internal;
 use klamm_client::admin::{
     Acl, ConfigKind, ConfigResource, Operation, PatternType, Permission, QuotaEntity, ResourceType,
-    ScramMechanism, TopicDescription,
+    ScramMechanism,
 };
 use klamm_client::{Admin, Class, Error};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::schedule::MARKER_SETTING;
-use klamm_protocol::topics::REMOTE_LOG_METADATA_TOPIC;
 use klamm_util::ordered::CollectOrdered;
 
 use crate::model::{
@@ -30,12 +30,6 @@ pub struct Export {
     pub omissions: BTreeMap<String, Error>,
 }
 
-/// Returns whether a topic belongs to applications. Some of those begin with two underscores too, such as Debezium's.
-#[must_use]
-pub fn is_user_topic(topic: &TopicDescription) -> bool {
-    !topic.is_internal && topic.name != REMOTE_LOG_METADATA_TOPIC
-}
-
 impl Export {
     /// Reads the selected topics, and everything else that a file can declare.
     ///
@@ -44,10 +38,8 @@ impl Export {
     pub async fn read(admin: &Admin, is_selected: &dyn Fn(&str) -> bool) -> Result<Self, Error> {
         let mut export = Self::default();
         let mut resources = vec![all_brokers()];
-        for topic in list_topics(admin)
-            .await?
-            .values()
-            .filter(|topic| is_user_topic(topic) && is_selected(&topic.name))
+        for topic in
+            list_topics(admin).await?.values().filter(|topic| !is_internal(topic) && is_selected(&topic.name))
         {
             let TopicState { partitions, replication_factor, .. } = TopicState::of(topic);
             let size = Topic { partitions: Some(partitions), replication_factor: Some(replication_factor) };

@@ -23,13 +23,16 @@ mod requests;
 mod settings;
 mod state;
 
+pub use klamm_admin::settings::is_same_value;
+pub use klamm_admin::topics::is_internal;
+
 pub use crate::apply::{Applier, ApplyError};
 pub use crate::change::{Action, Change};
-pub use crate::export::{Export, is_user_topic};
+pub use crate::export::Export;
 pub use crate::file::{DeclarationFile, FileError};
 pub use crate::model::{Declaration, Subject};
 pub use crate::passwords::Passwords;
 pub use crate::plan::{Plan, PlanOptions};
 pub use crate::problem::{Problem, Problems};
-pub use crate::settings::{is_operation_state, is_same_value, own_settings};
+pub use crate::settings::{is_operation_state, own_settings};
 pub use crate::state::{hides_topics, list_topics};

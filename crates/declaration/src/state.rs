@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use klamm_admin::settings::{Settings, inherit_broker_defaults, settings_of};
+use klamm_admin::topics::Roles;
 use klamm_client::admin::{
-    Acl, AclFilter, ConfigEntry, ConfigKind, ConfigResource, ConfigSource, QuotaEntity, ScramMechanism,
-    TopicDescription,
+    Acl, AclFilter, ConfigKind, ConfigResource, QuotaEntity, ScramMechanism, TopicDescription,
 };
 use klamm_client::{Admin, Error};
 use klamm_protocol::error_code::ErrorCode;
@@ -12,13 +13,12 @@ use klamm_protocol::mirror_link::{MIRROR_SETTINGS, MirrorLink};
 use klamm_protocol::predecessor::Provenance;
 use klamm_util::ordered::CollectOrdered;
 
-use crate::model::{Declaration, User, all_brokers, topic_resource};
+use crate::model::{Declaration, Topic, User, all_brokers, topic_resource};
 
 /// How many resources one request describes. Each takes about 10 KB of memory.
 pub(crate) const DESCRIBED_MAX: usize = 500;
 /// The level of `metadata.version` 4.4-IV1.
 const ADDRESS_RANGES_LEVEL: i16 = 32;
-const DEFAULT_RETENTION: &str = "log.retention.ms";
 /// A name that only an ACL for all topics covers.
 const PROBE_TOPIC: &str = "0-klamm-export-probe";
 
@@ -28,7 +28,8 @@ pub(crate) struct State {
     pub topics: BTreeMap<String, TopicState>,
     /// Whether the cluster certainly has no topic, not even one that the caller cannot see.
     pub has_no_topics: bool,
-    pub settings: BTreeMap<ConfigResource, BTreeMap<String, Setting>>,
+    pub settings: BTreeMap<ConfigResource, Settings>,
+    pub roles: Roles,
     pub users: BTreeMap<String, BTreeMap<ScramMechanism, i32>>,
     pub quotas: BTreeMap<QuotaEntity, BTreeMap<String, f64>>,
     /// `None` if the cluster has no authorizer.
@@ -47,14 +48,6 @@ pub(crate) struct TopicState {
     pub is_restored: bool,
 }
 
-/// A setting that is not a secret.
-#[derive(Debug, Default)]
-pub(crate) struct Setting {
-    pub own: Option<String>,
-    /// The value that applies without `own`, if it is known.
-    pub inherited: Option<String>,
-}
-
 impl State {
     pub(crate) async fn read(admin: &Admin, wanted: &Declaration, prunes: bool) -> Result<Self, Error> {
         let mut state = Self::default();
@@ -68,7 +61,13 @@ impl State {
         state.read_settings(admin, wanted).await?;
         state.find_copies(admin).await?;
         if prunes && !wanted.topics.is_empty() || wanted.settings.contains_key(&all_brokers()) {
-            state.read_broker_defaults(admin).await?;
+            inherit_broker_defaults(admin, &mut state.settings).await?;
+        }
+        let grows = |(name, topic): (&String, &Topic)| {
+            state.topics.get(name).is_some_and(|existing| topic.partitions > Some(existing.partitions))
+        };
+        if wanted.topics.iter().any(grows) {
+            state.roles = Roles::fetch(admin).await;
         }
 
         let prunes_users = prunes && !wanted.users.is_empty();
@@ -98,32 +97,6 @@ impl State {
             for (resource, entries) in admin.describe_configs(chunk.to_vec()).await?.all()? {
                 let settings = settings_of(entries, resource.own_source());
                 self.settings.insert(resource, settings);
-            }
-        }
-        Ok(())
-    }
-
-    /// Completes the inherited values. The cluster-wide resource lists only what has been set, and no resource names
-    /// `log.retention.hours` as its default.
-    async fn read_broker_defaults(&mut self, admin: &Admin) -> Result<(), Error> {
-        let results = admin.describe_configs(admin.list_config_resources(ConfigKind::Broker).await?).await?;
-        if self.settings.contains_key(&all_brokers()) && results.values().all(Result::is_err) {
-            return results.all().map(drop);
-        }
-
-        // A value is unknown if the brokers disagree.
-        let mut defaults = BTreeMap::<String, Option<String>>::new();
-        for (key, value) in results.successes().into_values().flat_map(defaults_of) {
-            defaults.entry(key).or_insert(value.clone()).take_if(|first| Some(&*first) != value.as_ref());
-        }
-
-        for retention in self.settings.values_mut().filter_map(|settings| settings.get_mut("retention.ms")) {
-            retention.inherited =
-                retention.inherited.take().or(defaults.get(DEFAULT_RETENTION).cloned().flatten());
-        }
-        if let Some(settings) = self.settings.get_mut(&all_brokers()) {
-            for (key, value) in defaults {
-                settings.entry(key).or_default().inherited = value;
             }
         }
         Ok(())
@@ -197,53 +170,4 @@ pub(crate) async fn read_acls(admin: &Admin) -> Result<Option<BTreeSet<Acl>>, Er
 
 pub(crate) fn has_code(error: &Error, code: ErrorCode) -> bool {
     error.code().is_some_and(|actual| actual.0 == code.code())
-}
-
-fn settings_of(
-    entries: BTreeMap<String, ConfigEntry>,
-    own_source: ConfigSource,
-) -> BTreeMap<String, Setting> {
-    let setting = |entry: ConfigEntry| {
-        let next = entry.synonyms.iter().find(|(source, ..)| *source != own_source);
-        let next = next.and_then(|(_, key, value)| in_milliseconds(key, value.as_deref()?));
-        if entry.source == own_source {
-            Setting { own: entry.value, inherited: next }
-        } else {
-            Setting { own: None, inherited: entry.value }
-        }
-    };
-    entries
-        .into_iter()
-        .filter(|(_, entry)| !entry.is_sensitive)
-        .map(|(key, entry)| (key, setting(entry)))
-        .collect_ordered()
-}
-
-/// Returns the values that a broker would have without any dynamic setting.
-fn defaults_of(entries: BTreeMap<String, ConfigEntry>) -> BTreeMap<String, Option<String>> {
-    let is_static = |source: ConfigSource| matches!(source, ConfigSource::File | ConfigSource::Default);
-    let default = |entry: &ConfigEntry| match entry.synonyms.iter().find(|(source, ..)| is_static(*source)) {
-        _ if is_static(entry.source) => entry.value.clone(),
-        synonym => synonym.and_then(|(_, key, value)| in_milliseconds(key, value.as_deref()?)),
-    };
-    let mut defaults: BTreeMap<_, _> = entries
-        .iter()
-        .filter(|(_, entry)| !entry.is_sensitive)
-        .map(|(key, entry)| (key.clone(), default(entry)))
-        .collect_ordered();
-
-    let keys = [DEFAULT_RETENTION, "log.retention.minutes", "log.retention.hours"];
-    let retention = keys.into_iter().find_map(|key| in_milliseconds(key, defaults.get(key)?.as_deref()?));
-    defaults.insert(DEFAULT_RETENTION.to_owned(), retention);
-    defaults
-}
-
-/// A setting in milliseconds can inherit from one in hours or minutes.
-fn in_milliseconds(key: &str, value: &str) -> Option<String> {
-    let unit_ms = match key.rsplit('.').next() {
-        Some("hours") => 3_600_000,
-        Some("minutes") => 60_000,
-        _ => return Some(value.to_owned()),
-    };
-    Some(value.trim().parse::<i64>().ok()?.saturating_mul(unit_ms).to_string())
 }

@@ -24,5 +24,5 @@ pub use crate::authenticator::{AuthError, AuthRequirements, AuthenticatedUser, A
 pub use crate::client::{get, is_private, send};
 pub use crate::credential::{Credential, Signer};
 pub use crate::port::{Admission, Anonymous, Peer, Port, PortSettings, PortSettingsError};
-pub use crate::server::{HttpLimits, HttpPort, ListenError};
+pub use crate::server::{HttpLimits, HttpPort, ListenError, SendTime};
 pub use crate::slots::{HoldsSlot, Slot, Slots};

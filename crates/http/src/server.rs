@@ -4,10 +4,12 @@
 //! A peer that sends or reads nothing keeps its connection only for a limited time, or until another peer
 //! needs the slot (see [`crate::connections`]).
 
+use std::convert::Infallible;
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use axum::Router;
@@ -55,6 +57,10 @@ pub struct HttpLimits {
     /// The maximum size of the request line and headers.
     pub head_bytes_max: usize,
 }
+
+/// A response extension for a body that may take longer to send than a connection usually lasts.
+#[derive(Clone, Copy, Debug)]
+pub struct SendTime(pub Duration);
 
 /// The address cannot be bound or listened on.
 #[derive(Debug, thiserror::Error)]
@@ -207,11 +213,17 @@ fn track_unsent_bytes(response: Response, request: RequestGuard) -> Response {
 
 async fn serve_http(stream: impl AsyncRead + AsyncWrite + Unpin, client: Client) {
     let routes = TowerToHyperService::new(client.router);
+    let send_seconds = &AtomicU64::new(0);
     let service = service_fn(|mut request| {
         let busy = client.connection.begin_request();
         request.extensions_mut().insert(client.peer);
         let response = routes.call(request);
-        async move { response.await.map(|response| track_unsent_bytes(response, busy)) }
+        async move {
+            let Ok(response) = response.await;
+            let send_time = response.extensions().get().map_or(0, |SendTime(time)| time.as_secs());
+            send_seconds.store(send_time, Relaxed);
+            Ok::<_, Infallible>(track_unsent_bytes(response, busy))
+        }
     });
     let mut http = http1::Builder::new();
     // Without `writev`, hyper would copy a response into a buffer that is not counted.
@@ -224,7 +236,12 @@ async fn serve_http(stream: impl AsyncRead + AsyncWrite + Unpin, client: Client)
     let lifetime = Duration::from_secs(CONNECTION_SECONDS_MAX);
     if tokio::time::timeout(lifetime, connection.as_mut()).await.is_err() {
         connection.as_mut().graceful_shutdown();
-        let _ = tokio::time::timeout(Duration::from_secs(GRACEFUL_SHUTDOWN_SECONDS_MAX), connection).await;
+        if tokio::time::timeout(Duration::from_secs(GRACEFUL_SHUTDOWN_SECONDS_MAX), connection.as_mut())
+            .await
+            .is_err()
+        {
+            let _ = tokio::time::timeout(Duration::from_secs(send_seconds.load(Relaxed)), connection).await;
+        }
     }
 }
 

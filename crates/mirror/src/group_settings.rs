@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use klamm_client::admin::{ConfigChange, ConfigKind, ConfigResource, ConfigSource, Operation};
 use klamm_client::{Admin, Error};
 use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::topics::OFFSETS_TOPIC;
 
 use crate::clusters::{Clusters, Sides, has_code};
 use crate::features::{feature_levels, missing_levels};
@@ -12,7 +13,6 @@ use crate::findings::{Finding, Kind};
 use crate::groups::{Copies, Snapshot};
 use crate::options::PROBE_NAME;
 
-const OFFSETS_TOPIC: &str = "__consumer_offsets";
 const DEAD_LETTER_TOPIC: &str = "errors.deadletterqueue.topic.name";
 
 /// Copies the groups' own settings, and returns the differences that remain.

@@ -3,6 +3,15 @@
 /// The topic of the metadata log. It has only partition 0, and clients cannot create a topic with this name.
 pub const METADATA_TOPIC: &str = "__cluster_metadata";
 
+/// The topic of the group coordinator.
+pub const OFFSETS_TOPIC: &str = "__consumer_offsets";
+/// The topic of the transaction coordinator.
+pub const TRANSACTION_TOPIC: &str = "__transaction_state";
+/// The topic of the share coordinator.
+pub const SHARE_STATE_TOPIC: &str = "__share_group_state";
+/// The usual topic of a schema registry.
+pub const SCHEMAS_TOPIC: &str = "_schemas";
+
 /// The topic that describes a cluster's remote segments (KIP-405). Kafka does not mark it as internal, and its brokers
 /// write it as ordinary producers.
 pub const REMOTE_LOG_METADATA_TOPIC: &str = "__remote_log_metadata";

@@ -21,5 +21,4 @@ pub use crate::client::RegistryClient;
 pub use crate::http::InMemoryRegistry;
 pub use crate::names::topic_of;
 pub use crate::registry::{NotReady, Registry, RegistrySettings, RegistrySettingsError};
-pub use klamm_client::schema_registry::{Decoded, RegistryError};
-pub use klamm_schema::{KEY_SCHEMA_ID_HEADER, VALUE_SCHEMA_ID_HEADER};
+pub use klamm_client::schema_registry::RegistryError;

@@ -58,7 +58,7 @@ impl RegistrySettings {
     pub fn from_properties(properties: &BTreeMap<String, String>) -> Result<Self, RegistrySettingsError> {
         let [topic_key, group_key] = Self::KEYS;
         let get = |key, default| properties.get(key).map_or(default, |value| value.trim()).to_owned();
-        let topic = get(topic_key, "_schemas");
+        let topic = get(topic_key, klamm_protocol::topics::SCHEMAS_TOPIC);
         let group = get(group_key, "schema-registry");
 
         if check_topic_name(&topic).is_err() {

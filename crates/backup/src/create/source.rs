@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use klamm_client::admin::{ConfigKind, ConfigResource, TopicDescription};
 use klamm_client::{Admin, Position, TopicPartition};
-use klamm_declaration::{hides_topics, is_user_topic, list_topics, own_settings};
+use klamm_declaration::{hides_topics, is_internal, list_topics, own_settings};
 use klamm_mirror::NameFilter;
 use klamm_mirror::parts::{
     INHERITED_KEYS, RETENTION_KEYS, Snapshot, Topic, hides_groups, stamp_of, with_current_names,
@@ -79,7 +79,7 @@ async fn read_snapshot(admin: &Admin, selected: &NameFilter) -> Result<Snapshot,
 }
 
 async fn read_coordinators(admin: &Admin) -> Result<Vec<Option<i32>>, BackupError> {
-    let topics = admin.describe_topics(["__consumer_offsets"]).await?.successes();
+    let topics = admin.describe_topics([klamm_protocol::topics::OFFSETS_TOPIC]).await?.successes();
     Ok(topics.values().flat_map(|topic| &topic.partitions).map(|partition| partition.leader).collect())
 }
 
@@ -115,7 +115,7 @@ pub(super) async fn read_topics(
         list_topics(admin)
             .await?
             .into_values()
-            .filter(|topic| is_user_topic(topic) && is_selected(&topic.name)),
+            .filter(|topic| !is_internal(topic) && is_selected(&topic.name)),
     );
     let names = Vec::from_iter(listed.iter().flat_map(TopicDescription::topic_partitions));
     let ends = admin.offsets(names.clone(), Position::End).await?.all()?;

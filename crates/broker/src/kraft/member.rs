@@ -30,7 +30,7 @@ use klamm_cluster::replay::Replay;
 use klamm_config::MetadataLogLimits;
 use klamm_log::Reserve;
 use klamm_protocol::ids::{LeaderEpoch, Offset};
-use klamm_protocol::time::WallMs;
+use klamm_protocol::time::{MonoMs, WallMs};
 use klamm_quorum::member::{
     Action, CallerId, ElectionState, Event, InitialState, Member, MemberSettings, Request, RequestFailure,
     RequestId, Response, VoterChange,
@@ -60,6 +60,8 @@ const REQUEST_TIMEOUT_MS: u64 = 2_000;
 const QUEUE_LEN_MAX: usize = 1_024;
 /// How often actions are tried again while the disk is full.
 const POSTPONED_RETRY_MS: u64 = 500;
+/// Nodes that start together refuse each other's connections for a moment, which is worth no warning.
+const STARTUP_QUIET_MS: u64 = 5_000;
 
 /// The location and settings of this node's metadata log.
 #[derive(Clone)]
@@ -236,6 +238,7 @@ struct MemberTask {
     last_responder: Option<Address>,
     problem: Option<String>,
     logged_problems: LoggedProblems,
+    quiet_until: MonoMs,
     published: watch::Sender<ObservedCluster>,
     metrics: Arc<QuorumMetrics>,
 }
@@ -297,6 +300,7 @@ impl MemberTask {
 
         let cluster_id = settings.observer.cluster_id.as_str().into();
         let seed = host.random() as u64;
+        let quiet_until = host.mono().plus_ms(STARTUP_QUIET_MS);
         let member = Member::new(settings, start, &replica.summary(), host.mono(), seed);
         let (published, observed) = watch::channel(ObservedCluster {
             voters: replica.summary().voters,
@@ -328,6 +332,7 @@ impl MemberTask {
             last_responder: None,
             problem: None,
             logged_problems: LoggedProblems::default(),
+            quiet_until,
             metrics: Arc::default(),
             published,
         };
@@ -488,6 +493,11 @@ impl MemberTask {
             // The state machine reports any problem with the content of the response.
             Ok(_) => self.logged_problems.clear(&from),
             Err(QuorumRequestError(RequestFailure::NoPreVote, _)) => {}
+            Err(QuorumRequestError(RequestFailure::ConnectionRefused, problem))
+                if self.host.mono() < self.quiet_until =>
+            {
+                self.problem = Some(format!("{}:{}: {problem}", from.host, from.port));
+            }
             Err(QuorumRequestError(_, problem)) => self.report_problem(&from, problem),
         }
         self.last_responder = Some(from);

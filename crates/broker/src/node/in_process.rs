@@ -22,7 +22,7 @@ use tokio::sync::watch;
 
 use crate::broker::Broker;
 use crate::net::connection;
-use crate::peers::connection::{Peer, with_timeout};
+use crate::peers::connection::{Peer, PeerError, with_timeout};
 use crate::security::Channel;
 
 const MONITOR_APIS: [ApiKey; 13] = [
@@ -72,6 +72,8 @@ const SETUP_APIS: [ApiKey; 13] = [
 ];
 const BUFFER_BYTES: usize = 32 << 10;
 const CONNECT_MS_MAX: u64 = 10_000;
+/// A node that is starting appears in the metadata a moment before it listens, and the client would warn about it.
+const REFUSED_RETRY_MS: u64 = 300;
 
 /// Opens connections for the lag monitor. They use plaintext and need no authentication.
 #[derive(Clone)]
@@ -125,13 +127,15 @@ impl MonitorConnector {
             );
             host.spawn_isolated("monitor", async { drop(relay(far, outer, Some(allowed_apis)).await) });
         } else {
-            let peer = with_timeout(
-                host,
-                CONNECT_MS_MAX,
-                Peer::connect(host, &name, port, &broker.security.outbound_identity(Some(listener))),
-            )
-            .await
-            .map_err(io::Error::other)?;
+            let identity = broker.security.outbound_identity(Some(listener));
+            let connect = || with_timeout(host, CONNECT_MS_MAX, Peer::connect(host, &name, port, &identity));
+            let mut peer = connect().await;
+            if matches!(&peer, Err(PeerError::Io(error)) if error.kind() == io::ErrorKind::ConnectionRefused)
+            {
+                host.sleep_until(host.mono().plus_ms(REFUSED_RETRY_MS)).await;
+                peer = connect().await;
+            }
+            let peer = peer.map_err(io::Error::other)?;
 
             // The relay cannot re-authenticate, so it makes the client reconnect before the session ends.
             let clock = host.clone();

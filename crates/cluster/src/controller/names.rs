@@ -2,12 +2,12 @@
 
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::topics::{self, InvalidTopicName, TOPIC_NAME_BYTES_MAX};
+use klamm_protocol::topics::{OFFSETS_TOPIC, SHARE_STATE_TOPIC, TRANSACTION_TOPIC};
 
 use super::ApiError;
 
 /// The topics in which the coordinators store their state.
-pub(super) const INTERNAL_TOPICS: [&str; 3] =
-    ["__consumer_offsets", "__transaction_state", "__share_group_state"];
+pub(super) const INTERNAL_TOPICS: [&str; 3] = [OFFSETS_TOPIC, TRANSACTION_TOPIC, SHARE_STATE_TOPIC];
 
 /// Returns whether `name` is an internal topic, which belongs to the brokers rather than to clients.
 #[must_use]

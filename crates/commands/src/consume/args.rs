@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use clap::Args;
+use klamm_admin::format::Format;
 
-use crate::format::Format;
 use crate::schemas::SchemaFormats;
 use crate::session::Options;
 use crate::spec::{self, OffsetRange};
@@ -16,6 +16,7 @@ Examples:
   klamm consume orders -o -10                      print the last ten of each partition, then follow
   klamm consume orders -o @2h..@1h --grep o-17 -f '%p %o %k: %s\\n'
   klamm consume orders --value-format avro         decode each record to JSON with its schema
+  klamm consume counts -K : --value-format int64   show binary numbers as text
   klamm consume __consumer_offsets --decode-offsets   print commits and group changes as JSON
   klamm consume orders -g billing                  join a consumer group and commit offsets
   klamm consume jobs --share workers --exec ./do   work as a queue: each record goes to one group member";
@@ -55,7 +56,8 @@ pub struct Consume {
     /// Treat the topics as regular expressions that must match the whole name.
     #[arg(short, long)]
     pub(super) regex: bool,
-    /// Print only records whose key, value or any header value matches REGEX.
+    /// Print only records whose key, value or any header value matches REGEX. Escaped JSON, binary numbers and
+    /// data with a schema also match by what they stand for.
     #[arg(long, value_name = "REGEX")]
     pub(super) grep: Option<regex::bytes::Regex>,
     /// Exit if no record arrives for this long, such as 5s.
@@ -65,8 +67,8 @@ pub struct Consume {
     #[arg(short = 'K', long, value_name = "TEXT", group = "form")]
     pub(super) key_separator: Option<String>,
     /// The output format: %t topic, %p partition, %o offset, %k key, %s value, %h headers, %T timestamp, %K
-    /// key size, %S value size. Add {hex}, {base64} or {json} after %k, %s or %h, and {iso} or {local} after
-    /// %T.
+    /// key size, %S value size. Add {hex}, {base64} or {json} after %k, %s or %h, a number type such as {int64}
+    /// after %k or %s, and {iso} or {local} after %T.
     #[arg(short, long, group = "form")]
     pub(super) format: Option<Format>,
     /// Print each record as one line of JSON, with all of its fields.

@@ -1,7 +1,7 @@
 //! `klamm consume`.
 
 mod args;
-mod group_records;
+mod grep;
 mod printer;
 mod queue;
 mod reader;

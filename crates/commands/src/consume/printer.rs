@@ -6,25 +6,31 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::FileTypeExt;
 
 use anyhow::Result;
+use klamm_admin::format::{Format, RecordFields};
+use klamm_admin::records::{JsonForm, internal};
 use klamm_client::{ConsumedRecord, Error, Properties};
 use tokio::io::Interest;
 use tokio::net::unix::pipe;
 
 use super::args::Consume;
-use super::group_records;
+use super::grep::Grep;
 use crate::exit::{format_error, interruption, usage_error};
-use crate::format::{Format, RecordFields};
+use crate::numbers::Numbers;
 use crate::progress::{self, Progress};
 use crate::schemas::Schemas;
-use crate::session::Session;
+use crate::session::{Session, warn_of_unknown_modifiers};
 
 pub(super) struct Printer {
     format: Format,
     schemas: Option<Schemas>,
-    decodes_offsets: bool,
+    numbers: Numbers,
+    /// Set with `--decode-offsets`.
+    offsets_form: Option<JsonForm>,
+    /// Whether to warn that the output, which is fit for a copy, can have aborted records.
+    warns_of_transactions: bool,
     /// False with `--exec`, where records go to the command instead.
     writes_to_stdout: bool,
-    grep: Option<regex::bytes::Regex>,
+    grep: Option<Grep>,
     pub(super) progress: Progress,
     read_count: u64,
     /// A raw handle that bypasses the standard library's line buffering, which scans for newlines.
@@ -51,7 +57,12 @@ impl Printer {
         let mut format = args.format.clone().unwrap_or_else(lines);
         format.null = args.null.clone().map(String::into_bytes);
         format.is_readable = args.formats.readable;
+        warn_of_unknown_modifiers(&format);
 
+        let grep = match &args.grep {
+            Some(regex) => Some(Grep::new(regex.clone(), args.formats.optional_registry(properties)?)),
+            None => args.formats.check_registry_is_used().map(|()| None)?,
+        };
         let schemas = args.formats.schemas(properties).await?;
         if format.is_readable
             && schemas.is_none()
@@ -72,9 +83,13 @@ impl Printer {
         Ok(Self {
             format,
             schemas,
-            decodes_offsets: args.decode_offsets,
+            numbers: args.formats.numbers(),
+            offsets_form: args.decode_offsets.then(|| args.formats.form()),
+            warns_of_transactions: args.json
+                && args.share.is_none()
+                && properties.get("isolation.level").is_none(),
             writes_to_stdout: args.exec.is_none(),
-            grep: args.grep.clone(),
+            grep,
             progress: if is_quiet_output || is_search {
                 session.progress("records read")
             } else {
@@ -94,16 +109,16 @@ impl Printer {
         record: &ConsumedRecord<'_>,
         session: &mut Session,
     ) -> Result<RecordOutcome> {
-        let mut fields = fields(record);
+        let mut fields = RecordFields::from(record);
         self.read_count += 1;
         self.progress.set(self.read_count);
 
-        let decoded = match &self.schemas {
-            Some(schemas) => schemas.decode(&mut fields).await?,
-            None if self.decodes_offsets => group_records::decode(&mut fields, self.format.is_readable),
-            None => Ok(()),
+        let decoded = match (&self.schemas, self.offsets_form) {
+            (Some(schemas), _) => schemas.decode(&mut fields).await?,
+            (None, Some(form)) => decode_group_record(&mut fields, form),
+            (None, None) => Ok(()),
         };
-        if let Err(cause) = decoded {
+        if let Err(cause) = decoded.and_then(|()| self.numbers.decode(&mut fields)) {
             let partition = record.topic_partition().clone();
             let offset = record.offset();
             let error = Error::Record { partition, offset, reason: format_error(&cause) };
@@ -111,10 +126,17 @@ impl Printer {
             return Ok(RecordOutcome::Unreadable);
         }
 
-        let headers = fields.headers.iter().map(|(_, value)| value);
-        let mut parts = [&fields.key, &fields.value].into_iter().chain(headers).flatten();
-        if self.grep.as_ref().is_some_and(|grep| !parts.any(|part| grep.is_match(part))) {
+        if let Some(grep) = &mut self.grep
+            && !grep.matches(record, &fields).await
+        {
             return Ok(RecordOutcome::Filtered);
+        }
+        if record.is_transactional() && std::mem::take(&mut self.warns_of_transactions) {
+            tracing::warn!(
+                "{} has transactions, and the records of aborted ones are printed too; to leave them out, add \
+                 --isolation-level read_committed",
+                record.topic()
+            );
         }
 
         self.format.write(&fields, &mut self.text);
@@ -170,14 +192,9 @@ fn is_pipe(file: &std::fs::File) -> bool {
     file.metadata().is_ok_and(|metadata| metadata.file_type().is_fifo())
 }
 
-fn fields<'a>(record: &ConsumedRecord<'a>) -> RecordFields<'a> {
-    RecordFields {
-        topic: record.topic(),
-        partition: Some(record.partition()),
-        offset: record.offset(),
-        timestamp: Some(record.timestamp()),
-        key: record.key().map(Into::into),
-        value: record.value().map(Into::into),
-        headers: record.headers().map(|(name, value)| (name.into(), value.map(Into::into))).collect(),
-    }
+fn decode_group_record(record: &mut RecordFields<'_>, form: JsonForm) -> Result<()> {
+    let key = record.key.as_deref().unwrap_or_default();
+    let parts = internal::decode_group_record(key, record.value.as_deref(), form)?;
+    [record.key, record.value] = parts.map(|json| Some(json.into_bytes().into()));
+    Ok(())
 }

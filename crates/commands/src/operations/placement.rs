@@ -7,6 +7,7 @@ use anyhow::{Context, Result, bail, ensure};
 use klamm_client::Admin;
 use klamm_client::admin::{ConfigChange, ConfigKind, ConfigResource, ConfigSource};
 use klamm_protocol::topics::REMOTE_LOG_METADATA_TOPIC;
+use klamm_protocol::topics::TRANSACTION_TOPIC;
 use klamm_util::ordered::singleton;
 use regex::Regex;
 
@@ -14,7 +15,7 @@ use super::directories;
 use super::goal::Goal;
 use super::mover::{self, MoveOptions};
 use super::state::{ClusterState, MIN_ISR, broker_settings, min_isrs, number, settings_by_broker};
-use super::verdicts::{INTERNAL_FACTOR, INTERNAL_TOPICS, TRANSACTION_TOPIC};
+use super::verdicts::{INTERNAL_FACTOR, INTERNAL_TOPICS};
 use crate::report::counted;
 use crate::session::{Consent, Session, anchored};
 

@@ -2,7 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use klamm_protocol::topics::REMOTE_LOG_METADATA_TOPIC;
+use klamm_admin::topics::Role;
+use klamm_protocol::topics::{
+    OFFSETS_TOPIC, REMOTE_LOG_METADATA_TOPIC, SCHEMAS_TOPIC, SHARE_STATE_TOPIC, TRANSACTION_TOPIC,
+};
 use klamm_util::ordered::CollectOrdered;
 
 use super::quorum::Voters;
@@ -11,13 +14,12 @@ use crate::report::{abbreviate, counted};
 
 /// The topics that the cluster creates for itself, with the broker setting for their replication factor.
 pub(super) const INTERNAL_TOPICS: [(&str, Option<&str>); 5] = [
-    ("__consumer_offsets", Some("offsets.topic.replication.factor")),
+    (OFFSETS_TOPIC, Some("offsets.topic.replication.factor")),
     (TRANSACTION_TOPIC, Some("transaction.state.log.replication.factor")),
-    ("__share_group_state", Some("share.coordinator.state.topic.replication.factor")),
+    (SHARE_STATE_TOPIC, Some("share.coordinator.state.topic.replication.factor")),
     (REMOTE_LOG_METADATA_TOPIC, Some("offsets.topic.replication.factor")),
-    ("_schemas", None),
+    (SCHEMAS_TOPIC, None),
 ];
-pub(super) const TRANSACTION_TOPIC: &str = "__transaction_state";
 /// Kafka's default replication factor for internal topics.
 pub(super) const INTERNAL_FACTOR: usize = 3;
 
@@ -80,6 +82,10 @@ pub(super) fn warnings(cluster: &ClusterState, stale_throttles: &[String]) -> Ve
         {
             warnings.push(format!("{topic} has fewer than {factor} replicas; run `klamm cluster balance`"));
         }
+    }
+
+    if cluster.partitions.keys().any(|name| *name.topic == *SCHEMAS_TOPIC && name.partition > 0) {
+        warnings.push(format!("{SCHEMAS_TOPIC} has several partitions; {}", Role::Schemas.growth()));
     }
 
     warnings.extend(stale_throttles.iter().map(|topic| {

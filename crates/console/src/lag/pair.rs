@@ -146,16 +146,15 @@ impl Reason {
             Self::FallingBehind => "it is behind, and the lag does not fall",
             Self::Blocked => "an open transaction holds it up",
             Self::Expired => "records were deleted unread",
-            Self::Unknown | Self::CaughtUp | Self::BeyondEnd | Self::Reading | Self::MaybeMarker => "",
+            Self::BeyondEnd => "the offset is beyond the end",
+            Self::Unknown | Self::CaughtUp | Self::Reading | Self::MaybeMarker => "",
         }
     }
 
     pub(crate) fn status(self) -> Status {
         match self {
-            Self::Unknown | Self::CaughtUp | Self::BeyondEnd | Self::Reading | Self::MaybeMarker => {
-                Status::Ok
-            }
-            Self::FallingBehind | Self::Blocked | Self::Expired => Status::Warn,
+            Self::Unknown | Self::CaughtUp | Self::Reading | Self::MaybeMarker => Status::Ok,
+            Self::BeyondEnd | Self::FallingBehind | Self::Blocked | Self::Expired => Status::Warn,
             Self::Silent(_) => Status::Stop,
             Self::Still(_) => Status::Stall,
             Self::Rewound(_) => Status::Rewind,
@@ -288,7 +287,8 @@ impl GroupPartition {
         self.verdict.reason = match self.reason(now, timing, sees_all_commits) {
             Reason::Silent(_) if self.is_unsubscribed => Reason::Reading,
             reason if reason.status() == Status::Ok && expired > 0 => Reason::Expired,
-            _ if offset > end => Reason::BeyondEnd,
+            // A commit can be newer than the end offset of the same round.
+            _ if offset > end && ends.seen_at > self.moved_at => Reason::BeyondEnd,
             reason => reason,
         };
 
@@ -358,7 +358,9 @@ impl GroupPartition {
 
         let description = match reason {
             Reason::Unknown => "the partition's end offset is unknown".to_owned(),
-            Reason::BeyondEnd => format!("the committed offset {offset} is beyond the end offset"),
+            Reason::BeyondEnd => format!(
+                "the committed offset {offset} is beyond the end offset, so the group can skip new records; reset its offsets"
+            ),
             Reason::CaughtUp | Reason::Expired if lag == 0 => "no records left to read".to_owned(),
             Reason::Reading if self.is_unsubscribed => {
                 format!("no member subscribes to the topic; {waiting}")

@@ -11,11 +11,11 @@ use klamm_client::admin::TopicDescription;
 use klamm_client::runtime::Runtime;
 use klamm_client::{Admin, Consumer, Error, Event, Position, TopicPartition};
 use klamm_protocol::messages::group_records::{OffsetCommitKey, OffsetCommitValue};
+pub(crate) use klamm_protocol::topics::OFFSETS_TOPIC;
 use klamm_protocol::wire::{decode_data, decode_versioned};
 
 use super::CALL_MS_MAX;
 
-pub(crate) const OFFSETS_TOPIC: &str = "__consumer_offsets";
 /// How far back the first read goes. It covers two runs of an hourly job, so that the job's schedule is known
 /// from the start.
 const BACKFILL_MS: i64 = 130 * 60_000;

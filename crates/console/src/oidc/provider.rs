@@ -76,7 +76,7 @@ impl Provider {
             .extend_pairs([
                 ("response_type", "code"),
                 ("client_id", &self.settings.client_id),
-                ("redirect_uri", &self.settings.redirect_url()),
+                ("redirect_uri", &self.settings.redirect_url),
                 ("scope", &self.settings.scope),
                 ("state", &login.state),
                 ("nonce", &login.nonce),
@@ -91,11 +91,10 @@ impl Provider {
     /// Exchanges a code for tokens, and verifies the ID token. The keys are fetched each time, so they may rotate.
     pub(crate) async fn redeem(&self, code: &str, login: &LoginSecrets) -> Result<Tokens, ProviderError> {
         let discovery = self.discover().await?;
-        let redirect_url = self.settings.redirect_url();
         let form = vec![
             ("grant_type", "authorization_code"),
             ("code", code),
-            ("redirect_uri", &redirect_url),
+            ("redirect_uri", &self.settings.redirect_url),
             ("code_verifier", &login.verifier),
         ];
         let tokens = self.request_tokens(&discovery, form).await?;

@@ -42,6 +42,7 @@ pub(crate) struct OidcSettings {
     pub(super) client_secret: Option<String>,
     /// The console's URL as browsers see it, without a path.
     pub(crate) origin: String,
+    pub(super) redirect_url: String,
     /// The scopes, separated by spaces.
     pub(super) scope: String,
     pub(super) parameters: Vec<(String, String)>,
@@ -61,9 +62,10 @@ fn invalid(name: &'static str, problem: impl ToString) -> OidcSettingsError {
 }
 
 impl OidcSettings {
-    /// Returns `None` if single sign-on is off. This does not contact the provider.
+    /// `base` is the console's path. Returns `None` if single sign-on is off. This does not contact the provider.
     pub(crate) fn from_properties(
         properties: &BTreeMap<String, String>,
+        base: &str,
     ) -> Result<Option<Self>, OidcSettingsError> {
         let explicit =
             |key: &str| properties.get(key).map(|value| value.trim()).filter(|value| !value.is_empty());
@@ -93,10 +95,13 @@ impl OidcSettings {
         HttpClient::new(issuer, &ssl).map_err(|error| invalid(culprit, error))?;
 
         let redirect_url = url("redirect.url")?;
-        if !redirect_url.parse::<Uri>().is_ok_and(|url| url.path() == CALLBACK_PATH) {
+        let callback_path = format!("{base}{CALLBACK_PATH}");
+        if !redirect_url.parse::<Uri>().is_ok_and(|url| url.path() == callback_path) {
             return Err(invalid(
                 "redirect.url",
-                format!("must be the console's address with the path {CALLBACK_PATH}"),
+                format!(
+                    "must be the console's address with the path {callback_path}; for a console under another path, set klamm.console.path"
+                ),
             ));
         }
 
@@ -113,7 +118,8 @@ impl OidcSettings {
             issuer: issuer.to_owned(),
             client_id: required("client.id")?.to_owned(),
             client_secret: optional("client.secret").map(str::to_owned),
-            origin: redirect_url.trim_end_matches(CALLBACK_PATH).to_owned(),
+            origin: redirect_url.trim_end_matches(&callback_path).to_owned(),
+            redirect_url: redirect_url.to_owned(),
             scope: ["openid"].into_iter().chain(scopes).collect::<Vec<_>>().join(" "),
             parameters,
             uses_id_token: match required("token")?.to_ascii_lowercase().as_str() {
@@ -123,10 +129,6 @@ impl OidcSettings {
             },
             ssl,
         }))
-    }
-
-    pub(super) fn redirect_url(&self) -> String {
-        format!("{}{CALLBACK_PATH}", self.origin)
     }
 }
 
@@ -143,6 +145,7 @@ mod tests {
         ];
         OidcSettings::from_properties(
             &pairs.map(|(name, value)| (format!("{PREFIX}{name}"), value.to_owned())).into(),
+            "",
         )
     }
 

@@ -11,9 +11,9 @@ use super::assets::ASSETS;
 use super::chart;
 use super::form::{Field, FieldKind, Form, Purpose};
 use super::input::Input;
-use super::link::Link;
+use super::link::{Base, Link};
 use super::model::{Block, Cell, Label, Page, Table, Tone};
-use crate::display::{format_bytes, format_duration, format_number};
+use crate::display::{format_bytes, format_duration, format_number, pluralize};
 
 /// The path and name of each section, and the key that opens it after `g`.
 const SECTIONS: [(&str, &str, &str); 8] = [
@@ -29,6 +29,7 @@ const SECTIONS: [(&str, &str, &str); 8] = [
 
 /// The request context that is needed to render a page and its header.
 pub(crate) struct Frame<'a> {
+    pub(crate) base: &'a Base,
     pub(crate) path: &'a [&'a str],
     pub(crate) cluster: Option<&'a str>,
     /// The logged-in user, who is offered a logout button.
@@ -38,8 +39,8 @@ pub(crate) struct Frame<'a> {
 }
 
 pub(crate) fn render(page: &Page, frame: &Frame<'_>) -> String {
-    let [style, script, icon] = &*ASSETS;
-    let here = Link::to(frame.path.iter().copied());
+    let [style, script, icon] = ASSETS.each_ref().map(|asset| frame.base.parse_link(&asset.path));
+    let here = frame.base.link(frame.path.iter().copied());
 
     let document = html! {
         (DOCTYPE)
@@ -48,9 +49,9 @@ pub(crate) fn render(page: &Page, frame: &Frame<'_>) -> String {
                 meta charset="utf-8";
                 meta name="viewport" content="width=device-width, initial-scale=1";
                 title { (page.title) @if let Some(cluster) = frame.cluster { " · " (cluster) " · Klamm" } }
-                link rel="stylesheet" href=(style.path);
-                link rel="icon" href=(icon.path);
-                script src=(script.path) {}
+                link rel="stylesheet" href=(style);
+                link rel="icon" href=(icon);
+                script src=(script) {}
             }
             body {
                 a.skip href="#main" { "Skip to content" }
@@ -85,17 +86,17 @@ fn header(frame: &Frame<'_>) -> Markup {
 
     html! {
         header {
-            a.home href="/" { img src=(ASSETS[2].path) alt=""; "Klamm" }
+            a.home href=(frame.base.link([])) { img src=(frame.base.parse_link(&ASSETS[2].path)) alt=""; "Klamm" }
             @if let Some(cluster) = frame.cluster {
                 span.cluster { (cluster) }
                 nav aria-label="Cluster" {
                     @for (path, name, key) in SECTIONS {
-                        a href=(Link::to(["c", cluster, path].into_iter().filter(|segment| !segment.is_empty())))
+                        a href=(frame.base.link(["c", cluster, path].into_iter().filter(|segment| !segment.is_empty())))
                             data-key=(key) aria-current=[(path == section).then_some("true")] { (name) }
                     }
                 }
                 @if let Some(user) = frame.user {
-                    form method="post" action=(Link::to(["c", cluster, "logout"])) {
+                    form method="post" action=(frame.base.link(["c", cluster, "logout"])) {
                         input type="hidden" name="token" value=(frame.token);
                         button.quiet { "Log out " (visible(user)) }
                     }
@@ -123,6 +124,12 @@ fn block(block: &Block, index: usize, page: &Page, frame: &Frame<'_>) -> Markup 
         Block::Actions(links) => {
             html! { p.actions { @for (name, link) in links { a href=(link) { (name) } } } }
         }
+        Block::Follow { next, skipped } => html! {
+            p.actions data-follow data-skipped=(skipped) {
+                a href=(next) { "Show newer messages" }
+                span { @if *skipped > 0 { (pluralize(*skipped, "older record")) " skipped" } }
+            }
+        },
         Block::Facts(facts) => {
             html! { dl { @for (name, value) in facts { div { dt { (name) } dd { (value) } } } } }
         }

@@ -51,6 +51,10 @@ impl Input {
         !matches!(self.text(name), None | Some("false" | "0" | "off"))
     }
 
+    pub(crate) fn wants_json(&self) -> bool {
+        self.raw("format") == Some("json")
+    }
+
     pub(crate) fn required(&self, name: &'static str) -> Result<&str, ValidationError> {
         self.text(name).ok_or_else(|| ValidationError(name, "this field is required".to_owned()))
     }

@@ -19,6 +19,10 @@ pub(crate) fn render(page: &Page) -> String {
                     document["links"][name.key()] = link.as_str().into();
                 }
             }
+            Block::Follow { next, skipped } => {
+                document["links"]["next"] = next.as_str().into();
+                document["facts"]["skipped"] = json!(skipped);
+            }
             Block::Facts(facts) => {
                 for (name, cell) in facts {
                     document["facts"][name.key()] = value(cell);
@@ -70,14 +74,17 @@ mod tests {
     use super::*;
     use crate::page::html::{self, Frame};
     use crate::page::input::Input;
-    use crate::page::link::Link;
+    use crate::page::link::Base;
     use crate::page::model::{Table, cells, labels};
 
     #[test]
     fn rewording_a_label_or_a_value_changes_the_html_but_not_the_json() {
         let mut page = Page::default();
         page.facts(labels!["Replicas" => "copies", "High watermark"], vec![Cell::Count(3), Cell::Number(7)]);
-        page.add(Block::Actions(vec![(Label::new("Continue").with_key("go_on"), Link::to(["more"]))]));
+        page.add(Block::Actions(vec![(
+            Label::new("Continue").with_key("go_on"),
+            Base::default().link(["more"]),
+        )]));
         let row = cells![Cell::from("offline").with_json_value("away")];
         page.table(Table::new("brokers", &labels!["Status" => "state"], std::iter::once(row)));
 
@@ -87,7 +94,8 @@ mod tests {
         assert_eq!(document["brokers"], json!([{"state": "away"}]));
 
         let input = Input::default();
-        let frame = Frame { path: &[], cluster: None, user: None, token: "", input: &input };
+        let frame =
+            Frame { base: &Base::default(), path: &[], cluster: None, user: None, token: "", input: &input };
         let markup = html::render(&page, &frame);
         for text in [">Replicas<", ">High watermark<", ">Continue<", ">Status<", ">offline<"] {
             assert!(markup.contains(text), "{text} is missing from {markup}");

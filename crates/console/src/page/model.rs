@@ -24,6 +24,11 @@ pub(crate) enum Block {
     Note(Tone, Cell),
     /// Links that look like buttons.
     Actions(Vec<(Label, Link)>),
+    /// The link to the next page of a live view, and the number of offsets that this page has skipped.
+    Follow {
+        next: Link,
+        skipped: i64,
+    },
     Facts(Vec<(Label, Cell)>),
     Table(Table),
     Form(Form),

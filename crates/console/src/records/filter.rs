@@ -1,46 +1,45 @@
 //! The criteria of a message search. A filter is plain data and never runs a script.
 
+use klamm_admin::records::{Decoded, Decoder, Exact, PARSED_BYTES_MAX, Pattern, Problem, RecordPart};
 use klamm_client::ConsumedRecord;
-use klamm_registry::RegistryClient;
-use regex::bytes::{Regex, RegexBuilder};
+use regex::bytes::RegexBuilder;
 use serde_json::Value;
 
-use super::decode::{Decoded, PARSED_BYTES_MAX, RecordPart};
 use crate::page::input::{Input, ValidationError};
 
 /// A record matches if it meets every criterion that is set.
 #[derive(Default)]
 pub(crate) struct Filter {
-    pub(crate) key: Option<String>,
-    text: Option<Regex>,
+    pub(crate) key: Option<Exact>,
+    text: Option<Pattern>,
     /// A JSON pointer and the value that it must have. Without a value, the field only has to exist.
-    field: Option<(String, Option<String>)>,
+    field: Option<(String, Option<Exact>)>,
 }
 
 /// The reason why it is unknown whether a record matches.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Unsearchable {
-    #[error("{problem}")]
-    Undecodable { problem: String },
+    #[error(transparent)]
+    Undecodable(Problem),
     #[error("the value is too large to search by JSON path")]
     TooLarge,
+    #[error("the value is binary and refers to no schema, so it has no JSON paths")]
+    Binary,
 }
 
 impl Filter {
     pub(crate) fn from_input(input: &Input) -> Result<Self, ValidationError> {
         let text = |text: &str| {
-            RegexBuilder::new(&regex::escape(text))
-                .case_insensitive(true)
-                .size_limit(1 << 20)
-                .build()
-                .map_err(|_| "the search text is too long")
+            let regex =
+                RegexBuilder::new(&regex::escape(text)).case_insensitive(true).size_limit(1 << 20).build();
+            regex.map(Pattern::new).map_err(|_| "the search text is too long")
         };
-        let equals = input.text("equals").map(str::to_owned);
+        let equals = input.text("equals").map(Exact::new);
         if equals.is_some() {
             input.required("path")?;
         }
         Ok(Self {
-            key: input.raw("key").filter(|key| !key.is_empty()).map(str::to_owned),
+            key: input.raw("key").filter(|key| !key.is_empty()).map(Exact::new),
             text: input.parsed("text", text)?,
             field: input
                 .parsed("path", |path| {
@@ -55,66 +54,71 @@ impl Filter {
     pub(super) async fn matches(
         &self,
         record: &ConsumedRecord<'_>,
-        registry: Option<&RegistryClient>,
+        decoder: Decoder<'_>,
     ) -> Result<bool, Unsearchable> {
-        let key = RecordPart::Key.decode(record, registry).await;
-        // Accept the key either as a page displays it or as raw bytes.
-        let is_key = |expected: &String| {
-            key.as_ref().is_some_and(|key| {
-                key.bytes == expected.as_bytes()
-                    || match &key.text {
-                        Some(text) => {
-                            key.format.is_some() && (text == expected || text.trim_matches('"') == expected)
-                        }
-                        None => key.preview(expected.len() + 2).eq_ignore_ascii_case(expected),
-                    }
-            })
-        };
-        if !self.key.as_ref().is_none_or(is_key) {
-            return no_match(key);
+        let needs_key = self.key.is_some() || self.text.is_some();
+        let key = if needs_key { decoder.decode(record, RecordPart::Key).await } else { None };
+        if self.key.as_ref().is_some_and(|wanted| !key.as_ref().is_some_and(|key| wanted.matches(key))) {
+            return no_match([key]);
         }
-
-        let value = RecordPart::Value.decode(record, registry).await;
-        let has_text = |text: &Regex| {
-            let parts =
-                key.iter().chain(&value).map(|part| part.text.as_deref().map_or(part.bytes, str::as_bytes));
-            parts
-                .chain(record.headers().flat_map(|(name, value)| [name, value.unwrap_or_default()]))
-                .any(|bytes| text.is_match(bytes))
-        };
-        let has_field = |(pointer, expected): &(String, Option<String>)| {
-            let tree = value.as_ref().and_then(|decoded| {
-                decoded.text.as_ref().filter(|text| text.len() <= PARSED_BYTES_MAX)?.parse::<Value>().ok()
-            });
-            tree.as_ref()
-                .and_then(|tree| tree.pointer(pointer))
-                .is_some_and(|actual| expected.as_ref().is_none_or(|expected| equals(actual, expected)))
-        };
-        if self.text.as_ref().is_none_or(has_text) && self.field.as_ref().is_none_or(has_field) {
+        if self.text.is_none() && self.field.is_none() {
             return Ok(true);
         }
 
-        let text = value.as_ref().and_then(|value| value.text.as_ref());
-        if self.field.is_some() && text.is_some_and(|text| text.len() > PARSED_BYTES_MAX) {
-            return Err(Unsearchable::TooLarge);
+        let value = decoder.decode(record, RecordPart::Value).await;
+        let has_text = |pattern: &Pattern| {
+            let mut headers = record.headers().flat_map(|(name, value)| [name, value.unwrap_or_default()]);
+            key.iter().chain(&value).any(|part| pattern.matches(part))
+                || headers.any(|bytes| pattern.matches(&Decoded::plain(bytes)))
+        };
+        if !self.text.as_ref().is_none_or(has_text) {
+            return no_match([value, key]);
         }
-        no_match(value)
+
+        let Some((pointer, wanted)) = &self.field else { return Ok(true) };
+        let Some(value) = value else { return Ok(false) };
+        let has_field = |text: &str| {
+            let tree =
+                Some(text).filter(|text| text.len() <= PARSED_BYTES_MAX).and_then(|text| text.parse().ok());
+            let actual = tree.as_ref().and_then(|tree| find_field(tree, pointer));
+            actual.is_some_and(|actual| wanted.as_ref().is_none_or(|wanted| wanted.matches_json(actual)))
+        };
+        match (&value.text, value.number()) {
+            _ if value.any_text(&has_field) => Ok(true),
+            (Some(text), _) if text.len() > PARSED_BYTES_MAX => Err(Unsearchable::TooLarge),
+            (Some(_), _) => Ok(false),
+            (None, Some(number)) => Ok(has_field(&number)),
+            (None, None) => Err(value.problem.map_or(Unsearchable::Binary, Unsearchable::Undecodable)),
+        }
     }
 }
 
-/// Returns the result for a key or value that does not match. That is certain only if it could be decoded.
-fn no_match(part: Option<Decoded<'_>>) -> Result<bool, Unsearchable> {
-    match part.and_then(|part| part.problem) {
-        Some(problem) => Err(Unsearchable::Undecodable { problem }),
-        None => Ok(false),
-    }
+/// Returns the result for parts that do not match. That is certain only if they could be decoded.
+fn no_match<const N: usize>(parts: [Option<Decoded<'_>>; N]) -> Result<bool, Unsearchable> {
+    let problem = parts.into_iter().flatten().find_map(|part| part.problem);
+    problem.map_or(Ok(false), |problem| Err(Unsearchable::Undecodable(problem)))
 }
 
-fn equals(actual: &Value, expected: &str) -> bool {
-    actual == expected
-        || expected.parse().is_ok_and(|expected: Value| {
-            *actual == expected || actual.is_f64() && actual.as_f64() == expected.as_f64()
+/// Follows a pointer, also into the envelope of Kafka Connect's JSON converter. Protobuf's JSON renames `order_id` to `orderId`.
+fn find_field<'a>(tree: &'a Value, pointer: &str) -> Option<&'a Value> {
+    let follow = |root: &'a Value| {
+        pointer.split('/').skip(1).try_fold(root, |parent, name| {
+            parent.pointer(&format!("/{name}")).or_else(|| parent.get(camel_case(name)))
         })
+    };
+    follow(tree).or_else(|| follow(tree.get("schema").and(tree.get("payload"))?))
+}
+
+fn camel_case(name: &str) -> String {
+    let mut words = name.split('_');
+    let first = words.next().unwrap_or_default().to_owned();
+    words.fold(first, |mut text, word| {
+        let mut characters = word.chars();
+        text.extend(
+            characters.next().map(|initial| initial.to_ascii_uppercase()).into_iter().chain(characters),
+        );
+        text
+    })
 }
 
 pub(super) fn json_pointer(path: &str) -> Option<String> {

@@ -1,6 +1,7 @@
-//! Searches for records and decodes them for display.
+//! Searches for records and displays or exports them.
 
-pub(crate) mod decode;
+pub(crate) mod display;
+pub(crate) mod export;
 pub(crate) mod filter;
 pub(crate) mod search;
 #[cfg(test)]

@@ -14,12 +14,12 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
+use klamm_admin::records::{Decoder, Problem, RecordPart};
 use klamm_client::admin::Fetched;
 use klamm_client::{Admin, ConsumedRecord, Error, TopicPartition};
-use klamm_registry::RegistryClient;
 use tokio::time::Instant;
 
-use super::decode::RecordPart;
+use super::display::cell_text;
 use super::filter::Filter;
 
 const FETCH_BYTES: Range<i32> = 32 << 10..2 << 20;
@@ -32,13 +32,13 @@ const WINDOW_BYTES: i64 = 4 << 20;
 /// The cost of a record in addition to its key and value.
 const RECORD_OVERHEAD_BYTES: i64 = 16;
 /// How long a search runs before it yields. It shares its thread with all pages and monitors.
-const TIME_SLICE: Duration = Duration::from_millis(1);
+pub(super) const TIME_SLICE: Duration = Duration::from_millis(1);
 const KEY_SHOWN_BYTES: usize = 60;
 const VALUE_SHOWN_BYTES: usize = 200;
 
 pub(crate) struct Search<'a> {
     pub(crate) admin: &'a Admin,
-    pub(crate) registry: Option<&'a RegistryClient>,
+    pub(crate) decoder: Decoder<'a>,
     pub(crate) topic: &'a str,
     pub(crate) filter: Filter,
     pub(crate) is_backward: bool,
@@ -57,7 +57,7 @@ pub(crate) struct Hit {
     pub(crate) key: Option<String>,
     pub(crate) value: Option<String>,
     /// Why the value could not be decoded.
-    pub(crate) problem: Option<String>,
+    pub(crate) problem: Option<Problem>,
 }
 
 #[derive(Default)]
@@ -262,7 +262,7 @@ impl Search<'_> {
         result.bytes += bytes;
         window.time = window.time.filter(|_| self.is_backward).or(Some(record.timestamp()));
         result.has_progressed |= !self.is_backward;
-        match self.filter.matches(record, self.registry).await {
+        match self.filter.matches(record, self.decoder).await {
             Ok(true) => window.hits.push_back(self.hit(record).await),
             Ok(false) => {}
             Err(reason) => {
@@ -277,14 +277,15 @@ impl Search<'_> {
     }
 
     async fn hit(&self, record: &ConsumedRecord<'_>) -> Hit {
-        let value = RecordPart::Value.decode(record, self.registry).await;
+        let key = self.decoder.decode(record, RecordPart::Key).await;
+        let value = self.decoder.decode(record, RecordPart::Value).await;
         Hit {
             partition: record.partition(),
             offset: record.offset(),
             time: record.timestamp(),
-            key: RecordPart::Key.decode(record, self.registry).await.map(|key| key.preview(KEY_SHOWN_BYTES)),
-            value: value.as_ref().map(|value| value.preview(VALUE_SHOWN_BYTES)),
-            problem: value.and_then(|value| value.problem),
+            key: key.map(|key| cell_text(&key, self.decoder.form, KEY_SHOWN_BYTES)),
+            value: value.as_ref().map(|value| cell_text(value, self.decoder.form, VALUE_SHOWN_BYTES)),
+            problem: value.and_then(|value| value.problem).filter(|problem| *problem != Problem::NoRegistry),
         }
     }
 }

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use klamm_admin::records::Decoder;
 use klamm_client::{Bootstrap, NewTopic, Position, Record, TopicPartition, TransactionalProducer};
 use klamm_testing::Cluster;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use super::decode::pretty_json;
+use super::display::pretty_json;
 use super::filter::{Filter, json_pointer};
 use super::search::Search;
 use crate::page::input::Input;
@@ -68,7 +69,7 @@ proptest! {
             for &([goes_back, reads_committed], first, hits_max, bytes_max) in &searches {
                 let filter = Filter::from_input(&Input::parse("key=true", &[])).unwrap();
                 let deadline = tokio::time::Instant::now() + std::time::Duration::from_hours(1);
-                let search = Search { admin, registry: None, topic: "t", filter, is_backward: goes_back, reads_committed, first_partition: first, hits_max, bytes_max, deadline };
+                let search = Search { admin, decoder: Decoder::default(), topic: "t", filter, is_backward: goes_back, reads_committed, first_partition: first, hits_max, bytes_max, deadline };
 
                 let mut rest = BTreeMap::from_iter(ends.iter().map(|(at, end)| (at.partition, 0..*end)));
                 let mut seen = Vec::new();
@@ -104,7 +105,7 @@ fn a_batch_may_take_longer_to_arrive_than_other_responses() {
         let admin = klamm_client::Admin::connect(impatient).await.unwrap();
         let search = Search {
             admin: &admin,
-            registry: None,
+            decoder: Decoder::default(),
             topic: "t",
             filter: Filter::from_input(&Input::parse("", &[])).unwrap(),
             is_backward: false,

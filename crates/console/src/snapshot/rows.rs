@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use klamm_admin::topics::is_internal;
 use klamm_client::admin::{
     Broker, BrokerCondition, ConfigEntry, ConfigKind, ConfigResource, GroupListing, LogDir, TopicDescription,
 };
 use klamm_client::{Admin, Error, TopicPartition};
-use klamm_protocol::topics::REMOTE_LOG_METADATA_TOPIC;
 use klamm_util::ordered::CollectOrdered;
 use klamm_util::sort::SharedSort;
 
@@ -16,7 +16,7 @@ use super::reassignments::{self, ReassignmentRow};
 use super::risk::{DAY_MS, Retention, Risk};
 use super::visibility::{MissingData, Visibility};
 use crate::lag::cluster::ClusterLag;
-use crate::lag::pair::Status;
+use crate::lag::pair::{Reason, Status};
 
 const KEYS: [&str; 8] = [
     "cleanup.policy",
@@ -218,11 +218,6 @@ impl ClusterSnapshot {
     }
 }
 
-/// Returns whether a topic belongs to the brokers.
-pub(crate) fn is_internal(topic: &TopicDescription) -> bool {
-    topic.is_internal || topic.name == REMOTE_LOG_METADATA_TOPIC
-}
-
 /// Returns the replicas that a reassignment is adding to a partition.
 pub(crate) fn adding_replicas<'a>(
     reassignments: &'a Result<Vec<ReassignmentRow>, Error>,
@@ -402,6 +397,9 @@ impl SnapshotBuilder {
             }
             if evaluation.expired > 0 {
                 risks.insert(Risk::DeletedUnread, 1);
+            }
+            if evaluation.reason == Reason::BeyondEnd {
+                risks.insert(Risk::BeyondEnd, 1);
             }
         }
 

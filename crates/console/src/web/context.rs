@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::body::Body;
 use axum::http::StatusCode;
 use bytes::Bytes;
 use klamm_admin::connect::ConnectApi;
@@ -11,7 +12,7 @@ use klamm_client::{Admin, Class, Error, ErrorCode};
 use klamm_registry::{RegistryClient, RegistryError};
 
 use crate::page::input::{Input, ValidationError};
-use crate::page::link::Link;
+use crate::page::link::{Base, Link};
 use crate::page::model::{Block, Cell, Label, Page, Table};
 use crate::site::Cluster;
 use crate::snapshot::rows::ClusterSnapshot;
@@ -23,6 +24,7 @@ const ROWS_MAX: usize = 100;
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct RequestContext<'a> {
+    pub(super) base: &'a Base,
     pub(super) cluster_name: &'a str,
     pub(super) cluster: &'a Cluster,
     /// The path segments after the cluster name.
@@ -52,6 +54,8 @@ pub(super) enum Outcome {
     Changed(Link, String),
     /// A file name and the file's content.
     Download(String, Bytes),
+    /// A file name and records that are still being written.
+    Export(String, Body),
 }
 
 /// The reason why a handler has failed. The part of the page that was already built is still shown.
@@ -108,6 +112,10 @@ impl PageError {
         Self::Failure(StatusCode::NOT_FOUND, message.into())
     }
 
+    pub(super) fn unavailable(message: impl Into<String>) -> Self {
+        Self::Failure(StatusCode::SERVICE_UNAVAILABLE, message.into())
+    }
+
     /// Turns a 400 error into a validation error, so that it is shown next to the field `parameter`.
     pub(super) fn for_field(parameter: &'static str, error: impl Into<Self>) -> Self {
         match error.into() {
@@ -121,7 +129,7 @@ impl PageError {
 
 impl RequestContext<'_> {
     pub(super) fn link(&self, path: &[&str]) -> Link {
-        Link::to(["c", self.cluster_name].into_iter().chain(path.iter().copied()))
+        self.base.link(["c", self.cluster_name].into_iter().chain(path.iter().copied()))
     }
 
     pub(super) fn self_link(&self) -> Link {

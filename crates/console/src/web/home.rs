@@ -13,7 +13,6 @@ use super::pages::overview;
 use super::session::{Cookie, Sessions};
 use crate::page::html::{self, Frame};
 use crate::page::input::Input;
-use crate::page::link::Link;
 use crate::page::model::{Block, Cell, Label, Page, Tone, cells};
 use crate::site::Site;
 
@@ -31,14 +30,20 @@ pub(crate) async fn handle(site: &Site, sessions: &Sessions, request: &Parts, ip
             join_all(site.clusters.keys().map(|name| cluster_summary(site, sessions, name, request, ip)))
                 .await;
         for (name, (tone, summary)) in site.clusters.keys().zip(summaries) {
-            page.note(tone, cells![Link::to(["c", name]).named(format!("Cluster {name}")), "·", summary]);
+            page.note(
+                tone,
+                cells![site.base.link(["c", name]).named(format!("Cluster {name}")), "·", summary],
+            );
         }
     } else {
         page.note(Tone::Plain, "To use the console under this host name, add the name to klamm.http.hosts.");
     }
 
-    let [metrics, lag, live, ready] =
-        ["/metrics", "/metrics/lag", "/livez", "/readyz"].map(|path| Link::parse(path).named(path));
+    // These paths are not the console's, so a proxy does not serve them under its base.
+    let link = |path: &str| site.base.parse_link(path).named(path);
+    let [metrics, live, ready] = ["/metrics", "/livez", "/readyz"]
+        .map(|path| if site.base.as_str().is_empty() { link(path) } else { path.into() });
+    let lag = link("/metrics/lag");
     if let Some(node_info) = &site.node_info {
         page.heading("This node");
         page.add(Block::Facts(
@@ -51,7 +56,14 @@ pub(crate) async fn handle(site: &Site, sessions: &Sessions, request: &Parts, ip
 
     Html(html::render(
         &page,
-        &Frame { path: &[], cluster: None, user: None, token: "", input: &Input::default() },
+        &Frame {
+            base: &site.base,
+            path: &[],
+            cluster: None,
+            user: None,
+            token: "",
+            input: &Input::default(),
+        },
     ))
     .into_response()
 }
@@ -71,7 +83,7 @@ async fn cluster_summary(
         return (Tone::Bad, cells!["Unreachable since", Cell::Time(*since)].into());
     }
 
-    let login = Cookie::from_request(&site.port, Some(name), &request.headers)
+    let login = Cookie::from_request(site, Some(name), &request.headers)
         .value
         .and_then(|id| sessions.login(name, &id, &request.headers));
     let loading = async {

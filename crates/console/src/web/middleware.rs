@@ -25,8 +25,8 @@ use crate::page::form::Form;
 use crate::page::html::{self, Frame};
 use crate::page::input::{Input, ValidationError};
 use crate::page::json;
-use crate::page::link::{self, Link};
 use crate::page::model::{Cell, Page, Tone, cells};
+use crate::records::export::EXPORT_TIME_MAX;
 use crate::site::{Cluster, RegistryAuth, Site};
 
 const FORM_BYTES_MAX: usize = 2 << 20;
@@ -52,6 +52,10 @@ fn forbidden(message: &str) -> PageError {
     PageError::Failure(StatusCode::FORBIDDEN, message.to_owned())
 }
 
+fn attachment(file: &str) -> [(header::HeaderName, String); 1] {
+    [(header::CONTENT_DISPOSITION, format!("attachment; filename=\"{file}\""))]
+}
+
 pub(crate) async fn handle(
     site: &Site,
     sessions: &Sessions,
@@ -59,11 +63,11 @@ pub(crate) async fn handle(
     body: Body,
     ip: IpAddr,
 ) -> Response {
-    let segments = link::path_segments(request.uri.path());
+    let segments = site.base.segments(request.uri.path());
     let headers = &request.headers;
     let path: Vec<_> = segments.iter().map(String::as_str).collect();
     let name = path.get(1).copied().unwrap_or_default();
-    let cookie = Cookie::from_request(&site.port, None, headers);
+    let cookie = Cookie::from_request(site, None, headers);
     let mut handler = RequestHandler {
         site,
         sessions,
@@ -72,7 +76,7 @@ pub(crate) async fn handle(
         cluster_name: name,
         input: Input::parse(request.uri.query().unwrap_or_default(), &[]),
         browser_id: cookie.value.clone().unwrap_or_else(Signer::random_token),
-        session: Cookie::from_request(&site.port, Some(name), headers)
+        session: Cookie::from_request(site, Some(name), headers)
             .value
             .and_then(|id| Some((id.clone(), sessions.login(name, &id, headers)?))),
         user: None,
@@ -165,6 +169,7 @@ impl RequestHandler<'_> {
             RegistryAuth::Configured | RegistryAuth::Anonymous => registry.client.clone(),
         });
         let context = RequestContext {
+            base: &self.site.base,
             cluster_name: self.cluster_name,
             cluster,
             path,
@@ -187,6 +192,10 @@ impl RequestHandler<'_> {
             let path = self.request.uri.path();
             tracing::info!(target: "klamm::audit", principal, host = %self.ip, path, outcome, "console");
         }
+        if let Ok(Outcome::Export(file, _)) = &result {
+            let principal = format!("User:{}", user.name);
+            tracing::info!(target: "klamm::audit", principal, host = %self.ip, file, "console export");
+        }
         Ok(self.response_for(result?))
     }
 
@@ -200,8 +209,15 @@ impl RequestHandler<'_> {
                 Some(Redirect::to(target.as_str()).into_response())
             }
             Outcome::Download(file, bytes) => {
-                let headers = [(header::CONTENT_DISPOSITION, format!("attachment; filename=\"{file}\""))];
-                Some((headers, axum::Extension(klamm_http::HoldsSlot), bytes).into_response())
+                Some((attachment(&file), axum::Extension(klamm_http::HoldsSlot), bytes).into_response())
+            }
+            Outcome::Export(file, body) => {
+                let media_type =
+                    if file.ends_with(".csv") { "text/csv; charset=utf-8" } else { "application/jsonl" };
+                // nginx would otherwise copy the export to its disk.
+                let headers = [("content-type", media_type), ("x-accel-buffering", "no")];
+                let send_time = axum::Extension(klamm_http::SendTime(EXPORT_TIME_MAX));
+                Some((attachment(&file), headers, send_time, body).into_response())
             }
         }
     }
@@ -270,7 +286,7 @@ impl RequestHandler<'_> {
             .authenticate(Some(&credential), self.ip)
             .await
             .map_err(|error| self.auth_failure(cluster, error))?;
-        let cookie = Cookie::from_request(&self.site.port, Some(self.cluster_name), &self.request.headers)
+        let cookie = Cookie::from_request(self.site, Some(self.cluster_name), &self.request.headers)
             .set(&self.sessions.create(self.cluster_name, Login::Entered(credential)));
         Ok((cookie, self.redirect(self.input.text("next"))).into_response())
     }
@@ -282,7 +298,9 @@ impl RequestHandler<'_> {
     }
 
     fn redirect(&self, next: Option<&str>) -> Response {
-        Redirect::to(next.map_or(Link::to(["c", self.cluster_name]), Link::parse).as_str()).into_response()
+        let base = &self.site.base;
+        Redirect::to(next.map_or(base.link(["c", self.cluster_name]), |next| base.parse_link(next)).as_str())
+            .into_response()
     }
 
     /// Converts an authentication error into a failure. Adds the login form to the page, unless the cluster
@@ -303,17 +321,18 @@ impl RequestHandler<'_> {
         };
         self.end_session();
 
-        let next = Link::parse(
+        let base = &self.site.base;
+        let next = base.parse_link(
             self.input
                 .text("next")
                 .or(self.request.uri.path_and_query().map(|target| target.as_str()))
                 .unwrap_or_default(),
         );
-        let form =
-            Form::change(Link::to(["c", self.cluster_name, "login"]), "Log in").hidden("next", next.as_str());
+        let form = Form::change(base.link(["c", self.cluster_name, "login"]), "Log in")
+            .hidden("next", next.as_str());
         self.page.title = format!("Log in to {}", self.cluster_name);
         if self.site.offers_sign_on(cluster) {
-            self.page.text(sign_on::start_link(&next).named("Log in with single sign-on"));
+            self.page.text(sign_on::start_link(base, &next).named("Log in with single sign-on"));
         }
         self.page.text("Use the same credentials as in a Kafka client. The same ACLs apply.");
         self.page.form(match cluster.authenticator.requires_token() {
@@ -342,7 +361,7 @@ impl RequestHandler<'_> {
             page.text(cells!["The cluster has been unreachable since", Cell::Time(since)]);
         }
 
-        if self.input.raw_or_empty("format") == "json" {
+        if self.input.wants_json() {
             let challenge = (status == StatusCode::UNAUTHORIZED)
                 .then_some([(header::WWW_AUTHENTICATE, "Basic realm=\"Kafka\"")]);
             return (challenge, [(header::CONTENT_TYPE, "application/json")], json::render(page))
@@ -356,7 +375,14 @@ impl RequestHandler<'_> {
             .map(|_| self.cluster_name);
         Html(html::render(
             page,
-            &Frame { path, cluster, user: self.user.as_deref(), token: &token, input: &self.input },
+            &Frame {
+                base: &self.site.base,
+                path,
+                cluster,
+                user: self.user.as_deref(),
+                token: &token,
+                input: &self.input,
+            },
         ))
         .into_response()
     }

@@ -8,11 +8,12 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use axum::http::{HeaderMap, header};
-use klamm_http::{Credential, Port, Signer};
+use klamm_http::{Credential, Signer};
 use klamm_util::sync::Poison as _;
 use tokio::time::Instant;
 
 use crate::oidc::{Grant, ProviderDown};
+use crate::site::Site;
 
 const IDLE_MAX: Duration = Duration::from_mins(30);
 const AGE_MAX: Duration = Duration::from_hours(12);
@@ -130,12 +131,15 @@ impl Sessions {
 /// The name includes the port, because browsers share cookies between the ports of a host.
 pub(super) struct Cookie {
     name: String,
+    /// Other applications on the same host do not get the cookie of a console that has a path.
+    path: String,
     pub(super) is_secure: bool,
     pub(super) value: Option<String>,
 }
 
 impl Cookie {
-    pub(super) fn from_request(port: &Port, cluster: Option<&str>, headers: &HeaderMap) -> Self {
+    pub(super) fn from_request(site: &Site, cluster: Option<&str>, headers: &HeaderMap) -> Self {
+        let port = &site.port;
         let name = format!(
             "klamm-{}{}=",
             port.address.port(),
@@ -144,15 +148,17 @@ impl Cookie {
         let value = cookie_value(headers, &name);
         let is_behind_tls =
             headers.get(header::ORIGIN).is_some_and(|origin| origin.as_bytes().starts_with(b"https:"));
-        Self { name, is_secure: port.settings.has_tls() || is_behind_tls, value }
+        let path = Some(site.base.as_str()).filter(|path| !path.is_empty()).unwrap_or("/").to_owned();
+        Self { name, path, is_secure: port.settings.has_tls() || is_behind_tls, value }
     }
 
     pub(super) fn set(&self, value: &str) -> [(header::HeaderName, String); 1] {
         [(
             header::SET_COOKIE,
             format!(
-                "{}{value}; HttpOnly; SameSite=Strict; Path=/{}",
+                "{}{value}; HttpOnly; SameSite=Strict; Path={}{}",
                 self.name,
+                self.path,
                 if self.is_secure { "; Secure" } else { "" }
             ),
         )]

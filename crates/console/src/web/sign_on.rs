@@ -20,7 +20,7 @@ use super::session::{Cookie, Login, Sessions, cookie_value};
 use crate::oidc::{CALLBACK_PATH, Grant, LoginSecrets, Provider, ProviderError};
 use crate::page::html::{self, Frame};
 use crate::page::input::Input;
-use crate::page::link::{Link, path_segments};
+use crate::page::link::{Base, Link};
 use crate::page::model::Page;
 use crate::site::{Cluster, Site};
 
@@ -52,8 +52,8 @@ enum SignOnError {
 }
 
 /// Returns the link that signs in to the cluster of the page `target`, and then opens that page.
-pub(super) fn start_link(target: &Link) -> Link {
-    Link::parse(START_PATH).with("next", target.as_str())
+pub(super) fn start_link(base: &Base, target: &Link) -> Link {
+    base.parse_link(START_PATH).with("next", target.as_str())
 }
 
 /// Authenticates with a token from the provider, which may be the first that it has signed with a new key.
@@ -94,15 +94,16 @@ pub(crate) async fn handle(site: &Site, sessions: &Sessions, request: &Parts, ip
 
 impl SignOn<'_> {
     async fn start(&self) -> Result<Response, SignOnError> {
-        let mut target = Link::parse(self.input.raw_or_empty("next"));
+        let base = &self.site.base;
+        let mut target = base.parse_link(self.input.raw_or_empty("next"));
         let (name, _) = self.cluster(&target)?;
         if target.as_str().len() > TARGET_BYTES_MAX {
-            target = Link::to(["c", name]);
+            target = base.link(["c", name]);
         }
 
         // The cookie must belong to the host name to which the provider returns. Behind a proxy, `Host` does not tell.
         if self.input.raw("moved").is_none() {
-            let link = start_link(&target).with("moved", 1);
+            let link = start_link(base, &target).with("moved", 1);
             return Ok(
                 Redirect::to(&format!("{}{}", self.provider.settings.origin, link.as_str())).into_response()
             );
@@ -117,7 +118,8 @@ impl SignOn<'_> {
     async fn finish(&self, sessions: &Sessions) -> Result<Response, SignOnError> {
         let state = self.input.raw_or_empty("state");
         let pending = cookie_value(&self.request.headers, &cookie_name(state));
-        let target = pending.and_then(|pending| unseal(&self.site.signer, state, &pending, now_s()));
+        let target =
+            pending.and_then(|pending| unseal(&self.site.signer, &self.site.base, state, &pending, now_s()));
 
         let outcome = self.create_session(sessions, state, target.ok_or(SignOnError::State)?).await;
         Ok((self.pending_cookie(state, "", 0), outcome.unwrap_or_else(|error| self.failure(&error)))
@@ -145,18 +147,18 @@ impl SignOn<'_> {
         })?;
         tracing::info!(target: "klamm::audit", principal = user.caller, host = %self.ip, outcome = "ok", "single sign-on");
 
-        let mut cookie = Cookie::from_request(&self.site.port, Some(name), &self.request.headers);
+        let mut cookie = Cookie::from_request(self.site, Some(name), &self.request.headers);
         cookie.is_secure |= self.is_https();
         let cookie = cookie.set(&sessions.create(name, Login::SignedOn(grant)));
 
         // A redirect would still count as coming from the provider's site, and would lack the `Strict` session cookie.
         let refresh = [(header::REFRESH, format!("0; url={}", target.as_str()))];
-        Ok((cookie, refresh, render("Signed in", None, target)).into_response())
+        Ok((cookie, refresh, render(&self.site.base, "Signed in", None, target)).into_response())
     }
 
     /// Returns the cluster to which the page `target` belongs.
     fn cluster(&self, target: &Link) -> Result<(&str, &Cluster), SignOnError> {
-        let segments = path_segments(target.as_str().split('?').next().unwrap_or_default());
+        let segments = self.site.base.segments(target.as_str());
         let found = segments.get(1).and_then(|name| self.site.clusters.get_key_value(name));
         let (name, cluster) =
             found.filter(|(_, cluster)| self.site.offers_sign_on(cluster)).ok_or(SignOnError::NotOffered)?;
@@ -180,8 +182,10 @@ impl SignOn<'_> {
     ) -> AppendHeaders<[(header::HeaderName, String); 1]> {
         let name = cookie_name(state);
         let secure = if self.is_https() { "; Secure" } else { "" };
-        let line =
-            format!("{name}{value}; HttpOnly; SameSite=Lax; Path={CALLBACK_PATH}; Max-Age={age_s}{secure}");
+        let base = self.site.base.as_str();
+        let line = format!(
+            "{name}{value}; HttpOnly; SameSite=Lax; Path={base}{CALLBACK_PATH}; Max-Age={age_s}{secure}"
+        );
         AppendHeaders([(header::SET_COOKIE, line)])
     }
 
@@ -203,7 +207,8 @@ impl SignOn<'_> {
             ),
             _ => (StatusCode::FORBIDDEN, general),
         };
-        (status, render("Sign-in failed", Some(message), Link::to([]))).into_response()
+        (status, render(&self.site.base, "Sign-in failed", Some(message), self.site.base.link([])))
+            .into_response()
     }
 }
 
@@ -221,11 +226,11 @@ fn seal(signer: &Signer, state: &str, target: &Link, now_s: i64) -> String {
     format!("{}:{content}", signer.sign(&["oidc", "pending", state, &content]))
 }
 
-fn unseal(signer: &Signer, state: &str, value: &str, now_s: i64) -> Option<Link> {
+fn unseal(signer: &Signer, base: &Base, state: &str, value: &str, now_s: i64) -> Option<Link> {
     let (started_s, target) = value.split_once(':')?.1.split_once(':')?;
     let started_s =
         started_s.parse().ok().filter(|started_s| now_s.saturating_sub(*started_s) < PENDING_S_MAX)?;
-    let target = Link::parse(target);
+    let target = base.parse_link(target);
     // Both sides are signed once more, so that the time of the comparison reveals nothing.
     (signer.sign(&[&seal(signer, state, &target, started_s)]) == signer.sign(&[value])).then_some(target)
 }
@@ -244,14 +249,14 @@ fn describe(token: &str) -> String {
     }
 }
 
-fn render(title: &str, problem: Option<String>, next: Link) -> Html<String> {
+fn render(base: &Base, title: &str, problem: Option<String>, next: Link) -> Html<String> {
     let mut page = Page::default();
     page.title = title.to_owned();
     page.problem = problem.map(|message| (None, message));
     page.text(next.named("Continue"));
     Html(html::render(
         &page,
-        &Frame { path: &[], cluster: None, user: None, token: "", input: &Input::default() },
+        &Frame { base, path: &[], cluster: None, user: None, token: "", input: &Input::default() },
     ))
 }
 
@@ -263,10 +268,11 @@ mod tests {
         #[test]
         fn a_pending_login_opens_only_unchanged_with_its_state_and_in_time(text in r"[~./\\%?&=:;+a ä\n]{0,8}") {
             let signer = Signer::default();
-            let target = Link::parse(&text);
+            let base = Base::parse("kafka").unwrap();
+            let target = base.parse_link(&text);
             let value = seal(&signer, "s", &target, 1_000);
             assert!(!value.contains([';', ' ', '\n', '\\']));
-            assert_eq!(unseal(&signer, "s", &value, 1_599), Some(target));
+            assert_eq!(unseal(&signer, &base, "s", &value, 1_599), Some(target));
 
             for (state, value, now_s) in [
                 ("s", value.clone(), 1_600),
@@ -275,7 +281,7 @@ mod tests {
                 ("s", value + "a", 1_000),
                 ("s", text, 1_000),
             ] {
-                assert_eq!(unseal(&signer, state, &value, now_s), None);
+                assert_eq!(unseal(&signer, &base, state, &value, now_s), None);
             }
         }
     }

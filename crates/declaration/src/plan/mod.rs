@@ -7,11 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
 use klamm_admin::acls::check_principal;
+use klamm_admin::risks::{self, Risk};
+use klamm_admin::settings::{Setting, is_same_value};
+use klamm_admin::topics::Role;
 use klamm_client::admin::{
     Acl, ConfigKind, ConfigResource, Operation, PatternType, Permission, ResourceType, ScramMechanism,
 };
 use klamm_protocol::schedule::{DELIVERY_LIMIT_SETTING, RETRY_BACKOFF_SETTING, unused_delays};
-use klamm_protocol::topics::REMOTE_LOG_METADATA_TOPIC;
 use klamm_util::nearest::nearest_key;
 use klamm_util::ordered::CollectOrdered;
 
@@ -21,17 +23,9 @@ use crate::model::{
     user_entity,
 };
 use crate::problem::Problem;
-use crate::settings::{is_operation_state, is_same_value, is_secret, lowers_durability, may_delete_records};
-use crate::state::{Setting, State, TopicState};
+use crate::settings::{is_operation_state, is_secret};
+use crate::state::{State, TopicState};
 
-const MOVES_KEYS: &str = "moves keys to other partitions";
-const DELETES_RECORDS: &str = "can delete records";
-const LOWERS_DURABILITY: &str = "lets a failure lose acknowledged records";
-const GRANTS_ACCESS: &str = "can expose records";
-const LOCKS_OUT: &str = "can lock you or a node out";
-/// The brokers create these with the settings that they need.
-const INTERNAL_TOPICS: [&str; 4] =
-    ["__consumer_offsets", "__transaction_state", "__share_group_state", REMOTE_LOG_METADATA_TOPIC];
 /// The only settings of a listener that all brokers can share.
 const LISTENER_KEYS: [&str; 3] =
     [".max.connections", ".max.connection.creation.rate", ".num.network.threads"];
@@ -126,7 +120,7 @@ impl Plan {
 }
 
 impl Planner<'_> {
-    fn add(&mut self, action: Action, risk: Option<&'static str>) {
+    fn add(&mut self, action: Action, risk: Option<Risk>) {
         let (subject, key) = action.target();
         self.plan.changes.push(Change { line: self.wanted.line(&subject, key), action, risk });
     }
@@ -144,7 +138,7 @@ impl Planner<'_> {
         for (name, topic) in &self.wanted.topics {
             if let Some(existing) = self.state.topics.get(name) {
                 self.compare_topic(name, *topic, existing);
-            } else if INTERNAL_TOPICS.contains(&&**name) {
+            } else if self.state.roles.of(name).is_some_and(Role::is_internal) {
                 self.plan.conflicts.push(self.problem(
                     &Subject::topic(name),
                     "",
@@ -170,9 +164,12 @@ impl Planner<'_> {
         let earlier_count = self.plan.changes.len();
         let from = existing.partitions;
         match topic.partitions {
-            Some(to) if to > from => {
-                self.add(Action::AddPartitions { name: name.to_owned(), from, to }, Some(MOVES_KEYS))
-            }
+            Some(to) if to > from => match risks::of_more_partitions(&self.state.roles, name) {
+                Ok(concern) => {
+                    self.add(Action::AddPartitions { name: name.to_owned(), from, to }, Some(concern.risk))
+                }
+                Err(refusal) => self.plan.conflicts.push(self.problem(&subject, "partitions", refusal)),
+            },
             Some(to) if to < from => {
                 let message = format!("it has {from} partitions, and none can be removed; correct the file");
                 self.plan.conflicts.push(self.problem(&subject, "partitions", message));
@@ -257,18 +254,16 @@ impl Planner<'_> {
         };
 
         let has_topics = !self.state.has_no_topics;
-        let mut risk = (has_topics && may_delete_records(key, before, after)).then_some(DELETES_RECORDS);
-        if lowers_durability(key, before, after) {
-            // Exports of earlier releases have this value although nobody has set it.
-            let is_unasked =
-                resource.kind == ConfigKind::Broker && key == REQUIRED_BROKER_KEY && to == Some("1");
-            if has_topics && is_unasked {
-                risk = Some(LOWERS_DURABILITY);
-            } else {
-                let message = format!("the change of {key} {LOWERS_DURABILITY}");
+        // Exports of earlier releases have this value although nobody has set it.
+        let is_unasked = resource.kind == ConfigKind::Broker && key == REQUIRED_BROKER_KEY && to == Some("1");
+        let risk = match Risk::of_setting(key, before, after) {
+            Some(risk @ Risk::LowersDurability) if !(has_topics && is_unasked) => {
+                let message = format!("the change of {key} {risk}");
                 self.plan.warnings.push(self.problem(&action.subject(), key, message));
+                None
             }
-        }
+            risk => risk.filter(|_| has_topics),
+        };
         self.add(action, risk);
     }
 
@@ -352,7 +347,7 @@ impl Planner<'_> {
             existing.into_iter().filter(|(mechanism, _)| !mechanisms.contains(mechanism))
         {
             if self.options.prunes {
-                self.add(Action::RemovePassword { user: name.clone(), mechanism }, Some(LOCKS_OUT));
+                self.add(Action::RemovePassword { user: name.clone(), mechanism }, Some(Risk::LocksOut));
             } else if resets {
                 self.add(Action::SetPassword { user: name.clone(), mechanism, iterations }, None);
             }
@@ -422,8 +417,8 @@ impl Planner<'_> {
                 wanted.acls.iter().map(|acl| acl.principal.clone()).chain(users).collect_ordered();
             for acl in existing.difference(&wanted.acls).filter(|acl| principals.contains(&acl.principal)) {
                 let risk = match acl.permission {
-                    Permission::Deny => Some(GRANTS_ACCESS),
-                    _ => is_administrative(acl).then_some(LOCKS_OUT),
+                    Permission::Deny => Some(Risk::GrantsAccess),
+                    _ => is_administrative(acl).then_some(Risk::LocksOut),
                 };
                 self.add(Action::RemoveAcl(acl.clone()), risk);
             }

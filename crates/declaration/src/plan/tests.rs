@@ -147,7 +147,7 @@ fn fewer_copies_and_a_removed_denial_are_risks() {
 
     let wanted = "brokers.config.min.insync.replicas = 1\n[users.eve]".parse().unwrap();
     let risks = Plan::new(&wanted, &state, PRUNE).changes.into_iter().map(|change| change.risk);
-    assert_eq!(Vec::from_iter(risks), [Some(LOWERS_DURABILITY), Some(GRANTS_ACCESS)]);
+    assert_eq!(Vec::from_iter(risks), [Some(Risk::LowersDurability), Some(Risk::GrantsAccess)]);
 
     let three = Setting { own: Some("3".to_owned()), inherited: None };
     state.settings.insert(all_brokers(), [(REQUIRED_BROKER_KEY.to_owned(), three)].into());

@@ -3,7 +3,10 @@
 //! A restored or promoted topic can lack its original's last schemas, while records and clients still have their IDs. The IDs
 //! therefore jump. A jump grows with the time since the last one, so that
 //! a second restore of one backup passes the IDs of the first.
+//!
+//! A topic can also be deleted. A registry that is running then continues after the highest IDs that it has seen.
 
+use imbl::OrdMap;
 use serde_json::{Value, json};
 
 use super::record::{Key, Record};
@@ -15,7 +18,30 @@ const SKIPPED_IDS: i32 = 100_000;
 const ID_CLOCK_START_MS: i64 = 1_767_225_600_000;
 const ID_CLOCK_TICK_MS: i64 = 3_000;
 
+/// The highest ID that each context has had, in any topic that this registry has read.
+#[derive(Clone, Default)]
+pub struct UsedIds(OrdMap<String, i32>);
+
+impl UsedIds {
+    pub fn include(&mut self, state: &State) {
+        for context in state.highest_ids.keys() {
+            let highest = self.0.entry(context.clone()).or_default();
+            *highest = state.highest_id(context).max(*highest);
+        }
+    }
+}
+
 impl State {
+    /// Returns the record that marks the IDs in `used` as assigned, unless they all are.
+    pub fn used_ids_record(&self, used: &UsedIds) -> Option<Record> {
+        let lost = Vec::from_iter(used.0.iter().filter(|(context, id)| **id > self.highest_id(context)));
+        (!lost.is_empty()).then(|| {
+            let mut raised = self.clone();
+            raised.highest_ids.extend(lost.into_iter().map(|(context, id)| (context.clone(), *id)));
+            raised.highest_ids_record()
+        })
+    }
+
     /// Returns the record that makes the IDs jump, unless they have already jumped for this copy of the topic.
     pub fn id_skip_record(&self, link_epoch: i64, now_ms: i64) -> Option<Record> {
         if self.id_skip.link_epoch == link_epoch {

@@ -22,6 +22,7 @@ mod submission;
 
 pub use self::content::ContentFields;
 pub use self::contract::has_rule_of_type;
+pub use self::ids::UsedIds;
 pub use self::record::Record;
 pub use self::resolver::{Decision, SchemaCache, SchemaResolver};
 pub use self::subjects::{DeletedFilter, State, Version, VersionSelector};

@@ -16,7 +16,7 @@ use tokio::sync::watch;
 
 use super::blocking_pool::BlockingPool;
 use super::topic::{StoreError, Topic};
-use crate::state::State;
+use crate::state::{State, UsedIds};
 
 /// How long a read waits for a fresh view before it falls back to the cached one.
 const FRESH_VIEW_WAIT_MS: u64 = 2_000;
@@ -31,6 +31,7 @@ pub struct View {
     /// `None` if the topic does not exist.
     pub topic_id: Option<String>,
     pub end: i64,
+    pub used_ids: UsedIds,
     leader_epoch: Option<i32>,
 }
 
@@ -55,6 +56,7 @@ struct ReaderTask {
     topic: Topic,
     pool: BlockingPool,
     admin: Option<Admin>,
+    used_ids: UsedIds,
     /// The warnings that have already been logged.
     logged: BTreeSet<&'static str>,
 }
@@ -63,7 +65,13 @@ impl Reader {
     pub fn start(topic: Topic, pool: BlockingPool) -> Self {
         let (requests, request_receiver) = watch::channel(0);
         let (rounds, latest) = watch::channel(Round::default());
-        let task = ReaderTask { topic: topic.clone(), pool, admin: None, logged: BTreeSet::new() };
+        let task = ReaderTask {
+            topic: topic.clone(),
+            pool,
+            admin: None,
+            used_ids: UsedIds::default(),
+            logged: BTreeSet::new(),
+        };
         topic.runtime.spawn(Box::pin(task.run(request_receiver, rounds)));
         Self { topic, requests, latest }
     }
@@ -150,7 +158,17 @@ impl ReaderTask {
     async fn catch_up(&mut self, cached: Arc<View>) -> Result<Arc<View>, StoreError> {
         let admin = self.topic.admin(&mut self.admin).await?;
         let partition = self.topic.partition();
-        let topic_id @ Some(_) = self.topic.id(&admin).await? else { return Ok(Arc::default()) };
+        let topic_id = self.topic.id(&admin).await?;
+        if cached.topic_id.is_some() && topic_id != cached.topic_id {
+            tracing::warn!(
+                "{} has been deleted, so records that refer to its schemas cannot be decoded; this registry will not assign their \
+                 IDs again",
+                self.topic.name
+            );
+        }
+        if topic_id.is_none() {
+            return Ok(Arc::default());
+        }
 
         // Use ListOffsets, because a new leader does not return an end offset until it covers all committed
         // records (KIP-207). A fetch has no such guarantee.
@@ -185,15 +203,16 @@ impl ReaderTask {
             }
         }
 
-        let (view, _) = match view {
+        let (mut view, _) = match view {
             Some(view) => view,
             None => {
                 self.topic.check_policy(&admin).await?;
                 let start = admin.offsets([partition], Position::Beginning).await?.one()?;
-                self.read(&admin, View { state: State::default(), topic_id, end: start, leader_epoch }, end)
-                    .await?
+                self.read(&admin, View { topic_id, end: start, leader_epoch, ..View::default() }, end).await?
             }
         };
+        self.used_ids.include(&view.state);
+        view.used_ids = self.used_ids.clone();
         self.log_findings(&view.state, view.topic_id != cached.topic_id);
         Ok(Arc::new(view))
     }

@@ -97,6 +97,17 @@ fn ids_jump_once_after_each_promotion_that_may_have_lost_schemas() {
 }
 
 #[test]
+fn a_running_registry_does_not_assign_the_ids_of_a_deleted_topic_again() {
+    Cluster::builder().simulate(1, async |cluster| {
+        let instance = registry(&cluster);
+        assert_eq!(register(&instance, 1).await, Ok(1));
+        cluster.admin().delete_topics(["_schemas"]).await.unwrap().all().unwrap();
+        assert_eq!(register(&instance, 2).await, Ok(2));
+        assert_eq!(register(&registry(&cluster), 3).await, Ok(3));
+    });
+}
+
+#[test]
 fn ids_are_never_duplicated_or_lost_while_leaders_fail() {
     for seed in klamm_long_runs::seeds(0..1) {
         Cluster::builder().brokers(3).simulate(seed, async |cluster| run_simulation(seed, &cluster).await);

@@ -8,6 +8,7 @@ use klamm_client::runtime::Runtime;
 use klamm_client::{Admin, Bootstrap, Class, ErrorCode, NewTopic, TopicPartition};
 use klamm_protocol::mirror_link::MIRROR_SETTINGS;
 use klamm_protocol::predecessor::Provenance;
+use klamm_protocol::topics::OFFSETS_TOPIC;
 
 use crate::error::{Code, Error};
 
@@ -15,7 +16,6 @@ const REPLICATION_FACTOR_MAX: usize = 3;
 /// These timeouts abandon an unresponsive broker early enough to try its successor within the same request.
 const CALL_MS_MAX: u64 = 6_000;
 const REQUEST_MS_MAX: u64 = 5_000;
-const OFFSETS_TOPIC: &str = "__consumer_offsets";
 /// The protocol type of the group in which Confluent's registries and Karapace elect their writer.
 const PROTOCOL_TYPE: &str = "sr";
 

@@ -88,7 +88,7 @@ impl Writer {
                 }
 
                 let current = self.reader.fresh().await?;
-                if current.topic_id.is_none() {
+                if current.topic_id.is_none() || current.state.used_ids_record(&current.used_ids).is_some() {
                     is_checked = false;
                     return Err(StoreError::LeaderChanged);
                 }
@@ -123,16 +123,17 @@ impl Writer {
         }
     }
 
-    /// Makes the IDs jump before the first change after a restore or a failover.
+    /// Makes the IDs jump before the first change after a restore, a failover or the deletion of the topic.
     async fn skip_lost_ids(&self, admin: &Admin) -> Result<(), StoreError> {
         let topic = &self.reader.topic;
-        let Some(epoch) = topic.lossy_link_epoch(admin).await? else { return Ok(()) };
+        let epoch = topic.lossy_link_epoch(admin).await?;
         loop {
             let view = self.reader.fresh().await?;
             if view.topic_id.is_none() {
                 return Err(StoreError::LeaderChanged);
             }
-            let Some(record) = view.state.id_skip_record(epoch, topic.runtime.wall().0) else {
+            let jump = || view.state.id_skip_record(epoch?, topic.runtime.wall().0);
+            let Some(record) = view.state.used_ids_record(&view.used_ids).or_else(jump) else {
                 return Ok(());
             };
             self.append(admin, view.end, &[record]).await?;

@@ -34,8 +34,8 @@ use crate::security::NodeSecurity;
 
 const ADVICE: &str = "\
 Metadata changes after that log end are lost, and with them the records of newer topics and leaders.
-Recover from the copy with the highest offset on any node, brokers included. A node with a more
-recent copy will refuse to join.";
+Recover from the copy with the highest epoch, and then the highest offset, on any node, brokers included.
+A node with a more recent copy will refuse to join.";
 
 /// The reason why a quorum cannot be recovered.
 #[derive(Debug, thiserror::Error)]

@@ -5,6 +5,7 @@ use std::ops::Range;
 
 use axum::http::StatusCode;
 use bytes::Bytes;
+use klamm_admin::records::RecordPart;
 use klamm_client::admin::TopicDescription;
 use klamm_client::{Error, OwnedRecord, Position, TopicPartition};
 use klamm_http::Slot;
@@ -18,7 +19,6 @@ use crate::lag::throughput;
 use crate::page::input::{self, ValidationError};
 use crate::page::link::Link;
 use crate::page::model::{Block, Cell, Chart, Label, Page, Table, Tone, cells};
-use crate::records::decode::RecordPart;
 use crate::snapshot::risk::Risk;
 use crate::snapshot::rows::Risks;
 use crate::snapshot::visibility::MissingData;
@@ -63,6 +63,18 @@ pub(super) fn show_missing(page: &mut Page, missing: &MissingData) {
     }
 }
 
+/// Shows how a time that the user has typed was understood.
+pub(super) fn show_time(page: &mut Page, lead: &str, position: Position) {
+    if let Position::Time(time_ms) = position {
+        page.text(cells![lead, Cell::Time(time_ms)]);
+    }
+}
+
+/// Shows why a change is risky. `concern` is a sentence without a capital and a full stop.
+pub(super) fn show_concern(page: &mut Page, tone: Tone, concern: impl ToString) {
+    page.note(tone, format!("Take care: {}.", concern.to_string()));
+}
+
 /// Adds a chart of `points`, which are in records per minute, unless the monitor has none yet.
 pub(super) fn show_throughput(page: &mut Page, points: Vec<(i64, i64)>) {
     if !points.is_empty() {
@@ -99,17 +111,7 @@ impl FetchedRecord {
                 self.part.bytes(&self.record.get()).unwrap_or_default()
             }
         }
-        let busy = || {
-            PageError::Failure(
-                StatusCode::SERVICE_UNAVAILABLE,
-                "Too many downloads are in progress. Try again when one has finished.".to_owned(),
-            )
-        };
-        Ok(Bytes::from_owner(Owner {
-            record: self.record,
-            part,
-            _slot: context.cluster.downloads.try_take(context.caller).ok_or_else(busy)?,
-        }))
+        Ok(Bytes::from_owner(Owner { record: self.record, part, _slot: context.download_slot()? }))
     }
 }
 
@@ -148,6 +150,7 @@ impl RequestContext<'_> {
         page.tabs = vec![
             ("Partitions", self.link(&["topics", topic])),
             ("Messages", self.link(&["topics", topic, "messages"])),
+            ("Live", self.link(&["topics", topic, "live"])),
             ("Configuration", self.link(&["configs", "topic", topic])),
         ];
         page.tabs.extend(self.may_change.then(|| ("Produce", self.link(&["topics", topic, "produce"]))));
@@ -286,6 +289,12 @@ impl RequestContext<'_> {
             .into_values()
             .next()
             .map_or(Ok(bounds), |reason| Err(PageError::Failure(StatusCode::SERVICE_UNAVAILABLE, reason)))
+    }
+
+    pub(super) fn download_slot(&self) -> Result<Slot, PageError> {
+        let busy =
+            || PageError::unavailable("Too many downloads are in progress. Try again when one has finished.");
+        self.cluster.downloads.try_take(self.caller).ok_or_else(busy)
     }
 
     /// Fetches the first record at or after an offset, as a consumer would receive it.

@@ -4,11 +4,14 @@
 
 use std::collections::BTreeMap;
 
+use klamm_admin::risks;
+use klamm_admin::units::{describe_value, expand_units};
 use klamm_client::Error;
 use klamm_client::admin::{ConfigChange, ConfigEntry, ConfigKind, ConfigResource, ConfigSource};
 use klamm_util::ordered::singleton;
 
-use crate::display::{format_bytes, format_duration, pluralize, truncate};
+use super::components::show_concern;
+use crate::display::{pluralize, truncate};
 use crate::page::form::Form;
 use crate::page::input::ValidationError;
 use crate::page::model::{Block, Cell, Page, Tone, cells, labels};
@@ -67,13 +70,8 @@ async fn fetch_entries(
     Ok(entries)
 }
 
-/// Formats a value. A number of milliseconds or bytes is followed by its human-readable form.
 fn format_value(key: &str, value: Option<&str>) -> String {
-    match value.and_then(|text| text.parse().ok()).filter(|number| *number < i64::MAX) {
-        Some(ms @ 1_000..) if key.ends_with(".ms") => format!("{ms} ({})", format_duration(ms)),
-        Some(bytes @ 1_024..) if key.ends_with(".bytes") => format!("{bytes} ({})", format_bytes(bytes)),
-        _ => value.unwrap_or("(none)").to_owned(),
-    }
+    value.map_or("(none)".to_owned(), |value| describe_value(key, value))
 }
 
 /// Returns the value that applies if the resource's own value is removed.
@@ -192,7 +190,8 @@ pub(super) async fn change(
         return Ok(Outcome::Page);
     }
 
-    let value = context.input.raw_or_empty("value").trim();
+    let value = expand_units(key, context.input.raw_or_empty("value").trim());
+    let value = &value.map_err(|error| ValidationError("value", error.to_string()))?;
     let is_reset = context.input.is_set("unset");
     let (change, new) = if is_reset {
         (ConfigChange::Delete, fallback(&resource, key, &entry))
@@ -211,12 +210,8 @@ pub(super) async fn change(
     if !entry.is_sensitive {
         page.heading("The cluster has validated this change");
         page.add(Block::Diff(format!("{key}={old}"), format!("{key}={new}")));
-        if key.contains("retention") || key.ends_with("cleanup.policy") {
-            page.note(
-                Tone::Warn,
-                "Records that the new value does not retain will be deleted. Restoring the old value does \
-             not bring them back.",
-            );
+        for concern in risks::of_settings(context.admin, &resource, &changes[&resource]).await {
+            show_concern(page, Tone::Warn, concern);
         }
         page.form(
             Form::destroy(context.self_link(), "Apply the change")

@@ -3,23 +3,27 @@
 
 use std::collections::BTreeMap;
 
+use klamm_admin::groups::{self, fetch_positions, is_share, total_lag};
 use klamm_client::admin::{GroupDescription, GroupMember};
-use klamm_client::{Error, Offsets, TopicPartition};
+use klamm_client::{Error, TopicPartition};
 use klamm_util::ordered::CollectOrdered;
 use klamm_util::sort::SharedSort;
 
 use super::components::{Bounds, SortColumn, joined, show_missing};
-use super::waiting::{show_queue, show_scheduled};
+use super::waiting::{Queue, fetch_queue, show_queue, show_scheduled};
 use crate::display::{pluralize, truncate};
 use crate::lag::cluster::ClusterLag;
 use crate::lag::history::{History, RESOLUTIONS};
-use crate::lag::pair::{GroupPartition, Status};
+use crate::lag::pair::{GroupPartition, Reason, Status};
 use crate::page::form::Form;
 use crate::page::link::Link;
 use crate::page::model::{Block, Cell, Chart, Label, Page, Tone, cells, labels};
 use crate::snapshot::rows::GroupRow;
 use crate::snapshot::visibility::MissingData;
 use crate::web::context::{Outcome, PageError, PageResult, RequestContext, digest};
+
+/// The committed offsets of a consumer group, or the start offsets of a queue.
+type Offsets = BTreeMap<TopicPartition, i64>;
 
 const SORT_COLUMNS: [SortColumn<GroupRow>; 3] = [
     ("lag", |group| group.lag),
@@ -83,9 +87,9 @@ pub(super) async fn fetch_group(
     context: &RequestContext<'_>,
     name: &str,
 ) -> Result<(GroupDescription, Offsets), Error> {
-    let (group, offsets) =
-        tokio::try_join!(context.admin.describe_groups([name]), context.admin.group_offsets([name]))?;
-    Ok((group.one()?, offsets.one()?))
+    let group = context.admin.describe_groups([name]).await?.one()?;
+    let offsets = fetch_positions(context.admin, name, is_share(&group)).await?;
+    Ok((group, offsets))
 }
 
 pub(super) async fn detail(context: &RequestContext<'_>, page: &mut Page, name: &str) -> PageResult {
@@ -103,7 +107,8 @@ pub(super) async fn detail(context: &RequestContext<'_>, page: &mut Page, name: 
     );
     let bounds = context.bounds(owners.keys().copied().cloned().collect(), &mut missing).await;
     let lag = context.cluster.lag.get();
-    let view = GroupView { name, offsets: &offsets, bounds: &bounds, lag: &lag };
+    let queue = fetch_queue(context, name, &group, &mut missing).await;
+    let view = GroupView { name, offsets: &offsets, queue: queue.as_ref(), bounds: &bounds, lag: &lag };
     let pair = |partition: &TopicPartition| view.pair(partition);
 
     let mut rows = Vec::from_iter(owners);
@@ -122,12 +127,12 @@ pub(super) async fn detail(context: &RequestContext<'_>, page: &mut Page, name: 
 
     let status =
         rows.iter().filter_map(|(partition, _)| Some(pair(partition)?.status().min(Status::Err))).max();
-    let total_lag: Option<i64> = offsets.keys().map(|partition| view.partition_lag(partition)).sum();
+    let lags: Option<Vec<_>> = offsets.keys().map(|partition| view.partition_lag(partition)).collect();
     page.facts(
         labels!["Status", "Lag", "Time lag" => "age", "Members", "State", "Protocol"],
         cells![
             status,
-            total_lag.map(Cell::Count),
+            lags.map(|lags| Cell::Count(total_lag(&lags))),
             offsets.keys().filter_map(|partition| pair(partition)?.verdict.age_ms).max().map(Cell::Duration),
             group.members.len(),
             &group.state,
@@ -149,9 +154,10 @@ pub(super) async fn detail(context: &RequestContext<'_>, page: &mut Page, name: 
         charts(context, page, &monitored.history);
     }
 
-    let mut topics = show_queue(context, page, name, &group).await?;
-    topics.extend(offsets.keys().map(|partition| partition.topic.to_string()));
-    show_scheduled(context, page, topics).await?;
+    queue.iter().try_for_each(|queue| show_queue(context, page, queue))?;
+    let partitions = offsets.keys().chain(queue.iter().flat_map(BTreeMap::keys));
+    show_scheduled(context, page, partitions.map(|partition| partition.topic.to_string()).collect_ordered())
+        .await?;
 
     page.heading("Partitions");
     let columns = labels![
@@ -173,6 +179,7 @@ pub(super) async fn detail(context: &RequestContext<'_>, page: &mut Page, name: 
 struct GroupView<'a> {
     name: &'a str,
     offsets: &'a Offsets,
+    queue: Option<&'a Queue>,
     bounds: &'a Bounds,
     lag: &'a ClusterLag,
 }
@@ -181,28 +188,34 @@ impl GroupView<'_> {
     fn pair(&self, partition: &TopicPartition) -> Option<&GroupPartition> {
         let pair =
             self.lag.groups.get(self.name)?.pairs.get(&(partition.topic.clone(), partition.partition))?;
-        let offset = self.offsets.get(partition)?.offset;
+        let offset = *self.offsets.get(partition)?;
 
         // Do not report an offset as stuck if it has moved since the monitor's last round.
-        let is_outdated =
-            pair.last().offset != offset && matches!(pair.status(), Status::Stop | Status::Stall);
+        let is_outdated = pair.last().offset != offset
+            && (matches!(pair.status(), Status::Stop | Status::Stall)
+                || pair.verdict.reason == Reason::BeyondEnd);
         if is_outdated { None } else { Some(pair) }
     }
 
     fn partition_lag(&self, partition: &TopicPartition) -> Option<i64> {
+        // A queue has finished with some of the records after its start offset.
+        if let Some(lag) = self.queue.and_then(|queue| queue.get(partition)?.lag) {
+            return Some(lag);
+        }
+
         let end = self.bounds.get(partition)?.end;
-        let offset = self.offsets.get(partition)?.offset;
+        let offset = *self.offsets.get(partition)?;
         let has_only_markers =
             self.pair(partition).is_some_and(|pair| pair.verdict.lag == 0 && pair.last().offset == offset)
                 && self.lag.end_offsets(partition)?.end() == Some(end);
-        Some(if has_only_markers { 0 } else { (end - offset).max(0) })
+        Some(if has_only_markers && offset < end { 0 } else { groups::lag(offset, end) })
     }
 
     fn next_record_link(&self, context: &RequestContext<'_>, partition: &TopicPartition) -> Option<Link> {
         (self.partition_lag(partition)? > 0).then(|| {
-            let offset = self.offsets[partition].offset.max(self.bounds[partition].start);
-            context.record_link(partition, offset).with("group", self.name)
-        })
+            let offset = (*self.offsets.get(partition)?).max(self.bounds.get(partition)?.start);
+            Some(context.record_link(partition, offset).with("group", self.name))
+        })?
     }
 
     /// Adds a note unless the partition is healthy.
@@ -224,9 +237,9 @@ impl GroupView<'_> {
     ) -> Vec<Cell> {
         let pair = self.pair(partition);
         let committed =
-            self.offsets.get(partition).map(|commit| match self.next_record_link(context, partition) {
-                Some(link) => link.named(commit.offset),
-                None => commit.offset.into(),
+            self.offsets.get(partition).map(|offset| match self.next_record_link(context, partition) {
+                Some(link) => link.named(*offset),
+                None => (*offset).into(),
             });
 
         cells![
@@ -334,7 +347,7 @@ pub(super) async fn delete(context: &RequestContext<'_>, page: &mut Page, name: 
         "partitions",
         &labels!["Partition", "Committed offset" => "offset"],
         &Vec::from_iter(&offsets),
-        |(partition, committed)| cells![partition.to_string(), committed.offset],
+        |(partition, committed)| cells![partition.to_string(), **committed],
     )?);
 
     let empty_check = require_empty(context, page, &group);

@@ -1,31 +1,22 @@
 //! The message pages: searching a topic, and showing a single record in full.
 
-use std::collections::BTreeMap;
-use std::ops::Range;
-use std::time::Duration;
-
+use klamm_admin::records::{Decoded, NumberType, Problem, RecordPart};
 use klamm_client::{ConsumedRecord, Position, TopicPartition};
-use klamm_util::ordered::{CollectOrdered, TryCollectOrdered};
 
-use super::components::{Bounds, joined, show_missing};
+use super::components::{show_missing, show_time};
+use super::query::{self, OffsetRanges, offset_count, ranges_from, with_aborted};
 use crate::display::{format_bytes, format_number, pluralize, truncate};
-use crate::page::form::Form;
 use crate::page::input;
-use crate::page::link::Link;
-use crate::page::model::{Block, Cell, Label, Page, Table, Tone, cells, labels};
-use crate::records::decode::{Decoded, RecordPart, hex_dump, pretty_json};
+use crate::page::model::{Block, Cell, Label, Page, Tone, cells, labels};
+use crate::records::display::{cell_text, hex_dump, pretty_json};
+use crate::records::export::Export;
 use crate::records::filter::Filter;
 use crate::records::search::{Search, SearchResult};
-use crate::snapshot::visibility::{MissingData, is_authorization_error};
+use crate::snapshot::visibility::MissingData;
 use crate::web::context::{Outcome, PageError, PageResult, RequestContext};
 
-/// After this time a search shows what it has found so far, and offers to continue.
-const SEARCH_TIME_MAX: Duration = Duration::from_secs(3);
-const SEARCH_BYTES_MAX: i64 = 64 << 20;
 const TEXT_SHOWN_BYTES: usize = 32 << 10;
 const DUMP_SHOWN_BYTES: usize = 1 << 10;
-
-type OffsetRanges = BTreeMap<i32, Range<i64>>;
 
 /// The reason why a parameter does not name a position in a topic.
 #[derive(Debug, thiserror::Error)]
@@ -34,8 +25,6 @@ enum PositionError {
     Start,
     #[error(transparent)]
     Time(#[from] input::InvalidTime),
-    #[error("this is not a valid position from an earlier search")]
-    Resume,
 }
 
 /// Parses the start of a search into a position and a number of offsets before that position.
@@ -57,66 +46,30 @@ fn parse_start(text: &str) -> Result<(Position, i64), PositionError> {
     })
 }
 
-/// Encodes where to resume: one offset per partition, in partition order. A finished partition has an empty
-/// entry.
-fn encode_resume(remaining: &OffsetRanges, partition_count: i32, is_backward: bool) -> String {
-    let entries = (0..partition_count).map(|partition| {
-        remaining
-            .get(&partition)
-            .map_or(String::new(), |range| format!("{:x}", if is_backward { range.end } else { range.start }))
-    });
-    joined(entries, ".").trim_end_matches('.').to_owned()
-}
-
-fn parse_resume(text: &str) -> Result<BTreeMap<i32, i64>, PositionError> {
-    let entries = (0..).zip(text.split('.')).filter(|(_, text)| !text.is_empty());
-    entries
-        .map(|(partition, text)| {
-            Ok((partition, i64::from_str_radix(text, 16).map_err(|_| PositionError::Resume)?))
-        })
-        .try_collect_ordered()
-}
-
-fn ranges_from(
-    bounds: &Bounds,
-    is_backward: bool,
-    start_offset: impl Fn(&TopicPartition) -> Option<i64>,
-) -> OffsetRanges {
-    let entries = bounds.iter().filter_map(|(topic_partition, range)| {
-        let offset = start_offset(topic_partition)?.clamp(range.start, range.end);
-        Some((topic_partition.partition, if is_backward { range.start..offset } else { offset..range.end }))
-    });
-    entries.collect_ordered()
-}
-
-fn offset_count(offsets: &OffsetRanges) -> i64 {
-    offsets.values().map(|range| range.end - range.start).sum()
-}
-
-fn with_aborted(context: &RequestContext<'_>, link: Link) -> Link {
-    if context.input.is_set("aborted") { link.with("aborted", "on") } else { link }
-}
-
-pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page, name: &str) -> PageResult {
+pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page, name: &str) -> PageResult<Outcome> {
     context.set_topic_header(page, name);
-    page.form(search_form(context));
+    page.form(
+        query::filter_form(context, "Search")
+            .text("from", "From")
+            .value("end")
+            .hint("end, start, an offset, a time, or an age such as 2h")
+            .select("dir", "Direction", ["", "older", "newer"])
+            .checkbox("aborted", "Include aborted"),
+    );
 
     let input = context.input;
-    let filter = Filter::from_input(context.input)?;
+    let filter = Filter::from_input(input)?;
     let (position, before) = input.parsed("from", parse_start)?.unwrap_or((Position::End, 0));
     let directions =
         if (position, before) == (Position::End, 0) { ["older", "newer"] } else { ["newer", "older"] };
     let is_backward = input.one_of("dir", &directions)? == "older";
-    let reads_committed = !input.is_set("aborted");
-    let hits_max = input.number("limit", 1..=500)?.unwrap_or(50) as usize;
-    let cursors = input.parsed("resume", parse_resume)?;
+    let hits_max = query::hits_max(context)?;
+    let cursors = input.parsed("resume", query::parse_cursor)?;
 
     let topic = context.topic(name).await?;
     let mut missing = MissingData::default();
     let mut bounds = context.bounds(context.selected_partitions("p", &topic)?, &mut missing).await;
-    if reads_committed {
-        hide_unstable(context, page, &mut bounds).await?;
-    }
+    query::show_hidden(page, query::hide_unstable(context, &mut bounds).await?);
     let start_offsets = missing.ok_or_record_each(
         "offsets",
         context.admin.offsets(Vec::from_iter(bounds.keys().cloned()), position).await,
@@ -128,29 +81,19 @@ pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page, name: &s
     let full_ranges = ranges_from(&bounds, is_backward, |topic_partition| {
         Some(start_offsets.get(topic_partition)?.saturating_add(shift))
     });
+    if input.is_set("export") {
+        return export(context, name, filter, full_ranges, &missing).await;
+    }
+
     let ranges = cursors.as_ref().map_or(full_ranges.clone(), |offsets| {
         ranges_from(&bounds, is_backward, |topic_partition| offsets.get(&topic_partition.partition).copied())
     });
     let partition_count = topic.partitions.len() as i32;
-    let first_partition = filter
-        .key
-        .as_ref()
-        .filter(|_| bounds.len() > 1)
-        .map(|key| klamm_client::partition_of(key.as_bytes(), partition_count));
+    let key = filter.key.as_ref().filter(|_| bounds.len() > 1);
+    let first_partition = key.map(|key| klamm_client::partition_of(key.as_str().as_bytes(), partition_count));
 
     let _slot = context.cluster.readers.take(context.caller).await;
-    let search = Search {
-        admin: context.admin,
-        registry: context.registry.as_ref(),
-        topic: name,
-        filter,
-        is_backward,
-        reads_committed,
-        first_partition,
-        hits_max,
-        bytes_max: SEARCH_BYTES_MAX,
-        deadline: tokio::time::Instant::now() + SEARCH_TIME_MAX,
-    };
+    let search = Search { is_backward, first_partition, ..query::search(context, name, filter, hits_max) };
     let mut result = search.run(ranges).await?;
 
     // A partition that is unavailable for this page keeps its position for the next page.
@@ -159,66 +102,53 @@ pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page, name: &s
     });
     result.remaining.extend(unavailable.map(|(partition, offset)| (partition, offset..offset)));
 
-    show_results(context, page, &search, &result, offset_count(&full_ranges))?;
-    if !result.remaining.is_empty() {
-        page.add(Block::Actions(vec![(
-            Label::new("Continue").with_key("go_on"),
-            context
-                .self_link_with_params(&["resume"])
-                .with("resume", encode_resume(&result.remaining, partition_count, is_backward)),
-        )]));
-    }
-    Ok(())
+    query::show_errors(page, &result)?;
+    show_progress(page, &search, &result, offset_count(&full_ranges));
+    show_time(page, "The search starts at", position);
+    query::show_hits(context, page, name, &result);
+
+    let resume = query::encode_cursor(partition_count, |partition| {
+        result.remaining.get(&partition).map(|range| if is_backward { range.end } else { range.start })
+    });
+    let link = || context.self_link_with_params(&["resume"]);
+    let export_link =
+        |kind| context.self_link_with_params(&["resume", "format", "limit"]).with("export", kind);
+    let next = (Label::new("Continue").with_key("go_on"), link().with("resume", resume));
+    let exports = [
+        (Label::new("Export as JSON lines").with_key("export_jsonl"), export_link("jsonl")),
+        (Label::new("Export as CSV").with_key("export_csv"), export_link("csv")),
+    ];
+    page.add(Block::Actions(
+        (!result.remaining.is_empty()).then_some(next).into_iter().chain(exports).collect(),
+    ));
+    Ok(Outcome::Page)
 }
 
-fn search_form(context: &RequestContext<'_>) -> Form {
-    Form::query(context.self_link(), "Search")
-        .text("key", "Key")
-        .text("text", "Text")
-        .text("path", "JSON path")
-        .text("equals", "Equals")
-        .text("p", "Partition")
-        .value("all")
-        .text("from", "From")
-        .value("end")
-        .hint("end, start, an offset, a time, or an age such as 2h")
-        .select("dir", "Direction", ["", "older", "newer"])
-        .checkbox("aborted", "Include aborted")
-}
-
-async fn hide_unstable(context: &RequestContext<'_>, page: &mut Page, bounds: &mut Bounds) -> PageResult {
-    let stable = context.admin.stable_offsets(bounds.keys().cloned().collect()).await?.all()?;
-    let mut hidden = 0;
-    for (partition, range) in bounds {
-        let end = stable[partition].clamp(range.start, range.end);
-        hidden += std::mem::replace(&mut range.end, end) - end;
-    }
-    if hidden > 0 {
-        page.note(
-            Tone::Plain,
-            format!(
-                "An open transaction hides up to {}. Select “Include aborted” to show them.",
-                pluralize(hidden, "record")
-            ),
-        );
-    }
-    Ok(())
-}
-
-fn show_results(
+async fn export(
     context: &RequestContext<'_>,
-    page: &mut Page,
-    search: &Search<'_>,
-    result: &SearchResult,
-    total: i64,
-) -> PageResult {
-    for error in result.errors.values().take(10) {
-        if is_authorization_error(error) {
-            return Err(error.clone().into());
-        }
-        page.note(Tone::Bad, error.to_string());
+    topic: &str,
+    filter: Filter,
+    offsets: OffsetRanges,
+    missing: &MissingData,
+) -> PageResult<Outcome> {
+    let extension = context.input.one_of("export", &["jsonl", "csv"])?;
+    if !missing.0.is_empty() {
+        return Err(PageError::unavailable("Nothing was exported, because some partitions cannot be read."));
     }
 
+    let export = Export {
+        admin: context.admin.clone(),
+        registry: context.registry.clone(),
+        topic: topic.to_owned(),
+        filter,
+        reads_committed: !context.input.is_set("aborted"),
+        is_csv: extension == "csv",
+        offsets,
+    };
+    Ok(Outcome::Export(format!("{topic}.{extension}"), export.start(context.download_slot()?).await?))
+}
+
+fn show_progress(page: &mut Page, search: &Search<'_>, result: &SearchResult, total: i64) {
     let read = format_number((total - offset_count(&result.remaining)).max(0));
     let mut progress = cells![format!(
         "{} found; searched {read} of {}",
@@ -233,46 +163,6 @@ fn show_results(
         progress.push(format!("(searching partition {partition} first, because {reason})").into());
     }
     page.text(progress);
-
-    if let Some((count, reason)) = &result.undecoded {
-        page.note(
-            Tone::Warn,
-            format!(
-                "{} could not be decoded, so matches may have been missed: {reason}",
-                pluralize(*count, "record")
-            ),
-        );
-    }
-    if let Some((hit, reason)) = result.hits.iter().find_map(|hit| Some((hit, hit.problem.as_ref()?))) {
-        page.note(
-            Tone::Warn,
-            format!(
-                "Offset {} of partition {} is shown undecoded, because decoding it with a schema \
-                 failed: {reason}",
-                hit.offset, hit.partition
-            ),
-        );
-    }
-
-    let rows = result.hits.iter().map(|hit| {
-        cells![
-            with_aborted(
-                context,
-                context.record_link(&TopicPartition::new(search.topic, hit.partition), hit.offset)
-            )
-            .named(hit.offset),
-            hit.partition,
-            Cell::Time(hit.time),
-            hit.key.clone().map(Cell::Code),
-            hit.value.clone().map(Cell::Code),
-        ]
-    });
-    page.table(Table::new(
-        "messages",
-        &labels!["Offset", "Partition", "Timestamp" => "time", "Key", "Value"],
-        rows,
-    ));
-    Ok(())
 }
 
 pub(super) async fn detail(
@@ -367,14 +257,13 @@ pub(super) async fn show_record(
         cells![Cell::Time(record.timestamp()), clock, record.partition(), record.offset()],
     );
 
+    let decoder = query::decoder(context);
     let here = with_aborted(context, context.record_link(record.topic_partition(), record.offset()));
     for (part, name, bytes_label) in
         [(RecordPart::Key, "Key", "Key bytes"), (RecordPart::Value, "Value", "Value bytes")]
     {
         page.heading(name);
-        let Some(Decoded { bytes, text, format, problem }) =
-            part.decode(record, context.registry.as_ref()).await
-        else {
+        let Some(Decoded { bytes, text, format, problem, .. }) = decoder.decode(record, part).await else {
             page.text(if part == RecordPart::Key {
                 "This record has no key."
             } else {
@@ -382,7 +271,7 @@ pub(super) async fn show_record(
             });
             continue;
         };
-        if let Some(reason) = problem {
+        if let Some(reason) = problem.filter(|problem| *problem != Problem::NoRegistry) {
             page.note(Tone::Warn, format!("Decoding with a schema failed: {reason}"));
         }
 
@@ -410,6 +299,12 @@ pub(super) async fn show_record(
         if let Some(text) = text {
             page.add(Block::Listing(name, truncate(text, TEXT_SHOWN_BYTES)));
         }
+        let readings = NumberType::ALL.into_iter().filter(|_| text.is_none()).filter_map(|number_type| {
+            Some(format!("{} as {}", number_type.decode(bytes)?, number_type.name()))
+        });
+        if let Some(readings) = readings.reduce(|first, second| format!("{first}, or {second}")) {
+            page.text(format!("As a big-endian number, it is {readings}."));
+        }
         if text.is_none() || format.is_some() {
             page.add(Block::Listing(bytes_label, hex_dump(&bytes[..bytes.len().min(DUMP_SHOWN_BYTES)])));
         }
@@ -419,7 +314,11 @@ pub(super) async fn show_record(
         page.heading("Headers");
         // Allow long values, because a dead-letter record has a stack trace in a header.
         let to_cell = |bytes| {
-            Cell::Code(Decoded::plain(bytes).preview(TEXT_SHOWN_BYTES / record.headers().len().min(100)))
+            Cell::Code(cell_text(
+                &Decoded::plain(bytes),
+                decoder.form,
+                TEXT_SHOWN_BYTES / record.headers().len().min(100),
+            ))
         };
         page.table(context.paginate(
             "headers",

@@ -4,8 +4,8 @@ use axum::http::StatusCode;
 use futures_util::future::{BoxFuture, FutureExt as _, TryFutureExt as _, err};
 
 use super::{
-    acls, brokers, configs, connectors, groups, messages, overview, produce, reset, schemas, topic_changes,
-    topics, users,
+    acls, brokers, configs, connectors, groups, live, messages, overview, produce, reset, schemas,
+    topic_changes, topics, users,
 };
 use crate::page::model::Page;
 use crate::web::context::{Outcome, PageError, PageResult, RequestContext};
@@ -18,7 +18,8 @@ pub(in crate::web) fn route<'a>(
         [] => view(overview::show(context, page)),
         ["topics"] => view(topics::list(context, page)),
         ["topics", topic] => view(topics::detail(context, page, topic)),
-        ["topics", topic, "messages"] => view(messages::list(context, page, topic)),
+        ["topics", topic, "messages"] => messages::list(context, page, topic).boxed(),
+        ["topics", topic, "live"] => view(live::show(context, page, topic)),
         ["topics", topic, "messages", partition, offset] => {
             messages::detail(context, page, [topic, partition, offset]).boxed()
         }

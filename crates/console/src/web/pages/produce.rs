@@ -1,8 +1,12 @@
 //! The pages that produce a record, either from a form or as a copy of an existing record.
 
+use std::time::Duration;
+
 use axum::http::StatusCode;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
+use klamm_admin::records::{JsonForm, NumberType, RecordPart};
+use klamm_client::schema_registry::escape;
 use klamm_client::{Header, Producer, Record, TopicPartition};
 
 use super::messages;
@@ -11,7 +15,8 @@ use crate::page::input::ValidationError;
 use crate::page::model::{Page, Tone};
 use crate::web::context::{Outcome, PageError, PageResult, RequestContext, digest};
 
-const FORMATS: [&str; 4] = ["text", "JSON", "base64", "schema"];
+/// The form must appear even if the registry is down.
+const SUBJECT_LOOKUP_TIME_MAX: Duration = Duration::from_secs(2);
 /// The producer's limit is set high so that the broker's limit is the one that applies.
 const RECORD_BYTES_MAX: usize = 256 << 20;
 
@@ -24,14 +29,19 @@ pub(super) async fn from_form(
     let topic = context.topic(name).await?;
     let input = context.input;
 
-    let formats = &FORMATS[..3 + usize::from(context.registry.is_some())];
+    let mut formats = vec!["text", "JSON", "base64"];
+    formats.extend(context.registry.as_ref().map(|_| "schema"));
+    formats.extend(NumberType::ALL.map(NumberType::name));
+    let formats = &formats[..];
     page.form(
         Form::change(context.self_link(), "Send the record")
             .text("key", "Key")
             .hint("Leave empty for a null key")
             .select("key-format", "Key format", formats)
+            .value(usual_format(context, name, RecordPart::Key).await)
             .text_area("value", "Value")
             .select("value-format", "Value format", formats)
+            .value(usual_format(context, name, RecordPart::Value).await)
             .hint(if context.registry.is_some() {
                 "The schema format encodes JSON with the latest schema of the topic's subject"
             } else {
@@ -75,6 +85,14 @@ pub(super) async fn from_form(
     .await
 }
 
+/// Consumers of a topic that has a subject cannot read a record without a schema.
+async fn usual_format(context: &RequestContext<'_>, topic: &str, part: RecordPart) -> &'static str {
+    let Some(registry) = context.registry.as_ref().filter(|_| !context.is_post) else { return "text" };
+    let path = format!("/subjects/{}/versions", escape(&part.subject(topic)));
+    let versions = tokio::time::timeout(SUBJECT_LOOKUP_TIME_MAX, registry.call("GET", &path, None)).await;
+    if matches!(versions, Ok(Ok(_))) { "schema" } else { "text" }
+}
+
 async fn encode_part(
     context: &RequestContext<'_>,
     topic: &str,
@@ -99,11 +117,19 @@ async fn encode_part(
                 .schema_for_writing(&format!("{topic}-{part}"), None)
                 .await
                 .map_err(|error| invalid(&error))?;
-            let encoded = schema.encode(text, None);
+            // The pages show the readable form, so that is what people paste.
+            let encoded = schema
+                .encode_as(text, None, JsonForm::Readable)
+                .or_else(|error| schema.encode(text, None).map_err(|_| error));
             schema.release_patterns();
             Ok([id.prefix(), encoded.map_err(|error| invalid(&error))?].concat())
         }
-        _ => Ok(text.into()),
+        _ => match NumberType::named(format) {
+            Some(number_type) => {
+                number_type.encode(text).ok_or_else(|| invalid(&format!("this is not a valid {format}")))
+            }
+            None => Ok(text.into()),
+        },
     }
 }
 

@@ -3,13 +3,14 @@
 //! The reset applies exactly the offsets that the preview showed, and only if the group's current offsets are
 //! still those of the preview.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
+use klamm_admin::groups::{is_share, set_positions};
 use klamm_admin::offsets::{OffsetChange, ResetTarget, plan_reset};
-use klamm_client::{Offsets, Position};
+use klamm_client::Position;
 use klamm_util::ordered::CollectOrdered;
 
-use super::components::{joined, previewed_offsets, require_all_succeeded};
+use super::components::{joined, previewed_offsets, require_all_succeeded, show_time};
 use super::groups;
 use crate::display::pluralize;
 use crate::page::form::Form;
@@ -37,7 +38,7 @@ pub(super) async fn show(context: &RequestContext<'_>, page: &mut Page, name: &s
             .value("all")
             .select("to", "Reset to", TARGETS)
             .text("at", "Time or offset")
-            .hint("For example 2026-01-31 12:00 (UTC), 2h ago, or 1500"),
+            .hint("For example 2026-01-31 12:00 +01:00, 2h ago, or 1500"),
     );
     if !context.input.is_set("to") {
         return Ok(Outcome::Page);
@@ -50,11 +51,9 @@ pub(super) async fn show(context: &RequestContext<'_>, page: &mut Page, name: &s
         (None, _) => return Err(ValidationError("topic", "select a topic".to_owned()).into()),
     };
     let bounds = context.all_bounds(partitions).await?;
-    let committed =
-        old.iter().map(|(partition, commit)| (partition.clone(), commit.offset)).collect_ordered();
-    let plan =
-        Vec::from_iter(plan_reset(context.admin, &bounds, &committed, &ResetTarget::At(position)).await?);
+    let plan = Vec::from_iter(plan_reset(context.admin, &bounds, &old, &ResetTarget::At(position)).await?);
 
+    show_time(page, "The group restarts with the first record at or after", position);
     let total = |sign: i64| plan.iter().map(|(_, change)| (sign * change.distance).max(0)).sum::<i64>();
     let skipped = pluralize(total(1), "record");
     let repeated = pluralize(total(-1), "record");
@@ -86,19 +85,16 @@ pub(super) async fn show(context: &RequestContext<'_>, page: &mut Page, name: &s
     }
 
     // The previewed offsets are applied, because a target such as the end may have moved since.
-    let new: Offsets = bounds
-        .keys()
-        .cloned()
-        .zip(previewed_offsets(context, plan.len())?.into_iter().map(Into::into))
-        .collect_ordered();
+    let new: BTreeMap<_, _> =
+        bounds.keys().cloned().zip(previewed_offsets(context, plan.len())?).collect_ordered();
     let moves = joined(
         plan.iter().map(|(partition, change)| {
             let old = change.old.map_or("none".to_owned(), |offset| offset.to_string());
-            format!("{partition} from {old} to {}", new[partition].offset)
+            format!("{partition} from {old} to {}", new[partition])
         }),
         ", ",
     );
-    require_all_succeeded(context.admin.alter_group_offsets(name, new).await?)?;
+    require_all_succeeded(set_positions(context.admin, name, is_share(&group), new).await?)?;
     Ok(Outcome::Changed(context.link(&["groups", name]), format!("The offsets were reset: {moves}.")))
 }
 

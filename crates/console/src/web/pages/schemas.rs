@@ -15,7 +15,7 @@ use crate::display::{pluralize, truncate};
 use crate::page::form::Form;
 use crate::page::input::ValidationError;
 use crate::page::model::{Block, Cell, Page, Table, Tone, cells, labels};
-use crate::records::decode::pretty_json;
+use crate::records::display::pretty_json;
 use crate::site::RegistryAuth;
 use crate::web::context::{Outcome, PageError, PageResult, RequestContext, digest};
 

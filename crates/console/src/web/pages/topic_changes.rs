@@ -1,16 +1,18 @@
 //! The pages that create a topic, add partitions, delete records, and delete a topic.
 
+use klamm_admin::risks;
+use klamm_admin::topics::{Roles, is_internal};
+use klamm_admin::units::expand_units;
 use klamm_client::admin::{NewPartitions, TopicDescription};
 use klamm_client::{NewTopic, Position};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_util::ordered::CollectOrdered;
 
-use super::components::{joined, previewed_offsets, require_all_succeeded, show_missing};
+use super::components::{joined, previewed_offsets, require_all_succeeded, show_concern, show_missing};
 use crate::display::{pluralize, truncate};
 use crate::page::form::Form;
 use crate::page::input::ValidationError;
 use crate::page::model::{Cell, Page, Tone, cells, labels};
-use crate::snapshot::rows::is_internal;
 use crate::snapshot::visibility::MissingData;
 use crate::web::context::{Outcome, PageError, PageResult, RequestContext, digest, wait_until_visible};
 
@@ -27,7 +29,7 @@ pub(super) async fn create(context: &RequestContext<'_>, page: &mut Page) -> Pag
             .text("copies", "Replication factor")
             .hint("Leave empty for the cluster's default")
             .text_area("settings", "Settings")
-            .hint("One per line, such as cleanup.policy=compact"),
+            .hint("One per line, such as cleanup.policy=compact or retention.ms=7d"),
     );
     if !context.is_post {
         return Ok(Outcome::Page);
@@ -38,8 +40,11 @@ pub(super) async fn create(context: &RequestContext<'_>, page: &mut Page) -> Pag
     let topic = NewTopic::new(name)
         .partitions(input.number("partitions", 1..=PARTITIONS_MAX)?.map(|count| count as i32))
         .replication_factor(input.number("copies", 1..=i16::MAX.into())?.map(|count| count as i16));
-    let topic =
-        input.pairs("settings")?.into_iter().fold(topic, |topic, (key, value)| topic.config(key, value));
+    let topic = input.pairs("settings")?.into_iter().try_fold(topic, |topic, (key, value)| {
+        let value = expand_units(key, value)
+            .map_err(|error| ValidationError("settings", format!("{key}: {error}")))?;
+        Ok::<_, ValidationError>(topic.config(key, value))
+    })?;
 
     context.admin.create_topics([topic]).await?.one().map_err(|error| {
         let parameter = match error.code().map(|code| ErrorCode::of(code.0)) {
@@ -67,8 +72,15 @@ async fn is_available(context: &RequestContext<'_>, name: &str, partition_count:
 
 /// Describes a topic and rejects it if it is internal, as Kafka's own tool does.
 async fn user_topic(context: &RequestContext<'_>, name: &str) -> Result<TopicDescription, PageError> {
-    let topic = Some(context.topic(name).await?).filter(|topic| !is_internal(topic));
-    Ok(topic.ok_or_else(|| ValidationError("topic", "internal topics cannot be changed here".to_owned()))?)
+    let topic = context.topic(name).await?;
+    if is_internal(&topic) {
+        let reason =
+            risks::of_deletion(&Roles::default(), name).map_or(String::new(), |reason| format!("; {reason}"));
+        return Err(
+            ValidationError("topic", format!("internal topics cannot be changed here{reason}")).into()
+        );
+    }
+    Ok(topic)
 }
 
 pub(super) async fn add_partitions(
@@ -79,14 +91,12 @@ pub(super) async fn add_partitions(
     context.set_header(page, "Topics", Some(name), "Add partitions");
     let old = user_topic(context, name).await?.partitions.len();
 
-    page.note(
-        Tone::Warn,
-        format!(
-            "{name} has {}. After you add partitions, most keys map to a different partition, so new records \
-         may be consumed before older records with the same key. This cannot be undone.",
-            pluralize(old, "partition")
-        ),
-    );
+    let concern = risks::of_more_partitions(&Roles::fetch(context.admin).await, name);
+    show_concern(page, Tone::Warn, concern.map_err(|refusal| ValidationError("topic", refusal.to_string()))?);
+    page.text(format!(
+        "{name} has {}. With more, new records may be consumed before older records with the same key.",
+        pluralize(old, "partition")
+    ));
     page.form(
         Form::change(context.self_link(), "Add the partitions").text("count", "Total number of partitions"),
     );
@@ -110,12 +120,8 @@ pub(super) async fn add_partitions(
 }
 
 async fn show_dependents(context: &RequestContext<'_>, page: &mut Page, name: &str) -> PageResult {
-    if name.starts_with('_') && name.contains("schemas") {
-        page.note(
-            Tone::Bad,
-            "A schema registry stores its schemas in this topic. Without them, records that refer to a \
-             schema cannot be decoded, and schema ids will be reused.",
-        );
+    if let Some(concern) = risks::of_deletion(&Roles::fetch(context.admin).await, name) {
+        show_concern(page, Tone::Bad, concern);
     }
     if let Some(row) = context.snapshot().await?.topic(name).filter(|row| !row.lags.is_empty()) {
         page.table(context.paginate(

@@ -1,5 +1,6 @@
 //! The read-only topic pages: the list of topics and the details of one topic.
 
+use klamm_admin::topics::is_internal;
 use klamm_util::sort::SharedSort;
 
 use super::components::{Bounds, SortColumn, joined, show_missing, show_throughput};
@@ -8,7 +9,7 @@ use crate::display::{format_bytes, format_duration, pluralize};
 use crate::page::form::Form;
 use crate::page::model::{Cell, Page, cells, labels};
 use crate::snapshot::risk::{Retention, Risk};
-use crate::snapshot::rows::{TopicRow, adding_replicas, is_internal};
+use crate::snapshot::rows::{TopicRow, adding_replicas};
 use crate::snapshot::visibility::MissingData;
 use crate::web::context::{PageResult, RequestContext};
 

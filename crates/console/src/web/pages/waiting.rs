@@ -1,36 +1,36 @@
 //! The sections about records that wait on purpose: for a retry, or until they are due.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
+use klamm_admin::groups::is_share;
 use klamm_client::TopicPartition;
-use klamm_client::admin::{AdminResults, GroupDescription};
+use klamm_client::admin::{AdminResults, GroupDescription, ShareOffset};
 use klamm_protocol::schedule::{schedule_topic_of, target_of};
-use klamm_util::ordered::CollectOrdered;
 
-use super::components::show_missing;
 use crate::page::model::{Cell, Page, cells, labels};
 use crate::snapshot::visibility::MissingData;
 use crate::web::context::{PageResult, RequestContext};
 
-/// Shows the state of a share group's partitions, and returns their topics.
-pub(super) async fn show_queue(
+pub(super) type Queue = BTreeMap<TopicPartition, ShareOffset>;
+
+/// Returns the state of a share group's partitions, or `None` for any other group.
+pub(super) async fn fetch_queue(
     context: &RequestContext<'_>,
-    page: &mut Page,
     name: &str,
     group: &GroupDescription,
-) -> PageResult<BTreeSet<String>> {
-    if group.group_type != "share" {
-        return Ok(BTreeSet::new());
+    missing: &mut MissingData,
+) -> Option<Queue> {
+    if !is_share(group) {
+        return None;
     }
-
-    let mut missing = MissingData::default();
     let offsets = context.admin.share_group_offsets([name]).await.and_then(AdminResults::one);
-    let rows = Vec::from_iter(missing.ok_or_record("the queue's state", offsets).unwrap_or_default());
-    page.heading("Queue");
-    show_missing(page, &missing);
+    missing.ok_or_record("the queue's state", offsets)
+}
 
+pub(super) fn show_queue(context: &RequestContext<'_>, page: &mut Page, queue: &Queue) -> PageResult {
+    page.heading("Queue");
     let columns = labels!["Partition", "Start offset" => "start", "Lag", "Waiting for a retry" => "waiting"];
-    page.table(context.paginate("queue", &columns, &rows, |(partition, offset)| {
+    page.table(context.paginate("queue", &columns, &Vec::from_iter(queue), |(partition, offset)| {
         cells![
             context.link(&["topics", &partition.topic]).named(partition.to_string()),
             offset.start_offset,
@@ -38,7 +38,7 @@ pub(super) async fn show_queue(
             Cell::Count(offset.waiting),
         ]
     })?);
-    Ok(rows.iter().map(|(partition, _)| partition.topic.to_string()).collect_ordered())
+    Ok(())
 }
 
 /// Shows the pending records of those `topics` that have or are a schedule topic, as far as the user may see them.

@@ -29,6 +29,12 @@ pub enum ReadError {
     InvalidHex,
     #[error("the field is not valid base64")]
     InvalidBase64,
+    #[error("\"{text:.40}\" is not a valid {type_name}")]
+    NumberOutOfType { text: String, type_name: &'static str },
+    #[error("a cell begins with a quote, but has no closing one")]
+    UnclosedQuote,
+    #[error("a quoted cell is not followed by \"{}\"; check the separator and the number of columns", literal.escape_ascii())]
+    TextAfterQuote { literal: Vec<u8> },
     #[error("invalid JSON at column {column}")]
     InvalidJson { column: usize },
     #[error(r#"--json expects {{"key": .., "value": ..}}; omit --json to send a JSON document as the value"#)]

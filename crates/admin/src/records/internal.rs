@@ -1,22 +1,40 @@
-//! Decodes the records of `__consumer_offsets` to JSON.
+//! Decodes the records of `__consumer_offsets` and `__transaction_state` to JSON.
 //!
-//! Offset commits and consumer group membership are decoded in full. Other records show only their type and
-//! group.
+//! Offset commits, consumer groups and transactions are decoded in full. Other records show only their type and group.
 
-use anyhow::{Context, Result};
 use bytes::Bytes;
+use klamm_client::ConsumedRecord;
 use klamm_protocol::messages::group_records as records;
+use klamm_protocol::messages::transaction_records::TransactionLogValue;
+use klamm_protocol::topics::{OFFSETS_TOPIC, TRANSACTION_TOPIC};
 use klamm_protocol::wire::{Message, decode_data, decode_versioned};
+use klamm_schema::JsonForm;
 use serde_json::{Value, json};
 
-use crate::format::{RecordFields, iso_time};
+use super::decode::{PARSED_BYTES_MAX, RecordPart};
+use crate::format::iso_time;
 
 const LEGACY_OFFSET_COMMIT: i16 = 0;
 const OFFSET_COMMIT: i16 = 1;
 const GROUP_METADATA: i16 = 2;
 const CONSUMER_GROUP_METADATA: i16 = 3;
 const CONSUMER_MEMBER_METADATA: i16 = 5;
+const CONSUMER_TARGET_METADATA: i16 = 6;
+const CONSUMER_TARGET_MEMBER: i16 = 7;
 const CONSUMER_CURRENT_ASSIGNMENT: i16 = 8;
+const CONSUMER_REGULAR_EXPRESSION: i16 = 16;
+
+/// The states of a transaction, by their numbers.
+const TRANSACTION_STATES: [&str; 8] = [
+    "Empty",
+    "Ongoing",
+    "PrepareCommit",
+    "PrepareAbort",
+    "CompleteCommit",
+    "CompleteAbort",
+    "Dead",
+    "PrepareEpochFence",
+];
 
 /// The name of each record type, paired with the number at the start of its key.
 const TYPES: [(i16, &str); 22] = [
@@ -26,8 +44,8 @@ const TYPES: [(i16, &str); 22] = [
     (CONSUMER_GROUP_METADATA, "consumer_group_metadata"),
     (4, "consumer_group_partition_metadata"),
     (CONSUMER_MEMBER_METADATA, "consumer_group_member_metadata"),
-    (6, "consumer_group_target_assignment_metadata"),
-    (7, "consumer_group_target_assignment_member"),
+    (CONSUMER_TARGET_METADATA, "consumer_group_target_assignment_metadata"),
+    (CONSUMER_TARGET_MEMBER, "consumer_group_target_assignment_member"),
     (CONSUMER_CURRENT_ASSIGNMENT, "consumer_group_current_member_assignment"),
     (10, "share_group_member_metadata"),
     (11, "share_group_metadata"),
@@ -35,7 +53,7 @@ const TYPES: [(i16, &str); 22] = [
     (13, "share_group_target_assignment_member"),
     (14, "share_group_current_member_assignment"),
     (15, "share_group_state_partition_metadata"),
-    (16, "consumer_group_regular_expression"),
+    (CONSUMER_REGULAR_EXPRESSION, "consumer_group_regular_expression"),
     (17, "streams_group_metadata"),
     (19, "streams_group_member_metadata"),
     (20, "streams_group_target_assignment_metadata"),
@@ -44,39 +62,90 @@ const TYPES: [(i16, &str); 22] = [
     (23, "streams_group_topology"),
 ];
 
-/// Replaces the key and the value with JSON. The value repeats the key's fields, so that it can be read
+/// The key or the value does not have the form that its type requires.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+#[error("cannot decode the group record's {0}")]
+pub struct MalformedRecord(&'static str);
+
+type Result<T> = std::result::Result<T, MalformedRecord>;
+
+const MALFORMED_KEY: MalformedRecord = MalformedRecord("key");
+
+/// Returns the key and the value of a group record as JSON. The value repeats the key's fields, so that it can be read
 /// without the key. A tombstone has `"deleted": true`.
-pub(super) fn decode(record: &mut RecordFields<'_>, is_readable: bool) -> Result<()> {
-    let key = Bytes::copy_from_slice(record.key.as_deref().unwrap_or_default());
-    let record_type = i16::from_be_bytes(*key.first_chunk().context("the key has no record type")?);
-    let key = key_json(record_type, key.slice(2..)).context("cannot decode the group record's key")?;
-    let mut value = match &record.value {
-        Some(bytes) => value_json(record_type, Bytes::copy_from_slice(bytes), is_readable)?,
+///
+/// # Errors
+/// Fails if this is not a record of `__consumer_offsets`.
+pub fn decode_group_record(key: &[u8], value: Option<&[u8]>, form: JsonForm) -> Result<[String; 2]> {
+    let (record_type, key) = key.split_first_chunk().ok_or(MALFORMED_KEY)?;
+    let record_type = i16::from_be_bytes(*record_type);
+    let key = key_json(record_type, key).ok_or(MALFORMED_KEY)?;
+    let mut value = match value {
+        Some(bytes) => value_json(record_type, Bytes::copy_from_slice(bytes), form)?,
         None => json!({ "deleted": true }),
     };
     for (name, field) in key.as_object().into_iter().flatten() {
         value[name] = field.clone();
     }
-    record.key = Some(key.to_string().into_bytes().into());
-    record.value = Some(value.to_string().into_bytes().into());
-    Ok(())
+    Ok([key.to_string(), value.to_string()])
 }
 
-fn key_json(record_type: i16, bytes: Bytes) -> Result<Value> {
+/// Returns `None` unless the record is a valid one of an internal topic.
+pub(super) fn decode_part(record: &ConsumedRecord<'_>, part: RecordPart, form: JsonForm) -> Option<String> {
+    let value = record.value().filter(|_| part == RecordPart::Value);
+    if value.is_some_and(|value| value.len() > PARSED_BYTES_MAX) {
+        return None;
+    }
+
+    match record.topic() {
+        OFFSETS_TOPIC => decode_group_record(record.key()?, value, form).ok()?.into_iter().nth(part as usize),
+        TRANSACTION_TOPIC => Some(transaction_json(record.key()?, value, form)?.to_string()),
+        _ => None,
+    }
+}
+
+fn transaction_json(key: &[u8], value: Option<&[u8]>, form: JsonForm) -> Option<Value> {
+    let (id, _) = read_string(key.strip_prefix(&[0, 0])?)?;
+    let Some(value) = value else { return Some(json!({ "transactional_id": id })) };
+
+    let value: TransactionLogValue = versioned(Bytes::copy_from_slice(value)).ok()?;
+    let topics = value.transaction_partitions.iter().flatten();
+    let topics =
+        topics.map(|topic| json!({ "topic": topic.topic.as_str(), "partitions": topic.partition_ids }));
+    Some(json!({
+        "transactional_id": id,
+        "state": TRANSACTION_STATES.get(value.transaction_status as usize),
+        "producer_id": value.producer_id,
+        "producer_epoch": value.producer_epoch,
+        "timeout_ms": value.transaction_timeout_ms,
+        "topics": Value::from_iter(topics),
+        "start_timestamp": time_json(value.transaction_start_timestamp_ms, form),
+        "update_timestamp": time_json(value.transaction_last_update_timestamp_ms, form),
+    }))
+}
+
+fn time_json(time_ms: i64, form: JsonForm) -> Value {
+    iso_time(time_ms).filter(|_| form == JsonForm::Readable).map_or(Value::from(time_ms), Value::from)
+}
+
+fn key_json(record_type: i16, bytes: &[u8]) -> Option<Value> {
     let Some((_, name)) = TYPES.iter().find(|(number, _)| *number == record_type) else {
-        return Ok(json!({ "type": "unknown", "record_type": record_type }));
+        return Some(json!({ "type": "unknown", "record_type": record_type }));
     };
+
     // Every key starts with the group ID. In member records, the member ID follows.
-    let (group, rest) = read_string(&bytes).context("the key has no group ID")?;
+    let (group, rest) = read_string(bytes)?;
     let mut key = json!({ "type": name, "group": group });
     if *name == "offset_commit" {
-        let commit: records::OffsetCommitKey = decode_data(bytes.clone(), 0)?;
+        let commit: records::OffsetCommitKey = decode_data(Bytes::copy_from_slice(bytes), 0).ok()?;
         key["topic"] = commit.topic.as_str().into();
         key["partition"] = commit.partition.into();
     } else if name.contains("member") {
-        key["member"] = read_string(rest).context("the key has no member ID")?.0.into();
+        key["member"] = read_string(rest)?.0.into();
+    } else if record_type == CONSUMER_REGULAR_EXPRESSION {
+        key["regex"] = read_string(rest)?.0.into();
     }
-    Ok(key)
+    Some(key)
 }
 
 /// Reads a string with a 16-bit length prefix. Returns it and the remaining bytes.
@@ -86,8 +155,8 @@ fn read_string(bytes: &[u8]) -> Option<(&str, &[u8])> {
     Some((str::from_utf8(text).ok()?, rest))
 }
 
-fn value_json(record_type: i16, bytes: Bytes, is_readable: bool) -> Result<Value> {
-    let time = |ms: i64| iso_time(ms).filter(|_| is_readable).map_or(Value::from(ms), Value::from);
+fn value_json(record_type: i16, bytes: Bytes, form: JsonForm) -> Result<Value> {
+    let time = |time_ms| time_json(time_ms, form);
     Ok(match record_type {
         LEGACY_OFFSET_COMMIT | OFFSET_COMMIT => {
             let value: records::OffsetCommitValue = versioned(bytes)?;
@@ -138,12 +207,28 @@ fn value_json(record_type: i16, bytes: Bytes, is_readable: bool) -> Result<Value
             );
             json!({ "member_epoch": value.member_epoch, "assignment": Value::from_iter(assignment) })
         }
+        CONSUMER_TARGET_METADATA => {
+            let value: records::ConsumerGroupTargetAssignmentMetadataValue = versioned(bytes.clone())?;
+            json!({ "value_bytes": bytes.len(), "assignment_epoch": value.assignment_epoch })
+        }
+        CONSUMER_TARGET_MEMBER => {
+            let value: records::ConsumerGroupTargetAssignmentMemberValue = versioned(bytes.clone())?;
+            let assignment = value.topic_partitions.iter().map(
+                |topic| json!({ "topic_id": topic.topic_id.to_string(), "partitions": topic.partitions }),
+            );
+            json!({ "value_bytes": bytes.len(), "assignment": Value::from_iter(assignment) })
+        }
+        CONSUMER_REGULAR_EXPRESSION => {
+            let value: records::ConsumerGroupRegularExpressionValue = versioned(bytes.clone())?;
+            let topics = Value::from_iter(value.topics.iter().map(|name| name.as_str()));
+            json!({ "value_bytes": bytes.len(), "topics": topics })
+        }
         _ => json!({ "value_bytes": bytes.len() }),
     })
 }
 
 fn versioned<M: Message>(bytes: Bytes) -> Result<M> {
-    Ok(decode_versioned(bytes).context("cannot decode the group record's value")?.1)
+    Ok(decode_versioned(bytes).map_err(|_| MalformedRecord("value"))?.1)
 }
 
 #[cfg(test)]
@@ -153,10 +238,7 @@ mod tests {
     use super::*;
 
     fn decoded(key: &[u8], value: Option<&[u8]>) -> Result<Value> {
-        let mut record =
-            RecordFields { key: Some(key.into()), value: value.map(Into::into), ..RecordFields::default() };
-        decode(&mut record, true)?;
-        Ok(serde_json::from_slice(&record.value.unwrap())?)
+        Ok(decode_group_record(key, value, JsonForm::Readable)?[1].parse().unwrap())
     }
 
     #[test]

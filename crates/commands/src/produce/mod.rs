@@ -1,32 +1,40 @@
 //! `klamm produce`. It stops at the first line that fails, and reports which line that was.
 
+mod habits;
+
 use std::collections::VecDeque;
 use std::io::{IsTerminal, Read, Write};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, bail};
 use clap::Args;
-use klamm_client::{Delivery, Error, Producer, Properties, Record, RecordMetadata, Transaction};
+use klamm_admin::format::{Format, ReadError, RecordFields, TextDecoder};
+use klamm_client::{
+    Admin, Delivery, Error, ErrorCode, Producer, Properties, Record, RecordMetadata, Transaction,
+};
 
+use self::habits::Habits;
+use crate::advice;
 use crate::exit::{Interrupted, interruption, usage_error};
-use crate::format::{Format, ReadError, RecordFields};
 use crate::load::{Pacer, parse_rate};
+use crate::numbers::Numbers;
 use crate::progress::{self, Progress};
 use crate::report::counted;
 use crate::scheduled::{Timing, require_schedule};
 use crate::schemas::{Encoder, SchemaFormats, SchemaSources};
-use crate::session::{Options, Session, key_value, with_flags};
+use crate::session::{Options, Session, key_value, warn_of_unknown_modifiers, with_flags};
 use crate::spec;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
   echo hello | klamm produce greetings
   klamm produce orders -K : orders.txt             read each line as KEY:VALUE
+  klamm produce orders -K ';' --csv orders.csv     read two columns that a spreadsheet has saved
   klamm produce photos -f '%s' a.jpg b.jpg         send each file as one record
   klamm produce orders --value-format avro         encode each line of JSON with the schema of orders-value
   klamm produce mail --delay 10m                   deliver each record in ten minutes
-  klamm consume a -o ..end --json | klamm produce b --json -p -1";
+  klamm consume a -o ..end --json --isolation-level read_committed | klamm produce b --json -p -1";
 
 const SIGNAL_DELAY_MAX: std::time::Duration = std::time::Duration::from_millis(200);
 const READ_BYTES: usize = 256 << 10;
@@ -63,6 +71,14 @@ pub struct Produce {
     /// Read the format that `klamm consume --json` prints.
     #[arg(long, group = "form")]
     json: bool,
+    /// Convert text from Windows: remove a byte order mark and carriage returns, and turn UTF-16 and
+    /// Windows-1252 into UTF-8.
+    #[arg(long)]
+    text: bool,
+    /// Like --text, for a file from a spreadsheet: also remove the quotes of cells, and skip empty rows and a
+    /// header such as key,value. Give the separator with -K.
+    #[arg(long)]
+    csv: bool,
     /// The compression codec: none, gzip, snappy, lz4 or zstd.
     #[arg(short = 'z', long, value_name = "CODEC")]
     compression: Option<String>,
@@ -95,6 +111,14 @@ struct InputSender<'a> {
     args: &'a Produce,
     format: Format,
     encoders: Vec<Encoder>,
+    numbers: Numbers,
+    /// Whether the input is converted to UTF-8 with line feeds.
+    converts_text: bool,
+    habits: Habits,
+    /// The number of partitions before the first record, if it is known.
+    partition_count: Option<i32>,
+    /// The highest partition that the input has named.
+    highest_partition: Option<i32>,
     /// The unacknowledged records, each with its file index and line number.
     in_flight: VecDeque<((usize, u64), Delivery)>,
     pacer: Pacer,
@@ -112,8 +136,9 @@ pub(crate) async fn run(args: Produce, session: &mut Session) -> Result<()> {
     for path in args.files.iter().filter(|path| *path != "-") {
         path.metadata().map_err(|error| {
             usage_error(format!(
-                "cannot read the file {}: {error}; records are read from files or from stdin",
-                path.display()
+                "cannot read the file {}: {error}; records are read from files or from stdin, as in: echo hello | klamm produce {}",
+                path.display(),
+                args.topic
             ))
         })?;
     }
@@ -134,6 +159,8 @@ pub(crate) async fn run(args: Produce, session: &mut Session) -> Result<()> {
     let mut format =
         args.format.clone().unwrap_or_else(|| Format::lines(args.key_separator.as_deref(), args.json));
     format.null = args.null.clone().map(String::into_bytes);
+    format.has_quoted_cells = args.csv;
+    warn_of_unknown_modifiers(&format);
     // JSON escaping can expand one byte to six.
     let line_bytes_max = properties
         .get("max.request.size")
@@ -142,6 +169,9 @@ pub(crate) async fn run(args: Produce, session: &mut Session) -> Result<()> {
         .saturating_mul(6)
         .max(64 << 20);
 
+    let numbers = args.formats.numbers();
+    args.sources.check_unused_for(&numbers)?;
+    args.formats.check_registry_is_used()?;
     let encoders = match args.formats.schemas(&properties).await? {
         Some(schemas) => schemas.encoders(&args.topic, &args.sources).await?,
         None => Vec::new(),
@@ -151,13 +181,21 @@ pub(crate) async fn run(args: Produce, session: &mut Session) -> Result<()> {
     }
 
     let has_json_values = encoders.iter().any(Encoder::is_for_values) && args.null.as_deref() != Some("");
+    // A line that is all JSON means the same in any encoding.
+    let is_all_json = args.json || has_json_values && args.key_separator.is_none() && args.format.is_none();
+    let converts_text = args.text || args.csv || is_all_json;
     let is_interactive = args.files.is_empty() && std::io::stdin().is_terminal();
     let mut sender = InputSender {
         skips_blank_lines: args.json || has_json_values,
         progress: if is_interactive { Progress::hidden() } else { session.progress("records written") },
         args: &args,
+        habits: Habits::new(&format, converts_text),
         format,
         encoders,
+        numbers,
+        converts_text,
+        partition_count: None,
+        highest_partition: None,
         in_flight: VecDeque::new(),
         pacer: Pacer::new(args.rate),
         line_bytes_max,
@@ -169,6 +207,7 @@ pub(crate) async fn run(args: Produce, session: &mut Session) -> Result<()> {
     let builder = Producer::builder(&properties);
     if let Some(id) = properties.get("transactional.id").filter(|id| !id.is_empty()) {
         let mut producer = builder.connect_transactional(id).await?;
+        sender.inspect_topic(&Admin::connect(&producer).await?, session).await;
         let transaction = producer.begin().await?;
         if let Err(error) = sender.send_input(&Sink::Transaction(&transaction), session).await {
             transaction.abort().await.with_context(|| crate::exit::format_error(&error))?;
@@ -177,7 +216,11 @@ pub(crate) async fn run(args: Produce, session: &mut Session) -> Result<()> {
         transaction.commit().await.map_err(Error::from)?;
     } else {
         let producer = builder.connect().await?;
+        sender.inspect_topic(&Admin::connect(&producer).await?, session).await;
         sender.send_input(&Sink::Plain(&producer), session).await?;
+    }
+    if let Some(warning) = sender.habits.missing_separator().filter(|_| args.key_separator.is_some()) {
+        tracing::warn!("{warning}");
     }
 
     let (verb, preposition) = if args.timing.is_set() { ("scheduled", "for") } else { ("wrote", "to") };
@@ -190,6 +233,25 @@ pub(crate) async fn run(args: Produce, session: &mut Session) -> Result<()> {
 }
 
 impl InputSender<'_> {
+    /// Counts the partitions. A topic that does not exist is named, because a broker would create it silently.
+    async fn inspect_topic(&mut self, admin: &Admin, session: &Session) {
+        let topic = &self.args.topic;
+        match admin.describe_topics([topic]).await.and_then(|results| results.one()) {
+            Ok(description) => self.partition_count = Some(description.partitions.len() as i32),
+            Err(error) if error.code() == Some(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION) => {
+                let text = format!(
+                    "the topic {topic} does not exist yet, so the first record creates it if the cluster allows that"
+                );
+                let names = advice::topic_names(admin).await.unwrap_or_default();
+                match advice::similar_name(topic, &names) {
+                    Some(similar) => tracing::warn!("{text}; did you mean {similar}?"),
+                    None => session.hint(text),
+                }
+            }
+            Err(_) => {}
+        }
+    }
+
     /// Sends all input. However the input ends, this waits for the outcome of every record that was already
     /// read.
     async fn send_input(&mut self, sink: &Sink<'_>, session: &Session) -> Result<()> {
@@ -219,6 +281,14 @@ impl InputSender<'_> {
             outcome = outcome.and(self.await_oldest().await);
         }
 
+        let lacks_partition = self.highest_partition >= Some(self.partition_count.unwrap_or(1));
+        if outcome.is_err() && lacks_partition && self.args.partition.is_none() {
+            tracing::warn!(
+                "the input names partitions that {} may not have; create it with enough, or add -p -1 to partition by key",
+                self.args.topic
+            );
+        }
+
         outcome.map_err(|error| match (self.written_count, sink) {
             (count @ 1.., Sink::Plain(_)) => error.context(format!(
                 "stopped with {count} written, the last from {}",
@@ -231,27 +301,32 @@ impl InputSender<'_> {
     async fn send_file(&mut self, sink: &Sink<'_>, file: usize, is_stopping: &AtomicBool) -> Result<()> {
         let mut chunks = read_ahead(self.args.files.get(file).filter(|path| *path != "-").cloned());
         let mut input = Vec::new();
+        let mut decoder = TextDecoder::default();
+        decoder.keeps_invalid_bytes = !(self.args.text || self.args.csv);
         let mut line = 1;
+        let mut has_records = false;
         let mut is_eof = false;
         while !is_eof {
             tokio::select! {
                 biased;
                 settled = self.await_oldest(), if !self.in_flight.is_empty() => settled?,
-                chunk = chunks.recv() => match chunk.transpose().with_context(|| self.describe_position((file, line)))? {
-                    Some(chunk) => input.extend_from_slice(&chunk),
-                    None => is_eof = true,
-                },
+                chunk = chunks.recv() => {
+                    let chunk = chunk.transpose().with_context(|| self.describe_position((file, line)))?;
+                    is_eof = chunk.is_none();
+                    let chunk = chunk.unwrap_or_default();
+                    if self.converts_text { decoder.decode(&chunk, is_eof, &mut input) } else { input.extend(chunk) }
+                }
             }
             self.collect_finished().await?;
 
             let mut rest = &input[..];
             while let Some((record, count)) = self
-                .format
-                .read(rest, is_eof)
-                .or_else(|problem| self.recover_blank_line(rest, problem))
+                .read(rest, is_eof, has_records, line)
                 .with_context(|| self.describe_position((file, line)))?
             {
-                if !(self.skips_blank_lines && rest[..count].trim_ascii().is_empty()) {
+                if let Some(record) = record {
+                    has_records = true;
+                    self.highest_partition = self.highest_partition.max(record.partition);
                     self.pacer.next().await;
                     if is_stopping.load(Ordering::Relaxed) {
                         return Err(Interrupted.into());
@@ -279,26 +354,46 @@ impl InputSender<'_> {
                 );
             }
         }
+
+        if decoder.has_guessed {
+            tracing::warn!(
+                "the input is not in UTF-8, and was read as Windows-1252; convert any other encoding with iconv"
+            );
+        }
         Ok(())
     }
 
-    /// Turns a parse error into an empty record if the line is blank and blank lines are skipped.
-    fn recover_blank_line<'a>(
-        &self,
-        input: &[u8],
-        problem: ReadError,
-    ) -> Result<Option<(RecordFields<'a>, usize)>> {
-        let line = input
-            .split_inclusive(|byte| *byte == b'\n')
-            .next()
-            .filter(|line| self.skips_blank_lines && line.trim_ascii().is_empty());
-        line.map(|line| Some((RecordFields::default(), line.len()))).ok_or_else(|| anyhow!(problem))
+    /// Parses the next line, and returns its size. It has no record if it is skipped. Returns `None` if it is incomplete.
+    fn read<'a>(
+        &mut self,
+        input: &'a [u8],
+        is_eof: bool,
+        has_records: bool,
+        number: u64,
+    ) -> Result<Option<(Option<RecordFields<'a>>, usize)>, ReadError> {
+        let Some(parsed) = self.format.read(input, is_eof).transpose() else { return Ok(None) };
+        let first_line = || input.split_inclusive(|byte| *byte == b'\n').next().unwrap_or_default();
+        let line = parsed.as_ref().map_or_else(|_| first_line(), |(_, count)| &input[..*count]);
+        if self.skips_blank_lines && line.trim_ascii().is_empty() || self.habits.is_filler(line, !has_records)
+        {
+            return Ok(Some((None, line.len())));
+        }
+
+        // A habit often explains why the line cannot be parsed.
+        for habit in self.habits.inspect(line, number) {
+            tracing::warn!("{habit}");
+        }
+        let (record, count) = parsed?;
+        self.habits.note_key(&record, line);
+        Ok(Some((Some(record), count)))
     }
 
     async fn send<'a>(&'a self, sink: &Sink<'_>, mut fields: RecordFields<'a>) -> Result<Delivery> {
         let Produce { topic, key, headers, partition, timestamp, .. } = self.args;
         fields.key = fields.key.or(key.as_deref().map(|key| key.as_bytes().into()));
         self.encoders.iter().try_for_each(|encoder| encoder.encode(&mut fields))?;
+        self.numbers.encode(&mut fields)?;
+
         let record_headers = fields.headers.iter().map(|(name, value)| (&**name, value.as_deref()));
         let headers: Vec<_> = record_headers
             .chain(headers.iter().map(|(name, value)| (name.as_bytes(), Some(value.as_bytes()))))

@@ -2,16 +2,23 @@
 //!
 //! Bytes are passed through unchanged: nothing is trimmed, and nothing needs to be UTF-8.
 
+pub mod csv;
 mod error;
 mod json;
+mod read;
+mod text;
 
 use std::borrow::Cow;
 use std::io::Write;
 use std::str::FromStr;
+use std::sync::Once;
 
 use base64::prelude::{BASE64_STANDARD as BASE64, Engine as _};
+use klamm_client::ConsumedRecord;
 
 pub use self::error::{InvalidFormat, ReadError};
+pub use self::text::{TextDecoder, TextEncoding};
+use crate::records::{NumberType, RecordPart};
 
 /// A nullable byte string: a key, a value or a header value.
 pub type Field<'a> = Option<Cow<'a, [u8]>>;
@@ -38,6 +45,10 @@ pub struct Format {
     pub null: Option<Vec<u8>>,
     /// Whether JSON lines show the timestamp as text instead of milliseconds.
     pub is_readable: bool,
+    /// Whether a field that begins with a quote is read as a spreadsheet's cell.
+    pub has_quoted_cells: bool,
+    /// Words in braces that follow a specifier like a modifier, but are none. They count as text.
+    pub unknown_modifiers: Vec<String>,
     /// Whether a line that lacks the key separator is read as a record without a key, as kcat does.
     is_key_optional: bool,
 }
@@ -50,19 +61,13 @@ struct Specifier {
     suffix: Vec<u8>,
 }
 
-/// The sizes that `%K` and `%S` have given for the record that is being read. A negative size means null.
-#[derive(Default)]
-struct Sizes {
-    key: Option<i64>,
-    value: Option<i64>,
-}
-
 #[derive(Clone, Copy, Debug)]
 enum Encoding {
     Plain,
     Hex,
     Base64,
     Json,
+    Number(NumberType),
     /// For timestamps: ISO 8601 in UTC.
     Iso,
     /// For timestamps: ISO 8601 in the local time zone.
@@ -98,14 +103,7 @@ impl FromStr for Format {
                     text = &rest[2..];
                 }
                 [_, letter, ..] if b"tpokshTKS".contains(&letter) => {
-                    let (name, encoding) =
-                        match ENCODINGS.into_iter().find(|(name, _, _)| rest[2..].starts_with(*name)) {
-                            Some((name, encoding, letters)) if letters.contains(&letter) => (name, encoding),
-                            None if letter != b'T' || !starts_with_word_in_braces(&rest[2..]) => {
-                                ("", Encoding::Plain)
-                            }
-                            _ => return Err(InvalidFormat::MisplacedModifier { letter: letter.into() }),
-                        };
+                    let (name, encoding) = format.modifier(letter, &rest[2..])?;
                     format.specifiers.push(Specifier { letter, encoding, suffix: Vec::new() });
                     text = &rest[2 + name.len()..];
                 }
@@ -120,7 +118,8 @@ impl FromStr for Format {
 }
 
 /// Replaces the escapes `\n`, `\t`, `\r`, `\0`, `\\` and `\xNN`. Any other backslash is kept.
-pub(crate) fn unescape(text: &str) -> Vec<u8> {
+#[must_use]
+pub fn unescape(text: &str) -> Vec<u8> {
     let mut rest = text.as_bytes();
     let mut out = Vec::new();
     while let [first, ..] = rest {
@@ -139,9 +138,10 @@ pub(crate) fn unescape(text: &str) -> Vec<u8> {
     out
 }
 
-fn starts_with_word_in_braces(text: &str) -> bool {
-    let word = text.strip_prefix('{').and_then(|rest| rest.split_once('}'));
-    word.is_some_and(|(word, _)| word.bytes().all(|byte| byte.is_ascii_alphanumeric()))
+/// Returns the word in braces with which `text` begins, with its braces.
+fn word_in_braces(text: &str) -> Option<&str> {
+    let (word, _) = text.strip_prefix('{')?.split_once('}')?;
+    word.bytes().all(|byte| byte.is_ascii_alphanumeric()).then(|| &text[..word.len() + 2])
 }
 
 /// Returns `None` if the record has no timestamp or its timestamp is out of range.
@@ -150,7 +150,8 @@ fn record_time(timestamp_ms: i64) -> Option<jiff::Timestamp> {
 }
 
 /// Formats a record's timestamp like `2026-01-31T12:00:00.000Z`, if it has a valid one.
-pub(crate) fn iso_time(timestamp_ms: i64) -> Option<String> {
+#[must_use]
+pub fn iso_time(timestamp_ms: i64) -> Option<String> {
     Some(format!("{:.3}", record_time(timestamp_ms)?))
 }
 
@@ -165,16 +166,29 @@ fn parse_time(text: &str) -> Result<i64, ReadError> {
     time.map_err(|_| ReadError::InvalidTime { text: text.to_owned() })
 }
 
-fn unhex(pair: &[u8]) -> Option<u8> {
+pub(crate) fn unhex(pair: &[u8]) -> Option<u8> {
     let digit = |index: usize| char::from(*pair.get(index)?).to_digit(16);
     Some((digit(0)? * 16 + digit(1)?) as u8)
 }
 
-fn find(bytes: &[u8], text: &[u8]) -> Option<usize> {
-    match text {
-        [] => None,
-        [byte] => memchr::memchr(*byte, bytes),
-        _ => memchr::memmem::find(bytes, text),
+impl<'a> RecordFields<'a> {
+    /// Returns the key or the value.
+    pub fn part_mut(&mut self, part: RecordPart) -> &mut Field<'a> {
+        if part == RecordPart::Key { &mut self.key } else { &mut self.value }
+    }
+}
+
+impl<'a> From<&ConsumedRecord<'a>> for RecordFields<'a> {
+    fn from(record: &ConsumedRecord<'a>) -> Self {
+        Self {
+            topic: record.topic(),
+            partition: Some(record.partition()),
+            offset: record.offset(),
+            timestamp: Some(record.timestamp()),
+            key: record.key().map(Into::into),
+            value: record.value().map(Into::into),
+            headers: record.headers().map(|(name, value)| (name.into(), value.map(Into::into))).collect(),
+        }
     }
 }
 
@@ -194,6 +208,35 @@ impl Format {
             is_key_optional: true,
             ..Self::default()
         }
+    }
+
+    /// Returns the modifier with which `text` begins, and its encoding.
+    fn modifier<'a>(&mut self, letter: u8, text: &'a str) -> Result<(&'a str, Encoding), InvalidFormat> {
+        let Some(word) = word_in_braces(text) else { return Ok(("", Encoding::Plain)) };
+        let number_type = NumberType::named(&word[1..word.len() - 1]).filter(|_| b"ks".contains(&letter));
+
+        match (ENCODINGS.into_iter().find(|(name, _, _)| *name == word), number_type) {
+            (Some((_, encoding, letters)), _) if letters.contains(&letter) => Ok((word, encoding)),
+            (_, Some(number_type)) => Ok((word, Encoding::Number(number_type))),
+            (None, _) if letter != b'T' => {
+                self.unknown_modifiers.push(format!("%{}{word}", char::from(letter)));
+                Ok(("", Encoding::Plain))
+            }
+            _ => Err(InvalidFormat::MisplacedModifier { letter: letter.into() }),
+        }
+    }
+
+    /// Returns the text that ends a record, if records end with a line feed and no field has a size or is binary.
+    #[must_use]
+    pub fn line_end(&self) -> Option<&[u8]> {
+        let has_sizes = self.specifiers.iter().any(|specifier| b"KS".contains(&specifier.letter));
+        Some(&*self.specifiers.last()?.suffix).filter(|suffix| suffix.ends_with(b"\n") && !has_sizes)
+    }
+
+    /// Returns the text between the first two fields.
+    #[must_use]
+    pub fn separator(&self) -> Option<&[u8]> {
+        self.specifiers.get(1).map(|_| &*self.specifiers[0].suffix)
     }
 
     /// Appends one formatted record to `out`.
@@ -260,125 +303,21 @@ impl Format {
                     let _ = write!(out, "{byte:02x}");
                 }
             }
+            (Some(bytes), Encoding::Number(number_type)) => match number_type.decode(bytes) {
+                Some(text) => out.extend(text.bytes()),
+                None => {
+                    static WARNING: Once = Once::new();
+                    let size = bytes.len();
+                    let name = number_type.name();
+                    WARNING.call_once(|| {
+                        tracing::warn!("{size} bytes are no {name}, so they are printed in hexadecimal")
+                    });
+                    out.extend(b"0x");
+                    self.encode(field, Encoding::Hex, out);
+                }
+            },
             (Some(bytes), Encoding::Base64) => out.extend(BASE64.encode(bytes).bytes()),
         }
-    }
-
-    /// Parses the first record in `input`. Returns the record and the number of bytes consumed, or `None` if
-    /// the record is incomplete.
-    ///
-    /// A field ends at the literal text that follows it, unless a preceding `%K` or `%S` gave its size. If
-    /// `is_eof` is set, the last field may also end at the end of the input. `%t` and `%o` are skipped.
-    ///
-    /// # Errors
-    /// Fails if the input does not match the format.
-    pub fn read<'a>(
-        &self,
-        input: &'a [u8],
-        is_eof: bool,
-    ) -> Result<Option<(RecordFields<'a>, usize)>, ReadError> {
-        let missing = |literal: &[u8]| ReadError::MissingLiteral { literal: literal.to_vec() };
-        let last = self.specifiers.last().ok_or(ReadError::NoFields)?;
-        if input.is_empty() || input.len() < self.prefix.len() && !is_eof {
-            return Ok(None);
-        }
-
-        let mut rest = input.strip_prefix(&*self.prefix).ok_or_else(|| missing(&self.prefix))?;
-        let mut record = RecordFields::default();
-        let mut sizes = Sizes::default();
-        for specifier in &self.specifiers {
-            let is_last = std::ptr::eq(specifier, last);
-            let size = match (specifier.letter, specifier.encoding) {
-                (b'k', Encoding::Plain) => sizes.key,
-                (b's', Encoding::Plain) => sizes.value,
-                _ => None,
-            };
-
-            // The search for a separator must not run into the next line.
-            let line_end = find(rest, &last.suffix).filter(|_| size.is_none());
-            let end = match size {
-                Some(size) => Some(usize::try_from(size).unwrap_or(self.null.as_ref().map_or(0, Vec::len)))
-                    .filter(|size| size + if is_eof { 0 } else { specifier.suffix.len() } <= rest.len()),
-                None if is_last => line_end.or(is_eof.then_some(rest.len())),
-                None => find(
-                    &rest[..line_end.map_or(rest.len(), |end| rest.len().min(end + specifier.suffix.len()))],
-                    &specifier.suffix,
-                ),
-            };
-
-            let (field, after) = match end {
-                Some(end) => rest.split_at(end),
-                None if !is_eof
-                    && line_end.is_none_or(|end| {
-                        !self.is_key_optional && end + specifier.suffix.len() > rest.len()
-                    }) =>
-                {
-                    return Ok(None);
-                }
-                None if self.is_key_optional => continue,
-                None => return Err(missing(&specifier.suffix)),
-            };
-            rest = after
-                .strip_prefix(&*specifier.suffix)
-                .or((is_last && after.is_empty()).then_some(after))
-                .ok_or_else(|| missing(&specifier.suffix))?;
-
-            if size.is_none_or(|size| size >= 0) {
-                self.parse_field(specifier, field, &mut record, &mut sizes)?;
-            }
-        }
-        Ok(Some((record, input.len() - rest.len())))
-    }
-
-    fn parse_field<'a>(
-        &self,
-        specifier: &Specifier,
-        field: &'a [u8],
-        record: &mut RecordFields<'a>,
-        sizes: &mut Sizes,
-    ) -> Result<(), ReadError> {
-        fn number<T: FromStr>(field: &[u8]) -> Result<Option<T>, ReadError> {
-            let text = String::from_utf8_lossy(field);
-            text.trim().parse().map(Some).map_err(|_| ReadError::InvalidNumber { text: text.to_string() })
-        }
-
-        match (specifier.letter, specifier.encoding) {
-            (b'k', encoding) => record.key = self.decode(field, encoding)?,
-            (b's', encoding) => record.value = self.decode(field, encoding)?,
-            (b'h', Encoding::Json) => json::read_headers(json::parse(field)?, record)?,
-            (b'h', encoding) => {
-                for header in field.split(|byte| *byte == b',').filter(|header| !header.is_empty()) {
-                    let mut parts = header.splitn(2, |byte| *byte == b'=');
-                    let name = parts.next().unwrap_or_default();
-                    let value = parts.next().map_or(Ok(None), |value| self.decode(value, encoding))?;
-                    record.headers.push((name.into(), value));
-                }
-            }
-            (b'p', _) => record.partition = number(field)?,
-            (b'T', Encoding::Iso | Encoding::Local) => {
-                record.timestamp = Some(parse_time(&String::from_utf8_lossy(field))?)
-            }
-            (b'T', _) => record.timestamp = number(field)?,
-            (b'K', _) => sizes.key = number(field)?,
-            (b'S', _) => sizes.value = number(field)?,
-            (JSON_RECORD, _) => json::read(json::parse(field)?, record)?,
-            _ => {}
-        }
-        Ok(())
-    }
-
-    fn decode<'a>(&self, field: &'a [u8], encoding: Encoding) -> Result<Field<'a>, ReadError> {
-        Ok(Some(match encoding {
-            Encoding::Json => return json::read_field(json::parse(field)?),
-            _ if self.null.as_deref() == Some(field) => return Ok(None),
-            Encoding::Plain | Encoding::Iso | Encoding::Local => field.into(),
-            Encoding::Hex => {
-                field.trim_ascii().chunks(2).map(unhex).collect::<Option<_>>().ok_or(ReadError::InvalidHex)?
-            }
-            Encoding::Base64 => {
-                BASE64.decode(field.trim_ascii()).map_err(|_| ReadError::InvalidBase64)?.into()
-            }
-        }))
     }
 }
 
@@ -425,6 +364,45 @@ mod tests {
             ["%T{hex}", "%T{date}", "%s{iso}", "%o{json}"].iter().all(|text| text.parse::<Format>().is_err())
         );
         assert!("%o{%s}".parse::<Format>().is_ok());
+    }
+
+    #[test]
+    fn numbers_are_read_and_written_as_text() {
+        let format: Format = r"%k{int32} %s{double}\n".parse().unwrap();
+        let (record, _) = format.read(b"42 -2.0\r\n", false).unwrap().unwrap();
+        assert_eq!(record.key.as_deref(), Some(&b"\0\0\0\x2a"[..]));
+
+        let mut text = Vec::new();
+        format.write(&record, &mut text);
+        format.write(&RecordFields { key: Some(b"a".into()), ..record }, &mut text);
+        assert_eq!(text, b"42 -2.0\n0x61 -2.0\n");
+        assert_eq!("%k{long}".parse::<Format>().unwrap().unknown_modifiers, ["%k{long}"]);
+    }
+
+    #[test]
+    fn the_text_for_null_matches_before_a_carriage_return() {
+        let format = Format { null: Some(b"NULL".into()), ..Format::lines(Some(":"), false) };
+        let value = |line: &'static [u8]| format.read(line, false).unwrap().unwrap().0.value;
+        assert_eq!([value(b"k:NULL\r\n"), value(b"k:v\r\n")], [None, Some(b"v\r".into())]);
+    }
+
+    #[test]
+    fn quoted_cells_may_have_separators_quotes_and_line_breaks() {
+        let format = Format { has_quoted_cells: true, ..Format::lines(Some(","), false) };
+        for (row, key, value) in [
+            ("\"a,b\",\"{\"\"c\"\":\n1}\"\n", Some("a,b"), "{\"c\":\n1}"),
+            ("a,5\" disk\n", Some("a"), "5\" disk"),
+            ("\"a,b\"\n", None, "a,b"),
+        ] {
+            let (record, count) = format.read(row.as_bytes(), false).unwrap().unwrap();
+            assert_eq!((record.key.as_deref(), count), (key.map(str::as_bytes), row.len()), "{row}");
+            assert_eq!(record.value.unwrap(), value.as_bytes());
+            assert!(
+                (0..row.len()).all(|end| format.read(&row.as_bytes()[..end], false) == Ok(None)),
+                "{row}"
+            );
+        }
+        assert!(["a,\"b\n", "a,\"b\",c\n"].iter().all(|row| format.read(row.as_bytes(), true).is_err()));
     }
 
     #[test]

@@ -1,0 +1,12 @@
+//! Turns keys and values into the text that their producers meant, and searches that text.
+
+mod decode;
+pub mod internal;
+mod numbers;
+mod pattern;
+
+pub use klamm_schema::JsonForm;
+
+pub use self::decode::{Decoded, Decoder, PARSED_BYTES_MAX, Problem, RecordPart};
+pub use self::numbers::NumberType;
+pub use self::pattern::{Exact, Pattern};

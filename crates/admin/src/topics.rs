@@ -1,0 +1,121 @@
+//! The topics in which a cluster or one of its services keeps its own state, and what depends on each.
+
+use klamm_client::Admin;
+use klamm_client::admin::{ConfigKind, ConfigResource, TopicDescription};
+use klamm_protocol::topics::{
+    OFFSETS_TOPIC, REMOTE_LOG_METADATA_TOPIC, SCHEMAS_TOPIC, SHARE_STATE_TOPIC, TRANSACTION_TOPIC,
+};
+
+const REGISTRY_TOPIC_SETTING: &str = "klamm.registry.topic";
+
+/// What a topic holds, if that is more than an application's records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Role {
+    /// The offsets and members of groups.
+    Groups,
+    /// The state of transactions.
+    Transactions,
+    /// The progress of share groups.
+    Queues,
+    /// The list of remote segments.
+    RemoteSegments,
+    /// The schemas of the registry.
+    Schemas,
+    /// Judging by its name, the schemas of another registry.
+    LikelySchemas,
+    /// Judging by its name, the connectors of Kafka Connect.
+    LikelyConnectors,
+    /// Judging by its name, the positions of source connectors.
+    LikelySourceOffsets,
+}
+
+/// Knows the role of each topic of one cluster. The default knows only the usual names.
+#[derive(Clone, Debug, Default)]
+pub struct Roles {
+    registry_topic: Option<String>,
+}
+
+/// Returns whether the brokers own a topic. Applications' topics can begin with two underscores too, such as Debezium's.
+#[must_use]
+pub fn is_internal(topic: &TopicDescription) -> bool {
+    topic.is_internal || Roles::default().of(&topic.name).is_some_and(Role::is_internal)
+}
+
+impl Roles {
+    /// Asks a broker for the name of its registry's topic. If it does not tell, only the usual names are known.
+    pub async fn fetch(admin: &Admin) -> Self {
+        let registry_topic = async {
+            let broker = admin.describe_cluster().await.ok()?.brokers.first()?.id;
+            let resource = ConfigResource::new(ConfigKind::Broker, broker);
+            let described = admin.describe_config_keys(vec![resource], &[REGISTRY_TOPIC_SETTING]).await;
+            described.ok()?.one().ok()?.remove(REGISTRY_TOPIC_SETTING)?.value
+        };
+        Self { registry_topic: registry_topic.await }
+    }
+
+    /// Returns `None` for an ordinary topic.
+    #[must_use]
+    pub fn of(&self, topic: &str) -> Option<Role> {
+        Some(match topic {
+            OFFSETS_TOPIC => Role::Groups,
+            TRANSACTION_TOPIC => Role::Transactions,
+            SHARE_STATE_TOPIC => Role::Queues,
+            REMOTE_LOG_METADATA_TOPIC => Role::RemoteSegments,
+            _ if topic == SCHEMAS_TOPIC || self.registry_topic.as_deref() == Some(topic) => Role::Schemas,
+            _ if topic.starts_with('_') && topic.contains("schemas") => Role::LikelySchemas,
+            _ if topic.ends_with("connect-configs") => Role::LikelyConnectors,
+            _ if topic.ends_with("connect-offsets") => Role::LikelySourceOffsets,
+            _ => return None,
+        })
+    }
+}
+
+impl Role {
+    /// Returns whether only the brokers create and write the topic.
+    #[must_use]
+    pub fn is_internal(self) -> bool {
+        matches!(self, Self::Groups | Self::Transactions | Self::Queues | Self::RemoteSegments)
+    }
+
+    /// Returns whether the topic is deleted only by its name, and never gets more partitions.
+    #[must_use]
+    pub fn is_protected(self) -> bool {
+        self.is_internal() || self == Self::Schemas
+    }
+
+    /// Says what happens without the topic's records.
+    #[must_use]
+    pub fn loss(self) -> &'static str {
+        match self {
+            Self::Groups => "it holds the offsets of all groups, which would then skip or repeat records",
+            Self::Transactions => "it holds the state of all transactions, and open ones would then hang",
+            Self::Queues => {
+                "it holds the progress of all share groups, which would then skip or repeat records"
+            }
+            Self::RemoteSegments => "it lists all remote segments, whose records could then not be read",
+            Self::Schemas => {
+                "it holds the registry's schemas, without which no record that refers to one can be decoded"
+            }
+            Self::LikelySchemas => {
+                "it may hold a registry's schemas, without which no record that refers to one can be decoded"
+            }
+            Self::LikelyConnectors => "Kafka Connect may keep all its connectors in it",
+            Self::LikelySourceOffsets => {
+                "it may hold the positions of source connectors, which would then skip or repeat changes"
+            }
+        }
+    }
+
+    /// Says what happens if the topic gets more partitions.
+    #[must_use]
+    pub fn growth(self) -> &'static str {
+        match self {
+            Self::Schemas | Self::LikelySchemas => {
+                "a schema registry stops if its topic has several partitions"
+            }
+            Self::LikelyConnectors => "Kafka Connect stops if its config topic has several partitions",
+            Self::LikelySourceOffsets => "source connectors could then resume from old positions",
+            _ => "the brokers would no longer find their state in it",
+        }
+    }
+}
