@@ -7,7 +7,6 @@ mod connection;
 mod credentials;
 mod errors;
 mod open;
-mod proxy;
 #[cfg(test)]
 mod tests;
 mod transport;

@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use http_body_util::BodyExt;
-use hyper::{Method, Uri};
+use hyper::Method;
 use klamm_client::Properties;
 use klamm_client::runtime::{Runtime, SocketBuffers, TokioRuntime};
-use klamm_client::wire::HttpClient;
+use klamm_client::wire::{HttpClient, Proxies};
 use klamm_util::sync::Poison;
 use object_store::ClientOptions;
 use object_store::client::{
@@ -20,7 +20,6 @@ use object_store::client::{
 };
 
 use crate::connection::Monitor;
-use crate::proxy::{Proxies, Proxy};
 
 /// How long a connection may be silent.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
@@ -61,8 +60,6 @@ enum RequestError {
     Silent(Duration),
     #[error("the request did not finish within {REQUEST_TIME_MAX:?}")]
     Endless,
-    #[error("{0}, through the proxy {1}")]
-    Proxied(#[source] HttpError, Uri),
 }
 
 impl Transport {
@@ -88,7 +85,7 @@ impl Transport {
         let client = match idle {
             Some(client) => client,
             None => Arc::new(MonitoredClient {
-                http: HttpClient::new(&origin, &self.ssl)?,
+                http: HttpClient::new(&origin, &self.ssl)?.with_proxies(&self.proxies),
                 monitor: Monitor::new(),
             }),
         };
@@ -97,18 +94,15 @@ impl Transport {
         Ok(Lease { transport: self, origin, client, is_finished: false })
     }
 
-    /// Returns a runtime whose connections lead to the server of `url`, and report to `monitor`.
-    fn connector(&self, url: Uri, proxy: Option<Proxy>, monitor: Monitor) -> TokioRuntime {
-        let route = Arc::new((self.network.clone(), url, proxy, monitor));
+    /// Returns a runtime whose connections report to `monitor`.
+    fn connector(&self, monitor: Monitor) -> TokioRuntime {
+        let route = Arc::new((self.network.clone(), monitor));
         TokioRuntime::current().with_connector(move |host, port| {
             let route = route.clone();
             let host = host.to_owned();
             async move {
-                let (network, url, proxy, monitor) = &*route;
-                let connecting = match proxy {
-                    Some(proxy) => Box::pin(proxy.connect(&**network, url)),
-                    None => network.connect(&host, port, SocketBuffers::default()),
-                };
+                let (network, monitor) = &*route;
+                let connecting = network.connect(&host, port, SocketBuffers::default());
                 Ok(monitor.attach(tokio::time::timeout(SILENCE_MAX, connecting).await??))
             }
         })
@@ -117,28 +111,22 @@ impl Transport {
     async fn exchange(
         &self,
         client: &MonitoredClient,
-        proxy: Option<&Proxy>,
         request: HttpRequest,
     ) -> Result<HttpResponse, HttpError> {
         let response_bytes_max = range_bytes(&request).unwrap_or(0).max(DOCUMENT_BYTES_MAX) as usize;
         let (head, body) = request.into_parts();
         let body = body.collect().await?.to_bytes();
 
-        let mut target = head.uri.path_and_query().map_or("/", |target| target.as_str()).to_owned();
+        let target = head.uri.path_and_query().map_or("/", |target| target.as_str());
         let headers =
             head.headers.iter().filter_map(|(name, value)| Some((name.as_str(), value.to_str().ok()?)));
-        let mut headers = Vec::from_iter(headers);
-        // Proxies usually allow tunnels only for HTTPS.
-        if let Some(proxy) = proxy.filter(|_| head.uri.scheme_str() == Some("http")) {
-            target = head.uri.to_string();
-            headers.extend(proxy.authorization().map(|value| ("proxy-authorization", value)));
-        }
+        let headers = Vec::from_iter(headers);
 
         let failed = |error| HttpError::new(HttpErrorKind::Request, error);
-        let runtime = self.connector(head.uri.clone(), proxy.cloned(), client.monitor.clone());
+        let runtime = self.connector(client.monitor.clone());
         let received = client
             .http
-            .request(&runtime, (head.method.as_str(), &target), &headers, body)
+            .request(&runtime, (head.method.as_str(), target), &headers, body)
             .await
             .map_err(failed)?;
         client.monitor.reset();
@@ -184,24 +172,20 @@ impl HttpService for Transport {
         let authority = url.authority().map_or("", |authority| authority.as_str());
         let lease = self.lease(format!("{}://{authority}", url.scheme_str().unwrap_or_default()));
         let mut lease = lease.map_err(|error| HttpError::new(HttpErrorKind::InvalidRequest, error))?;
-        let proxy = self.proxies.select(url);
         let silence_max = if is_completion(&request) { COMPLETION_SILENCE_MAX } else { SILENCE_MAX };
         let has_body = request.body().content_length() > 0;
 
         let timed_out = |error| Err(HttpError::new(HttpErrorKind::Timeout, error));
         let result = tokio::select! {
             biased;
-            result = self.exchange(&lease.client, proxy.as_ref(), request) => result,
+            result = self.exchange(&lease.client, request) => result,
             silence = lease.client.monitor.silence(silence_max) => timed_out(RequestError::Silent(silence)),
             () = tokio::time::sleep(REQUEST_TIME_MAX) => timed_out(RequestError::Endless),
         };
 
         // A server can reject a request without reading its body, which then blocks the connection.
         lease.is_finished = result.as_ref().is_ok_and(|response| response.status().is_success() || !has_body);
-        result.map_err(|error| match proxy {
-            Some(proxy) => HttpError::new(error.kind(), RequestError::Proxied(error, proxy.url().clone())),
-            None => error,
-        })
+        result
     }
 }
 

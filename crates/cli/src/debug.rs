@@ -17,7 +17,7 @@ use clap::{Args, Subcommand};
 use klamm_broker::BrokerServer;
 use klamm_client::admin::Operation;
 use klamm_client::{Bootstrap, Error, Properties};
-use klamm_http::{Admission, AuthError, Authenticator, Credential, Peer, Port};
+use klamm_http::{Admission, AuthError, Authenticator, ClientLogin, Credential, Peer, Port};
 
 use crate::{configuration, dump, logging};
 
@@ -112,12 +112,14 @@ async fn fetch(args: &BundleArgs) -> Result<String> {
     let file_properties =
         args.command_config.as_ref().map(Properties::from_file).transpose()?.unwrap_or_default();
     let properties = Bootstrap::from(&file_properties).common()?;
-    let credential = match &args.token_file {
-        Some(path) => Some(Credential::Token(configuration::read("--token-file", path)?.trim().to_owned())),
-        None => Credential::from_client_properties(&properties),
+    let login = match &args.token_file {
+        Some(path) => Some(ClientLogin::Fixed(Credential::Token(
+            configuration::read("--token-file", path)?.trim().to_owned(),
+        ))),
+        None => ClientLogin::of_client(&properties)?,
     };
     let url = format!("{}{ROUTE}", args.url.trim_end_matches('/'));
-    let request = klamm_http::get(&url, &properties, credential.as_ref(), BUNDLE_BYTES_MAX);
+    let request = klamm_http::get(&url, &properties, login.as_ref(), BUNDLE_BYTES_MAX);
     let advice = "no broker is responding; use --url for a different HTTP port, or --offline to read the files of \
          a stopped broker";
     let (status, text) = match tokio::time::timeout(DOWNLOAD_TIMEOUT, request).await.context(advice)? {

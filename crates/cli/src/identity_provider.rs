@@ -8,7 +8,7 @@ use std::time::Duration;
 use klamm_broker::config::{BrokerConfig, KeyFetcher, TokenFetcher, TokenRequest};
 use klamm_client::Properties;
 use klamm_client::runtime::TokioRuntime;
-use klamm_http::HttpClient;
+use klamm_http::{HttpClient, JSON_MEDIA_TYPES};
 
 pub(crate) fn connect(config: &mut BrokerConfig) {
     config.key_fetcher = Some(KeyFetcher(|url, ssl, bytes_max| Box::pin(fetch_keys(url, ssl, bytes_max))));
@@ -45,7 +45,7 @@ async fn fetch_keys(
         http?
             .call(
                 &TokioRuntime::current(),
-                &[("accept", "application/json"), ("user-agent", "klamm")],
+                &[("accept", JSON_MEDIA_TYPES), ("user-agent", "klamm")],
                 None,
                 bytes_max,
             )

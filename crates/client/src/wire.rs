@@ -24,7 +24,8 @@ pub use crate::driver::http::{HttpClient, HttpResponse};
 #[cfg(feature = "tls")]
 pub use crate::driver::msk::{AwsKeyRequest, AwsKeySource, set_aws_key_source};
 #[cfg(feature = "tls")]
-pub use crate::driver::oauth::fetch_token;
+pub use crate::driver::oauth::{TokenProvider, fetch_token};
+pub use crate::driver::proxy::Proxies;
 use crate::driver::runtime::TokioRuntime;
 #[doc(hidden)]
 pub use crate::driver::runtime::{BoxFuture, Runtime, SocketBuffers, Stream};

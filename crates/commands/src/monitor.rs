@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use klamm_admin::collections::{valid_entries, valid_items};
 use klamm_client::{Admin, Bootstrap, Error, Properties};
-use klamm_http::Credential;
+use klamm_http::ClientLogin;
 use klamm_http::lenient::{from_object, or_default};
 use serde::Deserialize;
 use serde_json::Value;
@@ -90,9 +90,9 @@ pub(crate) async fn statuses(
 
 /// Fetches a JSON document. If the monitor requires authentication, uses the cluster's credentials.
 async fn get(url: &str, properties: &Properties) -> Result<Value> {
-    let credential = Credential::from_client_properties(properties);
+    let login = ClientLogin::of_client(properties)?;
     let get_with =
-        async |ssl: &Properties| klamm_http::get(url, ssl, credential.as_ref(), RESPONSE_BYTES_MAX).await;
+        async |ssl: &Properties| klamm_http::get(url, ssl, login.as_ref(), RESPONSE_BYTES_MAX).await;
     let request = async {
         match get_with(&Properties::new()).await {
             // The monitor's certificate may be signed by the cluster's certificate authority.

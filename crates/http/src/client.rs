@@ -4,12 +4,47 @@
 //! The CLI defaults to port 8080, where another program may be listening, so the first request never carries
 //! a credential.
 
-use klamm_client::runtime::TokioRuntime;
-use klamm_client::wire::HttpClient;
+use std::sync::Arc;
+
+use klamm_client::runtime::{Runtime as _, TokioRuntime};
+use klamm_client::wire::{HttpClient, TokenProvider};
 use klamm_client::{Error, Properties};
+use klamm_security::jaas;
 
 use crate::authenticator::{LOGIN_CHALLENGE, is_loopback_host};
 use crate::credential::Credential;
+
+/// The `Accept` header for an identity provider. Kubernetes serves its keys only as the second type.
+pub const JSON_MEDIA_TYPES: &str = "application/json, application/jwk-set+json, */*;q=0.1";
+
+/// How a program authenticates to one of Klamm's ports.
+#[derive(Clone)]
+pub enum ClientLogin {
+    /// With a password, or with a token that it has been given.
+    Fixed(Credential),
+    /// With tokens that it fetches when a server asks for one.
+    Tokens(Arc<TokenProvider>),
+}
+
+impl ClientLogin {
+    /// Returns the login of a Kafka client with these properties, if HTTP has an equivalent.
+    ///
+    /// # Errors
+    /// Fails if the properties select OAuth, but are invalid or incomplete.
+    pub fn of_client(properties: &Properties) -> Result<Option<Self>, Error> {
+        if let Some(tokens) = TokenProvider::of_client(properties)? {
+            return Ok(Some(Self::Tokens(Arc::new(tokens))));
+        }
+
+        let modules = jaas::parse(properties.get("sasl.jaas.config").unwrap_or_default()).unwrap_or_default();
+        let field = |name: &str| {
+            let direct = properties.get(&format!("sasl.{name}")).map(str::to_owned);
+            direct.or_else(|| modules.first()?.options.get(name).cloned())
+        };
+        let password = field("username").zip(field("password"));
+        Ok(password.map(|(user, password)| Self::Fixed(Credential::Password(user, password))))
+    }
+}
 
 /// Sends a GET request and returns the status and the body of the response.
 ///
@@ -18,10 +53,10 @@ use crate::credential::Credential;
 pub async fn get(
     url: &str,
     ssl: &Properties,
-    credential: Option<&Credential>,
+    login: Option<&ClientLogin>,
     body_bytes_max: usize,
 ) -> Result<(u16, String), Error> {
-    send(("GET", url), None, ssl, credential, body_bytes_max).await
+    send(("GET", url), None, ssl, login, body_bytes_max).await
 }
 
 /// Sends a request, with a JSON body if there is one, and returns the status and the body of the response.
@@ -35,7 +70,7 @@ pub async fn send(
     (method, url): (&str, &str),
     json: Option<&str>,
     ssl: &Properties,
-    credential: Option<&Credential>,
+    login: Option<&ClientLogin>,
     body_bytes_max: usize,
 ) -> Result<(u16, String), Error> {
     let http = HttpClient::new(url, ssl)?;
@@ -47,7 +82,7 @@ pub async fn send(
         http.send(&runtime, request_line, content_type.as_slice(), json, body_bytes_max).await?;
 
     let is_challenge = status == 401 && String::from_utf8_lossy(&body).contains(LOGIN_CHALLENGE);
-    if is_challenge && let Some(credential) = credential {
+    if is_challenge && let Some(login) = login {
         if !is_private(url) {
             return Err(Error::Invalid(
                 "the server requires authentication, but credentials are not sent to a remote host \
@@ -55,10 +90,20 @@ pub async fn send(
                     .to_owned(),
             ));
         }
+
+        let credential = match login {
+            ClientLogin::Fixed(credential) => credential.clone(),
+            ClientLogin::Tokens(tokens) => Credential::Token(tokens.get(&runtime).await?),
+        };
         let authorization = credential.authorization();
         let headers =
             Vec::from_iter(content_type.into_iter().chain([("authorization", authorization.as_str())]));
         (status, body) = http.send(&runtime, request_line, &headers, json, body_bytes_max).await?;
+
+        // A command that keeps running gets a new token for its next request.
+        if let (ClientLogin::Tokens(tokens), Credential::Token(token), 401) = (login, &credential, status) {
+            tokens.handle_rejection(token, runtime.mono());
+        }
     }
     Ok((status, String::from_utf8_lossy(&body).into_owned()))
 }
@@ -111,8 +156,8 @@ mod tests {
                         .unwrap();
                 }
             });
-            let credential = Credential::Password("admin".to_owned(), "secret".to_owned());
-            get(&url, &Properties::new(), Some(&credential), 1_000).await.unwrap();
+            let login = ClientLogin::Fixed(Credential::Password("admin".to_owned(), "secret".to_owned()));
+            get(&url, &Properties::new(), Some(&login), 1_000).await.unwrap();
             assert_eq!(Vec::from_iter(had_credentials.try_iter()), expected, "{text}");
         }
     }

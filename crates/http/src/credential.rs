@@ -3,8 +3,6 @@
 use aws_lc_rs::hmac;
 use axum::http::{HeaderMap, header};
 use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD, Engine as _};
-use klamm_client::Properties;
-use klamm_security::jaas;
 
 /// A caller's password or token. It is a secret, so it does not implement `Debug`.
 #[derive(Clone, PartialEq, Eq)]
@@ -31,17 +29,6 @@ impl Credential {
         let text = String::from_utf8(bytes)
             .unwrap_or_else(|error| error.into_bytes().into_iter().map(char::from).collect());
         text.split_once(':').map(|(user, password)| Self::Password(user.to_owned(), password.to_owned()))
-    }
-
-    /// Returns the SASL user name and password from client properties, if both are set.
-    #[must_use]
-    pub fn from_client_properties(properties: &Properties) -> Option<Self> {
-        let modules = jaas::parse(properties.get("sasl.jaas.config").unwrap_or_default()).ok()?;
-        let field = |name: &str| {
-            let direct = properties.get(&format!("sasl.{name}")).map(str::to_owned);
-            direct.or_else(|| modules.first()?.options.get(name).cloned())
-        };
-        Some(Self::Password(field("username")?, field("password")?))
     }
 
     /// Returns the credential as the value of an `Authorization` header.

@@ -21,7 +21,7 @@ mod tls;
 pub use klamm_client::wire::HttpClient;
 
 pub use crate::authenticator::{AuthError, AuthRequirements, AuthenticatedUser, Authenticator};
-pub use crate::client::{get, is_private, send};
+pub use crate::client::{ClientLogin, JSON_MEDIA_TYPES, get, is_private, send};
 pub use crate::credential::{Credential, Signer};
 pub use crate::port::{Admission, Anonymous, Peer, Port, PortSettings, PortSettingsError};
 pub use crate::server::{HttpLimits, HttpPort, ListenError, SendTime};

@@ -47,6 +47,8 @@ pub enum Rejection {
          strings"
     )]
     Scope,
+    #[error("the token's e-mail address is the user's name, but the provider has not verified it")]
+    UnverifiedEmail,
     #[error("the token lacks a scope that unsecuredValidatorRequiredScope lists")]
     MissingScope,
     #[error("the token is not an unsigned JWT, and this listener has no signing keys")]
@@ -94,6 +96,18 @@ impl KeySet {
         }
         let keys: Vec<_> = set["keys"].as_array().into_iter().flatten().filter_map(Key::from_jwk).collect();
         if keys.is_empty() { Err(KeySetError::NoSigningKey) } else { Ok(Self(keys)) }
+    }
+
+    /// Returns the key ID in a token's header, unless the set has that key.
+    #[must_use]
+    pub fn unknown_key_id(&self, token: &str) -> Option<String> {
+        let header = token.split('.').next().filter(|header| header.len() <= HEADER_BYTES_MAX)?;
+        let id = serde_json::from_slice::<Value>(&decode(header)?)
+            .ok()?
+            .get("kid")
+            .filter(|id| !id.is_null())?
+            .clone();
+        self.0.iter().all(|key| key.id != id).then(|| id.to_string())
     }
 
     fn verified_claims(&self, token: &str) -> Result<Value, Rejection> {
@@ -230,6 +244,12 @@ impl ExpectedClaims {
             return Err(Rejection::MissingScope);
         }
 
+        // Anybody can enter another person's address. Entra ID has its own claim, and Cognito writes a string.
+        let is_denied = |name: &str| claims[name] == false || claims[name] == "false";
+        if self.subject_claim == "email" && (is_denied("email_verified") || is_denied("xms_edov")) {
+            return Err(Rejection::UnverifiedEmail);
+        }
+
         let user = claims[&self.subject_claim].as_str().map(str::trim_ascii).filter(|user| !user.is_empty());
         Ok((user.ok_or(Rejection::Subject)?.to_owned(), expiry))
     }
@@ -345,6 +365,29 @@ mod tests {
             validate_signed(json!({"alg": "EdDSA", "crit": ["x"]}), &signer(1)),
             Err(Rejection::Malformed)
         );
+    }
+
+    #[test]
+    fn an_unverified_address_is_nobodys_name() {
+        let check = |subject_claim: &str, verdict: &str| {
+            let claims = format!(r#"{{"sub":"7","email":"ann@example.org","exp":9{verdict}}}"#);
+            let token =
+                [r#"{"alg":"none"}"#, &claims, ""].map(|part| BASE64_URL_SAFE_NO_PAD.encode(part)).join(".");
+            let expected = ExpectedClaims {
+                subject_claim: subject_claim.into(),
+                is_unsigned: true,
+                ..Default::default()
+            };
+            expected.check(&KeySet::default(), &token, WallMs(0)).err()
+        };
+        for verdict in [r#","email_verified":false"#, r#","email_verified":"false""#, r#","xms_edov":false"#]
+        {
+            assert_eq!(
+                [check("email", verdict), check("sub", verdict)],
+                [Some(Rejection::UnverifiedEmail), None]
+            );
+        }
+        assert_eq!([check("email", r#","email_verified":true"#), check("email", "")], [None, None]);
     }
 
     #[test]

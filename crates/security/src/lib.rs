@@ -8,13 +8,13 @@
 
 #[cfg(feature = "server")]
 pub mod acl;
+pub mod assertion;
 #[cfg(feature = "server")]
 pub mod authority;
 pub mod certificate;
 #[cfg(feature = "server")]
 pub mod delegation;
 pub mod jaas;
-#[cfg(feature = "server")]
 pub mod jwt;
 pub mod kerberos;
 #[cfg(feature = "server")]
@@ -28,5 +28,6 @@ pub mod sasl;
 pub mod scram;
 pub mod stores;
 pub mod tls;
+pub mod token;
 
 pub use rustls;

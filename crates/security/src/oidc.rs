@@ -13,16 +13,12 @@ const TOKEN_BYTES_MAX: usize = 32 << 10;
 const QUOTE_CHARS_MAX: usize = 200;
 /// The allowed difference from the provider's clock.
 const SKEW_MS: u64 = 60_000;
-/// The errors of RFC 6749 that end a grant. Gateways make up others.
-const FINAL_CODES: [&str; 7] = [
-    "access_denied",
-    "invalid_client",
-    "invalid_grant",
-    "invalid_request",
-    "invalid_scope",
-    "unauthorized_client",
-    "unsupported_grant_type",
-];
+/// The errors that say that the user's grant is gone.
+const REVOKED_CODES: [&str; 5] =
+    ["access_denied", "consent_required", "interaction_required", "invalid_grant", "login_required"];
+/// The other errors of RFC 6749, which blame the request. Gateways make up more.
+const FINAL_CODES: [&str; 5] =
+    ["invalid_client", "invalid_request", "invalid_scope", "unauthorized_client", "unsupported_grant_type"];
 
 /// The reason why a provider's response cannot be used. No message contains a token.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -47,11 +43,17 @@ impl ResponseError {
         Self::Refused { code: quote(code), description: quote(description) }
     }
 
+    /// Returns whether the provider has withdrawn the user's grant.
+    #[must_use]
+    pub fn ends_grant(&self) -> bool {
+        matches!(self, Self::Refused { code, .. } if REVOKED_CODES.contains(&code.as_str()))
+    }
+
     /// Returns whether repeating the request is pointless.
     #[must_use]
     pub fn is_final(&self) -> bool {
         match self {
-            Self::Refused { code, .. } => FINAL_CODES.contains(&code.as_str()),
+            Self::Refused { code, .. } => FINAL_CODES.contains(&code.as_str()) || self.ends_grant(),
             // A proxy's error page looks like this.
             Self::Missing(_) => false,
             _ => true,

@@ -52,41 +52,11 @@ impl Store {
                 let keys = archive.keys.iter().map(|bag| bag.key.as_der().to_vec()).collect();
                 Self::from_der(keys, archive.certs.iter().map(|bag| bag.cert.as_der().to_vec()).collect())
             }
-            _ => Self::from_pem(&String::from_utf8_lossy(bytes), key_password),
-        }
-    }
-
-    /// Parses PEM text. Line breaks may have been replaced by spaces or by `\n`, as happens in properties
-    /// files and environment variables.
-    fn from_pem(text: &str, key_password: Option<&str>) -> Result<Self, StoreError> {
-        let mut keys = Vec::new();
-        let mut certificates = Vec::new();
-        for block in text.replace("\\n", " ").split("-----BEGIN ").skip(1) {
-            let (label, body) = block
-                .split_once("-----END ")
-                .and_then(|(block, _)| block.split_once("-----"))
-                .ok_or_else(|| malformed("a PEM block has no END line"))?;
-            if body.contains("Proc-Type:") {
-                return Err(malformed(
-                    "its key uses the legacy encryption from before PKCS#8; convert it with openssl \
-                     pkcs8 -topk8",
-                ));
-            }
-
-            let der = BASE64
-                .decode(body.split_whitespace().collect::<String>())
-                .map_err(|_| malformed("a PEM block is not valid base64"))?;
-            match (label, key_password) {
-                ("CERTIFICATE", _) => certificates.push(der),
-                ("ENCRYPTED PRIVATE KEY", Some(password)) => {
-                    keys.push(decrypt(&der, password).ok_or(StoreError::KeyPassword)?)
-                }
-                ("PRIVATE KEY" | "RSA PRIVATE KEY" | "EC PRIVATE KEY", Some(_)) => keys.push(der),
-                _ => {}
+            _ => {
+                let [keys, certificates] = parse_pem(&String::from_utf8_lossy(bytes), key_password)?;
+                Self::from_der(keys, certificates)
             }
         }
-
-        Self::from_der(keys, certificates)
     }
 
     fn from_der(keys: Vec<Vec<u8>>, certificates: Vec<Vec<u8>>) -> Result<Self, StoreError> {
@@ -97,6 +67,45 @@ impl Store {
             keys.into_iter().map(PrivateKeyDer::try_from).collect::<Result<_, _>>().map_err(malformed)?;
         Ok(Self { keys, certificates: certificates.into_iter().map(Into::into).collect() })
     }
+}
+
+/// Returns the first private key in PEM text, in DER.
+pub(crate) fn read_private_key(text: &str, password: &str) -> Result<Vec<u8>, StoreError> {
+    let [keys, _] = parse_pem(text, Some(password))?;
+    keys.into_iter().next().ok_or_else(|| malformed("it contains no private key"))
+}
+
+/// Returns the keys and the certificates in PEM text. Line breaks may have been replaced by spaces or by `\n`, as happens in properties
+/// files and environment variables.
+fn parse_pem(text: &str, key_password: Option<&str>) -> Result<[Vec<Vec<u8>>; 2], StoreError> {
+    let mut keys = Vec::new();
+    let mut certificates = Vec::new();
+    for block in text.replace("\\n", " ").split("-----BEGIN ").skip(1) {
+        let (label, body) = block
+            .split_once("-----END ")
+            .and_then(|(block, _)| block.split_once("-----"))
+            .ok_or_else(|| malformed("a PEM block has no END line"))?;
+        if body.contains("Proc-Type:") {
+            return Err(malformed(
+                "its key uses the legacy encryption from before PKCS#8; convert it with openssl \
+                     pkcs8 -topk8",
+            ));
+        }
+
+        let der = BASE64
+            .decode(body.split_whitespace().collect::<String>())
+            .map_err(|_| malformed("a PEM block is not valid base64"))?;
+        match (label, key_password) {
+            ("CERTIFICATE", _) => certificates.push(der),
+            ("ENCRYPTED PRIVATE KEY", Some(password)) => {
+                keys.push(decrypt(&der, password).ok_or(StoreError::KeyPassword)?)
+            }
+            ("PRIVATE KEY" | "RSA PRIVATE KEY" | "EC PRIVATE KEY", Some(_)) => keys.push(der),
+            _ => {}
+        }
+    }
+
+    Ok([keys, certificates])
 }
 
 fn malformed(reason: &str) -> StoreError {

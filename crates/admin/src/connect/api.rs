@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use klamm_client::{Error, Properties};
-use klamm_http::Credential;
+use klamm_http::ClientLogin;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
@@ -24,7 +24,7 @@ const REBALANCE_RETRY: Duration = Duration::from_millis(250);
 pub struct ConnectApi {
     url: String,
     cluster_properties: Properties,
-    credential: Option<Credential>,
+    login: Option<ClientLogin>,
     timeout: Duration,
 }
 
@@ -73,14 +73,14 @@ impl ConnectApi {
         );
         match klamm_http::HttpClient::new(&url, &Properties::new()) {
             Err(error @ Error::Invalid(_)) => Err(InvalidWorkerUrl(error)),
-            _ => Ok(Self { url, cluster_properties, credential: None, timeout }),
+            _ => Ok(Self { url, cluster_properties, login: None, timeout }),
         }
     }
 
-    /// Sets the credential of a user of the cluster. It is sent only to a worker of Klamm that asks for it.
+    /// Sets the login of a user of the cluster. It is sent only to a worker of Klamm that asks for it.
     #[must_use]
-    pub fn with_credential(self, credential: Option<Credential>) -> Self {
-        Self { credential, ..self }
+    pub fn with_login(self, login: Option<ClientLogin>) -> Self {
+        Self { login, ..self }
     }
 
     /// Returns the URL without its credentials.
@@ -134,7 +134,7 @@ impl ConnectApi {
     async fn call_once(&self, method: &str, path: &str, body: Option<&str>) -> Result<Value, ConnectError> {
         let url = format!("{}{path}", self.url);
         let send = async |ssl: &Properties| {
-            klamm_http::send((method, &url), body, ssl, self.credential.as_ref(), RESPONSE_BYTES_MAX).await
+            klamm_http::send((method, &url), body, ssl, self.login.as_ref(), RESPONSE_BYTES_MAX).await
         };
         let mut response = send(&Properties::new()).await;
         // A failed handshake has sent no request, so the request cannot take effect twice.

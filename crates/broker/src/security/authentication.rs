@@ -214,6 +214,9 @@ impl Authenticator<'_> {
                 (None, connection.read_frame().await?)
             };
 
+            if let Some(issuer) = sasl_session.token_issuer() {
+                issuer.wait_for_key(self.host, &token).await;
+            }
             let response = sasl_session.step(self.host, &token, (self.image)()).await?;
             let identity = sasl_session.identity();
             match meta {

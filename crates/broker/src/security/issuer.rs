@@ -1,20 +1,23 @@
 //! The issuer whose tokens a listener accepts for OAUTHBEARER, and that issuer's signing keys.
 //!
-//! **Invariants:** authentication never waits for keys to be fetched. The last valid keys stay in use if a
-//! refresh fails. All settings are read once, at startup.
+//! **Invariants:** a token with an unknown key is not rejected before the keys have been fetched again, because clients treat a
+//! rejection as final. Any other token never waits for that. The last valid keys stay in use if a refresh fails. All settings are
+//! read once, at startup.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, Weak};
 
 use arc_swap::ArcSwap;
 use klamm_config::{KeyFetcher, decode_text};
 use klamm_host::{Host, Pool};
 use klamm_log::disk::Disk;
+use klamm_protocol::records::crc32c;
 use klamm_security::jwt::{ExpectedClaims, KeySet, KeySetError};
 use klamm_security::sasl::Mechanism;
 use klamm_util::backoff::Backoff;
+use klamm_util::sync::Poison as _;
 use prometheus_client::metrics::counter::Counter;
 
 use super::keys::{SecurityConfigs, SecurityError, check_provider_url};
@@ -27,6 +30,11 @@ const POLL_INTERVAL_MS: u64 = 1_000;
 /// The minimum interval between refreshes triggered by an unknown key ID, which any unauthenticated client
 /// can send.
 const UNKNOWN_KEY_REFRESH_MS: u64 = 5_000;
+/// How long a new connection waits for that refresh, and how often it looks.
+const UNKNOWN_KEY_WAIT_MS: u64 = 8_000;
+const WAIT_POLL_INTERVAL_MS: u64 = 50;
+/// How many unknown keys are remembered. Forgetting one only delays the rejection of its tokens.
+const UNKNOWN_KEYS_MAX: usize = 256;
 const URL_KEY: &str = "jwks.endpoint.url";
 pub(super) const ALLOW_UNSIGNED: &str = "klamm.sasl.oauthbearer.allow.unsigned";
 
@@ -34,7 +42,12 @@ pub(super) struct TokenIssuer {
     pub(super) expected: Arc<ExpectedClaims>,
     pub(super) keys: ArcSwap<KeySet>,
     /// Set when a token refers to a key that is not in `keys`.
-    pub(super) saw_unknown_key: AtomicBool,
+    saw_unknown_key: AtomicBool,
+    /// The refreshes are numbered from 1. These are the last one that has started, and the last one that has succeeded.
+    started_refresh: AtomicU64,
+    finished_refresh: AtomicU64,
+    /// The first refresh that can have brought each unknown key, by the checksum of its ID.
+    unknown_keys: Mutex<BTreeMap<u32, u64>>,
     source: KeySource,
     /// The config key that specifies the source, for error messages.
     config_key: String,
@@ -132,6 +145,9 @@ impl TokenIssuer {
             expected: Arc::new(expected),
             keys: ArcSwap::from_pointee(initial_keys),
             saw_unknown_key: false.into(),
+            started_refresh: 0.into(),
+            finished_refresh: 0.into(),
+            unknown_keys: Mutex::default(),
             source,
             config_key: configs.error(&key(URL_KEY), "").key,
             refresh_ms,
@@ -160,6 +176,41 @@ impl TokenIssuer {
         Ok(())
     }
 
+    /// Returns whether the token in an OAUTHBEARER message names an unknown key that the issuer may have published since the last
+    /// refresh.
+    pub(super) fn awaits_key(&self, message: &[u8]) -> bool {
+        self.refresh_for(message).is_some_and(|number| !self.has_finished(number))
+    }
+
+    /// Waits briefly until [`Self::awaits_key`] is false.
+    pub(super) async fn wait_for_key(&self, host: &Host, message: &[u8]) {
+        let Some(number) = self.refresh_for(message) else { return };
+        let deadline = host.mono().plus_ms(UNKNOWN_KEY_WAIT_MS);
+        while !self.has_finished(number) && host.mono() < deadline {
+            host.sleep_until(host.mono().plus_ms(WAIT_POLL_INTERVAL_MS)).await;
+        }
+    }
+
+    /// If the message's token has an unknown key, requests a refresh, and returns the number of the first that can bring the key.
+    fn refresh_for(&self, message: &[u8]) -> Option<u64> {
+        let token = bearer_token(message).filter(|_| !self.expected.is_unsigned)?;
+        let id = self.keys.load().unknown_key_id(token)?;
+
+        let mut unknown_keys = self.unknown_keys.lock().unpoisoned();
+        if unknown_keys.len() >= UNKNOWN_KEYS_MAX {
+            unknown_keys.clear();
+        }
+        let number = *unknown_keys
+            .entry(crc32c(id.as_bytes()))
+            .or_insert(self.started_refresh.load(Ordering::SeqCst) + 1);
+        self.saw_unknown_key.store(true, Ordering::SeqCst);
+        Some(number)
+    }
+
+    fn has_finished(&self, refresh: u64) -> bool {
+        self.finished_refresh.load(Ordering::SeqCst) >= refresh
+    }
+
     fn delay_ms(&self, failure_count: u32) -> u64 {
         match failure_count {
             0 if self.saw_unknown_key.load(Ordering::Relaxed) => self.refresh_ms.min(UNKNOWN_KEY_REFRESH_MS),
@@ -169,7 +220,8 @@ impl TokenIssuer {
     }
 
     async fn refresh(&self, host: &Host) -> Result<(), KeyLoadError> {
-        self.saw_unknown_key.store(false, Ordering::Relaxed);
+        self.saw_unknown_key.store(false, Ordering::SeqCst);
+        let number = self.started_refresh.fetch_add(1, Ordering::SeqCst) + 1;
         let keys = match &self.source {
             KeySource::None => return Ok(()),
             KeySource::File(path) => {
@@ -194,6 +246,7 @@ impl TokenIssuer {
         };
 
         self.keys.store(Arc::new(keys));
+        self.finished_refresh.store(number, Ordering::SeqCst);
         Ok(())
     }
 }
@@ -231,6 +284,11 @@ impl KeySource {
         ssl.retain(|key, _| key.starts_with("ssl."));
         Ok(Self::Url(url.to_owned(), ssl, fetcher))
     }
+}
+
+fn bearer_token(message: &[u8]) -> Option<&str> {
+    let mut fields = str::from_utf8(message).ok()?.split('\x01');
+    fields.find_map(|field| field.strip_prefix("auth="))?.split_whitespace().nth(1)
 }
 
 /// Applies the JAAS options of Kafka's validator for unsigned tokens.

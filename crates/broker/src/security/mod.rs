@@ -14,6 +14,7 @@ mod node;
 mod own_token;
 mod reloading;
 mod sasl_session;
+mod strimzi;
 mod support;
 
 pub(crate) use access::{Access, AuthorizerCache};

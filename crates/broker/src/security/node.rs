@@ -12,6 +12,7 @@ use klamm_config::{BrokerConfig, Listener, SecurityProtocol};
 use klamm_host::{Host, Pool};
 use klamm_log::disk::DiskMutex;
 use klamm_protocol::time::{MonoMs, WallMs};
+use klamm_security::acl::ClientIdentity;
 use klamm_security::delegation::TokenKey;
 use klamm_security::kerberos::KerberosError;
 use klamm_security::sasl::{Mechanism, SaslClient};
@@ -25,6 +26,7 @@ use super::kerberos;
 use super::keys::{SecurityConfigs, SecurityError};
 use super::listener::ListenerSecurity;
 use super::own_token::OwnToken;
+use super::strimzi;
 use super::support::{ListenerUsage, unsupported_settings};
 use crate::observability::exposition::Exposition;
 use crate::request::limits::memory::MemoryBudget;
@@ -134,7 +136,7 @@ impl OutboundIdentity {
         }
 
         Ok(match listener.own_token.current.load().as_ref().zip(security.token_login.as_ref()) {
-            Some((token, login)) => Some(SaslClient::with_token(&token.text, &login.request.options)),
+            Some((token, login)) => Some(SaslClient::with_token(&token.held.text, &login.request.options)),
             None => security.credentials.as_ref().map(|user| SaslClient::with_password(user, host.random())),
         })
     }
@@ -252,7 +254,7 @@ impl NodeSecurity {
             "Time until the OAuth token or Kerberos ticket that this node shows to other nodes expires",
         );
         for (name, listener) in &self.listeners {
-            let token_expiry = listener.own_token.current.load().as_ref().map(|token| token.expires_at);
+            let token_expiry = listener.own_token.current.load().as_ref().map(|token| token.held.expires_at);
             if let Some(expires_at) =
                 token_expiry.or_else(|| listener.current.load().initiator.as_ref()?.expires_at())
             {
@@ -376,6 +378,11 @@ impl NodeSecurity {
             check_super_user(config, name, &usage, &security.own_principal())?;
         }
 
+        if security.mechanisms.contains(&Mechanism::OAuthBearer) {
+            warnings.extend(strimzi::check_options(&configs)?);
+        }
+        warnings.extend(anonymous_super_user(config, name, &usage, &security));
+
         let issuer = || TokenIssuer::new(&configs, config.key_fetcher, &*host.disk()).map(Arc::new);
         let issuer = security.mechanisms.contains(&Mechanism::OAuthBearer).then(issuer).transpose()?;
         if issuer.as_ref().is_some_and(|issuer| issuer.expected.is_unsigned) {
@@ -397,6 +404,25 @@ impl NodeSecurity {
     }
 }
 
+/// Returns a warning if every client of a listener that is open to the network is a super user.
+fn anonymous_super_user(
+    config: &BrokerConfig,
+    name: &str,
+    usage: &ListenerUsage,
+    security: &ListenerSecurity,
+) -> Option<String> {
+    let is_for_clients =
+        usage.opens == Some(false) && config.listeners.iter().any(|listener| listener.name == name);
+    let is_anonymous = !usage.protocol.has_sasl() && !security.requires_certificate;
+    let principal = ClientIdentity::ANONYMOUS;
+    (is_for_clients && is_anonymous && configured_authorizer(config)?.is_super_user(principal)).then(|| {
+        format!(
+            "super.users has {principal}, so no ACL applies to anyone who can reach {name}; give every listener SASL or client \
+             certificates, and remove that user"
+        )
+    })
+}
+
 /// Fails if this node would use `principal` as a controller, but could not be authorized.
 fn check_super_user(
     config: &BrokerConfig,
@@ -409,9 +435,16 @@ fn check_super_user(
     if is_controller_listener
         && configured_authorizer(config).is_some_and(|authorizer| !authorizer.is_super_user(principal))
     {
+        let advice = match principal {
+            ClientIdentity::ANONYMOUS => format!(
+                "give {listener} SASL or client certificates, and add the principal that results. Adding {principal} instead \
+                 would make a super user of anyone who can reach a listener without authentication"
+            ),
+            _ => "add it".to_owned(),
+        };
         let problem = format!(
             "does not include {principal}, the principal that controllers use with each other before any ACL is \
-             loaded; add it"
+             loaded; {advice}"
         );
         return Err(SecurityConfigs::without_files(listener, &config.layers).error("super.users", problem));
     }

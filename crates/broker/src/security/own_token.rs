@@ -12,6 +12,7 @@ use klamm_host::Host;
 use klamm_protocol::time::{MonoMs, WallMs};
 use klamm_security::jwt::unverified_identity;
 use klamm_security::sasl::Mechanism;
+use klamm_security::token::HeldToken;
 use klamm_util::backoff::Backoff;
 use prometheus_client::metrics::counter::Counter;
 
@@ -23,17 +24,28 @@ const CLIENT_KEYS: [(&str, &str); 2] = [
     ("sasl.oauthbearer.client.credentials.client.id", "clientId"),
     ("sasl.oauthbearer.client.credentials.client.secret", "clientSecret"),
 ];
+/// The other settings, after `sasl.oauthbearer.`, that say how a token is requested.
+const REQUEST_KEYS: [&str; 14] = [
+    "assertion.algorithm",
+    "assertion.claim.aud",
+    "assertion.claim.exp.seconds",
+    "assertion.claim.iss",
+    "assertion.claim.jti.include",
+    "assertion.claim.nbf.seconds",
+    "assertion.claim.sub",
+    "assertion.file",
+    "assertion.private.key.file",
+    "assertion.private.key.passphrase",
+    "assertion.template.file",
+    "header.urlencode",
+    "jwt.retriever.class",
+    "scope",
+];
 const FETCH_MS_MAX: u64 = 10_000;
 /// One request that hangs must not use up all the time for the first token.
 const FIRST_ATTEMPTS_MIN: u32 = 3;
-/// A later renewal would leave the provider no time to respond.
-const RENEWAL_FRACTION_MAX: f64 = 0.9;
 /// How often the task checks whether the token is due or has been rejected.
 const POLL_INTERVAL_MS: u64 = 250;
-/// The shortest time between two renewals. A file may have the same token until it is almost over.
-const RENEWAL_INTERVAL_MS_MIN: u64 = 1_000;
-/// The shortest time between two renewals after a rejection. A new token helps only if the provider has changed its keys.
-const REJECTED_RENEWAL_MS: u64 = 5_000;
 
 /// How a listener's token is obtained. A reload replaces it, so a secret can change without a restart.
 pub(super) struct TokenLogin {
@@ -55,11 +67,8 @@ pub(super) struct OwnToken {
 }
 
 pub(super) struct IssuedToken {
-    pub(super) text: String,
+    pub(super) held: HeldToken,
     pub(super) subject: String,
-    pub(super) expires_at: WallMs,
-    fetched_at: MonoMs,
-    renew_at: MonoMs,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -89,23 +98,27 @@ impl TokenLogin {
 
         let lacks =
             |(name, option): &(&str, &str)| text(name).is_none() && !request.options.contains_key(*option);
+        let option = |name: &str| text(&format!("sasl.oauthbearer.{name}"));
+        let signs_assertions = option("assertion.claim.iss").is_some()
+            || option("jwt.retriever.class").is_some_and(|class| class.ends_with(".JwtBearerJwtRetriever"));
         let required: &[_] = match text(URL_KEY) {
             None => &[(URL_KEY, "unsecuredLoginStringClaim_sub")],
             Some(url) if url.starts_with("file:") => &[],
             Some(url) => {
                 check_provider_url(configs, &key(URL_KEY), url, "read the client secret")?;
-                &CLIENT_KEYS
+                match (option("assertion.file"), signs_assertions) {
+                    (Some(_), _) => &[],
+                    (None, true) => &[("sasl.oauthbearer.assertion.private.key.file", "")],
+                    (None, false) => &CLIENT_KEYS,
+                }
             }
         };
         if let Some((name, _)) = required.iter().copied().find(lacks) {
             return Err(missing(name));
         }
-        for name in CLIENT_KEYS.map(|(name, _)| name).into_iter().chain([
-            URL_KEY,
-            "sasl.oauthbearer.scope",
-            "sasl.oauthbearer.header.urlencode",
-        ]) {
-            request.settings.extend(text(name).map(|value| (name.to_owned(), value.to_owned())));
+        let names = CLIENT_KEYS.map(|(name, _)| name).into_iter().chain([URL_KEY]).map(str::to_owned);
+        for name in names.chain(REQUEST_KEYS.map(|name| format!("sasl.oauthbearer.{name}"))) {
+            request.settings.extend(text(&name).map(|value| (name, value.to_owned())));
         }
 
         let fraction_key = "sasl.login.refresh.window.factor";
@@ -119,8 +132,7 @@ impl TokenLogin {
             config_key: missing(URL_KEY).key,
             subject_claim: text("sasl.oauthbearer.sub.claim.name").unwrap_or_default().to_owned(),
             renewal_fraction: fraction
-                .ok_or_else(|| configs.error(&key(fraction_key), "must be from 0.5 to 1"))?
-                .min(RENEWAL_FRACTION_MAX),
+                .ok_or_else(|| configs.error(&key(fraction_key), "must be from 0.5 to 1"))?,
             backoff: Backoff::from_ms(delay_ms("sasl.login.retry.backoff.ms"), longest_backoff_ms),
             start_timeout_ms: longest_backoff_ms,
         })
@@ -138,14 +150,14 @@ impl TokenLogin {
         };
 
         let identity = unverified_identity(&text, &self.subject_claim);
-        let (subject, expires_at) =
-            identity.ok_or_else(|| FetchError::Unreadable(self.subject_claim.clone()))?;
-        let left_ms =
-            u64::try_from(expires_at.0.saturating_sub(host.wall().0)).map_err(|_| FetchError::Expired)?;
-        let fetched_at = host.mono();
-        let renew_at = fetched_at
-            .plus_ms(((left_ms as f64 * self.renewal_fraction) as u64).max(RENEWAL_INTERVAL_MS_MIN));
-        Ok(Arc::new(IssuedToken { text, subject, expires_at, fetched_at, renew_at }))
+        let (subject, _) = identity.ok_or_else(|| FetchError::Unreadable(self.subject_claim.clone()))?;
+        let wall = host.wall();
+        let held = HeldToken::new(text, None, self.renewal_fraction, host.mono(), wall);
+        if held.is_valid(wall) {
+            Ok(Arc::new(IssuedToken { held, subject }))
+        } else {
+            Err(FetchError::Expired)
+        }
     }
 }
 
@@ -214,11 +226,8 @@ impl OwnToken {
         }
     }
 
-    /// The monotonic clock stands still while a machine is suspended, so the wall clock is checked too.
     fn is_due(&self, now: MonoMs, wall: WallMs) -> bool {
-        self.current.load().as_ref().is_none_or(|token| {
-            let is_useless = self.was_rejected.load(Ordering::Relaxed) || wall >= token.expires_at;
-            now >= token.renew_at || is_useless && now.since_ms(token.fetched_at) >= REJECTED_RENEWAL_MS
-        })
+        let was_rejected = self.was_rejected.load(Ordering::Relaxed);
+        self.current.load().as_ref().is_none_or(|token| token.held.is_due(was_rejected, now, wall))
     }
 }

@@ -6,7 +6,6 @@
 
 use std::future::ready;
 use std::net::IpAddr;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
 use futures_util::future::BoxFuture;
@@ -18,11 +17,11 @@ use klamm_protocol::messages::sasl_authenticate::{SaslAuthenticateRequest, SaslA
 use klamm_protocol::messages::sasl_handshake::{SaslHandshakeRequest, SaslHandshakeResponse};
 use klamm_protocol::time::MonoMs;
 use klamm_security::acl::ClientIdentity;
-use klamm_security::jwt::Rejection;
 use klamm_security::kerberos::KerberosError;
 use klamm_security::sasl::{KnownUsers, Mechanism, SaslServer, SaslStep, TokenSettings};
 use klamm_util::sync::Poison as _;
 
+use super::issuer::TokenIssuer;
 use super::kerberos::{TICKET_BYTES_MAX, TicketExchange};
 use super::listener::ListenerSecurity;
 use super::node::{NodeSecurity, SecuredListener};
@@ -211,6 +210,13 @@ impl SaslSession {
                 let exchange = outcome.lock().unpoisoned().take().and_then(Result::ok);
                 Box::pin(ready(Ok(self.continue_exchange(host, exchange, token))))
             }
+            // Clients retry after a closed connection, but may give up after a rejection.
+            _ if self.token_issuer().is_some_and(|issuer| issuer.awaits_key(token)) => {
+                let reason = "the token has a new key, and the issuer's keys have not been fetched again yet"
+                    .to_owned();
+                self.phase = Phase::Failed(reason.clone());
+                Box::pin(ready(Err(CloseReason::Rejected(reason))))
+            }
             _ => Box::pin(ready(Ok(self.try_step(host, token, image)))),
         };
 
@@ -228,6 +234,11 @@ impl SaslSession {
                 ..Default::default()
             })
         })
+    }
+
+    /// Returns the issuer, if this session authenticates with its tokens.
+    pub(super) fn token_issuer(&self) -> Option<&TokenIssuer> {
+        self.listener.issuer.as_deref().filter(|_| self.mechanism == Mechanism::OAuthBearer)
     }
 
     fn verify_ticket(&mut self, host: Host, token: &[u8]) -> Verdict {
@@ -324,9 +335,6 @@ impl SaslSession {
                 // Report the failure in this round, because some clients disconnect before the next.
                 if let Some(reason) = rejection {
                     self.fail(reason.to_string());
-                }
-                if let (Some(Rejection::UnknownKey), Some(issuer)) = (rejection, issuer) {
-                    issuer.saw_unknown_key.store(true, Ordering::Relaxed);
                 }
                 self.phase = Phase::Authenticating(server);
                 (token, 0)

@@ -14,7 +14,7 @@ const SUPPORTED_MECHANISMS: &str =
     "the supported mechanisms are PLAIN, SCRAM-SHA-256, SCRAM-SHA-512, OAUTHBEARER and GSSAPI";
 /// Kafka's own classes whose behaviour is built into Klamm.
 const OAUTH_PACKAGE: &str = "org.apache.kafka.common.security.oauthbearer.";
-const OAUTH_CLASSES: [&str; 7] = [
+const OAUTH_CLASSES: [&str; 8] = [
     "internals.unsecured.OAuthBearerUnsecuredValidatorCallbackHandler",
     "internals.unsecured.OAuthBearerUnsecuredLoginCallbackHandler",
     "OAuthBearerValidatorCallbackHandler",
@@ -22,10 +22,8 @@ const OAUTH_CLASSES: [&str; 7] = [
     "BrokerJwtValidator",
     "ClientCredentialsJwtRetriever",
     "FileJwtRetriever",
+    "JwtBearerJwtRetriever",
 ];
-/// The settings with which a node would sign in to its identity provider by a signed assertion (KIP-1139).
-const ASSERTION_KEYS: [&str; 2] =
-    ["sasl.oauthbearer.assertion.file", "sasl.oauthbearer.assertion.private.key.file"];
 /// The settings that name a class that would change how authentication works.
 const SASL_CLASS_KEYS: [&str; 4] = [
     "sasl.client.callback.handler.class",
@@ -103,11 +101,6 @@ pub(super) fn outbound_mechanism(configs: &SecurityConfigs, key: &str) -> Result
             configs,
             &configs.mechanism_key(mechanism, "sasl.oauthbearer.jwt.retriever.class"),
         )?;
-        let keys = ASSERTION_KEYS.map(|key| configs.mechanism_key(mechanism, key));
-        if let Some(key) = keys.iter().find(|key| configs.get(key).is_some()) {
-            return Err(configs
-                .error(key, "Klamm does not support assertions; use a client secret, or a token in a file"));
-        }
     }
     Ok(mechanism)
 }
@@ -141,6 +134,13 @@ fn reject_custom_class(configs: &SecurityConfigs, key: &str) -> Result<(), Secur
     };
     match configs.get(key).filter(|class| Some(*class) != default && !is_built_in(class)) {
         None => Ok(()),
+        Some(class) if class.starts_with("io.strimzi.") => Err(configs.error(
+            key,
+            format!(
+                "Klamm does not support the class {class}; remove the setting, and move Strimzi's oauth.* options to \
+                 sasl.oauthbearer.* settings as described in docs/operate/security.md"
+            ),
+        )),
         Some(class) => Err(configs.error(
             key,
             format!(

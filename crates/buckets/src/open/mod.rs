@@ -13,13 +13,13 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use klamm_client::runtime::TokioRuntime;
+use klamm_client::wire::Proxies;
 use klamm_objects::{ObjectStore, Service, StoreConfig};
 use object_store::RetryConfig;
 use tokio::runtime::{Handle, Runtime};
 
 use crate::bucket::{Bucket, Client};
 use crate::credentials::{CredentialsError, is_header_word};
-use crate::proxy::Proxies;
 use crate::transport::Transport;
 
 /// Hashing and encrypting a part takes milliseconds, so requests do not run on the threads that serve clients.
@@ -103,7 +103,7 @@ pub(crate) fn open_bucket(
     validate(config)?;
     let class = config.class.as_deref().map(|class| storage_class(config.service, class)).transpose()?;
 
-    let proxies = Proxies::new(config.proxy.as_deref(), environment)?;
+    let proxies = Proxies::new(config.proxy.as_deref(), environment).ok_or(OpenError::Proxy)?;
     let transport = Transport::new(config.ca_file.as_deref(), proxies, Arc::new(network));
     if let Some(endpoint) = &config.endpoint {
         transport.validate(endpoint)?;
@@ -229,5 +229,19 @@ mod tests {
             assert!(matches!(open(&config(url), &variables[..1]), Err(OpenError::NoCredentials(_))), "{url}");
         }
         assert!(open(&config("s3://b"), &variables).is_ok());
+    }
+
+    #[test]
+    fn half_an_identity_does_not_become_the_machines_role() {
+        let config =
+            StoreConfig { uses_instance_credentials: true, ..StoreConfig::from_url("s3://b").unwrap() };
+        for name in [
+            "AWS_WEB_IDENTITY_TOKEN_FILE",
+            "AWS_CONTAINER_CREDENTIALS_FULL_URI",
+            "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE",
+        ] {
+            let error = open(&config, &[(name.to_owned(), "http://127.0.0.1:1".to_owned())]).err().unwrap();
+            assert!(error.to_string().contains(&format!("{name} works only with")), "{error}");
+        }
     }
 }

@@ -6,14 +6,13 @@ use std::sync::{Arc, Mutex};
 
 use klamm_client::Error;
 use klamm_client::runtime::TokioRuntime;
-use klamm_client::wire::{AwsKeyRequest, AwsKeys};
+use klamm_client::wire::{AwsKeyRequest, AwsKeys, Proxies};
 use klamm_objects::StoreConfig;
 use klamm_util::sync::Poison;
 use object_store::aws::AwsCredentialProvider;
 
 use super::{OpenError, Opener, RUNTIME};
 use crate::CredentialsError;
-use crate::proxy::Proxies;
 use crate::transport::Transport;
 
 /// The providers are kept, because they cache a role's temporary keys.
@@ -46,24 +45,14 @@ fn provider(
         return Ok(provider.clone());
     }
 
-    // `object_store` would ignore such an endpoint, and use the role of the machine instead.
-    let has = |name| crate::variable(environment, name).is_some();
-    if request.uses_instance_role
-        && has("AWS_CONTAINER_CREDENTIALS_FULL_URI")
-        && !has("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE")
-    {
-        let problem =
-            "AWS_CONTAINER_CREDENTIALS_FULL_URI works only with AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE";
-        return Err(OpenError::Invalid(problem.to_owned()));
-    }
-
     let config = &StoreConfig {
         region: Some(request.region.clone()),
         profile: request.profile.clone(),
         uses_instance_credentials: request.uses_instance_role,
         ..StoreConfig::from_url("s3://unused").expect("the URL is valid")
     };
-    let transport = Transport::new(None, Proxies::new(None, environment)?, Arc::new(TokioRuntime::current()));
+    let proxies = Proxies::new(None, environment).ok_or(OpenError::Proxy)?;
+    let transport = Transport::new(None, proxies, Arc::new(TokioRuntime::current()));
     let provider = Opener { config, environment, transport }.s3()?.credentials().clone();
     Ok(PROVIDERS.lock().unpoisoned().entry(request).or_insert(provider).clone())
 }

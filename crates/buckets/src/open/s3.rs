@@ -1,7 +1,7 @@
 //! Builds the client for S3.
 //!
-//! Credentials come from the first of these: the settings, keys or a web identity in variables, the machine's role if
-//! the settings allow it, and the shared credentials file.
+//! Credentials come from the first of these: the settings, keys or a web identity in variables, the profile in
+//! `AWS_PROFILE`, the role of the container or the machine if the settings allow it, and the shared credentials file.
 
 use object_store::aws::AmazonS3ConfigKey::{
     AccessKeyId, Checksum, DisableBulkDelete, Endpoint, Region, RoleArn, S3Endpoint, SecretAccessKey, Token,
@@ -55,6 +55,15 @@ impl Opener<'_> {
             options.values.iter().fold(builder, |builder, (key, value)| builder.with_config(*key, value));
         if config.credentials_file.is_some() || config.profile.is_some() || !options.has_credentials {
             builder = builder.with_credentials(self.profile_credentials()?);
+        } else if options
+            .get(AccessKeyId)
+            .or(options.get(WebIdentityTokenFile).and(options.get(RoleArn)))
+            .is_none()
+        {
+            match self.named_profile_credentials() {
+                Some(credentials) => builder = builder.with_credentials(credentials),
+                None => self.check_role_variables()?,
+            }
         }
         if let Some(key) = &config.kms_key {
             builder = builder.with_sse_kms_encryption(key);
@@ -75,6 +84,33 @@ impl Opener<'_> {
             .with_retry(retry())
             .with_http_connector(self.transport.clone())
             .build()?)
+    }
+
+    /// Amazon's tools prefer the profile in `AWS_PROFILE` to the machine's role. Java's go on if it is unusable.
+    fn named_profile_credentials(&self) -> Option<Provider<AwsCredential>> {
+        let name = variable(self.environment, "AWS_PROFILE")?;
+        let warn = |error: &OpenError| {
+            tracing::warn!("AWS_PROFILE={name} is ignored in favour of the machine's role: {error}")
+        };
+        self.profile_credentials().inspect_err(warn).ok()
+    }
+
+    /// Fails if a container or a pod has half of an identity. `object_store` would silently use the machine's role instead.
+    fn check_role_variables(&self) -> Result<(), OpenError> {
+        let has = |name| variable(self.environment, name).is_some();
+        let pairs = [
+            ("AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_ROLE_ARN"),
+            ("AWS_CONTAINER_CREDENTIALS_FULL_URI", "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"),
+            ("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", "AWS_CONTAINER_CREDENTIALS_FULL_URI"),
+        ];
+        match pairs.into_iter().find(|(given, needed)| has(given) && !has(needed)) {
+            Some((given, needed)) if !has("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI") => {
+                Err(OpenError::Invalid(format!(
+                    "{given} works only with {needed}; set that, or unset {given} to use the role of the machine"
+                )))
+            }
+            _ => Ok(()),
+        }
     }
 
     fn profile_credentials(&self) -> Result<Provider<AwsCredential>, OpenError> {

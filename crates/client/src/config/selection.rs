@@ -6,7 +6,7 @@ use crate::error::Error;
 
 impl Properties {
     /// Returns the entries for which `rename` returns a key, under that key.
-    #[cfg(feature = "streams")]
+    #[cfg(any(feature = "streams", feature = "tls"))]
     pub(crate) fn select(&self, rename: &dyn Fn(&str) -> Option<&str>) -> Self {
         let select = |entry: &Entry| Some(Entry { key: rename(&entry.key)?.to_owned(), ..entry.clone() });
         Self { entries: self.entries.iter().filter_map(select).collect() }

@@ -13,7 +13,7 @@ use klamm_security::sasl::{self, ClientStep, Mechanism, SaslClient, SaslClientEr
 use super::connection::Connection;
 use super::kerberos;
 use super::msk::MskSigner;
-use super::oauth::TokenProvider;
+use super::oauth::{self, TokenProvider};
 use super::runtime::{Runtime, TokenSource};
 use crate::config::{ConfigValues, Key};
 use crate::core::api::BrokerVersions;
@@ -33,16 +33,15 @@ impl Authenticator {
         source: Option<TokenSource>,
         runtime: &Arc<dyn Runtime>,
     ) -> Result<Self, Error> {
-        let modules = jaas::parse(values.text(Key::SaslJaasConfig))
-            .map_err(|error| values.error(Key::SaslJaasConfig, error))?;
-        let module = modules.into_iter().next();
-
         let name = values.optional(Key::SaslMechanism).unwrap_or("GSSAPI").to_ascii_uppercase();
         if name == "GSSAPI" {
+            let modules = jaas::parse(values.text(Key::SaslJaasConfig));
+            let module =
+                modules.map_err(|error| values.error(Key::SaslJaasConfig, error))?.into_iter().next();
             return kerberos::start(values, module, runtime).map(Self::Kerberos);
         }
 
-        let options = module.map(|module| module.options).unwrap_or_default();
+        let options = oauth::jaas_options(values)?;
         let has_msk_handler = values.text(Key::SaslLoginCallbackHandlerClass) == "msk-iam";
         if name == "AWS_MSK_IAM" || name == "OAUTHBEARER" && has_msk_handler && source.is_none() {
             return MskSigner::new(values, &options).map(Self::Msk);
@@ -50,7 +49,7 @@ impl Authenticator {
         if name == "OAUTHBEARER" {
             let tokens = source.map_or_else(
                 || TokenProvider::from_values(values, &options),
-                |source| Ok(TokenProvider::Callback(source)),
+                |source| Ok(TokenProvider::from_callback(source)),
             )?;
             return Ok(Self::Token(tokens, options));
         }
@@ -97,9 +96,20 @@ impl Authenticator {
         api_versions: &BrokerVersions,
         runtime: &dyn Runtime,
     ) -> Result<Option<u64>, Error> {
-        let mut client = match self {
+        let client = match self {
             Self::Password(credentials) => SaslClient::with_password(credentials, runtime.random()),
-            Self::Token(tokens, options) => SaslClient::with_token(&tokens.get(runtime).await?, options),
+            Self::Token(tokens, options) => {
+                let token = tokens.get(runtime).await?;
+                let client = SaslClient::with_token(&token, options);
+                return match self.run(client, connection, host, api_versions).await {
+                    Err(Error::NotLetIn { address, reason })
+                        if tokens.handle_rejection(&token, runtime.mono()) =>
+                    {
+                        Err(Error::Network { address, reason })
+                    }
+                    outcome => outcome.inspect(|_| tokens.handle_acceptance(&token)),
+                };
+            }
             Self::Msk(signer) => {
                 SaslClient::with_token(&signer.token(host, runtime).await?, &BTreeMap::new())
             }
@@ -114,7 +124,16 @@ impl Authenticator {
                 })?
             }
         };
+        self.run(client, connection, host, api_versions).await
+    }
 
+    async fn run(
+        &self,
+        mut client: SaslClient,
+        connection: &Connection,
+        host: &str,
+        api_versions: &BrokerVersions,
+    ) -> Result<Option<u64>, Error> {
         let mechanism = client.mechanism().name();
         let handshake = connection.call(&SaslHandshakeRequest { mechanism: mechanism.into() }, 1).await?;
         if handshake.error_code != 0 {

@@ -1,9 +1,10 @@
-//! A minimal HTTP/1.1 client on the Kafka client's runtime, for token endpoints, schema registries, webhooks and
-//! monitors. It reuses connections for a short time, and does not follow redirects.
+//! A minimal HTTP/1.1 client on the Kafka client's runtime, for identity providers, schema registries, object stores,
+//! webhooks and monitors. It follows the machine's proxy variables, reuses connections for a short time, and does not follow redirects.
 //!
 //! A server may close an idle connection just as a request is sent on it. A request that gets no response on a reused
 //! connection is therefore sent once more on a new one, so every request must be safe to repeat.
 
+use std::io;
 use std::sync::{Arc, Mutex};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
@@ -15,7 +16,8 @@ use hyper::{Request, Response, Uri};
 use klamm_protocol::time::WallMs;
 use klamm_util::sync::Poison;
 
-use super::runtime::{BoxFuture, Runtime, SocketBuffers};
+use super::proxy::{Proxies, Proxy};
+use super::runtime::{BoxFuture, Runtime, SocketBuffers, Stream};
 use super::tls::Tls;
 use crate::config::{ConfigValues, Properties, Role};
 use crate::core::metadata::Address;
@@ -26,6 +28,8 @@ type AnyError = Box<dyn std::error::Error + Send + Sync>;
 /// How long an idle connection stays open. It is short, because a server that handles one connection at a time serves
 /// no other client meanwhile.
 const IDLE_MS_MAX: u64 = 2_000;
+/// How long the first of two routes to a server may take to connect.
+const FIRST_ROUTE_MS_MAX: u64 = 3_000;
 /// How many idle connections a client keeps.
 const IDLE_CONNECTIONS_MAX: usize = 8;
 
@@ -34,13 +38,14 @@ pub struct HttpClient {
     url: Uri,
     pub(super) address: Address,
     tls: Option<Tls>,
+    proxy: Option<Proxy>,
     /// The most recently used connection is last.
     idle: Arc<Mutex<Vec<IdleConnection>>>,
 }
 
 /// A response whose body has not been read.
 pub struct HttpResponse {
-    sender: SendRequest<Full<Bytes>>,
+    sender: Sender,
     response: Response<Incoming>,
 }
 
@@ -71,8 +76,14 @@ impl HttpResponse {
     }
 }
 
+struct Sender {
+    http: SendRequest<Full<Bytes>>,
+    /// Whether the peer is a proxy that reads the requests. Proxies usually allow tunnels only for HTTPS.
+    is_forwarded: bool,
+}
+
 struct IdleConnection {
-    sender: SendRequest<Full<Bytes>>,
+    sender: Sender,
     /// Identifies this period of idleness, for the task that ends it.
     id: u128,
     /// The tokio runtime that drives the connection. Other runtimes must not use the connection, because its
@@ -121,6 +132,7 @@ impl HttpClient {
             url.port_u16().unwrap_or(if is_tls { 443 } else { 80 }).into(),
         );
         Ok(Self {
+            proxy: Proxies::of_process().select(&url),
             url,
             address,
             tls: is_tls
@@ -128,6 +140,13 @@ impl HttpClient {
                 .transpose()?,
             idle: Arc::default(),
         })
+    }
+
+    /// Follows other rules for proxies than those of the environment.
+    #[cfg(feature = "wire")]
+    #[must_use]
+    pub fn with_proxies(self, proxies: &Proxies) -> Self {
+        Self { proxy: proxies.select(&self.url), ..self }
     }
 
     /// Sends a POST request with `body`, or a GET request if there is none, and returns the status and the
@@ -245,7 +264,9 @@ impl HttpClient {
     }
 
     fn network_error(&self, error: &AnyError) -> Error {
-        Error::Network { address: self.address.to_string(), reason: error.to_string() }
+        let route =
+            self.proxy.as_ref().map_or(String::new(), |proxy| format!(", with the proxy {}", proxy.url()));
+        Error::Network { address: self.address.to_string(), reason: format!("{error}{route}") }
     }
 
     fn exchange<'a>(
@@ -255,19 +276,36 @@ impl HttpClient {
     ) -> BoxFuture<'a, Result<HttpResponse, AnyError>> {
         Box::pin(async move {
             if let Some(mut sender) = self.take_idle()
-                && sender.ready().await.is_ok()
-                && let Ok(response) = sender.send_request(request.clone()).await
+                && sender.http.ready().await.is_ok()
+                && let Ok(response) =
+                    sender.http.send_request(self.addressed(request.clone(), &sender)?).await
             {
                 return Ok(HttpResponse { sender, response });
             }
             let mut sender = self.connect(runtime).await?;
-            let response = sender.send_request(request).await?;
+            let response = sender.http.send_request(self.addressed(request, &sender)?).await?;
             Ok(HttpResponse { sender, response })
         })
     }
 
+    /// Gives a request for a proxy its whole URL, and the proxy's password.
+    fn addressed(
+        &self,
+        mut request: Request<Full<Bytes>>,
+        sender: &Sender,
+    ) -> Result<Request<Full<Bytes>>, AnyError> {
+        if let Some(proxy) = self.proxy.as_ref().filter(|_| sender.is_forwarded) {
+            let host = self.url.authority().and_then(|authority| authority.as_str().rsplit('@').next());
+            *request.uri_mut() = format!("http://{}{}", host.unwrap_or_default(), request.uri()).parse()?;
+            if let Some(value) = proxy.authorization() {
+                request.headers_mut().insert("proxy-authorization", value.parse()?);
+            }
+        }
+        Ok(request)
+    }
+
     /// Takes the most recently used idle connection.
-    fn take_idle(&self) -> Option<SendRequest<Full<Bytes>>> {
+    fn take_idle(&self) -> Option<Sender> {
         let mut idle = self.idle.lock().ignore_poison();
         let owner = current_tokio_runtime();
         let index = idle.iter().rposition(|connection| connection.owner == owner)?;
@@ -275,7 +313,7 @@ impl HttpClient {
     }
 
     /// Keeps a connection until it is reused or has been idle for too long.
-    fn put_idle(&self, runtime: &dyn Runtime, sender: SendRequest<Full<Bytes>>) {
+    fn put_idle(&self, runtime: &dyn Runtime, sender: Sender) {
         let id = runtime.random();
         let mut idle = self.idle.lock().ignore_poison();
         if idle.len() == IDLE_CONNECTIONS_MAX {
@@ -293,16 +331,45 @@ impl HttpClient {
         }));
     }
 
-    async fn connect(&self, runtime: &dyn Runtime) -> Result<SendRequest<Full<Bytes>>, AnyError> {
-        let mut stream =
-            runtime.connect(&self.address.host, self.address.port, SocketBuffers::default()).await?;
+    async fn connect(&self, runtime: &dyn Runtime) -> Result<Sender, AnyError> {
+        let (mut stream, is_proxied) = self.open_route(runtime).await?;
         if let Some(tls) = &self.tls {
             stream = tls.wrap(stream, &self.address).await?;
         }
         let (sender, connection) =
             hyper::client::conn::http1::handshake(hyper_util::rt::TokioIo::new(stream)).await?;
         runtime.spawn(Box::pin(async { drop(connection.await) }));
-        Ok(sender)
+        Ok(Sender { http: sender, is_forwarded: is_proxied && self.tls.is_none() })
+    }
+
+    /// Connects to the server or to its proxy, and returns whether it is the proxy.
+    ///
+    /// An optional proxy is one of two routes. A tunnel is tried first. Plain HTTP goes directly if it can, because the proxy would
+    /// read it.
+    async fn open_route(&self, runtime: &dyn Runtime) -> io::Result<(Box<dyn Stream>, bool)> {
+        let open = async |proxy: Option<&Proxy>| match proxy {
+            Some(proxy) => Ok((proxy.connect(runtime, &self.url).await?, true)),
+            None => Ok((
+                runtime.connect(&self.address.host, self.address.port, SocketBuffers::default()).await?,
+                false,
+            )),
+        };
+        let proxy = self.proxy.as_ref();
+        if !proxy.is_some_and(|proxy| proxy.is_optional) {
+            return open(proxy).await;
+        }
+
+        let [first, second] = if self.tls.is_some() { [proxy, None] } else { [None, proxy] };
+        let attempt = runtime.timeout_at(runtime.mono().plus_ms(FIRST_ROUTE_MS_MAX), open(first)).await;
+        match attempt.unwrap_or(Err(io::ErrorKind::TimedOut.into())) {
+            // A runtime that forbids an address must not be evaded through the proxy.
+            Err(error) if second.is_none() || error.kind() != io::ErrorKind::PermissionDenied => {
+                open(second).await.map_err(|other| {
+                    io::Error::new(other.kind(), format!("{error}; on the other route: {other}"))
+                })
+            }
+            outcome => outcome,
+        }
     }
 }
 
@@ -316,7 +383,7 @@ pub(crate) fn basic_auth_header(credentials: impl AsRef<[u8]>) -> String {
 mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-    use super::super::runtime::{Stream, TokioRuntime};
+    use super::super::runtime::TokioRuntime;
     use super::*;
 
     /// Returns a runtime whose connections lead to a server that responds with the connection's number. The server
@@ -361,6 +428,37 @@ mod tests {
         tokio::time::sleep(std::time::Duration::from_millis(IDLE_MS_MAX + 1)).await;
         assert!(client.idle.lock().ignore_poison().is_empty());
         assert_eq!(connection_number(&client, &runtime, "GET").await.unwrap(), "4");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn plain_http_uses_an_optional_proxy_only_if_the_server_is_out_of_reach() {
+        let options = [("KAFKA_OPTS".to_owned(), "-Dhttp.proxyHost=proxy.test".to_owned())];
+        let proxies = Proxies::new(None, &options).unwrap();
+        // Each server responds with the line of the request.
+        let runtime = TokioRuntime::current().with_connector(|host, _| {
+            let (client, mut server) = tokio::io::duplex(1_024);
+            tokio::spawn(async move {
+                let mut request = [0; 1_024];
+                let _ = server.read(&mut request).await;
+                let target = request.split(|byte| *byte == b' ').nth(1).unwrap();
+                let head = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n", target.len());
+                server.write_all(&[head.as_bytes(), target].concat()).await
+            });
+            std::future::ready(match host {
+                "far.test" => Err(io::ErrorKind::HostUnreachable.into()),
+                "forbidden.test" => Err(io::ErrorKind::PermissionDenied.into()),
+                _ => Ok(Box::new(client) as Box<dyn Stream>),
+            })
+        });
+
+        for (host, expected) in
+            [("near.test", Some("/a")), ("far.test", Some("http://far.test/a")), ("forbidden.test", None)]
+        {
+            let mut client = HttpClient::new(&format!("http://{host}"), &Properties::new()).unwrap();
+            client.proxy = proxies.select(&client.url);
+            let response = client.send(&runtime, ("GET", "/a"), &[], None, 100).await;
+            assert_eq!(response.ok().map(|(_, body)| body), expected.map(Bytes::from));
+        }
     }
 
     #[test]

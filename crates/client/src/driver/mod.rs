@@ -16,8 +16,12 @@ mod kerberos;
 pub(crate) mod msk;
 #[cfg(feature = "tls")]
 pub(crate) mod oauth;
+#[cfg(feature = "http")]
+pub(crate) mod proxy;
 pub(crate) mod runtime;
 #[cfg_attr(not(feature = "tls"), path = "no_tls.rs")]
 mod tls;
+#[cfg(feature = "tls")]
+mod token_request;
 
 pub(crate) use self::files::resolve_config_provider;

@@ -1,38 +1,59 @@
-//! Token providers for OAUTHBEARER: a callback from the application, a token endpoint (KIP-768), a file, or
-//! an unsigned token like those in Kafka's own tests.
+//! Provides OAuth tokens for brokers, schema registries and Klamm's HTTP ports. They come from a callback of the application, a
+//! token endpoint or a file, or are unsigned like those in Kafka's own tests.
+//!
+//! # Invariants
+//!
+//! - A token from an endpoint is used until it expires, whatever happens to the endpoint.
+//! - A rejected token is replaced once. Only the rejection of a new token is final.
 
 use std::collections::BTreeMap;
+use std::sync::Mutex;
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use klamm_protocol::time::MonoMs;
+use klamm_security::token::{DEFAULT_RENEWAL_FRACTION, HeldToken};
+use klamm_util::backoff::Backoff;
+use klamm_util::sync::Poison as _;
 
 use super::files;
-use super::http::{HttpClient, basic_auth_header};
-use super::runtime::{Runtime, TokenSource};
+use super::runtime::{BoxFuture, Runtime, TokenSource};
+use super::token_request::TokenRequest;
 use crate::config::{ConfigValues, Key, Properties};
 use crate::error::Error;
 
 const ENDPOINT_URL_KEY: Key = Key::SaslOauthbearerTokenEndpointUrl;
-const RESPONSE_BYTES_MAX: usize = 1 << 20;
+const FETCH_MS_MAX: u64 = 10_000;
+/// How long a renewal may delay a caller that could use the old token instead.
+const RENEWAL_MS_MAX: u64 = 2_000;
+/// The pauses after failed requests, as with Java's `sasl.login.retry.backoff.ms`.
+const FIRST_BACKOFF_MS: u64 = 100;
+const LONGEST_BACKOFF_MS: u64 = 5_000;
 
-pub(super) enum TokenProvider {
+/// A source of OAuth tokens.
+pub struct TokenProvider(Source);
+
+enum Source {
     Callback(TokenSource),
     Endpoint(Box<Endpoint>),
     File(String),
     Unsigned { subject: String, lifetime_s: i64 },
 }
 
-pub(super) struct Endpoint {
-    http: HttpClient,
-    authorization: String,
-    form: String,
-    cached: tokio::sync::Mutex<CachedToken>,
+struct Endpoint {
+    request: TokenRequest,
+    cache: Mutex<Cache>,
+    /// Held during a request, so that connections that open together share one token.
+    turn: tokio::sync::Mutex<()>,
 }
 
 #[derive(Default)]
-struct CachedToken {
-    token: String,
-    reused_until: MonoMs,
+struct Cache {
+    token: Option<HeldToken>,
+    was_accepted: bool,
+    was_rejected: bool,
+    failure_count: u32,
+    /// The last error, and the time until which it stands for the endpoint's response.
+    failure: Option<(Error, MonoMs)>,
 }
 
 /// Obtains a new token as a client with these properties and JAAS options would.
@@ -50,6 +71,36 @@ pub async fn fetch_token(
 }
 
 impl TokenProvider {
+    /// Creates the provider with which a client of these properties authenticates, or returns `None` if that is not by OAuth.
+    ///
+    /// # Errors
+    /// Fails if the properties are invalid or incomplete.
+    #[cfg(feature = "wire")]
+    pub fn of_client(properties: &Properties) -> Result<Option<Self>, Error> {
+        let values =
+            ConfigValues::check(properties, crate::config::Role::Any, &files::resolve_config_provider)?;
+        let uses_oauth = values.text(Key::SaslMechanism).eq_ignore_ascii_case("OAUTHBEARER")
+            && values.text(Key::SaslLoginCallbackHandlerClass) != "msk-iam";
+        uses_oauth.then(|| Self::from_values(&values, &jaas_options(&values)?)).transpose()
+    }
+
+    /// Creates the provider that the `sasl.*` properties select, with further JAAS options.
+    #[cfg(feature = "schema-registry")]
+    pub(crate) fn from_properties(
+        properties: &Properties,
+        more_options: BTreeMap<String, String>,
+    ) -> Result<Self, Error> {
+        let values =
+            ConfigValues::check(properties, crate::config::Role::Any, &files::resolve_config_provider)?;
+        let mut options = jaas_options(&values)?;
+        options.extend(more_options);
+        Self::from_values(&values, &options)
+    }
+
+    pub(super) fn from_callback(source: TokenSource) -> Self {
+        Self(Source::Callback(source))
+    }
+
     /// Creates the provider that the properties select. `options` are the options in `sasl.jaas.config`.
     pub(super) fn from_values(
         values: &ConfigValues,
@@ -61,107 +112,213 @@ impl TokenProvider {
                 values.error(ENDPOINT_URL_KEY, "is not set, but OAUTHBEARER requires a token")
             })?;
             let lifetime_s = options.get("unsecuredLoginLifetimeSeconds").and_then(|text| text.parse().ok());
-            return Ok(Self::Unsigned { subject, lifetime_s: lifetime_s.unwrap_or(3_600) });
+            return Ok(Self(Source::Unsigned { subject, lifetime_s: lifetime_s.unwrap_or(3_600) }));
         };
         if let Some(path) = url.strip_prefix("file:") {
-            return Ok(Self::File(path.strip_prefix("//").unwrap_or(path).to_owned()));
+            return Ok(Self(Source::File(path.strip_prefix("//").unwrap_or(path).to_owned())));
         }
 
-        let lookup =
-            |key: Key, option: &str| values.optional(key).or(options.get(option).map(String::as_str));
-        let required = |key, option| {
-            lookup(key, option)
-                .ok_or_else(|| values.error(key, "is not set, but the token endpoint requires it"))
-        };
-        let id = required(Key::SaslOauthbearerClientCredentialsClientId, "clientId")?;
-        let secret = required(Key::SaslOauthbearerClientCredentialsClientSecret, "clientSecret")?;
-
-        let escape = |byte: u8| {
-            if byte.is_ascii_alphanumeric() || b"-._".contains(&byte) {
-                char::from(byte).to_string()
-            } else {
-                format!("%{byte:02X}")
-            }
-        };
-        let [id, secret] = [id, secret].map(|text| match values.flag(Key::SaslOauthbearerHeaderUrlencode) {
-            true => text.bytes().map(escape).collect(),
-            false => text.to_owned(),
-        });
-        let scope = lookup(Key::SaslOauthbearerScope, "scope")
-            .map(|scope| format!("&scope={}", scope.bytes().map(escape).collect::<String>()));
-
-        // As in the Java client, the endpoint does not use the brokers' trust store. It uses the `ssl.*` JAAS
-        // options, or else the system's trust store.
-        let ssl = options
-            .iter()
-            .filter(|(key, _)| key.starts_with("ssl."))
-            .fold(Properties::new(), |properties, (key, value)| properties.set(key, value));
-        Ok(Self::Endpoint(Box::new(Endpoint {
-            http: HttpClient::new(url, &ssl).map_err(|error| values.error(ENDPOINT_URL_KEY, error))?,
-            authorization: basic_auth_header(format!("{id}:{secret}")),
-            form: format!("grant_type=client_credentials{}", scope.unwrap_or_default()),
-            cached: tokio::sync::Mutex::default(),
-        })))
+        let request = TokenRequest::new(url, values, options)?;
+        Ok(Self(Source::Endpoint(Box::new(Endpoint {
+            request,
+            cache: Mutex::default(),
+            turn: Default::default(),
+        }))))
     }
 
-    pub(super) async fn get(&self, runtime: &dyn Runtime) -> Result<String, Error> {
+    /// Returns a token.
+    ///
+    /// # Errors
+    /// Fails if there is no valid token, and no new one can be had.
+    pub fn get<'a>(&'a self, runtime: &'a dyn Runtime) -> BoxFuture<'a, Result<String, Error>> {
         let failed = |reason: String| Error::Network { address: "the token provider".to_owned(), reason };
-        match self {
-            Self::Callback(source) => source().await.map_err(|error| failed(error.to_string())),
-            Self::Endpoint(endpoint) => endpoint.token(runtime).await,
-            Self::File(path) => {
-                let token = files::read(path).map_err(|error| failed(error.to_string()))?;
-                Ok(String::from_utf8_lossy(&token).trim().to_owned())
+        Box::pin(async move {
+            match &self.0 {
+                Source::Callback(source) => source().await.map_err(|error| failed(error.to_string())),
+                Source::Endpoint(endpoint) => endpoint.token(runtime).await,
+                Source::File(path) => {
+                    let token = files::read(path).map_err(|error| failed(error.to_string()))?;
+                    Ok(String::from_utf8_lossy(&token).trim().to_owned())
+                }
+                Source::Unsigned { subject, lifetime_s } => {
+                    let now_s = runtime.wall().0 / 1_000;
+                    let claims = serde_json::json!({"sub": subject, "iat": now_s, "exp": now_s.saturating_add(*lifetime_s)});
+                    let parts = [r#"{"alg":"none"}"#, &claims.to_string(), ""];
+                    Ok(parts.map(|part| BASE64_URL_SAFE_NO_PAD.encode(part)).join("."))
+                }
             }
-            Self::Unsigned { subject, lifetime_s } => {
-                let now_s = runtime.wall().0 / 1_000;
-                let claims = serde_json::json!({"sub": subject, "iat": now_s, "exp": now_s.saturating_add(*lifetime_s)});
-                Ok([r#"{"alg":"none"}"#, &claims.to_string(), ""]
-                    .map(|part| BASE64_URL_SAFE_NO_PAD.encode(part))
-                    .join("."))
-            }
+        })
+    }
+
+    /// Notes that a server has accepted `token`.
+    pub fn handle_acceptance(&self, token: &str) {
+        if let Source::Endpoint(endpoint) = &self.0 {
+            let mut cache = endpoint.cache.lock().ignore_poison();
+            cache.was_accepted |= cache.token.as_ref().is_some_and(|held| held.text == token);
         }
+    }
+
+    /// Notes that a server has rejected `token`. Returns whether the next token may fare better.
+    pub fn handle_rejection(&self, token: &str, now: MonoMs) -> bool {
+        let Source::Endpoint(endpoint) = &self.0 else { return false };
+        let mut cache = endpoint.cache.lock().ignore_poison();
+        let Some(held) = cache.token.as_ref().filter(|held| held.text == token) else { return true };
+
+        let is_outdated = cache.was_accepted || !held.is_fresh(now);
+        cache.was_rejected |= is_outdated;
+        is_outdated
     }
 }
 
 impl Endpoint {
     async fn token(&self, runtime: &dyn Runtime) -> Result<String, Error> {
-        let mut cached = self.cached.lock().await;
-        let requested_at = runtime.mono();
-        let address = self.http.address.to_string();
-        if requested_at < cached.reused_until {
-            return Ok(cached.token.clone());
-        }
-
-        let headers = [
-            ("authorization", &*self.authorization),
-            ("accept", "application/json"),
-            // The next token is not needed for a long time.
-            ("connection", "close"),
-            ("content-type", "application/x-www-form-urlencoded"),
-        ];
-        let (status, body) = self.http.call(runtime, &headers, Some(&self.form), RESPONSE_BYTES_MAX).await?;
-
-        let response: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
-        let Some(token) = response["access_token"].as_str() else {
-            let reason = format!(
-                "the token endpoint returned status {status} and no token: {}",
-                response["error"].as_str().unwrap_or("no reason given")
-            );
-            return Err(match status {
-                400 | 401 | 403 => Error::NotLetIn {
-                    address,
-                    reason: format!("{reason}; check sasl.oauthbearer.client.credentials.client.secret"),
-                },
-                _ => Error::Network { address, reason },
-            });
+        let _turn = self.turn.lock().await;
+        let now = runtime.mono();
+        let wall = runtime.wall();
+        let usable = {
+            let cache = self.cache.lock().ignore_poison();
+            let held = cache.token.as_ref().filter(|_| !cache.was_rejected);
+            let usable = held.filter(|held| held.is_valid(wall)).map(|held| held.text.clone());
+            match (held, &cache.failure) {
+                (Some(held), _) if !held.is_due(false, now, wall) => return Ok(held.text.clone()),
+                (_, Some((error, retry_at))) if now < *retry_at => return usable.ok_or(error.clone()),
+                _ => usable,
+            }
         };
 
-        // Reuse the token for 80% of its lifetime, which is the default of Java's
-        // `sasl.login.refresh.window.factor`.
-        let lifetime_s = response["expires_in"].as_u64().unwrap_or(0);
-        let reused_until = requested_at.plus_ms(lifetime_s.saturating_mul(800));
-        *cached = CachedToken { token: token.to_owned(), reused_until };
-        Ok(token.to_owned())
+        let limit_ms = if usable.is_some() { RENEWAL_MS_MAX } else { FETCH_MS_MAX };
+        let timed_out =
+            || self.request.network_error(format!("the token endpoint did not respond within {limit_ms} ms"));
+        let response = runtime.timeout_at(now.plus_ms(limit_ms), self.request.send(runtime)).await;
+
+        let mut cache = self.cache.lock().ignore_poison();
+        match response.unwrap_or_else(|| Err(timed_out())) {
+            Ok((text, lifetime_s)) => {
+                let token = HeldToken::new(text.clone(), lifetime_s, DEFAULT_RENEWAL_FRACTION, now, wall);
+                *cache = Cache { token: Some(token), ..Cache::default() };
+                Ok(text)
+            }
+            Err(error) => {
+                cache.failure_count = cache.failure_count.saturating_add(1);
+                let pause_ms =
+                    Backoff::from_ms(FIRST_BACKOFF_MS, LONGEST_BACKOFF_MS).delay_ms(cache.failure_count);
+                cache.failure = Some((error.clone(), runtime.mono().plus_ms(pause_ms)));
+                if usable.is_some() && cache.failure_count == 1 {
+                    tracing::warn!(
+                        "cannot renew the OAuth token, so the old one is used until it expires: {error}"
+                    );
+                }
+                usable.ok_or(error)
+            }
+        }
+    }
+}
+
+impl std::fmt::Debug for TokenProvider {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("TokenProvider").finish_non_exhaustive()
+    }
+}
+
+/// Returns the options in `sasl.jaas.config`, with librdkafka's list of extensions in the form that Java has there.
+pub(super) fn jaas_options(values: &ConfigValues) -> Result<BTreeMap<String, String>, Error> {
+    let modules = klamm_security::jaas::parse(values.text(Key::SaslJaasConfig));
+    let module = modules.map_err(|error| values.error(Key::SaslJaasConfig, error))?.into_iter().next();
+    let mut options = module.map(|module| module.options).unwrap_or_default();
+
+    let extensions = values.text(Key::SaslOauthbearerExtensions).replace("\\,", "\0");
+    for extension in extensions.split(',').map(str::trim).filter(|extension| !extension.is_empty()) {
+        let (name, value) = extension.split_once('=').ok_or_else(|| {
+            values.error(Key::SaslOauthbearerExtensions, "must have the form NAME=VALUE,NAME=VALUE")
+        })?;
+        options.insert(format!("extension_{name}"), value.replace('\0', ","));
+    }
+    Ok(options)
+}
+
+#[cfg(test)]
+#[allow(clippy::disallowed_methods, reason = "the tests run on tokio")]
+mod tests {
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+    use std::time::Duration;
+
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    use super::super::runtime::{Stream, TokioRuntime};
+    use super::*;
+    use crate::config::Role;
+
+    /// Issues the tokens `1`, `2` and so on, which last 50 seconds.
+    #[derive(Default)]
+    struct MockEndpoint {
+        request_count: AtomicUsize,
+        is_down: AtomicBool,
+    }
+
+    fn start() -> (TokenProvider, TokioRuntime, Arc<MockEndpoint>) {
+        let endpoint = Arc::<MockEndpoint>::default();
+        let shared = endpoint.clone();
+        let runtime = TokioRuntime::current().with_connector(move |_, _| {
+            let (client, mut server) = tokio::io::duplex(1_024);
+            let body = format!(
+                r#"{{"access_token":"{}","expires_in":"50"}}"#,
+                shared.request_count.fetch_add(1, Relaxed) + 1
+            );
+            let body = if shared.is_down.load(Relaxed) { String::new() } else { body };
+            tokio::spawn(async move {
+                let _ = server.read(&mut [0; 1_024]).await;
+                server
+                    .write_all(
+                        format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}", body.len()).as_bytes(),
+                    )
+                    .await
+            });
+            async { Ok(Box::new(client) as Box<dyn Stream>) }
+        });
+
+        let text = "sasl.oauthbearer.token.endpoint.url=http://localhost sasl.oauthbearer.client.id=a sasl.oauthbearer.client.secret=b";
+        let values = ConfigValues::from_text(Role::Any, text).unwrap();
+        (TokenProvider::from_values(&values, &BTreeMap::new()).unwrap(), runtime, endpoint)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_valid_token_outlasts_an_outage_with_few_requests() {
+        let (tokens, runtime, endpoint) = start();
+        assert_eq!(tokens.get(&runtime).await.unwrap(), "1");
+
+        endpoint.is_down.store(true, Relaxed);
+        for _ in 0..490 {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            assert_eq!(tokens.get(&runtime).await.unwrap(), "1");
+        }
+        assert!((2..=9).contains(&endpoint.request_count.load(Relaxed)));
+
+        endpoint.is_down.store(false, Relaxed);
+        tokio::time::sleep(Duration::from_millis(LONGEST_BACKOFF_MS)).await;
+        assert_ne!(tokens.get(&runtime).await.unwrap(), "1");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_the_rejection_of_a_new_token_is_final() {
+        let (tokens, runtime, _) = start();
+        tokens.handle_acceptance(&tokens.get(&runtime).await.unwrap());
+        assert!(tokens.handle_rejection("1", runtime.mono()));
+        assert_eq!(tokens.get(&runtime).await.unwrap(), "2");
+
+        assert!(tokens.handle_rejection("1", runtime.mono()), "another connection still had the old token");
+        assert!(!tokens.handle_rejection("2", runtime.mono()));
+        assert_eq!(tokens.get(&runtime).await.unwrap(), "2");
+    }
+
+    #[test]
+    fn librdkafkas_extensions_become_jaas_options() {
+        let values =
+            ConfigValues::from_text(Role::Any, r"sasl.oauthbearer.extensions=logicalCluster=a,pools=b\\,c")
+                .unwrap();
+        let options = Vec::from_iter(
+            jaas_options(&values).unwrap().into_iter().map(|(name, value)| format!("{name} {value}")),
+        );
+        assert_eq!(options, ["extension_logicalCluster a", "extension_pools b,c"]);
     }
 }

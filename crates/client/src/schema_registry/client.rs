@@ -150,9 +150,10 @@ impl SchemaRegistry {
 
     /// Like [`new`](Self::new), but also applies `properties`.
     ///
-    /// The supported properties are `basic.auth.user.info`, `bearer.auth.token`, `http.read.timeout.ms` and
+    /// The supported properties are `basic.auth.user.info`, `bearer.auth.*`, `http.read.timeout.ms` and
     /// `ssl.*`. Each can also be given with the prefix `schema.registry.`, and the prefixed form takes
-    /// precedence.
+    /// precedence. With `bearer.auth.credentials.source=OAUTHBEARER` or `SASL_OAUTHBEARER_INHERIT`, the client
+    /// fetches and renews its own tokens.
     ///
     /// # Errors
     ///

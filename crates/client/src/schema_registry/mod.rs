@@ -56,6 +56,8 @@
 //! Data contract rules are not executed. A [`Serializer`] rejects a schema that has rules for writing,
 //! because it could otherwise write fields in plaintext that should be encrypted.
 
+#[cfg(feature = "tls")]
+mod bearer;
 pub(crate) mod cache;
 mod client;
 mod documents;

@@ -8,6 +8,8 @@ use percent_encoding::percent_decode_str;
 
 use crate::config::Properties;
 use crate::driver::http::{HttpClient, basic_auth_header};
+#[cfg(feature = "tls")]
+use crate::driver::oauth::TokenProvider;
 use crate::driver::resolve_config_provider;
 use crate::driver::runtime::{BoxFuture, Runtime, TokioRuntime};
 use crate::error::Error;
@@ -18,6 +20,11 @@ const RESPONSE_BYTES_MAX: usize = 32 << 20;
 const READ_MS_MAX: u64 = 10_000;
 const WRITE_MS_MAX: u64 = 35_000;
 const PREFIX: &str = "schema.registry.";
+/// The properties that Confluent Cloud needs beside a token, and their headers.
+const ROUTING_HEADERS: [(&str, &str); 2] = [
+    ("bearer.auth.logical.cluster", "target-sr-cluster"),
+    ("bearer.auth.identity.pool.id", "confluent-identity-pool-id"),
+];
 
 /// An HTTP request to a registry. Its `Debug` output omits the headers, which may contain a password.
 #[derive(Clone, Copy)]
@@ -62,11 +69,23 @@ pub(super) enum SetupError {
 }
 
 /// The servers of one registry.
+#[derive(Default)]
 pub(super) struct Servers {
     all: Vec<Server>,
     last_good_index: AtomicUsize,
     /// Overrides the default timeouts for reads and writes.
     timeout_ms: Option<u64>,
+    routing_headers: Vec<(&'static str, String)>,
+    /// For the servers that have no credentials of their own.
+    #[cfg(feature = "tls")]
+    tokens: Option<Tokens>,
+}
+
+#[cfg(feature = "tls")]
+struct Tokens {
+    provider: TokenProvider,
+    /// Connects to the token endpoint, if the caller's tokio runtime does not.
+    runtime: Option<Arc<dyn Runtime>>,
 }
 
 #[derive(Clone)]
@@ -82,11 +101,12 @@ impl Servers {
         properties: &Properties,
         runtime: Option<&Arc<dyn Runtime>>,
     ) -> Result<Self, SetupError> {
-        let get = |key: &str| {
+        let lookup = |key: &str| {
             let prefixed = format!("{PREFIX}{key}");
             let key = if properties.get(&prefixed).is_some() { &prefixed } else { key };
-            properties.resolved(key, &resolve_config_provider).map_err(SetupError::Property)
+            properties.resolved(key, &resolve_config_provider)
         };
+        let get = |key: &str| lookup(key).map_err(SetupError::Property);
         let default_authorization = match get("basic.auth.user.info")? {
             Some(user_info) => Some(basic_auth_header(&user_info)),
             None => get("bearer.auth.token")?.map(|token| format!("Bearer {token}")),
@@ -125,16 +145,30 @@ impl Servers {
 
         let timeout_ms = get("http.read.timeout.ms")?.as_deref().map(str::parse).transpose();
         let timeout_ms = timeout_ms.map_err(|_| SetupError::InvalidTimeout)?;
-        Ok(Self { all, last_good_index: 0.into(), timeout_ms: timeout_ms.filter(|ms| *ms > 0) })
+
+        let mut routing_headers = Vec::new();
+        for (key, header) in ROUTING_HEADERS {
+            routing_headers.extend(get(key)?.map(|value| (header, value.trim().to_owned())));
+        }
+        #[cfg(feature = "tls")]
+        let provider = match all.iter().any(|server| server.authorization.is_none()) {
+            true => super::bearer::token_provider(properties, &lookup, &ssl_with_prefix(PREFIX))
+                .map_err(SetupError::Property)?,
+            false => None,
+        };
+        Ok(Self {
+            all,
+            last_good_index: 0.into(),
+            timeout_ms: timeout_ms.filter(|ms| *ms > 0),
+            routing_headers,
+            #[cfg(feature = "tls")]
+            tokens: provider.map(|provider| Tokens { provider, runtime: runtime.cloned() }),
+        })
     }
 
     #[cfg(any(feature = "wire", feature = "streams"))]
     pub(super) fn with_transport(transport: Arc<dyn RegistryTransport>) -> Self {
-        Self {
-            all: vec![Server { transport, authorization: None }],
-            last_good_index: 0.into(),
-            timeout_ms: None,
-        }
+        Self { all: vec![Server { transport, authorization: None }], ..Self::default() }
     }
 
     /// Returns the same servers, with this `Authorization` header instead of the configured one.
@@ -146,10 +180,41 @@ impl Servers {
             all: all.collect(),
             last_good_index: self.last_good_index.load(Ordering::Relaxed).into(),
             timeout_ms: self.timeout_ms,
+            ..Self::default()
         }
     }
 
     pub(super) async fn send(&self, method: &str, target: &str, body: Option<&str>) -> RegistryResponse {
+        #[cfg(feature = "tls")]
+        if let Some(Tokens { provider, runtime }) = &self.tokens {
+            let current = TokioRuntime::current();
+            let runtime = runtime.as_deref().unwrap_or(&current);
+            let mut may_retry = true;
+            loop {
+                let token =
+                    provider.get(runtime).await.map_err(|error| format!("cannot get a token: {error}"))?;
+                let (status, response) =
+                    self.send_with(Some(&format!("Bearer {token}")), method, target, body).await?;
+                if status != 401 {
+                    provider.handle_acceptance(&token);
+                } else if provider.handle_rejection(&token, runtime.mono()) && std::mem::take(&mut may_retry)
+                {
+                    continue;
+                }
+                return Ok((status, response));
+            }
+        }
+        self.send_with(None, method, target, body).await
+    }
+
+    /// `bearer` is the `Authorization` header for the servers that have none.
+    async fn send_with(
+        &self,
+        bearer: Option<&str>,
+        method: &str,
+        target: &str,
+        body: Option<&str>,
+    ) -> RegistryResponse {
         let limit_ms = self.timeout_ms.unwrap_or(if method == "GET" { READ_MS_MAX } else { WRITE_MS_MAX });
         let runtime: &dyn Runtime = &TokioRuntime::current();
         let first = self.last_good_index.load(Ordering::Relaxed);
@@ -162,7 +227,8 @@ impl Servers {
                 ("accept", "application/vnd.schemaregistry.v1+json, application/json"),
                 ("confluent-accept-unknown-properties", "true"),
             ];
-            headers.extend(authorization.as_deref().map(|value| ("authorization", value)));
+            headers.extend(authorization.as_deref().or(bearer).map(|value| ("authorization", value)));
+            headers.extend(self.routing_headers.iter().map(|(name, value)| (*name, value.as_str())));
             let request = RegistryRequest {
                 method,
                 target,

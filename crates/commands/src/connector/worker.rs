@@ -9,7 +9,7 @@ use klamm_admin::connect::{
 };
 use klamm_client::Bootstrap;
 use klamm_client::schema_registry::escape;
-use klamm_http::Credential;
+use klamm_http::ClientLogin;
 use klamm_http::lenient::{from_object, or_default};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -111,9 +111,9 @@ impl Worker {
     pub(super) fn new(url: Option<&str>, session: &Session, timeout: Option<Duration>) -> Result<Self> {
         let url = url.or(session.properties.get(URL_KEY)).unwrap_or(DEFAULT_URL);
         let properties = Bootstrap::from(&session.properties).common()?;
-        let credential = Credential::from_client_properties(&properties);
+        let login = ClientLogin::of_client(&properties)?;
         let timeout = timeout.unwrap_or(DEFAULT_TIMEOUT);
-        let api = ConnectApi::new(url, properties, timeout).map_err(usage_error)?.with_credential(credential);
+        let api = ConnectApi::new(url, properties, timeout).map_err(usage_error)?.with_login(login);
         Ok(Self { api, timeout })
     }
 

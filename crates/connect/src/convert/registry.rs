@@ -19,6 +19,25 @@ use crate::settings::Settings;
 
 /// The limit for each of the two caches.
 const CACHED_ENTRIES_MAX: usize = 4_096;
+const SECRET_KEYS: [&str; 6] = [
+    "basic.auth.user.info",
+    "schema.registry.basic.auth.user.info",
+    "bearer.auth.token",
+    "bearer.auth.client.secret",
+    "sasl.jaas.config",
+    "sasl.oauthbearer.client.credentials.client.secret",
+];
+/// A converter inherits only its own `sasl.*` settings. The worker's token must not reach a registry that a connector names.
+const TOKEN_KEYS: [&str; 8] = [
+    "bearer.auth.issuer.endpoint.url",
+    "bearer.auth.client.id",
+    "bearer.auth.scope",
+    "bearer.auth.logical.cluster",
+    "bearer.auth.identity.pool.id",
+    "sasl.oauthbearer.token.endpoint.url",
+    "sasl.oauthbearer.client.credentials.client.id",
+    "sasl.oauthbearer.scope",
+];
 
 pub struct RegistryConverter {
     registry: SchemaRegistry,
@@ -54,7 +73,6 @@ impl RegistryConverter {
         settings.choice("connect.meta.data", &["true"]);
         settings.choice("use.latest.version", &["false"]);
         settings.choice("basic.auth.credentials.source", &["USER_INFO", "URL"]);
-        settings.choice("bearer.auth.credentials.source", &["STATIC_TOKEN"]);
 
         let strategy_key = if is_key { "key.subject.name.strategy" } else { "value.subject.name.strategy" };
         let subjects = match settings.text(strategy_key, "TopicNameStrategy").rsplit('.').next() {
@@ -167,13 +185,26 @@ fn undecodable(id: SchemaId, cause: impl std::fmt::Display) -> TaskError {
 fn registry_client(settings: &Settings<'_>, runtime: &Arc<dyn Runtime>) -> Option<SchemaRegistry> {
     const URL: &str = "schema.registry.url";
     let mut properties = Properties::new();
-    for key in ["basic.auth.user.info", "schema.registry.basic.auth.user.info", "bearer.auth.token"] {
+    for key in SECRET_KEYS {
         if let Some(value) = settings.password(key) {
             properties = properties.set_verbatim(key, value);
         }
     }
+    for key in TOKEN_KEYS {
+        let Some(value) = settings.optional(key) else { continue };
+        // With a file as its token, a connector could send any file of the worker to a server of its choice.
+        if key.ends_with(".url") && !value.starts_with("http") {
+            settings.problem(key, "must begin with https:// or http://");
+            return None;
+        }
+        properties = properties.set_verbatim(key, value);
+    }
+    let source_key = "bearer.auth.credentials.source";
+    let source = settings.choice(source_key, &["STATIC_TOKEN", "OAUTHBEARER", "SASL_OAUTHBEARER_INHERIT"]);
+    properties = properties.set(source_key, source);
+
     for (key, value) in settings.all_within("schema.registry.ssl.") {
-        properties = properties.set_verbatim(&format!("ssl.{key}"), value);
+        properties = properties.set_verbatim(&format!("schema.registry.ssl.{key}"), value);
     }
     properties =
         properties.set("http.read.timeout.ms", settings.number("http.read.timeout.ms", 10_000, 1..=600_000));

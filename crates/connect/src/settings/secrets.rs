@@ -70,7 +70,8 @@ pub fn restore_secrets(config: &mut Config, stored: Option<&Config>) -> Result<(
 }
 
 fn is_secret(key: &str, value: &str) -> bool {
-    let endings = ["password", "secret", "token", "user.info", "jaas.config", "keystore.key", "key.pem"];
+    let endings =
+        ["password", "passphrase", "secret", "token", "user.info", "jaas.config", "keystore.key", "key.pem"];
     let is_url_with_secret =
         key.ends_with("url") && (value.contains(['@', '?']) || !secret_url_parts(value).is_empty());
     !value.is_empty()

@@ -90,16 +90,17 @@ impl Grant {
             }
             // A provider need not renew the ID token. The session then lasts as long as the one that it has.
             Ok(Tokens { id_token: None, .. }) if self.provider.settings.uses_id_token => {
-                if let Some(state) = &mut *self.state.lock().ignore_poison() {
-                    state.refresh_token = None;
-                }
-                return;
+                return self.stop_refreshing();
             }
             Ok(mut tokens) => {
                 tokens.refresh_token.get_or_insert(refresh_token);
                 State::new(&self.provider, tokens)
             }
-            Err(ProviderError::Response(error)) if error.is_final() => Err(error),
+            Err(ProviderError::Response(error)) if error.ends_grant() => Err(error),
+            Err(ProviderError::Response(error)) if error.is_final() => {
+                self.provider.warn(&error.into());
+                return self.stop_refreshing();
+            }
             Err(error) => {
                 self.provider.warn(&error);
                 if let Some(state) = &mut *self.state.lock().ignore_poison() {
@@ -113,6 +114,13 @@ impl Grant {
             tracing::info!(target: "klamm::audit", subject = self.subject, outcome = "ended", why = %error, "single sign-on");
         }
         *self.state.lock().ignore_poison() = outcome.ok();
+    }
+
+    /// Lets the session last as long as its current token.
+    fn stop_refreshing(&self) {
+        if let Some(state) = &mut *self.state.lock().ignore_poison() {
+            state.refresh_token = None;
+        }
     }
 }
 

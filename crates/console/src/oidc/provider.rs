@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use klamm_client::runtime::{Runtime as _, TokioRuntime};
-use klamm_http::{Credential, HttpClient, is_private};
+use klamm_http::{Credential, HttpClient, JSON_MEDIA_TYPES, is_private};
 use klamm_security::jwt::{KeySet, KeySetError};
 use klamm_security::oidc::{Discovery, ResponseError, Tokens, code_challenge};
 use klamm_util::sync::Poison as _;
@@ -114,8 +114,20 @@ impl Provider {
     }
 
     pub(super) async fn refresh(&self, refresh_token: &str) -> Result<Tokens, ProviderError> {
-        let form = vec![("grant_type", "refresh_token"), ("refresh_token", refresh_token)];
-        self.request_tokens(&*self.discover().await?, form).await
+        let discovery = self.discover().await?;
+        let form = [
+            ("grant_type", "refresh_token"),
+            ("refresh_token", refresh_token),
+            ("scope", &self.settings.scope),
+        ];
+
+        // Entra ID needs the scope. Other providers refuse it if the user has granted only a part of it.
+        match self.request_tokens(&discovery, form.into()).await {
+            Err(ProviderError::Response(ResponseError::Refused { code, .. })) if code == "invalid_scope" => {
+                self.request_tokens(&discovery, form[..2].into()).await
+            }
+            outcome => outcome,
+        }
     }
 
     async fn request_tokens<'a>(
@@ -166,7 +178,7 @@ impl Provider {
         mut headers: Vec<(&str, &str)>,
         form: Option<&str>,
     ) -> Result<Bytes, ProviderError> {
-        headers.extend([("accept", "application/json"), ("connection", "close"), ("user-agent", "klamm")]);
+        headers.extend([("accept", JSON_MEDIA_TYPES), ("connection", "close"), ("user-agent", "klamm")]);
         let calling = async {
             HttpClient::new(url, &self.settings.ssl)?
                 .call(&TokioRuntime::current(), &headers, form, RESPONSE_BYTES_MAX)

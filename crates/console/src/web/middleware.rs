@@ -13,7 +13,7 @@ use axum::body::Body;
 use axum::http::request::Parts;
 use axum::http::{Extensions, Method, StatusCode, header};
 use axum::response::{Html, IntoResponse, Redirect, Response};
-use klamm_http::{Admission, AuthError, Credential, Peer, Signer};
+use klamm_http::{Admission, AuthError, ClientLogin, Credential, Peer, Signer};
 
 use super::context::{Outcome, PageError, PageResult, RequestContext};
 use super::pages::paths;
@@ -176,7 +176,10 @@ impl RequestHandler<'_> {
             input: &self.input,
             admin: &user.admin,
             registry,
-            connect: cluster.connect.as_ref().map(|api| api.clone().with_credential(credential.clone())),
+            connect: cluster
+                .connect
+                .as_ref()
+                .map(|api| api.clone().with_login(credential.clone().map(ClientLogin::Fixed))),
             user: &user.name,
             caller: &user.caller,
             ip: self.ip,

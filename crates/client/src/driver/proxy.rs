@@ -1,43 +1,64 @@
-//! Chooses the HTTP proxy for a server, and connects through it.
+//! Chooses the HTTP proxy for a server, and opens a tunnel through it.
 //!
 //! Instance metadata services are always reached directly. A proxy would see their credentials, or return its own.
 
 use std::io;
 use std::net::{IpAddr, Ipv6Addr};
+use std::sync::LazyLock;
 
 use hyper::Uri;
 use hyper_util::client::proxy::matcher::{Intercept, Matcher};
-use klamm_client::runtime::{Runtime, SocketBuffers, Stream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::{OpenError, variable};
+use super::runtime::{Runtime, SocketBuffers, Stream};
 
 /// The size limit of the response to `CONNECT`.
 const HEAD_BYTES_MAX: usize = 16 << 10;
 
 /// The rules that select a proxy.
-pub(crate) struct Proxies {
+pub struct Proxies {
     matcher: Matcher,
     includes_loopback: bool,
+    is_optional: bool,
 }
 
 /// One proxy. Its `Debug` form has no password.
 #[derive(Clone, Debug)]
-pub(crate) struct Proxy(Intercept);
+pub(super) struct Proxy {
+    intercept: Intercept,
+    /// Whether a direct connection may take its place. Many machines have proxy variables, but no exceptions for their neighbours.
+    pub(super) is_optional: bool,
+}
 
 impl Proxies {
-    pub(crate) fn new(setting: Option<&str>, environment: &[(String, String)]) -> Result<Self, OpenError> {
+    /// Follows `setting`, which is `none` or a URL, or else the variables in `environment`. Returns `None` if it is invalid.
+    #[must_use]
+    pub fn new(setting: Option<&str>, environment: &[(String, String)]) -> Option<Self> {
+        let from_variables = from_variables(environment);
+        let is_optional = setting.is_none() && from_variables.is_none();
         let matcher = match setting {
-            None => from_variables(environment),
+            None => from_variables.unwrap_or_else(|| from_java_options(environment)),
             Some(word) if word.eq_ignore_ascii_case("none") => Matcher::builder().build(),
             // The scheme is required, so that a word such as "off" is not taken for a host.
             Some(url) if url.contains("://") && is_usable(url) => Matcher::builder().all(url).build(),
-            Some(_) => return Err(OpenError::Proxy),
+            Some(_) => return None,
         };
-        Ok(Self { matcher, includes_loopback: setting.is_some() })
+        Some(Self { matcher, includes_loopback: setting.is_some(), is_optional })
     }
 
-    pub(crate) fn select(&self, url: &Uri) -> Option<Proxy> {
+    /// Returns the proxies of this process's environment, all of which are optional.
+    pub(super) fn of_process() -> &'static Self {
+        static PROXIES: LazyLock<Proxies> = LazyLock::new(|| {
+            let variables = std::env::vars_os()
+                .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
+            let proxies =
+                Proxies::new(None, &Vec::from_iter(variables)).expect("only a setting can be invalid");
+            Proxies { is_optional: true, ..proxies }
+        });
+        &PROXIES
+    }
+
+    pub(super) fn select(&self, url: &Uri) -> Option<Proxy> {
         let host = bare_host(url).trim_end_matches('.').to_ascii_lowercase();
         let address = host.parse::<IpAddr>().ok().map(|address| address.to_canonical());
         let is_metadata = match address {
@@ -55,20 +76,27 @@ impl Proxies {
         if is_metadata || (is_loopback && !self.includes_loopback) {
             return None;
         }
-        self.matcher.intercept(url).map(Proxy)
+        Some(Proxy { intercept: self.matcher.intercept(url)?, is_optional: self.is_optional })
+    }
+}
+
+impl std::fmt::Debug for Proxies {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Proxies").finish_non_exhaustive()
     }
 }
 
 impl Proxy {
     /// Returns the value of the `Proxy-Authorization` header.
-    pub(crate) fn authorization(&self) -> Option<&str> {
-        self.0.basic_auth()?.to_str().ok()
+    pub(super) fn authorization(&self) -> Option<&str> {
+        self.intercept.basic_auth()?.to_str().ok()
     }
 
     /// Connects to the proxy. For an HTTPS URL, the stream is a tunnel to that server.
-    pub(crate) async fn connect(&self, network: &dyn Runtime, url: &Uri) -> io::Result<Box<dyn Stream>> {
-        let port = self.0.uri().port_u16().unwrap_or(80);
-        let mut stream = network.connect(bare_host(self.0.uri()), port, SocketBuffers::default()).await?;
+    pub(super) async fn connect(&self, network: &dyn Runtime, url: &Uri) -> io::Result<Box<dyn Stream>> {
+        let port = self.intercept.uri().port_u16().unwrap_or(80);
+        let mut stream =
+            network.connect(bare_host(self.intercept.uri()), port, SocketBuffers::default()).await?;
         if url.scheme_str() != Some("https") {
             return Ok(stream);
         }
@@ -98,26 +126,58 @@ impl Proxy {
     }
 
     /// Returns the proxy's URL without credentials.
-    pub(crate) fn url(&self) -> &Uri {
-        self.0.uri()
+    pub(super) fn url(&self) -> &Uri {
+        self.intercept.uri()
     }
 }
 
-/// Other programs read the same variables, so a value that Klamm cannot use is not an error.
-fn from_variables(environment: &[(String, String)]) -> Matcher {
+fn variable<'a>(environment: &'a [(String, String)], name: &str) -> Option<&'a str> {
+    let (_, value) = environment.iter().find(|(key, value)| key == name && !value.trim().is_empty())?;
+    Some(value.trim())
+}
+
+/// Returns `None` if no variable names a proxy. Other programs read the same variables, so a value that Klamm cannot use is not
+/// an error.
+fn from_variables(environment: &[(String, String)]) -> Option<Matcher> {
     let read = |name: &str| {
         variable(environment, &name.to_lowercase()).or(variable(environment, name)).unwrap_or_default()
     };
     let [http, https] = ["HTTP_PROXY", "HTTPS_PROXY"].map(|name| match read(name) {
         url if url.is_empty() || is_usable(url) => url,
         _ => {
-            tracing::warn!("remote storage ignores {name}, because it is not of the form http://[USER:PASSWORD@]HOST:PORT");
+            tracing::warn!(
+                "{name} is ignored, because it is not of the form http://[USER:PASSWORD@]HOST:PORT"
+            );
             ""
         }
     });
+    (!http.is_empty() || !https.is_empty()).then(|| matcher(http, https, read("NO_PROXY")))
+}
 
+/// Reads Java's system properties, such as `-Dhttps.proxyHost`, from the variables that Kafka's scripts pass to Java.
+fn from_java_options(environment: &[(String, String)]) -> Matcher {
+    let options =
+        ["JAVA_TOOL_OPTIONS", "KAFKA_OPTS"].into_iter().filter_map(|name| variable(environment, name));
+    let options = Vec::from_iter(options.flat_map(str::split_whitespace));
+    let property = |name: &str| {
+        let value = options
+            .iter()
+            .rev()
+            .find_map(|option| option.strip_prefix("-D")?.strip_prefix(name)?.strip_prefix('='));
+        value.map(|value| value.trim_matches(['"', '\'']))
+    };
+
+    let [http, https] = [("http", "80"), ("https", "443")].map(|(scheme, default_port)| {
+        let port = property(&format!("{scheme}.proxyPort")).unwrap_or(default_port);
+        let url = property(&format!("{scheme}.proxyHost")).map(|host| format!("http://{host}:{port}"));
+        url.filter(|url| is_usable(url)).unwrap_or_default()
+    });
+    matcher(&http, &https, &property("http.nonProxyHosts").unwrap_or_default().replace('|', ","))
+}
+
+fn matcher(http: &str, https: &str, exceptions: &str) -> Matcher {
     // The matcher knows neither ports nor `*.` before a domain, and applies `*` only to names.
-    let exceptions = read("NO_PROXY").split([',', ' ']).map(|entry| match entry {
+    let exceptions = exceptions.split([',', ' ']).map(|entry| match entry {
         "*" => "*,0.0.0.0/0,::/0",
         _ if entry.contains('/') || entry.trim_matches(['[', ']']).parse::<Ipv6Addr>().is_ok() => {
             entry.trim_matches(['[', ']'])
@@ -152,7 +212,10 @@ fn parse_status(head: &[u8]) -> Option<u16> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tests::environment;
+
+    fn environment(variables: &[(&str, &str)]) -> Vec<(String, String)> {
+        variables.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
+    }
 
     fn is_proxied(setting: Option<&str>, variables: &[(&str, &str)], url: &str) -> bool {
         Proxies::new(setting, &environment(variables)).unwrap().select(&url.parse().unwrap()).is_some()
@@ -177,6 +240,16 @@ mod tests {
         assert!(!is_proxied(Some("none"), &variables, "http://c.test"));
         assert!(!is_proxied(None, &[("HTTP_PROXY", "socks5://p.test:1")], "http://c.test"));
         assert!(!is_proxied(Some("http://p.test"), &[], "http://[fe80::1]"));
+    }
+
+    #[test]
+    fn javas_options_name_a_proxy_too() {
+        let variables = [(
+            "KAFKA_OPTS",
+            "-Xmx1g -Dhttps.proxyHost=p.test -Dhttps.proxyPort=3128 -Dhttp.nonProxyHosts=\"*.a.test|b.test\"",
+        )];
+        let urls = ["https://c.test", "http://c.test", "https://x.a.test", "https://b.test"];
+        assert_eq!(urls.map(|url| is_proxied(None, &variables, url)), [true, false, false, false]);
     }
 
     proptest::proptest! {
