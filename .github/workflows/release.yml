@@ -38,7 +38,7 @@ jobs:
       ARCH: ${{ matrix.arch }}
     steps:
       - uses: actions/checkout@v4
-      - run: sudo apt-get update && sudo apt-get install -y build-essential bash-static busybox-static maven
+      - run: sudo apt-get update && sudo apt-get install -y build-essential bash-static busybox-static libgssapi-krb5-2 maven
       # Without Maven, the jar would be skipped. It needs at least this version of Java.
       - uses: actions/setup-java@v4
         with:
@@ -46,7 +46,7 @@ jobs:
           java-version: 17
       - run: cargo xtask package
       - run: cargo xtask package --kerberos
-      - name: Start both images, and wait for their health checks
+      - name: Start the images, and wait for their health checks
         run: |
           for archive in target/package/*-oci.tar; do
             image=$(docker load --quiet --input "$archive" | sed 's/^Loaded image: //')
@@ -82,7 +82,7 @@ jobs:
         run: |
           version=${GITHUB_REF_NAME#v}
           docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
-          for name in klamm klamm-kafka; do
+          for name in klamm klamm-kafka klamm-kerberos klamm-kafka-kerberos; do
             image=ghcr.io/${GITHUB_REPOSITORY_OWNER,,}/$name:$version
             for arch in amd64 arm64; do
               docker load --input "packages/$name-$version-$arch-oci.tar"

@@ -239,6 +239,20 @@ impl Format {
         self.specifiers.get(1).map(|_| &*self.specifiers[0].suffix)
     }
 
+    /// Returns the letter of each field, such as `k` for the key.
+    pub fn letters(&self) -> impl Iterator<Item = char> {
+        self.specifiers.iter().map(|specifier| specifier.letter.into())
+    }
+
+    /// Expects line feeds alone where the format has Windows' line ends, for input that has been converted.
+    pub fn remove_carriage_returns(&mut self) {
+        for specifier in &mut self.specifiers {
+            if let Some(start) = specifier.suffix.strip_suffix(b"\r\n") {
+                specifier.suffix = [start, b"\n"].concat();
+            }
+        }
+    }
+
     /// Appends one formatted record to `out`.
     pub fn write(&self, record: &RecordFields<'_>, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.prefix);
@@ -392,7 +406,8 @@ mod tests {
         for (row, key, value) in [
             ("\"a,b\",\"{\"\"c\"\":\n1}\"\n", Some("a,b"), "{\"c\":\n1}"),
             ("a,5\" disk\n", Some("a"), "5\" disk"),
-            ("\"a,b\"\n", None, "a,b"),
+            ("a,b,,\n", Some("a"), "b"),
+            ("a,\"b\",,\n", Some("a"), "b"),
         ] {
             let (record, count) = format.read(row.as_bytes(), false).unwrap().unwrap();
             assert_eq!((record.key.as_deref(), count), (key.map(str::as_bytes), row.len()), "{row}");
@@ -402,7 +417,11 @@ mod tests {
                 "{row}"
             );
         }
-        assert!(["a,\"b\n", "a,\"b\",c\n"].iter().all(|row| format.read(row.as_bytes(), true).is_err()));
+        assert!(
+            ["a,\"b\n", "a,\"b\",c\n", "a,b,c\n", "a;b\n"]
+                .iter()
+                .all(|row| format.read(row.as_bytes(), true).is_err())
+        );
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::time::Duration;
 
 use klamm_client::Admin;
 use klamm_client::admin::{AdminResults, ConfigChange, ConfigKind, ConfigResource};
@@ -10,6 +11,9 @@ use klamm_util::ordered::singleton;
 use crate::settings::{inherit_broker_defaults, is_same_value, items, settings_of};
 use crate::topics::{Role, Roles};
 use crate::units::describe_value;
+
+/// A broker that hangs must not hold up a change that does not need it.
+const DEFAULTS_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// The harm that a change can do. It is displayed as the end of a sentence about the change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,6 +75,7 @@ pub fn of_deletion(roles: &Roles, topic: &str) -> Option<String> {
 }
 
 /// Compares changes with the current settings of a resource. A value that cannot be read counts as the safest one.
+#[allow(clippy::disallowed_methods, reason = "the front ends are not simulated")]
 pub async fn of_settings(
     admin: &Admin,
     resource: &ConfigResource,
@@ -86,7 +91,7 @@ pub async fn of_settings(
     if resource.kind == ConfigKind::Broker
         || changes.values().any(|change| matches!(change, ConfigChange::Delete))
     {
-        let _ = inherit_broker_defaults(admin, &mut settings).await;
+        let _ = tokio::time::timeout(DEFAULTS_TIME_MAX, inherit_broker_defaults(admin, &mut settings)).await;
     }
 
     let subject = if resource.name.is_empty() { "all brokers".to_owned() } else { resource.to_string() };

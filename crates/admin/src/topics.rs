@@ -1,5 +1,6 @@
 //! The topics in which a cluster or one of its services keeps its own state, and what depends on each.
 
+use futures_util::future::select_ok;
 use klamm_client::Admin;
 use klamm_client::admin::{ConfigKind, ConfigResource, TopicDescription};
 use klamm_protocol::topics::{
@@ -42,15 +43,23 @@ pub fn is_internal(topic: &TopicDescription) -> bool {
 }
 
 impl Roles {
-    /// Asks a broker for the name of its registry's topic. If it does not tell, only the usual names are known.
+    /// Asks the brokers for the name of their registry's topic, and takes the first reply. If none tells, only the usual names are known.
     pub async fn fetch(admin: &Admin) -> Self {
-        let registry_topic = async {
-            let broker = admin.describe_cluster().await.ok()?.brokers.first()?.id;
+        let ask = async |broker: i32| {
             let resource = ConfigResource::new(ConfigKind::Broker, broker);
-            let described = admin.describe_config_keys(vec![resource], &[REGISTRY_TOPIC_SETTING]).await;
-            described.ok()?.one().ok()?.remove(REGISTRY_TOPIC_SETTING)?.value
+            admin.describe_config_keys(vec![resource], &[REGISTRY_TOPIC_SETTING]).await?.one()
         };
-        Self { registry_topic: registry_topic.await }
+
+        let brokers = admin.describe_cluster().await.map(|cluster| cluster.brokers).unwrap_or_default();
+        if brokers.is_empty() {
+            return Self::default();
+        }
+        let reply = select_ok(Vec::from_iter(brokers.iter().map(|broker| Box::pin(ask(broker.id))))).await;
+        Self {
+            registry_topic: reply
+                .ok()
+                .and_then(|(mut entries, _)| entries.remove(REGISTRY_TOPIC_SETTING)?.value),
+        }
     }
 
     /// Returns `None` for an ordinary topic.

@@ -116,7 +116,7 @@ async fn fetch(args: &BundleArgs) -> Result<String> {
         Some(path) => Some(ClientLogin::Fixed(Credential::Token(
             configuration::read("--token-file", path)?.trim().to_owned(),
         ))),
-        None => ClientLogin::of_client(&properties)?,
+        None => ClientLogin::of_client(&properties),
     };
     let url = format!("{}{ROUTE}", args.url.trim_end_matches('/'));
     let request = klamm_http::get(&url, &properties, login.as_ref(), BUNDLE_BYTES_MAX);

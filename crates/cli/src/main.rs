@@ -47,7 +47,7 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 /// Apache Kafka rebuilt in Rust: one small binary that speaks Kafka 4.4's protocol.
 #[derive(Parser)]
-#[command(name = "klamm", version, arg_required_else_help = true, after_help = AFTER_HELP)]
+#[command(name = "klamm", version = env!("KLAMM_VERSION"), arg_required_else_help = true, after_help = AFTER_HELP)]
 struct Cli {
     #[command(subcommand)]
     command: Command,

@@ -149,6 +149,8 @@ pub fn run(args: ServeArgs) -> anyhow::Result<ExitCode> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .thread_name("klamm")
+        // Jobs rotate among the idle threads, so a light load keeps as many as it has jobs in this time.
+        .thread_keep_alive(Duration::from_secs(1))
         .build()
         .context("cannot start the worker threads")?;
     let outcome = runtime.block_on(serve(config, secure, declared, duties, surroundings, started));

@@ -60,9 +60,13 @@ pub fn add_tip(error: &mut clap::Error, root: &Command, arguments: &[OsString]) 
         _ => None,
     };
     let words = Vec::from_iter(arguments.iter().skip(1).filter_map(|argument| argument.to_str()));
-    let Some(tip) = rejected.and_then(|rejected| tip(&rejected.to_string(), root, &words)) else { return };
+    let Some(rejected) = rejected.map(ToString::to_string) else { return };
+    let Some(tip) = tip(&rejected, root, &words) else { return };
 
-    error.remove(ContextKind::SuggestedSubcommand);
+    // clap's guess at a misspelt verb is good, but it takes `start` for `streams`.
+    if words.first() == Some(&&*rejected) {
+        error.remove(ContextKind::SuggestedSubcommand);
+    }
     error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
 }
 
@@ -139,6 +143,7 @@ mod tests {
             ("localhost:9092 topic list", "-b localhost:9092"),
             ("create topics orders", "klamm topic create orders"),
             ("topic orders", "one of: list, describe"),
+            ("topic lsit", "'list'"),
             ("topic --list", "klamm topic list"),
             ("consume --topic orders", "without --topic"),
         ] {

@@ -33,7 +33,9 @@ pub(crate) async fn topic_names(admin: &Admin) -> Option<Vec<String>> {
 /// Returns the existing name that `name` was probably meant to be.
 pub(crate) fn similar_name<'a>(name: &str, existing: &'a [String]) -> Option<&'a str> {
     let names = || existing.iter().map(String::as_str);
-    names().find(|other| other.eq_ignore_ascii_case(name)).or_else(|| nearest_key(name, names()))
+    names()
+        .find(|other| other.eq_ignore_ascii_case(name))
+        .or_else(|| nearest_key(name, names()).filter(|_| name.len() > 2))
 }
 
 fn unknown_name(noun: &str, name: &str, existing: &[String]) -> Option<String> {

@@ -90,7 +90,7 @@ pub(crate) async fn statuses(
 
 /// Fetches a JSON document. If the monitor requires authentication, uses the cluster's credentials.
 async fn get(url: &str, properties: &Properties) -> Result<Value> {
-    let login = ClientLogin::of_client(properties)?;
+    let login = ClientLogin::of_client(properties);
     let get_with =
         async |ssl: &Properties| klamm_http::get(url, ssl, login.as_ref(), RESPONSE_BYTES_MAX).await;
     let request = async {

@@ -8,6 +8,10 @@ use klamm_admin::records::{NumberType, RecordPart};
 pub(crate) struct Numbers(pub(crate) Vec<(RecordPart, NumberType)>);
 
 impl Numbers {
+    pub(crate) fn has(&self, wanted: RecordPart) -> bool {
+        self.0.iter().any(|(part, _)| *part == wanted)
+    }
+
     pub(crate) fn encode(&self, record: &mut RecordFields<'_>) -> Result<()> {
         for (part, number_type) in &self.0 {
             let Some(data) = record.part_mut(*part) else { continue };

@@ -351,11 +351,16 @@ pub(super) fn protocols(
             Ok((name, SecurityProtocol::Plaintext))
         }
         None => {
-            let sasl = if name.contains("SASL") { "SASL_" } else { "" };
+            // Advice must not open a listener of a cluster whose other listeners are protected.
+            let is_protected = settings.has_explicit_protocols && protocols.values().any(|protocol| *protocol != SecurityProtocol::Plaintext);
+            let sasl = if name.contains("SASL") || is_protected && !name.contains("PLAINTEXT") && !name.contains("SSL") { "SASL_" } else { "" };
             let transport = if name.contains("SSL") { "SSL" } else { "PLAINTEXT" };
             Err((
                 key,
-                format!("has no protocol for listener {name}; add an entry such as {name}:{sasl}{transport}"),
+                format!(
+                    "has no protocol for listener {name}; add an entry such as {name}:{sasl}{transport}, and note that only SASL \
+                     or client certificates keep strangers out"
+                ),
             ))
         }
     });

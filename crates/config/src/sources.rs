@@ -177,9 +177,13 @@ impl Sources {
     }
 
     /// Returns the `-Dname=value` options that Kafka's start script would pass to Java. They name the JAAS
-    /// file and fill its placeholders.
+    /// file and fill its placeholders. Strimzi's `OAUTH_*` variables stand for such options.
     pub(super) fn java_properties(&self) -> BTreeMap<String, String> {
-        jaas::system_properties(&|name| self.variable(name).map(str::to_owned))
+        let mut properties = jaas::system_properties(&|name| self.variable(name).map(str::to_owned));
+        for (name, value) in self.environment.iter().filter(|(name, _)| name.starts_with("OAUTH_")) {
+            properties.entry(name.to_lowercase().replace('_', ".")).or_insert_with(|| value.clone());
+        }
+        properties
     }
 
     /// Returns the cluster ID with which Kafka's or Bitnami's container images would format a directory. An

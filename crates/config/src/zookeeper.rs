@@ -88,8 +88,8 @@ fn kraft_advice(origin: &Origin) -> String {
     };
     format!(
         "replace it on every broker with {}; set {} to the clients' listeners and CONTROLLER://:19193, and {} to the \
-         broker's address; add CONTROLLER:PLAINTEXT to any {}; and start all brokers with empty directories and the \
-         same cluster id",
+         broker's address; add CONTROLLER to any {}, with SASL or client certificates if clients need them, because \
+         that listener can change users and ACLs; and start all brokers with empty directories and the same cluster id",
         KRAFT_SETTINGS.map(|(key, value)| format!("{}={value}", name(key))).join(" and "),
         name("listeners"),
         name("advertised.listeners"),

@@ -82,7 +82,7 @@ function follow(main, bar) {
   const pause = make("button", {}, "Pause");
   const notes = make("div", {}, ...all(".note", main));
   const showStatus = () => {
-    const skipped = view.skipped ? ` ${view.skipped.toLocaleString("en")} records were skipped, because newer ones came too fast.` : "";
+    const skipped = view.skipped ? ` ${view.skipped.toLocaleString("en")} records were skipped, because newer ones came too fast or they were deleted.` : "";
     status.textContent = (view.isPaused ? "Paused." : "Following new messages.") + skipped;
     pause.textContent = view.isPaused ? "Resume" : "Pause";
   };

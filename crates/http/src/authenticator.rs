@@ -210,7 +210,8 @@ impl Authenticator {
 
         let was_accepted =
             self.0.attempts.lock().ignore_poison().last(&key, Instant::now()) == Some(Attempt::Accepted);
-        if !was_accepted {
+        // These queues slow down the guessing of passwords. A token with an unknown key would hold them for seconds.
+        if !was_accepted && !matches!(credential, Some(Credential::Token(_))) {
             slots.push(user_queue.take(&self.0.signer.sign(&[&address, &name])).await);
             slots.push(address_queue.take(&address).await);
         }

@@ -27,13 +27,14 @@ pub enum ClientLogin {
 }
 
 impl ClientLogin {
-    /// Returns the login of a Kafka client with these properties, if HTTP has an equivalent.
-    ///
-    /// # Errors
-    /// Fails if the properties select OAuth, but are invalid or incomplete.
-    pub fn of_client(properties: &Properties) -> Result<Option<Self>, Error> {
-        if let Some(tokens) = TokenProvider::of_client(properties)? {
-            return Ok(Some(Self::Tokens(Arc::new(tokens))));
+    /// Returns the login of a Kafka client with these properties, if HTTP has an equivalent. Invalid properties cause
+    /// only a warning, because the server may need no login.
+    #[must_use]
+    pub fn of_client(properties: &Properties) -> Option<Self> {
+        match TokenProvider::of_client(properties) {
+            Ok(Some(tokens)) => return Some(Self::Tokens(Arc::new(tokens))),
+            Ok(None) => {}
+            Err(error) => tracing::warn!("no token can be sent: {error}"),
         }
 
         let modules = jaas::parse(properties.get("sasl.jaas.config").unwrap_or_default()).unwrap_or_default();
@@ -42,7 +43,7 @@ impl ClientLogin {
             direct.or_else(|| modules.first()?.options.get(name).cloned())
         };
         let password = field("username").zip(field("password"));
-        Ok(password.map(|(user, password)| Self::Fixed(Credential::Password(user, password))))
+        password.map(|(user, password)| Self::Fixed(Credential::Password(user, password)))
     }
 }
 

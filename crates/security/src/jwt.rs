@@ -244,8 +244,10 @@ impl ExpectedClaims {
             return Err(Rejection::MissingScope);
         }
 
-        // Anybody can enter another person's address. Entra ID has its own claim, and Cognito writes a string.
-        let is_denied = |name: &str| claims[name] == false || claims[name] == "false";
+        // Anybody can enter another person's address. Entra ID has its own claim, and some providers write a string.
+        let is_denied = |name: &str| {
+            !["null", "true", "1"].contains(&claims[name].to_string().to_lowercase().trim_matches('"'))
+        };
         if self.subject_claim == "email" && (is_denied("email_verified") || is_denied("xms_edov")) {
             return Err(Rejection::UnverifiedEmail);
         }
@@ -380,8 +382,7 @@ mod tests {
             };
             expected.check(&KeySet::default(), &token, WallMs(0)).err()
         };
-        for verdict in [r#","email_verified":false"#, r#","email_verified":"false""#, r#","xms_edov":false"#]
-        {
+        for verdict in [r#","email_verified":false"#, r#","email_verified":"False""#, r#","xms_edov":"0""#] {
             assert_eq!(
                 [check("email", verdict), check("sub", verdict)],
                 [Some(Rejection::UnverifiedEmail), None]

@@ -7,8 +7,6 @@ use klamm_protocol::time::{MonoMs, WallMs};
 
 use crate::jwt::unverified_claims;
 
-/// The fraction of its lifetime after which a token is renewed, as by Java's `sasl.login.refresh.window.factor`.
-pub const DEFAULT_RENEWAL_FRACTION: f64 = 0.8;
 /// A later renewal would leave the provider no time to respond.
 const RENEWAL_FRACTION_MAX: f64 = 0.9;
 /// The shortest time between two renewals. A file may have the same token until it is almost over.

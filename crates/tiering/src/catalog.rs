@@ -43,7 +43,14 @@ impl Catalog {
         self.0.get(&(id.topic_id, id.index)).cloned().unwrap_or_else(|| PartitionCatalog::empty(id.clone()))
     }
 
-    /// Returns every partition that an event has mentioned.
+    /// Drops a partition's entry, unless it has segments. Its topic must have been deleted.
+    pub fn forget(&mut self, id: &PartitionId) {
+        if self.partition(id).segments.is_empty() {
+            self.0.remove(&(id.topic_id, id.index));
+        }
+    }
+
+    /// Returns every partition that an event has mentioned, and that has not been forgotten.
     pub fn partitions(&self) -> impl Iterator<Item = &Arc<PartitionCatalog>> {
         self.0.values()
     }
@@ -142,7 +149,7 @@ impl PartitionCatalog {
         if state == SegmentState::DeleteFinished {
             self.segments.remove(position);
             self.end_offsets.remove(&id);
-            // The catalog outlives a deleted topic.
+            // A partition may never again have as many segments.
             self.segments.shrink_to(4 * self.segments.len().next_power_of_two());
             return;
         }

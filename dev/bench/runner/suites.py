@@ -64,6 +64,16 @@ def script(name: str, takes_klamm: bool = False) -> Callable[[Run], None]:
     return lambda run: run.execute(SCRIPTS / name, *[run.klamm] * takes_klamm, *run.arguments)
 
 
+def scenario(name: str) -> Callable[[Run], None]:
+    """A Python script that needs only the binary."""
+
+    def execute(run: Run) -> None:
+        os.environ["KLAMM"] = str(run.klamm)
+        run.execute(sys.executable, "-B", SCRIPTS / name, *run.arguments)
+
+    return execute
+
+
 def program(name: str) -> Callable[[Run], None]:
     return lambda run: run.execute(tools.build("klamm-bench", name), *run.arguments, cwd=Path.cwd())
 
@@ -94,16 +104,6 @@ def moving(run: Run) -> None:
         "MIRROR_MAKER_LIBS": str(tools.mirror_maker_libraries()),
     }
     run.execute(sys.executable, "-B", SCRIPTS / "moving.py", *run.arguments)
-
-
-def backup(run: Run) -> None:
-    os.environ["KLAMM"] = str(run.klamm)
-    run.execute(sys.executable, "-B", SCRIPTS / "backup.py", *run.arguments)
-
-
-def delays(run: Run) -> None:
-    os.environ["KLAMM"] = str(run.klamm)
-    run.execute(sys.executable, "-B", SCRIPTS / "delays.py", *run.arguments)
 
 
 def logins(run: Run) -> None:
@@ -166,16 +166,17 @@ SUITES = {
     "clients": Suite("klamm-client beside three other Rust clients", clients),
     "queues": Suite("share groups beside Kafka's", queues),
     "moves": Suite("partition moves and their throttles", moves),
-    "delays": Suite("a queue behind a waiting retry, and ten million scheduled records", delays),
+    "delays": Suite("a queue behind a waiting retry, and ten million scheduled records", scenario("delays.py")),
     "logins": Suite("the CPU time of a Kerberos login, beside Kafka", logins),
     "test-cluster": Suite("the start of a test cluster, and Spring's tests on it, beside Kafka", test_cluster),
-    "backup": Suite("the rates of a backup and a restore beside the mirror, and their memory", backup),
+    "backup": Suite("the rates of a backup and a restore beside the mirror, and their memory", scenario("backup.py")),
     "moving": Suite("the pause of a replacement in place, and the mirror beside MirrorMaker 2 and librdkafka", moving),
     "tiered": Suite("copying to remote storage and reading from it, beside Kafka", tiered),
     "disk-cap": Suite("the peak size and the throughput with a disk cap", script("disk-cap.sh", True)),
     "quotas": Suite("the cost of quotas and of /metrics", script("quotas.sh")),
     "lag": Suite("the cost of the lag monitor", lag),
     "console": Suite("the response times of the console", script("console.sh")),
+    "console-memory": Suite("the memory of the console's live view and exports", scenario("console_memory.py")),
     "registry": Suite("the cost of the schema registry", script("registry.sh", True)),
     "coordinator": Suite("groups and transactions on a running broker", program("coordinator_bench")),
     "latency": Suite("latency on a running broker, with cold reads", program("latency_bench")),

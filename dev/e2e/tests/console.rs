@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use klamm_e2e::cluster::Cluster;
 use klamm_e2e::node::{ConfigFile, Node, Product};
-use klamm_e2e::{process, python, skip, wait};
+use klamm_e2e::{cache, process, python, skip, wait};
 
+use crate::connect::{scenario, scenario_with};
 use crate::shell::{AUTHORIZER, PLAIN, Shell};
 
 pub(crate) const SELENIUM: &str = "selenium==4.51.0";
@@ -41,6 +42,23 @@ fn the_console_works_against_kafka_without_javascript() {
     let settings = [("authorizer.class.name", AUTHORIZER), ("super.users", "User:ANONYMOUS")];
     let kafka = Node::start_in(Product::Kafka(&shell.tools), shell.folder.path(), None, &settings);
     run(&shell, &format!("B={0} KLAMM_BOOTSTRAP_SERVER={0}", kafka.bootstrap()), "browser.py");
+}
+
+#[test]
+#[ignore = "interop: needs Python, Node.js, Chromium and nginx"]
+fn records_are_followed_and_exported_behind_nginx() {
+    scenario_with("console/under_a_path.py", &[SELENIUM], |name, command| {
+        command.env("PYTHONPATH", python::module_path(&["e2e/tests/identity"]));
+        command.env("npm_config_cache", cache::folder().join("npm"));
+        let programs = ["chromium", "chromedriver", "npm", "/usr/sbin/nginx"];
+        programs.into_iter().try_for_each(|program| skip::require(name, program).map(drop))
+    });
+}
+
+#[test]
+#[ignore = "interop: needs Python"]
+fn every_front_end_gives_the_same_reason_for_a_risky_change() {
+    scenario("console/rules.py", |name, _| skip::require(name, "setsid").map(drop));
 }
 
 #[test]

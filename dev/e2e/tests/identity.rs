@@ -44,6 +44,16 @@ fn msk_tokens_have_the_signature_that_amazons_signer_gives_them() {
 }
 
 #[test]
+#[ignore = "interop: needs user namespaces, Python, Node.js and Tinyproxy"]
+fn programs_keep_running_while_their_provider_changes_keys_and_fails() {
+    scenario("identity/rotation.py", |name, command| {
+        command.env("WORDCOUNT", env!("CARGO_BIN_EXE_wordcount"));
+        command.env("npm_config_cache", cache::folder().join("npm"));
+        require_all(name, &["npm", "openssl", "tinyproxy", "unshare"])
+    });
+}
+
+#[test]
 #[ignore = "interop: needs Python, Node.js and Chromium"]
 fn a_user_signs_in_to_the_console_through_openid_connect() {
     scenario_with("identity/sign_on.py", &[SELENIUM], |name, command| {

@@ -46,11 +46,6 @@ fn every_package_contains_a_working_broker() {
     run(xtask.env("SOURCE_DATE_EPOCH", EPOCH.to_string()), b"", TIMEOUT).success();
 
     check_archive(&find_by_suffix(&packages, "-linux.tar.gz"), &new_folder(folder.path(), "archive"));
-    run(xtask.arg("--kerberos"), b"", TIMEOUT).success();
-    check_archive(
-        &find_by_suffix(&packages, "-linux-kerberos.tar.gz"),
-        &new_folder(folder.path(), "kerberos"),
-    );
     test_wrappers::check_wheel(&find_by_suffix(&packages, ".whl"), &new_folder(folder.path(), "wheel"));
     test_wrappers::check_npm(&find_by_suffix(&packages, ".tgz"), &new_folder(folder.path(), "npm"));
     test_wrappers::check_jar(&packages, &new_folder(folder.path(), "jar"));
@@ -148,6 +143,7 @@ fn check_mirror_unit(data: &Path, broker: SocketAddr) {
     assert!(finished.stderr.contains("are the same cluster"), "{}", finished.stderr);
 }
 
+/// Checks the layout that containerd reads. The tests in `containers.rs` run the images.
 fn check_container_image(package: &Path, folder: &Path) {
     unpack(package, folder);
     let read = |path: &str| -> Value {
@@ -189,23 +185,6 @@ fn check_container_image(package: &Path, folder: &Path) {
     for volume in config["Volumes"].as_object().expect("volumes").keys() {
         assert!(files.join(volume.trim_start_matches('/')).is_dir(), "{volume} is not in the layer");
     }
-
-    let line: Vec<&str> =
-        config["Entrypoint"].as_array().expect("a command").iter().filter_map(Value::as_str).collect();
-    let mut command = command_under_root(&files, &line);
-    let variables = config["Env"].as_array().expect("an environment").iter().filter_map(Value::as_str);
-    command.envs(variables.filter_map(|variable| variable.split_once('=')));
-    // Variables that the user sets override those of the image.
-    command.env("KAFKA_LISTENERS", "PLAINTEXT://127.0.0.1:0");
-    command.env("KAFKA_ADVERTISED_LISTENERS", "PLAINTEXT://localhost:0");
-    command
-        .env("KAFKA_KLAMM_HTTP_LISTENER", "127.0.0.1:0")
-        .env("KAFKA_KLAMM_REGISTRY_LISTENER", "127.0.0.1:0");
-    command.env("KAFKA_LOG_DIRS", folder.join("records"));
-
-    let broker = Node::from_command(command);
-    round_trip_record(&broker);
-    stop_without_warnings(broker);
 }
 
 fn check_worker(folder: &Path) {

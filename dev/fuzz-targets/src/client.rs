@@ -1,6 +1,8 @@
 //! Fuzzes the parsers of the client and its commands: properties, format strings and their input, offset ranges,
-//! the parallel consumer's commit metadata, and a mirror's links and notes.
+//! the parallel consumer's commit metadata, a mirror's links and notes, text files, and searches.
 
+use klamm_admin::format::TextDecoder;
+use klamm_admin::records::{Decoded, Exact, parse_json};
 use klamm_client::{Bootstrap, CommittedOffset, Properties, wire};
 use klamm_commands::format::Format;
 use klamm_commands::spec::OffsetRange;
@@ -12,11 +14,13 @@ pub fn run(data: &[u8]) {
     let Some((parser, data)) = data.split_first() else { return };
     let text = String::from_utf8_lossy(data);
 
-    match parser % 6 {
+    match parser % 8 {
         0 => drop(Properties::parse("fuzz", data).and_then(|properties| Bootstrap::from(properties).check())),
         1 => {
             let (format, input) = text.split_once('\n').unwrap_or((&text, ""));
-            let formats = [Format::lines(Some(format), false), Format::lines(None, true)];
+            let mut cells = Format::lines(Some(format), false);
+            cells.has_quoted_cells = true;
+            let formats = [Format::lines(Some(format), false), cells, Format::lines(None, true)];
             for format in formats.into_iter().chain(format.parse()) {
                 for (record, count) in
                     [false, true].iter().filter_map(|is_all| format.read(input.as_bytes(), *is_all).ok()?)
@@ -33,6 +37,15 @@ pub fn run(data: &[u8]) {
             MirrorLink::parse(&text).is_none_or(|link| MirrorLink::parse(&link.to_string()) == Some(link))
         ),
         5 => assert!(Note::parse(&text).is_none_or(|note| Note::parse(&note.to_string()) == Some(note))),
+        6 => {
+            let [whole, in_pieces] = [data.len().max(1), 1].map(|size| decode_in_chunks(data, size));
+            assert!(str::from_utf8(&whole).is_ok() && str::from_utf8(&in_pieces).is_ok());
+        }
+        7 => {
+            drop(parse_json(&text));
+            assert!(Exact::new(&text).matches(&Decoded::plain(text.as_bytes())));
+            let _ = Exact::new(&text).matches(&Decoded::plain(data));
+        }
         _ => {
             let runs =
                 wire::parallel_progress(&CommittedOffset { metadata: text.into_owned(), ..300.into() });
@@ -46,10 +59,18 @@ pub fn run(data: &[u8]) {
     }
 }
 
+fn decode_in_chunks(data: &[u8], size: usize) -> Vec<u8> {
+    let mut decoder = TextDecoder::default();
+    let mut text = Vec::new();
+    data.chunks(size).for_each(|chunk| decoder.decode(chunk, false, &mut text));
+    decoder.decode(&[], true, &mut text);
+    text
+}
+
 /// Returns valid inputs for each parser. The first byte selects the parser.
 #[must_use]
 pub fn seeds() -> Vec<Vec<u8>> {
-    let seeds: [&[u8]; 13] = [
+    let seeds: [&[u8]; 16] = [
         b"\0bootstrap.servers=a:9092,\\\n  [::1]:9093\r\n# note\nacks : all\nlinger.ms 5\nclient.id=\\u00e4\\t\n",
         b"\0bootstrap.servers=a\nsecurity.protocol=SASL_SSL\nsasl.mechanism=PLAIN\nsasl.jaas.config=M required username=\"a\" password=\"b\";\n",
         b"\x01:\nkey:value\nno key\n",
@@ -61,8 +82,11 @@ pub fn seeds() -> Vec<Vec<u8>> {
         b"\x02-5..100",
         b"\x02@2026-01-02T03:04:05Z..@1h30m",
         b"\x03k1.rAIBBQKAAQ",
-b"\x04promoted/7/12:-1/AAAAAAAAAAAAAAAAAAAAAQ/source",
-b"\x05gap:1:10:20",
+        b"\x04promoted/7/12:-1/AAAAAAAAAAAAAAAAAAAAAQ/source",
+        b"\x05gap:1:10:20",
+        b"\x01,\n\"a,\"\"b\",c,,\n",
+        b"\x06a\0\r\0\n\0",
+        b"\x07{\"a\": NaN, \"b\": \"\\ud83d\"}",
     ];
     seeds.map(<[u8]>::to_vec).into()
 }
@@ -83,7 +107,8 @@ mod tests {
                     let (format, input) = text.split_once('\n').unwrap();
                     matches!(format.parse::<Format>().unwrap().read(input.as_bytes(), true), Ok(Some(_)))
                 }
-                1 => continue,
+                1 | 6 => continue,
+                7 => parse_json(text).is_some(),
                 2 => text.parse::<OffsetRange>().is_ok(),
                 4 => MirrorLink::parse(text).is_some(),
                 5 => Note::parse(text).is_some(),

@@ -52,9 +52,12 @@ enum Command {
         /// Package this binary, and the klamm-connect beside it, instead of building static ones
         #[arg(long, value_name = "FILE")]
         binary: Option<PathBuf>,
-        /// Build only a .tar.gz with dynamically linked binaries, which can use Kerberos
+        /// Build a .tar.gz and the images with dynamically linked binaries instead, which can use Kerberos
         #[arg(long)]
         kerberos: bool,
+        /// Build only the container images
+        #[arg(long)]
+        images: bool,
         /// Write to FOLDER instead of target/package
         #[arg(long, value_name = "FOLDER")]
         to: Option<PathBuf>,
@@ -88,9 +91,11 @@ fn main() -> Result<ExitCode> {
         Command::Qualify { arguments } => Err(python::exec(&root.join("dev/qualify"), &arguments)),
         Command::CodeSize(options) => code_size::run(&root, &options),
         Command::Gen { check } => generate::run(&root, check).map(|()| ExitCode::SUCCESS),
-        Command::Package { binary, kerberos, to } => {
+        Command::Package { binary, kerberos, images, to } => {
             let linking = if kerberos { package::Linking::Dynamic } else { package::Linking::Static };
-            package::run(&root, linking, binary.as_deref(), to.as_deref()).map(|()| ExitCode::SUCCESS)
+            let selection = if images { package::Selection::Images } else { package::Selection::All };
+            package::run(&root, linking, selection, binary.as_deref(), to.as_deref())
+                .map(|()| ExitCode::SUCCESS)
         }
         Command::Platforms { checks } => platforms::run(&root, &checks),
         Command::Supervise(options) => test_command::supervisor::run(&options),

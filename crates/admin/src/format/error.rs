@@ -35,6 +35,14 @@ pub enum ReadError {
     UnclosedQuote,
     #[error("a quoted cell is not followed by \"{}\"; check the separator and the number of columns", literal.escape_ascii())]
     TextAfterQuote { literal: Vec<u8> },
+    #[error(
+        "the row has more cells than the format; quote a cell that contains the separator, or describe all columns with -f"
+    )]
+    FurtherCells,
+    #[error(
+        "--json expects one record on each line; convert an array with jq -c '.[]', and indented JSON with jq -c ."
+    )]
+    NotJsonLines,
     #[error("invalid JSON at column {column}")]
     InvalidJson { column: usize },
     #[error(r#"--json expects {{"key": .., "value": ..}}; omit --json to send a JSON document as the value"#)]

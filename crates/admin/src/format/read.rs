@@ -98,10 +98,18 @@ impl Format {
         let (mut field, after) = match end {
             Some(end) => rest.split_at(end),
             None if !is_eof && line_end.is_none_or(may_follow) => return Ok(Found::Incomplete),
-            None if self.is_key_optional => return Ok(Found::Nothing),
+            None if self.is_key_optional && !self.has_quoted_cells => return Ok(Found::Nothing),
             None => return Err(missing(suffix)),
         };
         let after = after.strip_prefix(suffix).or((is_last && after.is_empty()).then_some(after));
+
+        if let Some(separator) = self.cell_separator().filter(|_| is_last && size.is_none()) {
+            let (cell, further) = field.split_at(find(field, separator).unwrap_or(field.len()));
+            if !self.skip_empty_cells(further).is_empty() {
+                return Err(ReadError::FurtherCells);
+            }
+            field = cell;
+        }
 
         // A tombstone in a file from Windows must not become a value.
         if let Some(null) = field.strip_suffix(b"\r").filter(|text| self.null.as_deref() == Some(text))
@@ -126,17 +134,27 @@ impl Format {
             return if is_eof { Err(ReadError::UnclosedQuote) } else { Ok(Found::Incomplete) };
         };
 
+        let is_last = std::ptr::eq(specifier, last);
+        let after = if is_last { self.skip_empty_cells(after) } else { after };
+
         match after.strip_prefix(suffix) {
             Some(after) => Ok(Found::Field(field.into(), after)),
-            None if !is_eof && suffix.starts_with(after) => Ok(Found::Incomplete),
-            None if std::ptr::eq(specifier, last) && after.is_empty() => {
-                Ok(Found::Field(field.into(), after))
-            }
-            None if self.is_key_optional && (after.is_empty() || after.starts_with(&last.suffix)) => {
-                Ok(Found::Nothing)
-            }
+            None if !is_eof && !after.contains(&b'\n') => Ok(Found::Incomplete),
+            None if is_last && after.is_empty() => Ok(Found::Field(field.into(), after)),
             None => Err(ReadError::TextAfterQuote { literal: suffix.to_vec() }),
         }
+    }
+
+    fn cell_separator(&self) -> Option<&[u8]> {
+        self.separator().filter(|separator| self.has_quoted_cells && !separator.is_empty())
+    }
+
+    /// Excel ends each row with an empty cell for every column that has ever been used.
+    fn skip_empty_cells<'a>(&self, mut text: &'a [u8]) -> &'a [u8] {
+        while let Some(rest) = self.cell_separator().and_then(|separator| text.strip_prefix(separator)) {
+            text = rest;
+        }
+        text
     }
 
     fn parse_field<'a>(
@@ -171,6 +189,9 @@ impl Format {
             (b'T', _) => record.timestamp = number(&field)?,
             (b'K', _) => sizes.key = number(&field)?,
             (b'S', _) => sizes.value = number(&field)?,
+            (JSON_RECORD, _) if matches!(field.trim_ascii(), [b'[', ..] | b"{") => {
+                return Err(ReadError::NotJsonLines);
+            }
             (JSON_RECORD, _) => json::read(json::parse(&field)?, record)?,
             _ => {}
         }

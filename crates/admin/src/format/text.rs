@@ -19,8 +19,8 @@ pub enum TextEncoding {
 /// Converts one file, a chunk at a time.
 #[derive(Debug, Default)]
 pub struct TextDecoder {
-    /// Whether bytes that are not UTF-8 are kept, instead of being read as Windows-1252.
-    pub keeps_invalid_bytes: bool,
+    /// Whether carriage returns and bytes that are not UTF-8 are kept, as they can be in lines of JSON.
+    pub is_lossless: bool,
     /// Whether any byte has been read as Windows-1252, which is a guess.
     pub has_guessed: bool,
     encoding: Option<TextEncoding>,
@@ -68,6 +68,9 @@ impl TextDecoder {
         };
         self.pending = rest[read_bytes..].to_vec();
 
+        if self.is_lossless {
+            return out.extend(text);
+        }
         for byte in text {
             if !(std::mem::replace(&mut self.follows_carriage_return, byte == b'\r') && byte == b'\n') {
                 out.push(if byte == b'\r' { b'\n' } else { byte });
@@ -87,7 +90,7 @@ impl TextDecoder {
             }
 
             read_bytes += chunk.invalid().len();
-            if self.keeps_invalid_bytes {
+            if self.is_lossless {
                 out.extend(chunk.invalid());
                 continue;
             }

@@ -2,11 +2,13 @@
 
 mod decode;
 pub mod internal;
+mod lenient;
 mod numbers;
 mod pattern;
 
 pub use klamm_schema::JsonForm;
 
 pub use self::decode::{Decoded, Decoder, PARSED_BYTES_MAX, Problem, RecordPart};
+pub use self::lenient::parse_json;
 pub use self::numbers::NumberType;
-pub use self::pattern::{Exact, Pattern};
+pub use self::pattern::{Exact, Pattern, legacy_text};

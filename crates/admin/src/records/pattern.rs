@@ -117,9 +117,11 @@ impl BinaryForms {
                 float.encode(text).as_ref() != Some(bytes)
                     || float.decode(bytes).and_then(|shown| shown.parse::<f64>().ok()) == text.parse().ok()
             });
-            let little_endian =
-                Vec::from_iter(forms.iter().map(|bytes| bytes.iter().rev().copied().collect()));
-            forms.extend(little_endian);
+
+            // Bytes that begin with zeros are far more often another number in the usual order: 256 must not find 65536.
+            let little_endian = forms.iter().map(|bytes| Vec::from_iter(bytes.iter().rev().copied()));
+            let is_distinct = |bytes: &Vec<u8>| bytes[..bytes.len() / 4].iter().any(|byte| *byte != 0);
+            forms.extend(Vec::from_iter(little_endian.filter(is_distinct)));
         }
 
         forms.extend(text.parse::<bool>().map(|value| vec![u8::from(value)]));
@@ -147,7 +149,8 @@ fn parse_hex(text: &str) -> Option<Vec<u8>> {
 }
 
 /// Decodes UTF-16 with a byte order mark, and Latin-1.
-fn legacy_text(bytes: &[u8]) -> Option<String> {
+#[must_use]
+pub fn legacy_text(bytes: &[u8]) -> Option<String> {
     let is_text =
         matches!(bytes, [0xfe, 0xff, ..] | [0xff, 0xfe, ..]) || bytes.iter().all(|byte| *byte >= b'\t');
     (is_text && bytes.len() <= PARSED_BYTES_MAX).then(|| decode_text(bytes))
@@ -221,6 +224,7 @@ mod tests {
             (r"^\d+$", &b"abcd"[..]),
             ("12849", b"21"),
             ("43", b"\0\0\0\x2a"),
+            ("256", b"\0\x01\0\0"),
             ("16777217", &16_777_216_f32.to_be_bytes()),
             ("\n", br"C:\new"),
             ("x", br#""\ud83d \u12 \"#),

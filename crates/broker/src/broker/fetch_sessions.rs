@@ -30,6 +30,9 @@ use klamm_storage::read::plan::{FetchKey, FetchParams};
 /// `min.incremental.fetch.session.eviction.ms`, which is also a constant there.
 const EVICTION_MS: u64 = 120_000;
 
+/// A session that has been unused for this long is closed. Its client has probably left, and can open another.
+const EXPIRY_MS: u64 = 600_000;
+
 /// The limit on partitions across all sessions, which take about 100 MiB. Beyond it, clients fetch without a
 /// session.
 const PARTITIONS_MAX: usize = 500_000;
@@ -291,6 +294,13 @@ impl FetchSessions {
         let slot = self.by_id.lock().unpoisoned().remove(&session_id);
         // Ending thousands of rests takes a while, so the lock is released first.
         drop(slot);
+    }
+
+    /// Closes the sessions of clients that have left without closing them.
+    pub(crate) fn expire(&self, now: MonoMs) {
+        let is_expired = |_: &i32, slot: &mut Slot| now.since_ms(slot.last_used) >= EXPIRY_MS;
+        let expired = Vec::from_iter(self.by_id.lock().unpoisoned().extract_if(.., is_expired));
+        drop(expired);
     }
 
     /// Records a session's new size. A session that has grown too large is closed, and its client continues
@@ -567,6 +577,21 @@ mod tests {
         );
         let (_, all) = sessions.resolve(now, request(9, 2, &[], &[]), || 0).unwrap();
         assert_eq!(order(&all), [(1, 8), (0, 5)], "a partition that returned records moves to the end");
+    }
+
+    #[test]
+    fn only_an_unused_session_expires() {
+        let sessions = FetchSessions::new(10);
+        for id in [1, 2] {
+            sessions.resolve(MonoMs(0), request(0, 0, &[(0, 0)], &[]), || id).unwrap();
+        }
+        sessions.resolve(MonoMs(1), request(2, 1, &[], &[]), || 0).unwrap();
+
+        sessions.expire(MonoMs(EXPIRY_MS));
+
+        let resume =
+            |id, epoch| sessions.resolve(MonoMs(EXPIRY_MS), request(id, epoch, &[], &[]), || 0).err();
+        assert_eq!([resume(1, 1), resume(2, 2)], [Some(SessionError::NotFound), None]);
     }
 
     #[test]

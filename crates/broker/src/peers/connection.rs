@@ -35,6 +35,10 @@ const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// bytes arrive.
 const FETCH_RESPONSE_BYTES_MAX: usize = i32::MAX as usize;
 
+/// A buffer that has grown beyond this size is given up after this many smaller responses in a row.
+const KEPT_BUFFER_BYTES: usize = 64 << 10;
+const SMALL_RESPONSES_MAX: u32 = 16;
+
 /// The reason why a request to another node got no response.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PeerError {
@@ -89,6 +93,8 @@ pub(crate) struct Peer {
     features: BTreeMap<String, i16>,
     correlation_id: i32,
     input: BytesMut,
+    /// How many small responses have arrived since the last large one.
+    small_response_count: u32,
     /// The traffic since the owner has last reset these counts.
     pub(crate) sent_bytes: u64,
     pub(crate) received_bytes: u64,
@@ -158,6 +164,7 @@ impl Peer {
             features: BTreeMap::new(),
             correlation_id: 0,
             input: BytesMut::new(),
+            small_response_count: 0,
             sent_bytes: 0,
             received_bytes: 0,
             reauthentication: None,
@@ -303,11 +310,22 @@ impl Peer {
         let frame = read_frame(&mut self.transport, &mut self.input, bytes_max).await?;
         let frame = frame.ok_or(PeerError::Closed)?;
         self.received_bytes += (size_of::<i32>() + frame.len()) as u64;
+        self.release_idle_buffer(frame.len());
+
         let (correlation_id, response) =
             decode_response_with(frame.freeze(), api, version, request.response_decoder())?;
         if correlation_id != self.correlation_id {
             return Err(PeerError::UnexpectedResponse);
         }
         Ok(response)
+    }
+
+    /// A busy follower reuses its buffer, but one that has caught up must not keep the largest that it ever needed.
+    fn release_idle_buffer(&mut self, response_bytes: usize) {
+        let is_small = response_bytes <= KEPT_BUFFER_BYTES;
+        self.small_response_count = if is_small { self.small_response_count.saturating_add(1) } else { 0 };
+        if self.small_response_count == SMALL_RESPONSES_MAX {
+            self.input = BytesMut::from(&self.input[..]);
+        }
     }
 }

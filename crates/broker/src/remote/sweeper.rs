@@ -20,6 +20,7 @@ use klamm_protocol::topics::METADATA_TOPIC;
 use klamm_storage::partition::Partition;
 use klamm_tiering::documents::{Handover, TopicNote};
 use klamm_tiering::{PartitionCatalog, PartitionId};
+use klamm_util::sync::Poison as _;
 
 use super::context::Remote;
 use super::error::RemoteError;
@@ -41,6 +42,8 @@ pub(super) async fn run(remote: Remote) {
             }
         }
 
+        Box::pin(forget_deleted_partitions(&remote)).await;
+
         // A topic that was deleted by mistake can be restored for a while.
         let mut partitions = candidates(&remote).await;
         let now = remote.now();
@@ -60,6 +63,27 @@ pub(super) async fn run(remote: Remote) {
             if let Err(error) = Box::pin(sweep(&remote, catalog)).await {
                 remote.report(catalog.id(), "delete a remote segment", &error);
             }
+        }
+    }
+}
+
+/// Every broker drops the entries of deleted topics from its catalogs, once their segments are gone.
+async fn forget_deleted_partitions(remote: &Remote) {
+    let is_deleted = |id: &PartitionId| remote.broker.topics.load().by_id(id.topic_id).is_none();
+    let views = Vec::from_iter(remote.storage.metadata.lock().unpoisoned().values().cloned());
+
+    let mut candidates = Vec::new();
+    for view in &views {
+        let state = view.state.lock().unpoisoned();
+        let empty = state.catalog.partitions().filter(|partition| partition.segments().next().is_none());
+        candidates.extend(
+            empty.map(|partition| partition.id()).filter(|id| is_deleted(id)).map(|id| (view, id.clone())),
+        );
+    }
+
+    if !candidates.is_empty() && await_current_metadata(remote).await {
+        for (view, id) in candidates.iter().filter(|(_, id)| is_deleted(id)) {
+            view.state.lock().unpoisoned().catalog.forget(id);
         }
     }
 }

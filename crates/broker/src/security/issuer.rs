@@ -14,6 +14,7 @@ use klamm_config::{KeyFetcher, decode_text};
 use klamm_host::{Host, Pool};
 use klamm_log::disk::Disk;
 use klamm_protocol::records::crc32c;
+use klamm_protocol::time::MonoMs;
 use klamm_security::jwt::{ExpectedClaims, KeySet, KeySetError};
 use klamm_security::sasl::Mechanism;
 use klamm_util::backoff::Backoff;
@@ -35,6 +36,8 @@ const UNKNOWN_KEY_WAIT_MS: u64 = 8_000;
 const WAIT_POLL_INTERVAL_MS: u64 = 50;
 /// How many unknown keys are remembered. Forgetting one only delays the rejection of its tokens.
 const UNKNOWN_KEYS_MAX: usize = 256;
+/// How long a key is remembered as unknown. The issuer may publish it later.
+const UNKNOWN_KEY_MEMORY_MS: u64 = 10_000;
 const URL_KEY: &str = "jwks.endpoint.url";
 pub(super) const ALLOW_UNSIGNED: &str = "klamm.sasl.oauthbearer.allow.unsigned";
 
@@ -46,8 +49,8 @@ pub(super) struct TokenIssuer {
     /// The refreshes are numbered from 1. These are the last one that has started, and the last one that has succeeded.
     started_refresh: AtomicU64,
     finished_refresh: AtomicU64,
-    /// The first refresh that can have brought each unknown key, by the checksum of its ID.
-    unknown_keys: Mutex<BTreeMap<u32, u64>>,
+    /// The first refresh that can have brought each unknown key, and when it was seen, by the checksum of its ID.
+    unknown_keys: Mutex<BTreeMap<u32, (u64, MonoMs)>>,
     source: KeySource,
     /// The config key that specifies the source, for error messages.
     config_key: String,
@@ -178,13 +181,13 @@ impl TokenIssuer {
 
     /// Returns whether the token in an OAUTHBEARER message names an unknown key that the issuer may have published since the last
     /// refresh.
-    pub(super) fn awaits_key(&self, message: &[u8]) -> bool {
-        self.refresh_for(message).is_some_and(|number| !self.has_finished(number))
+    pub(super) fn awaits_key(&self, host: &Host, message: &[u8]) -> bool {
+        self.refresh_for(message, host.mono()).is_some_and(|number| !self.has_finished(number))
     }
 
     /// Waits briefly until [`Self::awaits_key`] is false.
     pub(super) async fn wait_for_key(&self, host: &Host, message: &[u8]) {
-        let Some(number) = self.refresh_for(message) else { return };
+        let Some(number) = self.refresh_for(message, host.mono()) else { return };
         let deadline = host.mono().plus_ms(UNKNOWN_KEY_WAIT_MS);
         while !self.has_finished(number) && host.mono() < deadline {
             host.sleep_until(host.mono().plus_ms(WAIT_POLL_INTERVAL_MS)).await;
@@ -192,17 +195,18 @@ impl TokenIssuer {
     }
 
     /// If the message's token has an unknown key, requests a refresh, and returns the number of the first that can bring the key.
-    fn refresh_for(&self, message: &[u8]) -> Option<u64> {
+    fn refresh_for(&self, message: &[u8], now: MonoMs) -> Option<u64> {
         let token = bearer_token(message).filter(|_| !self.expected.is_unsigned)?;
         let id = self.keys.load().unknown_key_id(token)?;
 
         let mut unknown_keys = self.unknown_keys.lock().unpoisoned();
+        unknown_keys.retain(|_, (_, seen_at)| now.since_ms(*seen_at) < UNKNOWN_KEY_MEMORY_MS);
         if unknown_keys.len() >= UNKNOWN_KEYS_MAX {
             unknown_keys.clear();
         }
-        let number = *unknown_keys
+        let (number, _) = *unknown_keys
             .entry(crc32c(id.as_bytes()))
-            .or_insert(self.started_refresh.load(Ordering::SeqCst) + 1);
+            .or_insert((self.started_refresh.load(Ordering::SeqCst) + 1, now));
         self.saw_unknown_key.store(true, Ordering::SeqCst);
         Some(number)
     }

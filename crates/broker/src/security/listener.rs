@@ -61,6 +61,8 @@ pub(crate) struct ListenerSecurity {
     pub(super) initiator: Option<Arc<Initiator>>,
     /// Present if GSSAPI is enabled.
     pub(super) kerberos: Option<Arc<KerberosService>>,
+    /// Names the JAAS options of Strimzi that have no effect.
+    pub(super) strimzi_warning: Option<String>,
     /// The server-side SCRAM credential that corresponds to `credentials`.
     pub(super) own_credential: Option<ScramCredential>,
     pub(super) frame_bytes_max: usize,
@@ -85,6 +87,9 @@ impl ListenerSecurity {
         }
         if usage.protocol.has_sasl() {
             this.add_sasl(configs, usage, random)?;
+        }
+        if this.mechanisms.contains(&Mechanism::OAuthBearer) {
+            this.strimzi_warning = super::strimzi::check_options(configs)?;
         }
         Ok(this)
     }

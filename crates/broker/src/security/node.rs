@@ -26,7 +26,6 @@ use super::kerberos;
 use super::keys::{SecurityConfigs, SecurityError};
 use super::listener::ListenerSecurity;
 use super::own_token::OwnToken;
-use super::strimzi;
 use super::support::{ListenerUsage, unsupported_settings};
 use crate::observability::exposition::Exposition;
 use crate::request::limits::memory::MemoryBudget;
@@ -378,9 +377,7 @@ impl NodeSecurity {
             check_super_user(config, name, &usage, &security.own_principal())?;
         }
 
-        if security.mechanisms.contains(&Mechanism::OAuthBearer) {
-            warnings.extend(strimzi::check_options(&configs)?);
-        }
+        warnings.extend(security.strimzi_warning.clone());
         warnings.extend(anonymous_super_user(config, name, &usage, &security));
 
         let issuer = || TokenIssuer::new(&configs, config.key_fetcher, &*host.disk()).map(Arc::new);
@@ -404,18 +401,17 @@ impl NodeSecurity {
     }
 }
 
-/// Returns a warning if every client of a listener that is open to the network is a super user.
+/// Returns a warning if everyone who reaches a listener that is open to the network is a super user.
 fn anonymous_super_user(
     config: &BrokerConfig,
     name: &str,
     usage: &ListenerUsage,
     security: &ListenerSecurity,
 ) -> Option<String> {
-    let is_for_clients =
-        usage.opens == Some(false) && config.listeners.iter().any(|listener| listener.name == name);
+    let is_on_network = usage.opens == Some(false);
     let is_anonymous = !usage.protocol.has_sasl() && !security.requires_certificate;
     let principal = ClientIdentity::ANONYMOUS;
-    (is_for_clients && is_anonymous && configured_authorizer(config)?.is_super_user(principal)).then(|| {
+    (is_on_network && is_anonymous && configured_authorizer(config)?.is_super_user(principal)).then(|| {
         format!(
             "super.users has {principal}, so no ACL applies to anyone who can reach {name}; give every listener SASL or client \
              certificates, and remove that user"

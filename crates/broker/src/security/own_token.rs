@@ -99,7 +99,7 @@ impl TokenLogin {
         let lacks =
             |(name, option): &(&str, &str)| text(name).is_none() && !request.options.contains_key(*option);
         let option = |name: &str| text(&format!("sasl.oauthbearer.{name}"));
-        let signs_assertions = option("assertion.claim.iss").is_some()
+        let signs_assertions = option("assertion.claim.iss").is_some() && CLIENT_KEYS.iter().any(lacks)
             || option("jwt.retriever.class").is_some_and(|class| class.ends_with(".JwtBearerJwtRetriever"));
         let required: &[_] = match text(URL_KEY) {
             None => &[(URL_KEY, "unsecuredLoginStringClaim_sub")],

@@ -211,10 +211,10 @@ impl SaslSession {
                 Box::pin(ready(Ok(self.continue_exchange(host, exchange, token))))
             }
             // Clients retry after a closed connection, but may give up after a rejection.
-            _ if self.token_issuer().is_some_and(|issuer| issuer.awaits_key(token)) => {
+            _ if self.token_issuer().is_some_and(|issuer| issuer.awaits_key(host, token)) => {
                 let reason = "the token has a new key, and the issuer's keys have not been fetched again yet"
                     .to_owned();
-                self.phase = Phase::Failed(reason.clone());
+                self.fail(reason.clone());
                 Box::pin(ready(Err(CloseReason::Rejected(reason))))
             }
             _ => Box::pin(ready(Ok(self.try_step(host, token, image)))),

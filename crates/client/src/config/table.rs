@@ -118,6 +118,7 @@ define_properties! {
     SaslOauthbearerClientCredentialsClientId = ("sasl.oauthbearer.client.credentials.client.id", Text, ""),
     SaslOauthbearerClientCredentialsClientSecret =
         ("sasl.oauthbearer.client.credentials.client.secret", Text, ""),
+    SaslLoginRefreshWindowFactor = ("sasl.login.refresh.window.factor", Text, "0.8"),
     SaslOauthbearerScope = ("sasl.oauthbearer.scope", Text, ""),
     SaslOauthbearerHeaderUrlencode = ("sasl.oauthbearer.header.urlencode", Flag, "false"),
     SaslOauthbearerSubClaimName = ("sasl.oauthbearer.sub.claim.name", Text, "sub"),

@@ -122,6 +122,12 @@ impl ConfigValues {
         self.text(key).parse().ok().expect("the property's range fits the requested type")
     }
 
+    #[cfg(feature = "tls")]
+    pub(crate) fn fraction(&self, key: Key) -> Result<f64, Error> {
+        let parsed = self.text(key).parse::<f64>().ok().filter(|part| (0.0..=1.0).contains(part));
+        parsed.ok_or_else(|| self.error(key, "must be from 0 to 1"))
+    }
+
     pub(crate) fn error(&self, key: Key, problem: impl ToString) -> Error {
         match self.explicit.get(&key) {
             Some(entry) => entry.error(problem.to_string()),

@@ -5,6 +5,7 @@
 //! connection is therefore sent once more on a new one, so every request must be safe to repeat.
 
 use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
@@ -17,7 +18,7 @@ use klamm_protocol::time::WallMs;
 use klamm_util::sync::Poison;
 
 use super::proxy::{Proxies, Proxy};
-use super::runtime::{BoxFuture, Runtime, SocketBuffers, Stream};
+use super::runtime::{BoxFuture, Runtime, SocketBuffers};
 use super::tls::Tls;
 use crate::config::{ConfigValues, Properties, Role};
 use crate::core::metadata::Address;
@@ -39,6 +40,8 @@ pub struct HttpClient {
     pub(super) address: Address,
     tls: Option<Tls>,
     proxy: Option<Proxy>,
+    /// Whether the last connection that could be opened went through an optional proxy.
+    needs_proxy: AtomicBool,
     /// The most recently used connection is last.
     idle: Arc<Mutex<Vec<IdleConnection>>>,
 }
@@ -133,6 +136,7 @@ impl HttpClient {
         );
         Ok(Self {
             proxy: Proxies::of_process().select(&url),
+            needs_proxy: false.into(),
             url,
             address,
             tls: is_tls
@@ -331,45 +335,50 @@ impl HttpClient {
         }));
     }
 
+    /// With an optional proxy, this tries both routes, and begins with the one that worked last.
     async fn connect(&self, runtime: &dyn Runtime) -> Result<Sender, AnyError> {
-        let (mut stream, is_proxied) = self.open_route(runtime).await?;
+        let proxy = self.proxy.as_ref();
+        if !proxy.is_some_and(|proxy| proxy.is_optional) {
+            return self.connect_through(proxy, runtime).await;
+        }
+
+        let needs_proxy = self.needs_proxy.load(Ordering::Relaxed);
+        let [first, second] = if needs_proxy { [proxy, None] } else { [None, proxy] };
+        let deadline = runtime.mono().plus_ms(FIRST_ROUTE_MS_MAX);
+        let attempt = runtime.timeout_at(deadline, self.connect_through(first, runtime)).await;
+        let error = match attempt.unwrap_or_else(|| Err(io::Error::from(io::ErrorKind::TimedOut).into())) {
+            Ok(sender) => return Ok(sender),
+            Err(error) => error,
+        };
+
+        // A runtime that forbids an address must not be evaded through the proxy.
+        let kind = error.downcast_ref::<io::Error>().map(io::Error::kind);
+        if second.is_some() && kind == Some(io::ErrorKind::PermissionDenied) {
+            return Err(error);
+        }
+        let sender = self.connect_through(second, runtime).await;
+        let sender = sender.map_err(|other| format!("{error}; on the other route: {other}"))?;
+        self.needs_proxy.store(!needs_proxy, Ordering::Relaxed);
+        Ok(sender)
+    }
+
+    async fn connect_through(
+        &self,
+        proxy: Option<&Proxy>,
+        runtime: &dyn Runtime,
+    ) -> Result<Sender, AnyError> {
+        let mut stream = match proxy {
+            Some(proxy) => proxy.connect(runtime, &self.url).await?,
+            None => runtime.connect(&self.address.host, self.address.port, SocketBuffers::default()).await?,
+        };
         if let Some(tls) = &self.tls {
             stream = tls.wrap(stream, &self.address).await?;
         }
+
         let (sender, connection) =
             hyper::client::conn::http1::handshake(hyper_util::rt::TokioIo::new(stream)).await?;
         runtime.spawn(Box::pin(async { drop(connection.await) }));
-        Ok(Sender { http: sender, is_forwarded: is_proxied && self.tls.is_none() })
-    }
-
-    /// Connects to the server or to its proxy, and returns whether it is the proxy.
-    ///
-    /// An optional proxy is one of two routes. A tunnel is tried first. Plain HTTP goes directly if it can, because the proxy would
-    /// read it.
-    async fn open_route(&self, runtime: &dyn Runtime) -> io::Result<(Box<dyn Stream>, bool)> {
-        let open = async |proxy: Option<&Proxy>| match proxy {
-            Some(proxy) => Ok((proxy.connect(runtime, &self.url).await?, true)),
-            None => Ok((
-                runtime.connect(&self.address.host, self.address.port, SocketBuffers::default()).await?,
-                false,
-            )),
-        };
-        let proxy = self.proxy.as_ref();
-        if !proxy.is_some_and(|proxy| proxy.is_optional) {
-            return open(proxy).await;
-        }
-
-        let [first, second] = if self.tls.is_some() { [proxy, None] } else { [None, proxy] };
-        let attempt = runtime.timeout_at(runtime.mono().plus_ms(FIRST_ROUTE_MS_MAX), open(first)).await;
-        match attempt.unwrap_or(Err(io::ErrorKind::TimedOut.into())) {
-            // A runtime that forbids an address must not be evaded through the proxy.
-            Err(error) if second.is_none() || error.kind() != io::ErrorKind::PermissionDenied => {
-                open(second).await.map_err(|other| {
-                    io::Error::new(other.kind(), format!("{error}; on the other route: {other}"))
-                })
-            }
-            outcome => outcome,
-        }
+        Ok(Sender { http: sender, is_forwarded: proxy.is_some() && self.tls.is_none() })
     }
 }
 
@@ -383,7 +392,7 @@ pub(crate) fn basic_auth_header(credentials: impl AsRef<[u8]>) -> String {
 mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-    use super::super::runtime::TokioRuntime;
+    use super::super::runtime::{Stream, TokioRuntime};
     use super::*;
 
     /// Returns a runtime whose connections lead to a server that responds with the connection's number. The server
@@ -431,33 +440,29 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn plain_http_uses_an_optional_proxy_only_if_the_server_is_out_of_reach() {
-        let options = [("KAFKA_OPTS".to_owned(), "-Dhttp.proxyHost=proxy.test".to_owned())];
-        let proxies = Proxies::new(None, &options).unwrap();
-        // Each server responds with the line of the request.
-        let runtime = TokioRuntime::current().with_connector(|host, _| {
-            let (client, mut server) = tokio::io::duplex(1_024);
-            tokio::spawn(async move {
-                let mut request = [0; 1_024];
-                let _ = server.read(&mut request).await;
-                let target = request.split(|byte| *byte == b' ').nth(1).unwrap();
-                let head = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n", target.len());
-                server.write_all(&[head.as_bytes(), target].concat()).await
-            });
+    async fn an_optional_proxy_is_the_second_route_until_it_has_worked() {
+        let hosts = Arc::new(Mutex::new(Vec::new()));
+        let recorded = hosts.clone();
+        let runtime = TokioRuntime::current().with_connector(move |host, _| {
+            recorded.lock().ignore_poison().push(host.trim_end_matches(".test").to_owned());
             std::future::ready(match host {
                 "far.test" => Err(io::ErrorKind::HostUnreachable.into()),
                 "forbidden.test" => Err(io::ErrorKind::PermissionDenied.into()),
-                _ => Ok(Box::new(client) as Box<dyn Stream>),
+                _ => Ok(Box::new(tokio::io::duplex(1).0) as Box<dyn Stream>),
             })
         });
 
+        let options = [("KAFKA_OPTS".to_owned(), "-Dhttps.proxyHost=proxy.test".to_owned())];
+        let proxy = Proxies::new(None, &options).unwrap().select(&Uri::from_static("https://any.test"));
         for (host, expected) in
-            [("near.test", Some("/a")), ("far.test", Some("http://far.test/a")), ("forbidden.test", None)]
+            [("near", "near near"), ("far", "far proxy proxy"), ("forbidden", "forbidden forbidden")]
         {
-            let mut client = HttpClient::new(&format!("http://{host}"), &Properties::new()).unwrap();
-            client.proxy = proxies.select(&client.url);
-            let response = client.send(&runtime, ("GET", "/a"), &[], None, 100).await;
-            assert_eq!(response.ok().map(|(_, body)| body), expected.map(Bytes::from));
+            let mut client = HttpClient::new(&format!("http://{host}.test"), &Properties::new()).unwrap();
+            client.proxy = proxy.clone();
+            for _ in 0..2 {
+                assert_eq!(client.connect(&runtime).await.is_ok(), host != "forbidden");
+            }
+            assert_eq!(std::mem::take(&mut *hosts.lock().ignore_poison()).join(" "), expected);
         }
     }
 

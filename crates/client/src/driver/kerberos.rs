@@ -76,17 +76,13 @@ fn settings(values: &ConfigValues, module: Option<LoginModule>) -> Result<Initia
         );
     }
 
-    let fraction = |key| {
-        let parsed = values.text(key).parse::<f64>().ok().filter(|part| (0.0..=1.0).contains(part));
-        parsed.ok_or_else(|| values.error(key, "must be from 0 to 1"))
-    };
     let options = module.map(|module| module.options).unwrap_or_default();
     Ok(InitiatorSettings {
         login,
         service: service_name(&options, values.optional(Key::SaslKerberosServiceName)).map_err(jaas_error)?,
         renewal: RenewalPolicy {
-            factor: fraction(Key::SaslKerberosTicketRenewWindowFactor)?,
-            jitter: fraction(Key::SaslKerberosTicketRenewJitter)?,
+            factor: values.fraction(Key::SaslKerberosTicketRenewWindowFactor)?,
+            jitter: values.fraction(Key::SaslKerberosTicketRenewJitter)?,
             interval_ms_min: values.number(Key::SaslKerberosMinTimeBeforeRelogin),
         },
     })

@@ -11,7 +11,7 @@ use std::sync::Mutex;
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use klamm_protocol::time::MonoMs;
-use klamm_security::token::{DEFAULT_RENEWAL_FRACTION, HeldToken};
+use klamm_security::token::HeldToken;
 use klamm_util::backoff::Backoff;
 use klamm_util::sync::Poison as _;
 
@@ -23,7 +23,7 @@ use crate::error::Error;
 
 const ENDPOINT_URL_KEY: Key = Key::SaslOauthbearerTokenEndpointUrl;
 const FETCH_MS_MAX: u64 = 10_000;
-/// How long a renewal may delay a caller that could use the old token instead.
+/// How long a renewal may delay a caller that could use the old token instead. Each failure adds as much again.
 const RENEWAL_MS_MAX: u64 = 2_000;
 /// The pauses after failed requests, as with Java's `sasl.login.retry.backoff.ms`.
 const FIRST_BACKOFF_MS: u64 = 100;
@@ -41,6 +41,8 @@ enum Source {
 
 struct Endpoint {
     request: TokenRequest,
+    /// The fraction of its lifetime after which a token is renewed.
+    renewal_fraction: f64,
     cache: Mutex<Cache>,
     /// Held during a request, so that connections that open together share one token.
     turn: tokio::sync::Mutex<()>,
@@ -121,6 +123,7 @@ impl TokenProvider {
         let request = TokenRequest::new(url, values, options)?;
         Ok(Self(Source::Endpoint(Box::new(Endpoint {
             request,
+            renewal_fraction: values.fraction(Key::SaslLoginRefreshWindowFactor)?,
             cache: Mutex::default(),
             turn: Default::default(),
         }))))
@@ -186,7 +189,9 @@ impl Endpoint {
             }
         };
 
-        let limit_ms = if usable.is_some() { RENEWAL_MS_MAX } else { FETCH_MS_MAX };
+        let attempt = u64::from(self.cache.lock().ignore_poison().failure_count) + 1;
+        let limit_ms =
+            if usable.is_some() { FETCH_MS_MAX.min(attempt * RENEWAL_MS_MAX) } else { FETCH_MS_MAX };
         let timed_out =
             || self.request.network_error(format!("the token endpoint did not respond within {limit_ms} ms"));
         let response = runtime.timeout_at(now.plus_ms(limit_ms), self.request.send(runtime)).await;
@@ -194,7 +199,7 @@ impl Endpoint {
         let mut cache = self.cache.lock().ignore_poison();
         match response.unwrap_or_else(|| Err(timed_out())) {
             Ok((text, lifetime_s)) => {
-                let token = HeldToken::new(text.clone(), lifetime_s, DEFAULT_RENEWAL_FRACTION, now, wall);
+                let token = HeldToken::new(text.clone(), lifetime_s, self.renewal_fraction, now, wall);
                 *cache = Cache { token: Some(token), ..Cache::default() };
                 Ok(text)
             }

@@ -72,8 +72,10 @@ impl Proxies {
         };
         let is_loopback = address.is_some_and(|address| address.is_loopback() || address.is_unspecified())
             || host.rsplit('.').next() == Some("localhost");
+        // A proxy can read plain HTTP, and its own page could pass for the server's response.
+        let is_readable = self.is_optional && url.scheme_str() != Some("https");
 
-        if is_metadata || (is_loopback && !self.includes_loopback) {
+        if is_metadata || is_readable || (is_loopback && !self.includes_loopback) {
             return None;
         }
         Some(Proxy { intercept: self.matcher.intercept(url)?, is_optional: self.is_optional })
@@ -167,12 +169,26 @@ fn from_java_options(environment: &[(String, String)]) -> Matcher {
         value.map(|value| value.trim_matches(['"', '\'']))
     };
 
-    let [http, https] = [("http", "80"), ("https", "443")].map(|(scheme, default_port)| {
-        let port = property(&format!("{scheme}.proxyPort")).unwrap_or(default_port);
-        let url = property(&format!("{scheme}.proxyHost")).map(|host| format!("http://{host}:{port}"));
-        url.filter(|url| is_usable(url)).unwrap_or_default()
-    });
-    matcher(&http, &https, &property("http.nonProxyHosts").unwrap_or_default().replace('|', ","))
+    let port = property("https.proxyPort").unwrap_or("443");
+    let https = property("https.proxyHost").map(|host| format!("http://{host}:{port}"));
+    let https = https.filter(|url| is_usable(url)).unwrap_or_default();
+    matcher(
+        "",
+        &https,
+        &Vec::from_iter(property("http.nonProxyHosts").unwrap_or_default().split('|').map(as_range))
+            .join(","),
+    )
+}
+
+/// Turns Java's `10.1.*` into `10.1.0.0/16`, and returns any other entry unchanged.
+fn as_range(entry: &str) -> String {
+    let start = entry.trim_end_matches(['*', '.']);
+    let octets = start.split('.').count();
+    if octets < 4 && start.split('.').all(|octet| octet.parse::<u8>().is_ok()) {
+        format!("{start}{}/{}", ".0".repeat(4 - octets), 8 * octets)
+    } else {
+        entry.to_owned()
+    }
 }
 
 fn matcher(http: &str, https: &str, exceptions: &str) -> Matcher {
@@ -246,10 +262,14 @@ mod tests {
     fn javas_options_name_a_proxy_too() {
         let variables = [(
             "KAFKA_OPTS",
-            "-Xmx1g -Dhttps.proxyHost=p.test -Dhttps.proxyPort=3128 -Dhttp.nonProxyHosts=\"*.a.test|b.test\"",
+            "-Xmx1g -Dhttps.proxyHost=p.test -Dhttps.proxyPort=3128 -Dhttp.nonProxyHosts=\"*.a.test|b.test|192.0.*\"",
         )];
-        let urls = ["https://c.test", "http://c.test", "https://x.a.test", "https://b.test"];
-        assert_eq!(urls.map(|url| is_proxied(None, &variables, url)), [true, false, false, false]);
+        let urls =
+            ["https://c.test", "http://c.test", "https://x.a.test", "https://b.test", "https://192.0.2.1"];
+        assert_eq!(urls.map(|url| is_proxied(None, &variables, url)), [true, false, false, false, false]);
+
+        let optional = Proxies { is_optional: true, ..Proxies::new(Some("http://p.test"), &[]).unwrap() };
+        assert!(optional.select(&Uri::from_static("http://c.test")).is_none());
     }
 
     proptest::proptest! {

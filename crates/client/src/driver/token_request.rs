@@ -65,9 +65,12 @@ impl TokenRequest {
         }
         let is_bearer_grant = retriever.ends_with(".JwtBearerJwtRetriever")
             || values.text(Key::SaslOauthbearerGrantType) == JWT_BEARER_GRANT;
-        let has_assertion = [Key::SaslOauthbearerAssertionFile, Key::SaslOauthbearerAssertionClaimIss]
-            .into_iter()
-            .any(|key| values.optional(key).is_some());
+        let has = |key| values.optional(key).is_some();
+        let has_key = has(Key::SaslOauthbearerAssertionPrivateKeyFile)
+            || has(Key::SaslOauthbearerAssertionPrivateKeyPem);
+        let has_secret = lookup(Key::SaslOauthbearerClientCredentialsClientSecret, "clientSecret").is_some();
+        let has_assertion = has(Key::SaslOauthbearerAssertionFile)
+            || has(Key::SaslOauthbearerAssertionClaimIss) && (has_key || !has_secret);
 
         let grant = if is_bearer_grant { JWT_BEARER_GRANT } else { "client_credentials" };
         let mut form = vec![("grant_type", grant.to_owned())];

@@ -107,8 +107,11 @@ impl Servers {
             properties.resolved(key, &resolve_config_provider)
         };
         let get = |key: &str| lookup(key).map_err(SetupError::Property);
+        let source = get("bearer.auth.credentials.source")?.unwrap_or_default().to_ascii_uppercase();
         let default_authorization = match get("basic.auth.user.info")? {
             Some(user_info) => Some(basic_auth_header(&user_info)),
+            // A token that was pasted before the source was set has probably expired.
+            None if cfg!(feature = "tls") && source.contains("OAUTHBEARER") => None,
             None => get("bearer.auth.token")?.map(|token| format!("Bearer {token}")),
         };
 

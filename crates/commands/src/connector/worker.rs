@@ -111,7 +111,7 @@ impl Worker {
     pub(super) fn new(url: Option<&str>, session: &Session, timeout: Option<Duration>) -> Result<Self> {
         let url = url.or(session.properties.get(URL_KEY)).unwrap_or(DEFAULT_URL);
         let properties = Bootstrap::from(&session.properties).common()?;
-        let login = ClientLogin::of_client(&properties)?;
+        let login = ClientLogin::of_client(&properties);
         let timeout = timeout.unwrap_or(DEFAULT_TIMEOUT);
         let api = ConnectApi::new(url, properties, timeout).map_err(usage_error)?.with_login(login);
         Ok(Self { api, timeout })

@@ -5,15 +5,25 @@ use klamm_admin::records::{Decoded, Decoder, JsonForm, Pattern, Problem, RecordP
 use klamm_client::ConsumedRecord;
 use klamm_client::schema_registry::SchemaRegistry;
 
+use crate::numbers::Numbers;
+
 pub(super) struct Grep {
     pattern: Pattern,
     registry: Option<SchemaRegistry>,
+    /// The parts that may have a schema, because the user has not called them numbers.
+    parts: Vec<RecordPart>,
     has_warned: bool,
 }
 
 impl Grep {
-    pub(super) fn new(regex: regex::bytes::Regex, registry: Option<SchemaRegistry>) -> Self {
-        Self { pattern: Pattern::new(regex), registry, has_warned: false }
+    pub(super) fn new(
+        regex: regex::bytes::Regex,
+        registry: Option<SchemaRegistry>,
+        numbers: &Numbers,
+    ) -> Self {
+        let parts =
+            [RecordPart::Key, RecordPart::Value].into_iter().filter(|part| !numbers.has(*part)).collect();
+        Self { pattern: Pattern::new(regex), registry, parts, has_warned: false }
     }
 
     /// `fields` is the record as it will be printed.
@@ -25,7 +35,7 @@ impl Grep {
         }
 
         let decoder = Decoder { registry: self.registry.as_ref(), form: JsonForm::Readable };
-        for part in [RecordPart::Key, RecordPart::Value] {
+        for &part in &self.parts {
             let Some(decoded) = decoder.decode(record, part).await else { continue };
             if decoded.format.is_some() && self.pattern.matches(&decoded) {
                 return true;
@@ -33,10 +43,10 @@ impl Grep {
             if let Some(problem) = decoded.problem
                 && !std::mem::replace(&mut self.has_warned, true)
             {
-                let advice = if matches!(problem, Problem::Data(_)) {
-                    ""
-                } else {
+                let advice = if matches!(problem, Problem::NoRegistry) {
                     "; name the registry with --registry URL"
+                } else {
+                    ""
                 };
                 tracing::warn!("--grep may miss records that it cannot decode: {problem}{advice}");
             }

@@ -60,7 +60,11 @@ impl Printer {
         warn_of_unknown_modifiers(&format);
 
         let grep = match &args.grep {
-            Some(regex) => Some(Grep::new(regex.clone(), args.formats.optional_registry(properties)?)),
+            Some(regex) => Some(Grep::new(
+                regex.clone(),
+                args.formats.optional_registry(properties)?,
+                &args.formats.numbers(),
+            )),
             None => args.formats.check_registry_is_used().map(|()| None)?,
         };
         let schemas = args.formats.schemas(properties).await?;

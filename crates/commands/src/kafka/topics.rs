@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, ensure};
+use klamm_admin::risks;
+use klamm_admin::topics::Roles;
 use klamm_client::admin::{
     ConfigEntry, ConfigKind, ConfigResource, ConfigSource, NewPartitions, PartitionDescription, Reassignment,
     TopicDescription,
@@ -90,6 +92,16 @@ async fn run(options: &Options) -> Result<()> {
             "Topic{} '{requested}' does not exist as expected",
             id.map_or("", |_| "Id")
         );
+    }
+
+    // Kafka's tool makes these changes without a word, and scripts rely on that. A warning cannot break them.
+    for topic in topics.keys() {
+        let concern = match action {
+            "delete" => risks::of_deletion(&Roles::default(), topic),
+            "alter" => Roles::default().of(topic).map(|role| format!("{topic}: {}", role.growth())),
+            _ => None,
+        };
+        concern.inspect(|concern| crate::exit::print_stderr(format_args!("WARNING: {concern}")));
     }
 
     match action {

@@ -9,6 +9,16 @@ use klamm_admin::format::{Format, RecordFields, TextEncoding};
 
 /// Habits show in the first lines of a file, and looking at all of them would slow large files down.
 const INSPECTED_RECORDS: u64 = 1_000;
+/// The names in a header, with the letters that they have in a format.
+const COLUMNS: [(&str, char); 7] = [
+    ("key", 'k'),
+    ("value", 's'),
+    ("headers", 'h'),
+    ("partition", 'p'),
+    ("timestamp", 'T'),
+    ("topic", 't'),
+    ("offset", 'o'),
+];
 const CELL_SEPARATORS: [&[u8]; 3] = [b",", b";", b"\t"];
 
 /// Something in the input that changes the records unless an option is given.
@@ -32,6 +42,19 @@ pub(super) enum Habit {
     QuotedCells,
     #[error("the first line looks like a header, but becomes a record; add --csv to skip it")]
     HeaderRow,
+    #[error("the first row becomes a record; if it is a header, add --skip 1")]
+    UnknownHeader,
+}
+
+/// A file's header contradicts the options.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum WrongColumns {
+    #[error("the header has another separator; use -K '{separator}'")]
+    Separator { separator: String },
+    #[error(
+        "the header has other columns; read them with -f '{format}\\n', or copy the console's export of JSON lines with --json"
+    )]
+    Order { format: String },
 }
 
 /// Inspects the lines of one run.
@@ -43,6 +66,8 @@ pub(super) struct Habits {
     reads_cells: bool,
     expects_carriage_returns: bool,
     separator: Option<Vec<u8>>,
+    /// The letters of the format's fields.
+    letters: String,
     reported: BTreeSet<Habit>,
     /// The first line, until a line has had a key.
     keyless_line: Option<Vec<u8>>,
@@ -57,6 +82,7 @@ impl Habits {
             reads_cells: format.has_quoted_cells,
             expects_carriage_returns: format.line_end().is_some_and(|end| end.contains(&b'\r')),
             separator: format.separator().map(<[u8]>::to_vec),
+            letters: format.letters().collect(),
             reported: BTreeSet::new(),
             keyless_line: None,
             has_seen_key: false,
@@ -79,9 +105,10 @@ impl Habits {
         if is_text {
             let found = [
                 (Habit::CarriageReturn, is_raw && !self.expects_carriage_returns && line.contains(&b'\r')),
-                (Habit::LegacyEncoding, is_raw && str::from_utf8(line).is_err()),
+                (Habit::LegacyEncoding, str::from_utf8(line).is_err()),
                 (Habit::QuotedCells, !self.reads_cells && self.has_quoted_cells(line.trim_ascii_end())),
-                (Habit::HeaderRow, number == 1 && self.is_header(line)),
+                (Habit::HeaderRow, number == 1 && self.separator.is_some() && self.header(line).is_some()),
+                (Habit::UnknownHeader, number == 1 && self.may_be_header(line)),
             ];
             habits.extend(found.into_iter().filter_map(|(habit, is_found)| is_found.then_some(habit)));
         }
@@ -91,9 +118,28 @@ impl Habits {
     }
 
     /// Returns whether a row of a spreadsheet is no record, because it is empty or describes the columns.
-    pub(super) fn is_filler(&self, line: &[u8], is_before_records: bool) -> bool {
-        let is_empty = || self.cells(line).all(|cell| cell.trim_ascii().is_empty());
-        self.reads_cells && (is_empty() || is_before_records && self.is_header(line))
+    pub(super) fn is_filler(&self, line: &[u8], is_before_records: bool) -> Result<bool, WrongColumns> {
+        if !self.reads_cells {
+            return Ok(false);
+        }
+        let Some((separator, letters)) = is_before_records.then(|| self.header(line)).flatten() else {
+            return Ok(self.cells(line).all(|cell| cell.trim_ascii().is_empty()));
+        };
+
+        let has_separator = self.separator.as_ref().is_none_or(|own| *own == separator);
+        let separator = separator.escape_ascii().to_string();
+        match letters {
+            Some(letters) if letters != self.letters && letters != "ks" => {
+                let fields = Vec::from_iter(letters.chars().map(|letter| match letter {
+                    'T' => "%T{iso}".to_owned(),
+                    _ => format!("%{letter}"),
+                }));
+                Err(WrongColumns::Order { format: fields.join(&separator) })
+            }
+            Some(letters) if letters != self.letters => Err(WrongColumns::Separator { separator }),
+            _ if !has_separator => Err(WrongColumns::Separator { separator }),
+            _ => Ok(true),
+        }
     }
 
     /// Remembers whether `-K` has found its separator in a line.
@@ -140,20 +186,58 @@ impl Habits {
         first_cells.any(|cell| cell.starts_with(b"\"")) && (is_table || is_doubled())
     }
 
-    fn is_header(&self, line: &[u8]) -> bool {
-        let is_name = |cell: &[u8]| {
-            let name = String::from_utf8_lossy(cell).trim().trim_matches(['"', '\u{feff}']).to_lowercase();
-            ["key", "value", "headers", "partition", "timestamp", "topic", "offset"].contains(&name.as_str())
+    /// Returns the separator and the fields' letters, if a line has only the names of columns, or Excel's `sep=;`.
+    fn header(&self, line: &[u8]) -> Option<(Vec<u8>, Option<String>)> {
+        let line = String::from_utf8_lossy(line);
+        let line = line.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']);
+        if let Some(separator) = line.strip_prefix("sep=").filter(|separator| separator.len() == 1) {
+            return Some((separator.into(), None));
+        }
+
+        let letter = |cell: &str| {
+            let name = cell.trim().trim_matches('"').to_lowercase();
+            COLUMNS.iter().find(|(known, _)| *known == name).map(|(_, letter)| *letter)
         };
-        let is_excel_hint = line.trim_ascii_end().len() <= "sep=;".len() && line.starts_with(b"sep=");
-        is_excel_hint
-            || (self.reads_cells || self.cells(line).nth(1).is_some()) && self.cells(line).all(is_name)
+        self.separator.as_deref().into_iter().chain(CELL_SEPARATORS).find_map(|separator| {
+            let text = str::from_utf8(separator).ok()?;
+            let letters: String =
+                line.trim_end_matches(text).split(text).map(letter).collect::<Option<_>>()?;
+            (self.reads_cells || letters.len() > 1).then(|| (separator.to_vec(), Some(letters)))
+        })
+    }
+
+    /// Most data has a digit somewhere in its first row, and the names of columns have none.
+    fn may_be_header(&self, line: &[u8]) -> bool {
+        let is_name =
+            |cell: &[u8]| cell.iter().all(|byte| byte.is_ascii_alphabetic() || b"\"_ \n".contains(byte));
+        self.reads_cells && self.cells(line).all(is_name)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_header_is_skipped_only_if_it_agrees_with_the_options() {
+        let advice = |key_separator, line: &str| {
+            let mut format = Format::lines(key_separator, false);
+            format.has_quoted_cells = true;
+            Habits::new(&format, true).is_filler(line.as_bytes(), true).map_err(|error| error.to_string())
+        };
+        for (key_separator, line) in [(Some(","), "Key,Value,,\n"), (Some(";"), "sep=;\n"), (None, "value\n")]
+        {
+            assert_eq!(advice(key_separator, line), Ok(true), "{line}");
+        }
+        for (key_separator, line, option) in [
+            (Some(","), "value,key\n", r"-f '%s,%k\n'"),
+            (Some(","), "key;value\n", "-K ';'"),
+            (Some(","), "sep=;\n", "-K ';'"),
+            (None, "key\tvalue\n", r"-K '\t'"),
+        ] {
+            assert!(advice(key_separator, line).unwrap_err().contains(option), "{line}");
+        }
+    }
 
     #[test]
     fn each_habit_is_reported_once_and_ordinary_lines_are_not() {

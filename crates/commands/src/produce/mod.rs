@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use klamm_admin::format::{Format, ReadError, RecordFields, TextDecoder};
+use klamm_admin::records::RecordPart;
 use klamm_client::{
     Admin, Delivery, Error, ErrorCode, Producer, Properties, Record, RecordMetadata, Transaction,
 };
@@ -79,6 +80,9 @@ pub struct Produce {
     /// header such as key,value. Give the separator with -K.
     #[arg(long)]
     csv: bool,
+    /// Skip this many lines at the start of each input, such as a title or a header.
+    #[arg(long, value_name = "LINES", default_value_t = 0, hide_default_value = true)]
+    skip: u64,
     /// The compression codec: none, gzip, snappy, lz4 or zstd.
     #[arg(short = 'z', long, value_name = "CODEC")]
     compression: Option<String>,
@@ -124,7 +128,7 @@ struct InputSender<'a> {
     pacer: Pacer,
     line_bytes_max: usize,
     prints_json: bool,
-    /// Set if each line is JSON, in which case a blank line is not a record.
+    /// Set if each line must have JSON, a number or a key, in which case a blank line is not a record.
     skips_blank_lines: bool,
     progress: Progress,
     written_count: u64,
@@ -160,6 +164,9 @@ pub(crate) async fn run(args: Produce, session: &mut Session) -> Result<()> {
         args.format.clone().unwrap_or_else(|| Format::lines(args.key_separator.as_deref(), args.json));
     format.null = args.null.clone().map(String::into_bytes);
     format.has_quoted_cells = args.csv;
+    if args.text || args.csv {
+        format.remove_carriage_returns();
+    }
     warn_of_unknown_modifiers(&format);
     // JSON escaping can expand one byte to six.
     let line_bytes_max = properties
@@ -185,8 +192,10 @@ pub(crate) async fn run(args: Produce, session: &mut Session) -> Result<()> {
     let is_all_json = args.json || has_json_values && args.key_separator.is_none() && args.format.is_none();
     let converts_text = args.text || args.csv || is_all_json;
     let is_interactive = args.files.is_empty() && std::io::stdin().is_terminal();
+    let needs_text = numbers.has(RecordPart::Value) && args.null.as_deref() != Some("")
+        || args.text && format.separator().is_some();
     let mut sender = InputSender {
-        skips_blank_lines: args.json || has_json_values,
+        skips_blank_lines: args.json || has_json_values || needs_text,
         progress: if is_interactive { Progress::hidden() } else { session.progress("records written") },
         args: &args,
         habits: Habits::new(&format, converts_text),
@@ -302,7 +311,7 @@ impl InputSender<'_> {
         let mut chunks = read_ahead(self.args.files.get(file).filter(|path| *path != "-").cloned());
         let mut input = Vec::new();
         let mut decoder = TextDecoder::default();
-        decoder.keeps_invalid_bytes = !(self.args.text || self.args.csv);
+        decoder.is_lossless = !(self.args.text || self.args.csv);
         let mut line = 1;
         let mut has_records = false;
         let mut is_eof = false;
@@ -370,20 +379,31 @@ impl InputSender<'_> {
         is_eof: bool,
         has_records: bool,
         number: u64,
-    ) -> Result<Option<(Option<RecordFields<'a>>, usize)>, ReadError> {
-        let Some(parsed) = self.format.read(input, is_eof).transpose() else { return Ok(None) };
+    ) -> Result<Option<(Option<RecordFields<'a>>, usize)>> {
         let first_line = || input.split_inclusive(|byte| *byte == b'\n').next().unwrap_or_default();
+        if number <= self.args.skip {
+            let is_complete = first_line().ends_with(b"\n") || is_eof && !input.is_empty();
+            return Ok(is_complete.then(|| (None, first_line().len())));
+        }
+
+        let Some(parsed) = self.format.read(input, is_eof).transpose() else { return Ok(None) };
         let line = parsed.as_ref().map_or_else(|_| first_line(), |(_, count)| &input[..*count]);
-        if self.skips_blank_lines && line.trim_ascii().is_empty() || self.habits.is_filler(line, !has_records)
+        if self.skips_blank_lines && line.trim_ascii().is_empty()
+            || self.habits.is_filler(line, !has_records)?
         {
             return Ok(Some((None, line.len())));
         }
 
         // A habit often explains why the line cannot be parsed.
-        for habit in self.habits.inspect(line, number) {
+        for habit in self.habits.inspect(line, number - self.args.skip) {
             tracing::warn!("{habit}");
         }
-        let (record, count) = parsed?;
+        let (record, count) = parsed.map_err(|error| match error {
+            ReadError::MissingLiteral { .. } if self.args.csv => {
+                anyhow::anyhow!("{error}; check the separator, and leave out a title with --skip LINES")
+            }
+            _ => error.into(),
+        })?;
         self.habits.note_key(&record, line);
         Ok(Some((Some(record), count)))
     }

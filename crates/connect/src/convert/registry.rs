@@ -182,13 +182,22 @@ fn undecodable(id: SchemaId, cause: impl std::fmt::Display) -> TaskError {
     TaskError::BadRecord(format!("schema {id}: {cause}"))
 }
 
+fn has_tls_options(jaas: &str) -> bool {
+    let modules = klamm_security::jaas::parse(jaas).unwrap_or_default();
+    modules.iter().flat_map(|module| module.options.keys()).any(|option| option.starts_with("ssl."))
+}
+
 fn registry_client(settings: &Settings<'_>, runtime: &Arc<dyn Runtime>) -> Option<SchemaRegistry> {
     const URL: &str = "schema.registry.url";
     let mut properties = Properties::new();
     for key in SECRET_KEYS {
-        if let Some(value) = settings.password(key) {
-            properties = properties.set_verbatim(key, value);
+        let Some(value) = settings.password(key) else { continue };
+        if key == "sasl.jaas.config" && has_tls_options(&value) {
+            settings
+                .problem(key, "must not have ssl.* options, because they could name any key of the worker");
+            return None;
         }
+        properties = properties.set_verbatim(key, value);
     }
     for key in TOKEN_KEYS {
         let Some(value) = settings.optional(key) else { continue };

@@ -256,7 +256,7 @@ fn records_that_were_deleted_unread_are_a_warning() {
 }
 
 #[test]
-fn outages_recreated_topics_and_offsets_beyond_the_end_are_ok() {
+fn outages_and_recreated_topics_are_ok_but_a_lasting_offset_beyond_the_end_is_not() {
     let mut sim = Simulation::new();
     sim.play(&[(12, 100, Some(99))]);
     sim.now += 3_600_000;
@@ -267,7 +267,8 @@ fn outages_recreated_topics_and_offsets_beyond_the_end_are_ok() {
     assert_eq!(sim.play(&[(3, 9, Some(8))])[0], "Ok 3");
     sim.offset = 999;
     assert_eq!((sim.round(0, None), sim.lag.groups["g"].lag()), (Status::Ok, 0));
-    assert_eq!(sim.describe(), "t-0: the committed offset 999 is beyond the end offset");
+    assert_eq!(sim.round(0, None), Status::Warn);
+    assert!(sim.describe().starts_with("t-0: the committed offset 999 is beyond the end offset"));
 }
 
 #[test]

@@ -121,9 +121,11 @@ impl Provider {
             ("scope", &self.settings.scope),
         ];
 
-        // Entra ID needs the scope. Other providers refuse it if the user has granted only a part of it.
+        // Entra ID needs the scope. Salesforce refuses it, and others do if the user has granted only a part of it.
         match self.request_tokens(&discovery, form.into()).await {
-            Err(ProviderError::Response(ResponseError::Refused { code, .. })) if code == "invalid_scope" => {
+            Err(ProviderError::Response(ResponseError::Refused { code, .. }))
+                if code == "invalid_scope" || code == "invalid_request" =>
+            {
                 self.request_tokens(&discovery, form[..2].into()).await
             }
             outcome => outcome,

@@ -6,6 +6,7 @@
 //! - The records of a partition are in the order of their offsets.
 //! - An export that is incomplete ends with a line that says so, and then with a broken connection. A proxy that speaks HTTP/1.0
 //!   to the console would hide the broken connection.
+//! - If the filter could not judge some records, the last line says so too, but the download succeeds.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -26,6 +27,7 @@ use tokio::time::{Instant, timeout};
 use super::display::preview;
 use super::filter::{Filter, Unsearchable};
 use super::search::{TIME_SLICE, TRANSFER_TIME_MAX};
+use crate::display::pluralize;
 
 pub(crate) const EXPORT_TIME_MAX: Duration = Duration::from_hours(1);
 /// How long an export waits for a browser that reads nothing.
@@ -50,8 +52,6 @@ pub(crate) struct Export {
 enum ExportError {
     #[error(transparent)]
     Cluster(#[from] klamm_client::Error),
-    #[error("the filter cannot be applied: {0}")]
-    Filter(Unsearchable),
     #[error("a record cannot be decoded: {0}")]
     Decoding(Problem),
     #[error("it took more than an hour")]
@@ -85,13 +85,16 @@ impl Export {
         let mut text = if self.is_csv { CSV_HEAD.into() } else { Vec::new() };
         let json_lines = Format::lines(None, true);
         let mut slice_start = Instant::now();
+        let mut unjudged = None;
 
         for (partition, mut range) in self.offsets.clone() {
             while !range.is_empty() {
                 let mut fetched = self.fetch(partition, range.clone(), FETCH_BYTES).await?;
                 for records in &mut fetched {
                     for record in &records? {
-                        self.write(&record, &json_lines, &mut text).await?;
+                        if let Some(reason) = self.write(&record, &json_lines, &mut text).await? {
+                            unjudged.get_or_insert((0_i64, reason)).0 += 1;
+                        }
                         if text.len() >= CHUNK_BYTES {
                             send(std::mem::take(&mut text)).await?;
                         }
@@ -107,6 +110,13 @@ impl Export {
                 send(std::mem::take(&mut text)).await?;
             }
         }
+
+        if let Some((count, reason)) = unjudged {
+            text.extend(last_line(&format!(
+                "the filter could not judge {}: {reason}",
+                pluralize(count, "record")
+            )));
+        }
         send(text).await
     }
 
@@ -120,22 +130,21 @@ impl Export {
         self.admin.with_extra_timeout(TRANSFER_TIME_MAX).fetch(wanted, self.reads_committed).await?.one()
     }
 
+    /// Returns the reason if it is unknown whether the record matches.
     async fn write(
         &self,
         record: &ConsumedRecord<'_>,
         json_lines: &Format,
         out: &mut Vec<u8>,
-    ) -> Result<(), ExportError> {
+    ) -> Result<Option<Unsearchable>, ExportError> {
         let decoder = Decoder { registry: self.registry.as_deref(), form: JsonForm::Readable };
         match self.filter.matches(record, decoder).await {
             Ok(true) if self.is_csv => write_row(record, decoder, out).await?,
             Ok(true) => json_lines.write(&RecordFields::from(record), out),
-            Err(reason @ Unsearchable::Undecodable(Problem::Registry(_))) => {
-                return Err(ExportError::Filter(reason));
-            }
-            Ok(false) | Err(_) => {}
+            Ok(false) | Err(Unsearchable::Binary) => {}
+            Err(reason) => return Ok(Some(reason)),
         }
-        Ok(())
+        Ok(None)
     }
 }
 
@@ -148,8 +157,13 @@ async fn write_row(
     let whole = |data: &Decoded<'_>| data.number().unwrap_or_else(|| preview(data, usize::MAX));
     let parts =
         [decoder.decode(record, RecordPart::Key).await, decoder.decode(record, RecordPart::Value).await];
-    if let Some(problem @ Problem::Registry(_)) = parts.iter().flatten().find_map(|part| part.problem.clone())
-    {
+    // A `Long` only looks as if it had a schema ID.
+    let problem = parts
+        .iter()
+        .flatten()
+        .filter(|part| part.number_type().is_none())
+        .find_map(|part| part.problem.clone());
+    if let Some(problem @ Problem::Registry(_)) = problem {
         return Err(ExportError::Decoding(problem));
     }
 
@@ -171,14 +185,16 @@ async fn write_row(
     Ok(())
 }
 
+fn last_line(reason: &str) -> Vec<u8> {
+    format!("This export is incomplete: {}\n", reason.replace(['\n', ',', '"'], " ")).into_bytes()
+}
+
 fn body(mut chunks: mpsc::Receiver<Vec<u8>>, outcome: oneshot::Receiver<Result<(), ExportError>>) -> Body {
     use futures_util::stream::{StreamExt as _, iter, once, poll_fn};
 
     let ending = once(async {
         let Err(error) = outcome.await.unwrap_or(Err(ExportError::Stopped)) else { return iter(Vec::new()) };
-        let line =
-            format!("This export is incomplete: {}\n", error.to_string().replace(['\n', ',', '"'], " "));
-        iter(vec![Ok(line.into_bytes()), Err(error)])
+        iter(vec![Ok(last_line(&error.to_string())), Err(error)])
     });
     // The pause lets the server flush the last line, which it would otherwise drop with the connection.
     let ending = ending.flatten().then(async |item| {

@@ -1,6 +1,8 @@
 //! The criteria of a message search. A filter is plain data and never runs a script.
 
-use klamm_admin::records::{Decoded, Decoder, Exact, PARSED_BYTES_MAX, Pattern, Problem, RecordPart};
+use klamm_admin::records::{
+    Decoded, Decoder, Exact, PARSED_BYTES_MAX, Pattern, Problem, RecordPart, legacy_text, parse_json,
+};
 use klamm_client::ConsumedRecord;
 use regex::bytes::RegexBuilder;
 use serde_json::Value;
@@ -25,6 +27,8 @@ pub(super) enum Unsearchable {
     TooLarge,
     #[error("the value is binary and refers to no schema, so it has no JSON paths")]
     Binary,
+    #[error("the value is not valid JSON; search it by text")]
+    InvalidJson,
 }
 
 impl Filter {
@@ -78,16 +82,19 @@ impl Filter {
         let Some((pointer, wanted)) = &self.field else { return Ok(true) };
         let Some(value) = value else { return Ok(false) };
         let has_field = |text: &str| {
-            let tree =
-                Some(text).filter(|text| text.len() <= PARSED_BYTES_MAX).and_then(|text| text.parse().ok());
+            let tree = parse_json(text);
             let actual = tree.as_ref().and_then(|tree| find_field(tree, pointer));
             actual.is_some_and(|actual| wanted.as_ref().is_none_or(|wanted| wanted.matches_json(actual)))
         };
-        match (&value.text, value.number()) {
+        let other_text = || value.number().or_else(|| legacy_text(value.bytes));
+        match (&value.text, value.text.is_none().then(other_text).flatten()) {
             _ if value.any_text(&has_field) => Ok(true),
             (Some(text), _) if text.len() > PARSED_BYTES_MAX => Err(Unsearchable::TooLarge),
+            (Some(text), _) if text.starts_with('{') && parse_json(text).is_none() => {
+                Err(Unsearchable::InvalidJson)
+            }
             (Some(_), _) => Ok(false),
-            (None, Some(number)) => Ok(has_field(&number)),
+            (None, Some(text)) => Ok(has_field(&text)),
             (None, None) => Err(value.problem.map_or(Unsearchable::Binary, Unsearchable::Undecodable)),
         }
     }

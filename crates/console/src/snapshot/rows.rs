@@ -408,7 +408,10 @@ impl SnapshotBuilder {
             status: group.map(|group| group.status()),
             description: group.map(|group| group.describe()),
             member_count: group.map(|group| group.member_count),
-            lag: group.map(|group| group.lag()),
+            // A group that is beyond the end has not caught up.
+            lag: group
+                .map(|group| group.lag())
+                .filter(|lag| *lag > 0 || !risks.contains_key(&Risk::BeyondEnd)),
             age_ms: group.and_then(|group| group.age_ms()),
             risks,
         }

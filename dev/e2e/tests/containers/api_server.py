@@ -10,23 +10,13 @@ import threading
 import time
 
 from clients import certificates, no_failed_write, sasl, tls
-from engine import ROOT, SUBNET, enter, new_folder, sh
+from engine import ROOT, SUBNET, attempt, enter, new_folder, sh
 from klamm_nodes import wait_until
 from pods import Kubelet, passes, secret
 
 CHART = ROOT / "packaging/helm/klamm"
 NAMESPACE = "shop"
 ROLLOUT_SECONDS = 600
-
-
-def attempt(script, stdin=""):
-    return subprocess.run(
-        ["bash", "-ec", script],
-        input=stdin,
-        capture_output=True,
-        text=True,
-        check=False,
-    )
 
 
 def get(kind, name=""):

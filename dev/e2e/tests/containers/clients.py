@@ -124,7 +124,8 @@ def certificates(*names):
         openssl req -x509 -CA ca.crt -CAkey ca.key -key tls.key -subj /CN=node -out tls.crt \\
           -addext basicConstraints=CA:FALSE -addext 'subjectAltName={alternatives}'
         openssl pkcs12 -export -inkey tls.key -in tls.crt -passout pass:{STORE_PASSWORD} -out keystore.p12
-        echo {STORE_PASSWORD} >password""")
+        echo {STORE_PASSWORD} >password
+        chmod a+r *""")
     return folder
 
 

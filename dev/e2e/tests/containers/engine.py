@@ -1,11 +1,11 @@
-"""Runs Klamm's container images without a container engine.
+"""Runs Klamm's container images in Podman.
 
-A container is an unpacked image in its own user, mount, process, host name and network
-namespaces. The containers and the test share a bridge and one hosts file, which stands in for
-DNS. All of it is inside namespaces that `enter` creates, so no packet can leave.
+Podman has its own storage, inside namespaces that `enter` creates, so no packet can leave and nothing outlives the
+test. DOCKER_HOST points to its API. Each `Container` shares one hosts file with the test, which can therefore change
+names as Kubernetes' DNS does.
 
-KLAMM_PACKAGES names a directory that `cargo xtask package` has written. Without it, the images are
-built with a placeholder, and KLAMM_BIN and its libraries are mounted into them.
+KLAMM_PACKAGES names a directory that `cargo xtask package` has written. Without it, the images are built with a
+placeholder, which is much quicker to compress, and KLAMM_BIN replaces it once they are loaded.
 """
 
 import contextlib
@@ -14,11 +14,9 @@ import json
 import os
 import re
 import shlex
-import signal
-import socket
+import shutil
 import subprocess
 import sys
-import tarfile
 import tempfile
 import threading
 import time
@@ -31,84 +29,129 @@ SUBNET = "10.78.0"
 DEADLINE_SECONDS = 120
 HOSTS_BYTES = 16384
 
-# The images are our own, and contain absolute links.
-tarfile.TarFile.extraction_filter = staticmethod(lambda member, _: member)
+# Nested namespaces have no cgroups to manage, and no systemd.
+CONTAINERS_CONF = """
+[containers]
+cgroups = "disabled"
+default_ulimits = []
+http_proxy = false
+log_driver = "k8s-file"
+[network]
+network_backend = "netavark"
+network_config_dir = "/run/networks"
+[engine]
+cgroup_manager = "cgroupfs"
+compat_api_enforce_docker_hub = false
+events_logger = "file"
+runtime = "crun"
+"""
 
 _numbers = itertools.count(1)
 _names = {}
 _names_lock = threading.Lock()
-_containers = []
+_tags = {}
+
+
+def attempt(script, stdin=""):
+    return subprocess.run(["bash", "-ec", script], input=stdin, capture_output=True, text=True, check=False)
 
 
 def sh(script, stdin=""):
     """Runs a shell script, and returns its output."""
-    done = subprocess.run(
-        ["bash", "-ec", script],
-        input=stdin,
-        capture_output=True,
-        text=True,
-        check=False,
-    )
+    done = attempt(script, stdin)
     assert done.returncode == 0, f"{script}\n{done.stdout}{done.stderr}"
     return done.stdout
 
 
-def _package(folder):
-    placeholder = folder / "placeholder"
-    placeholder.write_text(
-        f'#!/bin/sh\nexec {shlex.quote(os.environ["KLAMM_BIN"])} "$@"\n'
-    )
-    placeholder.chmod(0o755)
-    # The packages also contain the Connect worker, which these tests do not start.
-    (folder / "klamm-connect").symlink_to(placeholder)
-    cargo = [
-        os.environ.get("CARGO", "cargo"),
-        "run",
-        "--quiet",
-        "--locked",
-        "--package",
-        "xtask",
-    ]
-    options = ["--", "package", "--binary", placeholder, "--to", folder / "packages"]
-    subprocess.run(cargo + options, cwd=ROOT, check=True, stdout=subprocess.DEVNULL)
+def enter(*tests, has_kerberos=False, prepare=None):
+    """Runs the tests in new namespaces, or only those that the arguments name.
 
-
-def enter(*tests):
-    """Runs the tests in new namespaces, or only those that the arguments name."""
+    `prepare` gets the scratch directory first, while the network can still be reached.
+    """
     if "KLAMM_ENGINE" not in os.environ:
         with tempfile.TemporaryDirectory() as folder:
             if "KLAMM_PACKAGES" not in os.environ:
-                _package(Path(folder))
-            namespaces = [
-                "--user",
-                "--map-root-user",
-                "--net",
-                "--mount",
-                "--pid",
-                "--fork",
-            ]
-            unshare = ["unshare", *namespaces, "--kill-child", "--mount-proc"]
-            path = os.environ["PATH"] + ":/usr/sbin:/sbin"
-            environment = os.environ | {"KLAMM_ENGINE": folder, "PATH": path}
-            done = subprocess.run(
-                [*unshare, sys.executable, "-B", *sys.argv],
-                env=environment,
-                check=False,
-            )
-        sys.exit(done.returncode)
-    _write_hosts()
-    # Without an address of its own, the bridge would take that of a port. It would change whenever
-    # that container is replaced, and the others could not reach the test until their ARP entry expired.
-    sh(f"""mount --bind {scratch() / "hosts"} /etc/hosts
-        ip link set lo up
-        ip link add hub address 02:00:00:00:00:01 type bridge
-        ip address add {SUBNET}.254/24 dev hub
-        ip link set hub up""")
-    # An outgoing connection must not take a port that a container publishes, such as 39092.
-    Path("/proc/sys/net/ipv4/ip_local_port_range").write_text("40000 60999")
+                _package(Path(folder), has_kerberos)
+            if prepare:
+                prepare(Path(folder))
+            sys.exit(_run_again_in_namespaces(folder))
+
+    _start_podman()
+    _load_images()
     for test in tests:
         if len(sys.argv) == 1 or test.__name__ in sys.argv:
             _run_test(test)
+
+
+def _package(folder, has_kerberos):
+    # The placeholder lists Kafka's tools, and needs the same libraries, as the real binary does.
+    source = f"""#include <unistd.h>
+        int main(int count, char **words) {{ return execv({json.dumps(os.environ["KLAMM_BIN"])}, words); }}"""
+    sh(f"cc -x c - -o {folder}/klamm -Wl,--no-as-needed -lm -lgcc_s; cp {folder}/klamm {folder}/klamm-connect", source)
+
+    xtask = [os.environ.get("CARGO", "cargo"), "run", "--quiet", "--locked", "--package", "xtask", "--"]
+    package = [*xtask, "package", "--images", "--binary", folder / "klamm", "--to", folder / "packages"]
+    for options in [[], ["--kerberos"]] if has_kerberos else [[]]:
+        subprocess.run(package + options, cwd=ROOT, check=True, stdout=subprocess.DEVNULL)
+
+
+def _run_again_in_namespaces(folder):
+    namespaces = ["--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
+    path = os.environ["PATH"] + ":/usr/sbin:/sbin"
+    variables = ["env", f"KLAMM_ENGINE={folder}", f"PATH={path}"]
+    # Podman's processes are orphans, which the first process of the namespace must reap.
+    command = [*variables, "unshare", *namespaces, "catatonit", "--", sys.executable, "-B", *sys.argv]
+    if os.geteuid() == 0:
+        return subprocess.run(command, check=False).returncode
+
+    sudo = ["sudo", "--non-interactive", "--preserve-env"]
+    done = subprocess.run([*sudo, "env", f"PYTHONPATH={os.environ['PYTHONPATH']}", *command], check=False)
+    subprocess.run([*sudo, "chown", "-R", str(os.geteuid()), folder], check=True)
+    return done.returncode
+
+
+def _start_podman():
+    storage = f'[storage]\ndriver = "overlay"\ngraphroot = "{scratch()}/storage"\nrunroot = "/run/containers"\n'
+    (scratch() / "storage.conf").write_text(storage)
+    (scratch() / "containers.conf").write_text(CONTAINERS_CONF)
+    os.environ |= {
+        "CONTAINERS_CONF": str(scratch() / "containers.conf"),
+        "CONTAINERS_STORAGE_CONF": str(scratch() / "storage.conf"),
+        "DOCKER_HOST": "unix:///run/podman.sock",
+    }
+
+    _write_hosts()
+    # crun refuses a mixture of both versions of cgroups, even if it uses none. Without an address of its own, the
+    # bridge would take that of a port, and the other containers would lose the test whenever that one is replaced.
+    sh(f"""mount --bind {scratch() / "hosts"} /etc/hosts
+        mount -t tmpfs tmpfs /run
+        mount -t tmpfs tmpfs /dev/shm
+        mount -t cgroup2 -o ro none /sys/fs/cgroup
+        ip link set lo up
+        podman network create --disable-dns --subnet {SUBNET}.0/24 --gateway {SUBNET}.254 test
+        bridge=$(podman network inspect --format '{{{{.NetworkInterface}}}}' test)
+        ip link add $bridge address 02:00:00:00:00:01 up type bridge
+        ip address add {SUBNET}.254/24 dev $bridge
+        ip link add keeps-bridge master $bridge type veth""")
+    # An outgoing connection must not take a port that a container publishes, such as 39092.
+    Path("/proc/sys/net/ipv4/ip_local_port_range").write_text("40000 60999")
+
+
+def _load_images():
+    for archive in Path(os.environ.get("KLAMM_PACKAGES", scratch() / "packages")).glob("*-oci.tar"):
+        loaded = sh(f"podman load --quiet --input {archive}")
+        name, tag = re.search(r"([\w-]+):([\w.]+)$", loaded).groups()
+        _tags[name] = f"{name}:{tag}"
+    if "KLAMM_PACKAGES" in os.environ:
+        return
+
+    binary = os.environ["KLAMM_BIN"]
+    for placeholder in scratch().glob("storage/overlay/*/diff/usr/bin/klamm"):
+        shutil.copy(binary, placeholder)
+    # This binary is not static. The images with Kerberos have a layer of their own for it, with their own libraries.
+    layer = sh(f"podman image inspect --format '{{{{.GraphDriver.Data.UpperDir}}}}' {_tags['klamm']}").strip()
+    libraries = re.findall(r"(/\S+) \(0x", sh(f"ldd {shlex.quote(binary)}"))
+    sh(f"cp --parents --dereference {shlex.join(libraries)} {layer}")
 
 
 def _run_test(test):
@@ -116,15 +159,27 @@ def _run_test(test):
     try:
         test()
     except BaseException:
-        for container in _containers:
-            print(
-                f"--- {container.hostname}\n{container.log()[-3000:]}", file=sys.stderr
-            )
+        print(sh('for id in $(podman ps -aq); do echo "--- $id"; podman logs --tail 20 $id 2>&1; done'), file=sys.stderr)
         raise
     finally:
-        while _containers:
-            _containers.pop().remove()
+        sh("podman rm --all --force --time 0 --volumes")
+        for name in list(_names):
+            set_name(name)
     print(f"{test.__name__}: passed in {time.monotonic() - started:.1f} s", flush=True)
+
+
+@contextlib.contextmanager
+def docker_api():
+    """Serves Docker's API, and runs the health checks of starting containers, which Podman leaves to systemd."""
+    checks = """while sleep 0.5; do
+        for id in $(podman ps --quiet --filter health=starting); do podman healthcheck run $id; done
+    done"""
+    with contextlib.ExitStack() as stack:
+        for command in ["podman", "system", "service", "--time", "0", os.environ["DOCKER_HOST"]], ["sh", "-c", checks]:
+            process = stack.enter_context(subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL))
+            stack.callback(process.terminate)
+        wait_until("Podman serves its API", lambda: attempt("podman --url $DOCKER_HOST ps").stdout)
+        yield
 
 
 def scratch():
@@ -132,11 +187,14 @@ def scratch():
 
 
 def new_folder():
-    return Path(tempfile.mkdtemp(dir=scratch()))
+    """Returns a directory in which any container's user may write."""
+    folder = Path(tempfile.mkdtemp(dir=scratch()))
+    folder.chmod(0o777)
+    return folder
 
 
 def set_name(name, *addresses):
-    """Points a host name to these addresses, for the test and for every container."""
+    """Points a host name to these addresses, for the test and for every `Container`."""
     with _names_lock:
         _names[name] = addresses
         _write_hosts()
@@ -144,50 +202,15 @@ def set_name(name, *addresses):
 
 def _write_hosts():
     lines = ["127.0.0.1 localhost"]
-    lines += [
-        f"{address} {name}"
-        for name, addresses in _names.items()
-        for address in addresses
-    ]
+    lines += [f"{address} {name}" for name, addresses in _names.items() for address in addresses]
     # One write of a fixed size replaces the contents, so that no lookup sees an empty file.
     descriptor = os.open(scratch() / "hosts", os.O_WRONLY | os.O_CREAT)
     os.write(descriptor, "\n".join(lines).ljust(HOSTS_BYTES, "\n").encode())
     os.close(descriptor)
 
 
-def _unpack(image, root, user, group):
-    """Unpacks an image, and returns its settings.
-
-    A user namespace has only one user. Each file therefore gets as its owner's permissions those
-    that the container's user would have.
-    """
-    packages = Path(os.environ.get("KLAMM_PACKAGES", scratch() / "packages"))
-    (path,) = packages.glob(f"{image}-[0-9]*-oci.tar")
-    with tarfile.open(path) as archive:
-        (manifest,) = json.load(archive.extractfile("manifest.json"))
-        settings = json.load(archive.extractfile(manifest["Config"]))["config"]
-        if user is None:
-            user, group = map(int, settings["User"].split(":"))
-        for name in manifest["Layers"]:
-            with tarfile.open(fileobj=archive.extractfile(name)) as layer:
-                for member in layer:
-                    shift = 6 if member.uid == user else 3 if member.gid == group else 0
-                    member.mode = (member.mode >> shift & 0o7) << 6
-                    member.uid = member.gid = 0
-                    layer.extract(member, root, numeric_owner=True)
-    return settings, user, group
-
-
-def _binary_mounts():
-    if "KLAMM_PACKAGES" in os.environ:
-        return {}
-    binary = os.environ["KLAMM_BIN"]
-    libraries = re.findall(r"(/\S+) \(0x", sh(f"ldd {shlex.quote(binary)}"))
-    return {"/usr/bin/klamm": binary} | {library: library for library in libraries}
-
-
 class Container:
-    """A running container. `mounts` maps paths in the container to paths of the test."""
+    """A running container. `mounts` maps paths in the container to paths of the test, or to names of volumes."""
 
     def __init__(
         self,
@@ -205,112 +228,39 @@ class Container:
         has_dns_name=True,
     ):
         number = next(_numbers)
+        self.name = f"container-{number}"
         self.hostname = hostname
         self.address = f"{SUBNET}.{number}"
         self.folder = new_folder()
-        self.root = self.folder / "root"
-        self.settings, self.user, self.group = _unpack(image, self.root, user, group)
-        self.environment = dict(entry.split("=", 1) for entry in self.settings["Env"])
-        self.environment |= {"HOSTNAME": hostname} | environment
         self.has_dns_name = has_dns_name
         if has_dns_name:
             set_name(hostname, self.address)
-        if entrypoint is None:
-            entrypoint = self.settings.get("Entrypoint", [])
-            command = command or self.settings.get("Cmd")
-        script = f"""
-            echo ready >{self.folder}/ready
-            read -r _ || true
-            ip link set lo up
-            ip address add {self.address}/24 dev eth0
-            ip link set eth0 up
-            hostname {hostname}
-            {self._mount_script(mounts or {}, is_read_only)}
-            exec {shlex.join(self._as_user(entrypoint + (command or [])))} </dev/null"""
-        namespaces = [
-            "--net",
-            "--mount",
-            "--uts",
-            "--pid",
-            "--fork",
-            "--kill-child",
-            "--mount-proc",
-        ]
-        with (
-            open(self.folder / "out", "w") as out,
-            open(self.folder / "err", "w") as err,
-        ):
-            self.process = subprocess.Popen(
-                ["unshare", *namespaces, "bash", "-ec", script],
-                stdin=subprocess.PIPE,
-                stdout=out,
-                stderr=err,
-            )
-        self.forwarders = [
-            _forward(port, (self.address, to)) for port, to in (ports or {}).items()
-        ]
-        _containers.append(self)
-        wait_until("the namespaces exist", (self.folder / "ready").exists)
-        self.pid = _child_of(self.process.pid)
-        sh(f"""ip link add port{number} type veth peer name eth0 netns {self.pid}
-            ip link set port{number} master hub up""")
-        self.process.stdin.close()
-        wait_until(
-            "the command runs", lambda: not self.is_running() or self._has_new_root()
-        )
 
-    def _mount_script(self, mounts, is_read_only):
-        devices = {
-            f"/dev/{name}": f"/dev/{name}"
-            for name in ["null", "zero", "random", "urandom"]
-        }
-        system = {
-            "/etc/hosts": scratch() / "hosts",
-            "/proc": "/proc",
-            "/dev/shm": new_folder(),
-        }
-        lines = [f"mount --bind {self.root} {self.root}"]
-        for path, source in (_binary_mounts() | devices | system | mounts).items():
-            target = self.root / path[1:]
-            if Path(source).is_dir():
-                target.mkdir(parents=True, exist_ok=True)
-            else:
-                target.parent.mkdir(parents=True, exist_ok=True)
-                target.touch()
-            lines.append(shlex.join(["mount", "--rbind", str(source), str(target)]))
-        (self.root / "dev/fd").symlink_to("/proc/self/fd")
+        mounts = {"/etc/hosts": scratch() / "hosts"} | (mounts or {})
+        options = [f"--name={self.name}", f"--hostname={hostname}", f"--pidfile={self.folder / 'pid'}"]
+        options += ["--network=test", f"--ip={self.address}", "--no-hosts"]
+        options += [f"--env={name}={value}" for name, value in environment.items()]
+        options += [f"--volume={source}:{path}" for path, source in mounts.items()]
+        options += [f"--publish=127.0.0.1:{port}:{to}" for port, to in (ports or {}).items()]
+        if entrypoint is not None:
+            options.append(f"--entrypoint={json.dumps(entrypoint)}")
+        if user is not None:
+            options.append(f"--user={user}:{group}")
         if is_read_only:
-            lines.append(f"mount -o remount,ro,bind {self.root}")
-        return "\n".join(lines)
+            options += ["--read-only", "--read-only-tmpfs=false"]
 
-    def _has_new_root(self):
-        with contextlib.suppress(OSError):
-            return os.readlink(f"/proc/{self.pid}/root") != "/"
+        # Podman stays attached, so it exits with the container's status.
+        run = ["podman", "--log-level=error", "run", *options, _tags[image], *(command or [])]
+        with open(self.folder / "out", "w") as out, open(self.folder / "err", "w") as err:
+            self.process = subprocess.Popen(run, stdin=subprocess.DEVNULL, stdout=out, stderr=err)
+        wait_until("the container exists", lambda: (self.folder / "pid").exists() or not self.is_running())
 
-    def _as_user(self, command):
-        variables = [f"{name}={value}" for name, value in self.environment.items()]
-        user = [f"--map-user={self.user}", f"--map-group={self.group}"]
-        place = [f"--root={self.root}", f"--wd={self.settings['WorkingDir']}"]
-        return ["env", "-i", *variables, "/usr/bin/unshare", *user, *place, *command]
+    @property
+    def pid(self):
+        return int((self.folder / "pid").read_text())
 
     def try_exec(self, *command, stdin=""):
-        # The mount namespace is that of the container, but its root is still the test's.
-        enter = [
-            "nsenter",
-            f"--target={self.pid}",
-            "--mount",
-            "--net",
-            "--uts",
-            "--pid",
-        ]
-        return subprocess.run(
-            enter + self._as_user(list(command)),
-            input=stdin,
-            capture_output=True,
-            text=True,
-            timeout=DEADLINE_SECONDS,
-            check=False,
-        )
+        return attempt(f"podman exec --interactive {self.name} {shlex.join(command)}", stdin)
 
     def exec(self, *command, stdin=""):
         done = self.try_exec(*command, stdin=stdin)
@@ -319,20 +269,21 @@ class Container:
 
     def copy_in(self, path, text, mode):
         """Adds a file that root owns, as `docker cp` does."""
-        partial = self.folder / "partial"
-        partial.write_text(text)
-        partial.chmod((mode & 0o7) << 6)
-        partial.rename(self.root / path[1:])
+        file = self.folder / "copied"
+        file.write_text(text)
+        file.chmod(mode)
+        sh(f"podman cp --archive=false {file} {self.name}:{path}")
 
-    def wait_until_healthy(self, test=None):
-        test = test or self.settings["Healthcheck"]["Test"]
-        command = ["/bin/sh", "-c", test[1]] if test[0] == "CMD-SHELL" else test[1:]
+    def wait_until_healthy(self):
+        """Waits until the image's own health check passes."""
 
         def is_healthy():
-            assert self.is_running(), f"{self.hostname} has exited"
-            return self.try_exec(*command).returncode == 0
+            assert self.is_running(), f"{self.hostname} has exited:\n{self.log()}"
+            check = attempt(f"podman healthcheck run {self.name}")
+            assert "no defined healthcheck" not in check.stderr, check.stderr
+            return check.returncode == 0
 
-        wait_until(f"{self.hostname} is healthy", is_healthy)
+        wait_until(f"{self.hostname} is healthy", is_healthy, pause_s=0.3)
 
     def stdout(self):
         return (self.folder / "out").read_text()
@@ -350,54 +301,13 @@ class Container:
         return self.process.wait(DEADLINE_SECONDS)
 
     def stop(self):
-        """Stops the container as an engine does, and checks that the shutdown is clean."""
-        os.kill(self.pid, signal.SIGTERM)
+        """Stops the container, and checks that the shutdown is clean."""
+        sh(f"podman stop --time {DEADLINE_SECONDS} {self.name}")
         assert self.wait() == 0, self.log()
         self.remove()
 
     def remove(self):
-        self.process.kill()
-        self.process.wait()
-        while self.forwarders:
-            self.forwarders.pop().shutdown(socket.SHUT_RDWR)
+        sh(f"podman rm --force --time 0 --volumes {self.name}")
+        self.wait()
         if self.has_dns_name and _names.get(self.hostname) == (self.address,):
             set_name(self.hostname)
-
-
-def _child_of(parent):
-    for path in Path("/proc").glob("[0-9]*/stat"):
-        with contextlib.suppress(OSError):
-            if int(path.read_text().rpartition(")")[2].split()[1]) == parent:
-                return int(path.parent.name)
-    raise AssertionError(f"process {parent} has no child")
-
-
-def _forward(port, target):
-    """Publishes a container's port on the test's loopback interface."""
-    listener = socket.create_server(("127.0.0.1", port))
-
-    def pump(source, sink):
-        with contextlib.suppress(OSError):
-            while data := source.recv(65536):
-                sink.sendall(data)
-        with contextlib.suppress(OSError):
-            sink.shutdown(socket.SHUT_RDWR)
-
-    def connect(client):
-        with (
-            client,
-            contextlib.suppress(OSError),
-            socket.create_connection(target) as server,
-        ):
-            threading.Thread(target=pump, args=(client, server), daemon=True).start()
-            pump(server, client)
-
-    def accept():
-        with listener, contextlib.suppress(OSError):
-            while True:
-                threading.Thread(
-                    target=connect, args=listener.accept()[:1], daemon=True
-                ).start()
-
-    threading.Thread(target=accept, daemon=True).start()
-    return listener

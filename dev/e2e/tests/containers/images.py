@@ -1,6 +1,7 @@
 """Starts the images with environments like those of Apache's, Confluent's and Bitnami's examples,
 and in the ways in which Testcontainers starts them."""
 
+import os
 import shutil
 
 from clients import (
@@ -13,7 +14,8 @@ from clients import (
     sasl,
     tls,
 )
-from engine import Container, enter, new_folder, sh
+from engine import SUBNET, Container, enter, new_folder, sh
+from kdc import Kdc, jaas
 from klamm_nodes import wait_until
 
 DROP_IN = "klamm-kafka"
@@ -74,6 +76,44 @@ def without_variables():
         )
         node.stop()
         assert node.stderr() == ""
+
+
+def any_user_in_the_root_group():
+    """OpenShift runs an image in this way. A new volume gets the owner and the mode of the image's directory."""
+    for image, data in [("klamm", "/var/lib/klamm"), (DROP_IN, "/var/lib/kafka/data")]:
+        node = healthy(Container(image, "node", {}, ports={9092: 9092}, user=1000650000, mounts={data: image}))
+        round_trip("localhost:9092")
+        node.stop()
+        assert node.stderr() == ""
+
+
+def kerberos_between_two_containers():
+    folder = new_folder()
+    os.chdir(folder)
+    kdc = Kdc(f"{SUBNET}.254")
+    kdc.add("kafka/broker")
+    kdc.add("anna")
+    sh("chmod a+r *.keytab")
+
+    def login(principal):
+        return jaas(principal).replace(str(folder), "/keys")
+
+    files = {"mounts": {"/keys": folder, "/etc/krb5.conf": folder / "krb5.conf"}}
+    environment = variables(
+        LISTENERS="SASL_PLAINTEXT://:9092",
+        ADVERTISED_LISTENERS="SASL_PLAINTEXT://broker:9092",
+        SASL_ENABLED_MECHANISMS="GSSAPI",
+        SASL_KERBEROS_SERVICE_NAME="kafka",
+        LISTENER_NAME_SASL__PLAINTEXT_GSSAPI_SASL_JAAS_CONFIG=login("kafka/broker"),
+    )
+    node = healthy(Container("klamm-kerberos", "broker", environment, **files))
+
+    settings = ["security.protocol=SASL_PLAINTEXT", "sasl.mechanism=GSSAPI", f"sasl.jaas.config={login('anna')}"]
+    create = ["klamm", "topic", "create", "a", "-b", "broker:9092", *(f"-X{setting}" for setting in settings)]
+    client = Container("klamm-kafka-kerberos", "client", {}, command=create, **files)
+    assert client.wait() == 0, client.log()
+    node.stop()
+    kdc.stop()
 
 
 def usual_health_checks_and_a_second_broker():
@@ -238,7 +278,6 @@ def a_mounted_file_is_never_overlooked():
     folder.chmod(0)
     node = Container(DROP_IN, "kafka", {}, mounts=mounts)
     assert node.wait() == 1 and "cannot read /bitnami/kafka/config" in node.log()
-    folder.chmod(0o700)
 
 
 def bitnami_cluster():
@@ -465,6 +504,8 @@ def edited_stock_files():
 
 enter(
     without_variables,
+    any_user_in_the_root_group,
+    kerberos_between_two_containers,
     usual_health_checks_and_a_second_broker,
     dedicated_controllers_without_a_cluster_id,
     key_stores_in_the_secrets_directory,
@@ -476,4 +517,5 @@ enter(
     own_start_command,
     single_broker_for_zookeeper,
     edited_stock_files,
+    has_kerberos=True,
 )

@@ -20,10 +20,10 @@ def jaas(principal, keytab=None):
 
 
 class Kdc(Process):
-    def __init__(self):
+    def __init__(self, host="127.0.0.1"):
         super().__init__("kdc", ["/usr/sbin/krb5kdc", "-n"], free_port())
         here = os.getcwd()
-        address = f"127.0.0.1:{self.port}"
+        addresses = " ".join(f"{address}:{self.port}" for address in {host, "127.0.0.1"})
         Path("krb5.conf").write_text(
             f"""
             [libdefaults]
@@ -37,9 +37,9 @@ class Kdc(Process):
             clockskew = {SKEW_S}
             [realms]
             {REALM} = {{
-                kdc = {address}
-                kdc_listen = {address}
-                kdc_tcp_listen = {address}
+                kdc = {host}:{self.port}
+                kdc_listen = {addresses}
+                kdc_tcp_listen = {addresses}
                 database_name = {here}/principals
                 key_stash_file = {here}/stash
             }}

@@ -108,7 +108,7 @@ for mistake, reason in [
     (settings(first) | {"sasl.oauthbearer.token.endpoint.url": None}, "token.endpoint.url: is missing"),
     (settings(first) | {"sasl.oauthbearer.token.endpoint.url": "htps://localhost"}, "is not a URL"),
     (settings(first) | {"sasl.oauthbearer.token.endpoint.url": "http://0.0.0.0:1"}, "read the client secret"),
-    (settings(first) | {"sasl.oauthbearer.assertion.file": "/assertion"}, "does not support assertions"),
+    (settings(first) | {"sasl.oauthbearer.assertion.file": "/assertion"}, "/assertion"),
 ]:
     first.configure(mistake | {"log.dirs": "unused"}, cluster.voters)
     result = klamm("serve", "--config", first.file, *ENCODING, check=False)

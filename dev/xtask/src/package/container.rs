@@ -1,18 +1,20 @@
-//! The contents of the two container images.
+//! The contents of the container images.
 //!
 //! `klamm` contains only the binaries and a CA bundle. Its defaults are in a file rather than in the image's environment, so
 //! that any `KAFKA_*` variable that a user sets overrides them.
 //!
 //! `klamm-kafka` adds a layer with a shell, and with the paths at which the images of Apache Kafka, Confluent and Bitnami keep
 //! their tools and start scripts. The scripts mostly choose the configuration file. The binary interprets the variables.
+//!
+//! Each has a variant for Kerberos, which starts with a layer of shared libraries.
 
 use super::Release;
-use super::certificates;
-use super::oci::{self, Layer};
-use super::shell::Shell;
+use super::oci::Layer;
 use super::tree::{Owner, Tree};
+use super::{certificates, libraries, shell};
 use anyhow::Result;
 use serde_json::{Value, json};
+use std::path::Path;
 
 const CONFIGURATION: &str = "etc/klamm/server.properties";
 const BITNAMI_CONFIGURATION: &str = "opt/bitnami/kafka/config/server.properties";
@@ -20,8 +22,9 @@ const DATA: &str = "var/lib/klamm";
 const BINARY: &str = "/usr/bin/klamm";
 /// The same user ID as in Kafka's images, so that Klamm can use an existing Kafka volume unchanged.
 const USER: u64 = 1000;
-/// A container that runs as any other user, such as Bitnami's 1001, is in the root group.
+/// A container that runs as any other user, such as Bitnami's 1001 or one of OpenShift's, is in the root group.
 const ANY_USER: Owner = Owner { user: USER, group: 0 };
+const NAME_SERVICES: &str = "passwd: files\ngroup: files\nhosts: files dns\n";
 const SECOND_NS: u64 = 1_000_000_000;
 
 /// The scripts and stock files in `packaging/container`, and their paths in the drop-in image.
@@ -87,7 +90,17 @@ const WRITABLE: [&str; 16] = [
     "var/lib/kafka/data",
 ];
 
-/// Returns the layer that both images have, which contains no shell and no libraries. `tools` are the names of Kafka's tools.
+/// Returns the layer with Kerberos' libraries, and with those that `binary` and the worker beside it need.
+pub fn library_layer(release: &Release, binary: &Path) -> Result<Layer> {
+    let mut tree = Tree::default();
+    libraries::add_to(&mut tree, release.arch.rust, &[binary, &binary.with_file_name("klamm-connect")])?;
+    tree.file("etc/nsswitch.conf", 0o644, NAME_SERVICES);
+    // Kerberos keeps its replay cache here.
+    tree.folder("var/tmp", 0o1777, Owner::ROOT);
+    Layer::new(&tree, release.epoch)
+}
+
+/// Returns the layer that all images have, which contains no shell and no libraries. `tools` are the names of Kafka's tools.
 pub fn base_layer(release: &Release, tools: &[String]) -> Result<Layer> {
     let mut tree = Tree::default();
     release.add_binaries(&mut tree, "usr/bin/");
@@ -102,14 +115,14 @@ pub fn base_layer(release: &Release, tools: &[String]) -> Result<Layer> {
     tree.file("usr/share/doc/klamm/THIRD-PARTY-LICENSES", 0o644, release.licences.clone());
     certificates::add_to(&mut tree, &release.root)?;
     tree.folder("tmp", 0o1777, Owner::ROOT);
-    // A new volume inherits its owner from this directory.
-    tree.folder(DATA, 0o755, Owner { user: USER, group: USER });
+    // A new volume inherits its owner and its mode from this directory.
+    tree.folder(DATA, 0o775, ANY_USER);
     Layer::new(&tree, release.epoch)
 }
 
-/// Builds the archive of the image `klamm`.
-pub fn slim(release: &Release, base: &Layer) -> Result<Vec<u8>> {
-    let settings = json!({
+/// Returns the settings of the image `klamm`.
+pub fn slim_settings() -> Value {
+    json!({
         "User": format!("{USER}:{USER}"),
         "ExposedPorts": { "9092/tcp": {}, "8080/tcp": {} },
         "Env": ["PATH=/usr/bin", "KLAMM_IMAGE=klamm"],
@@ -118,13 +131,12 @@ pub fn slim(release: &Release, base: &Layer) -> Result<Vec<u8>> {
         "WorkingDir": format!("/{DATA}"),
         "StopSignal": "SIGTERM",
         "Healthcheck": health_check(),
-    });
-    oci::write(release, "klamm", settings, &[base])
+    })
 }
 
-/// Builds the archive of the image `klamm-kafka`.
-pub fn drop_in(release: &Release, base: &Layer, tools: &[String], shell: &Shell) -> Result<Vec<u8>> {
-    let settings = json!({
+/// Returns the settings of the image `klamm-kafka`.
+pub fn drop_in_settings() -> Value {
+    json!({
         "User": format!("{USER}:{USER}"),
         "ExposedPorts": { "9092/tcp": {} },
         "Env": ["PATH=/usr/local/bin:/usr/sbin:/usr/bin", "KLAMM_IMAGE=klamm-kafka", "KAFKA_HOME=/opt/kafka", format!("KAFKA_CONF_FILE=/{BITNAMI_CONFIGURATION}")],
@@ -134,8 +146,7 @@ pub fn drop_in(release: &Release, base: &Layer, tools: &[String], shell: &Shell)
         "WorkingDir": "/opt/kafka",
         "StopSignal": "SIGTERM",
         "Healthcheck": health_check(),
-    });
-    oci::write(release, "klamm-kafka", settings, &[base, &drop_in_layer(release, tools, shell)?])
+    })
 }
 
 fn health_check() -> Value {
@@ -149,9 +160,10 @@ fn health_check() -> Value {
     })
 }
 
-fn drop_in_layer(release: &Release, tools: &[String], shell: &Shell) -> Result<Layer> {
+/// Returns the layer that `klamm-kafka` adds.
+pub fn drop_in_layer(release: &Release, tools: &[String]) -> Result<Layer> {
     let mut tree = Tree::default();
-    shell.add_to(&mut tree);
+    shell::add_to(&mut tree)?;
     for folder in WRITABLE {
         tree.folder(folder, 0o775, ANY_USER);
     }
@@ -182,6 +194,6 @@ fn drop_in_layer(release: &Release, tools: &[String], shell: &Shell) -> Result<L
         format!("root:x:0:0::/:/bin/bash\nappuser:x:{USER}:{USER}::/opt/kafka:/bin/bash\n"),
     );
     tree.file("etc/group", 0o644, format!("root:x:0:\nappuser:x:{USER}:\n"));
-    tree.file("etc/nsswitch.conf", 0o644, "passwd: files\ngroup: files\nhosts: files dns\n");
+    tree.file("etc/nsswitch.conf", 0o644, NAME_SERVICES);
     Layer::new(&tree, release.epoch)
 }

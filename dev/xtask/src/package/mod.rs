@@ -1,19 +1,21 @@
 //! `cargo xtask package`: builds the release packages in `target/package`.
 //!
 //! It produces a `.tar.gz` for any Linux, a `.deb`, two container images, and a wheel, a jar and an npm package for
-//! tests, all with the same static binaries. Kerberos needs dynamic linking, and has a `.tar.gz` of its own.
+//! tests, all with the same static binaries. Kerberos needs dynamic linking, and has a `.tar.gz` and images of its own.
 //! This module writes each format itself, so neither Debian's tools nor a container engine is needed. The
 //! other files that go into the packages are in `packaging/`.
 //!
 //! Invariant: the same binary and commit give byte-identical packages, regardless of who builds them and
-//! when. The drop-in image also depends on the versions of the shell's Debian packages.
+//! when. The images with a shell or with libraries also depend on the versions of those Debian packages.
 
 mod binaries;
 mod certificates;
 mod container;
 mod date;
 mod deb;
+mod debian;
 mod jar;
+mod libraries;
 mod licences;
 mod npm;
 mod oci;
@@ -23,10 +25,19 @@ mod wheel;
 
 use anyhow::{Context, Result, bail, ensure};
 pub use binaries::Linking;
-use shell::Shell;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use tree::Tree;
+
+/// Which packages to write.
+#[derive(Clone, Copy)]
+pub enum Selection {
+    All,
+    Images,
+}
+
+/// The name and the content of a file.
+type Package = (String, Vec<u8>);
 
 /// The inputs that all packages share.
 struct Release {
@@ -52,9 +63,15 @@ struct Architecture {
     node: &'static str,
 }
 
-/// Writes all packages to `folder`, which defaults to `target/package`. Packages `binary` and the `klamm-connect` beside it
+/// Writes the packages to `folder`, which defaults to `target/package`. Packages `binary` and the `klamm-connect` beside it
 /// if it is given, and builds them otherwise.
-pub fn run(root: &Path, linking: Linking, binary: Option<&Path>, folder: Option<&Path>) -> Result<()> {
+pub fn run(
+    root: &Path,
+    linking: Linking,
+    selection: Selection,
+    binary: Option<&Path>,
+    folder: Option<&Path>,
+) -> Result<()> {
     let arch = Architecture::host()?;
     let binary = match binary {
         Some(binary) => binary.to_owned(),
@@ -75,13 +92,10 @@ pub fn run(root: &Path, linking: Linking, binary: Option<&Path>, folder: Option<
     let folder = folder.map_or_else(|| root.join("target/package"), Path::to_owned);
     std::fs::create_dir_all(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
 
-    let packages = match linking {
-        Linking::Static => static_packages(&release, &binary)?,
-        Linking::Dynamic => vec![(
-            format!("klamm-{}-{}-linux-kerberos.tar.gz", release.version, release.arch.rust),
-            archive(&release)?,
-        )],
-    };
+    let mut packages = images(&release, linking, &binary)?;
+    if matches!(selection, Selection::All) {
+        packages.extend(installers(&release, linking)?);
+    }
     for (name, bytes) in packages {
         let path = folder.join(name);
         std::fs::write(&path, &bytes).with_context(|| format!("cannot write {}", path.display()))?;
@@ -90,16 +104,17 @@ pub fn run(root: &Path, linking: Linking, binary: Option<&Path>, folder: Option<
     Ok(())
 }
 
-/// Returns the name and the content of each package.
-fn static_packages(release: &Release, binary: &Path) -> Result<Vec<(String, Vec<u8>)>> {
+/// Returns every package except the images.
+fn installers(release: &Release, linking: Linking) -> Result<Vec<Package>> {
     let version = release.version;
     let arch = &release.arch;
-    let tools = tool_names(binary)?;
-    let base = container::base_layer(release, &tools)?;
+    if matches!(linking, Linking::Dynamic) {
+        return Ok(vec![(format!("klamm-{version}-{}-linux-kerberos.tar.gz", arch.rust), archive(release)?)]);
+    }
+
     let mut packages = vec![
         (format!("klamm-{version}-{}-linux.tar.gz", arch.rust), archive(release)?),
         (format!("klamm_{version}_{}.deb", arch.debian), deb::write(release)?),
-        (format!("klamm-{version}-oci.tar"), container::slim(release, &base)?),
         (wheel::name(release), wheel::write(release)?),
         (npm::name(release), npm::write(release)?),
     ];
@@ -107,19 +122,38 @@ fn static_packages(release: &Release, binary: &Path) -> Result<Vec<(String, Vec<
         Some(bytes) => packages.push((jar::name(release), bytes)),
         None => eprintln!("skipping the jar; it needs Maven, and JDK 17 or later"),
     }
-    match Shell::find()? {
-        Some(shell) => {
-            packages.push((
-                format!("klamm-kafka-{version}-oci.tar"),
-                container::drop_in(release, &base, &tools, &shell)?,
-            ));
-        }
-        None => eprintln!(
-            "skipping the image klamm-kafka; it needs the Debian packages bash-static and busybox-static"
-        ),
-    }
-
     Ok(packages)
+}
+
+fn images(release: &Release, linking: Linking, binary: &Path) -> Result<Vec<Package>> {
+    let (suffix, mut layers) = match linking {
+        Linking::Static => ("", Vec::new()),
+        Linking::Dynamic if libraries::is_installed() => {
+            ("-kerberos", vec![container::library_layer(release, binary)?])
+        }
+        Linking::Dynamic => {
+            eprintln!("skipping the images; they need the Debian package libgssapi-krb5-2");
+            return Ok(Vec::new());
+        }
+    };
+    let image = |name: &str, settings, layers: &[oci::Layer]| -> Result<Package> {
+        let name = format!("{name}{suffix}");
+        Ok((format!("{name}-{}-oci.tar", release.version), oci::write(release, &name, settings, layers)?))
+    };
+
+    let tools = tool_names(binary)?;
+    layers.push(container::base_layer(release, &tools)?);
+    let mut images = vec![image("klamm", container::slim_settings(), &layers)?];
+
+    if shell::is_installed() {
+        layers.push(container::drop_in_layer(release, &tools)?);
+        images.push(image("klamm-kafka", container::drop_in_settings(), &layers)?);
+    } else {
+        eprintln!(
+            "skipping the image klamm-kafka; it needs the Debian packages bash-static and busybox-static"
+        );
+    }
+    Ok(images)
 }
 
 /// Returns the names of the Kafka tools that `binary` implements.

@@ -1,7 +1,8 @@
 //! Writes a container image as an archive in the Open Container Initiative's layout (image-spec 1.1).
 //!
 //! For engines that read Docker's older archive format, the archive also has a `manifest.json` that refers to
-//! the same blobs.
+//! the same blobs. These have Docker's media types, as in the output of `docker save`: an OCI configuration has no
+//! health check, so Podman would drop it.
 
 use super::Release;
 use super::date;
@@ -25,7 +26,7 @@ impl Layer {
 }
 
 /// Builds the archive of the image `name`. `settings` holds the user, the entry point and the like.
-pub fn write(release: &Release, name: &str, mut settings: Value, layers: &[&Layer]) -> Result<Vec<u8>> {
+pub fn write(release: &Release, name: &str, mut settings: Value, layers: &[Layer]) -> Result<Vec<u8>> {
     let version = release.version;
     let created = date::rfc3339(release.epoch)?;
     settings["Labels"] = json!({
@@ -44,17 +45,17 @@ pub fn write(release: &Release, name: &str, mut settings: Value, layers: &[&Laye
     });
 
     let mut archive = Tree::default();
-    let layer_type = "application/vnd.oci.image.layer.v1.tar+gzip";
+    let layer_type = "application/vnd.docker.image.rootfs.diff.tar.gzip";
     let layers: Vec<Value> =
         layers.iter().map(|layer| add_blob(&mut archive, layer_type, layer.compressed.clone())).collect();
-    let config = add_json(&mut archive, "application/vnd.oci.image.config.v1+json", &config)?;
+    let config = add_json(&mut archive, "application/vnd.docker.container.image.v1+json", &config)?;
     let docker = json!([{
         "Config": blob_path(&config),
         "RepoTags": [format!("{name}:{version}")],
         "Layers": layers.iter().map(blob_path).collect::<Vec<_>>(),
     }]);
 
-    let manifest_type = "application/vnd.oci.image.manifest.v1+json";
+    let manifest_type = "application/vnd.docker.distribution.manifest.v2+json";
     let manifest =
         json!({ "schemaVersion": 2, "mediaType": manifest_type, "config": config, "layers": layers });
     let mut manifest = add_json(&mut archive, manifest_type, &manifest)?;

@@ -27,7 +27,15 @@ pub(super) async fn show(context: &RequestContext<'_>, page: &mut Page, name: &s
 
     // The first page begins with the latest records. The ones before those have not been skipped, but were never asked for.
     let is_first = cursor.is_none();
-    let mut cursor = cursor.unwrap_or_default();
+    let is_same_topic = context.input.text("id").is_none_or(|id| id == topic.id);
+    let mut cursor = cursor.filter(|_| is_same_topic).unwrap_or_default();
+    let deleted_count: i64 = bounds
+        .iter()
+        .filter_map(|(partition, range)| {
+            Some(range.start.saturating_sub(*cursor.get(&partition.partition)?).max(0))
+        })
+        .fold(0, i64::saturating_add);
+
     let ranges =
         ranges_from(&bounds, false, |partition| Some(cursor.get(&partition.partition).copied().unwrap_or(0)));
     let _slot = context.cluster.readers.take(context.caller).await;
@@ -45,8 +53,8 @@ pub(super) async fn show(context: &RequestContext<'_>, page: &mut Page, name: &s
     query::show_errors(page, &result)?;
     show_missing(page, &missing);
     page.add(Block::Follow {
-        next: context.self_link_with_params(&["after"]).with("after", after),
-        skipped: offset_count(&skipped),
+        next: context.self_link_with_params(&["after", "id"]).with("after", after).with("id", &topic.id),
+        skipped: offset_count(&skipped).saturating_add(deleted_count),
     });
     query::show_hits(context, page, name, &result);
     Ok(())

@@ -33,15 +33,26 @@ pub(super) async fn from_form(
     formats.extend(context.registry.as_ref().map(|_| "schema"));
     formats.extend(NumberType::ALL.map(NumberType::name));
     let formats = &formats[..];
+    let (key_format, value_format) = tokio::join!(
+        usual_format(context, name, RecordPart::Key),
+        usual_format(context, name, RecordPart::Value)
+    );
+    if key_format.and(value_format).is_none() {
+        page.note(
+            Tone::Warn,
+            "The registry has not said whether this topic has a schema, so check the formats.",
+        );
+    }
+
     page.form(
         Form::change(context.self_link(), "Send the record")
             .text("key", "Key")
             .hint("Leave empty for a null key")
             .select("key-format", "Key format", formats)
-            .value(usual_format(context, name, RecordPart::Key).await)
+            .value(key_format.unwrap_or("text"))
             .text_area("value", "Value")
             .select("value-format", "Value format", formats)
-            .value(usual_format(context, name, RecordPart::Value).await)
+            .value(value_format.unwrap_or("text"))
             .hint(if context.registry.is_some() {
                 "The schema format encodes JSON with the latest schema of the topic's subject"
             } else {
@@ -85,12 +96,15 @@ pub(super) async fn from_form(
     .await
 }
 
-/// Consumers of a topic that has a subject cannot read a record without a schema.
-async fn usual_format(context: &RequestContext<'_>, topic: &str, part: RecordPart) -> &'static str {
-    let Some(registry) = context.registry.as_ref().filter(|_| !context.is_post) else { return "text" };
+/// Consumers of a topic that has a subject cannot read a record without a schema. Returns `None` if the registry fails.
+async fn usual_format(context: &RequestContext<'_>, topic: &str, part: RecordPart) -> Option<&'static str> {
+    let Some(registry) = context.registry.as_ref().filter(|_| !context.is_post) else { return Some("text") };
     let path = format!("/subjects/{}/versions", escape(&part.subject(topic)));
     let versions = tokio::time::timeout(SUBJECT_LOOKUP_TIME_MAX, registry.call("GET", &path, None)).await;
-    if matches!(versions, Ok(Ok(_))) { "schema" } else { "text" }
+    match versions.ok()? {
+        Ok(_) => Some("schema"),
+        Err(error) => matches!(error.code(), Some(404 | 40400..40500)).then_some("text"),
+    }
 }
 
 async fn encode_part(

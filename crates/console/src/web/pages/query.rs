@@ -18,6 +18,7 @@ use crate::records::search::{Search, SearchResult};
 use crate::snapshot::visibility::is_authorization_error;
 use crate::web::context::{PageResult, RequestContext};
 
+const HITS_MAX: i64 = 500;
 /// After this time a search shows what it has found so far.
 const SEARCH_TIME_MAX: Duration = Duration::from_secs(3);
 const SEARCH_BYTES_MAX: i64 = 64 << 20;
@@ -100,8 +101,10 @@ pub(super) fn search<'a>(
     }
 }
 
+/// A page that continues a live view has as many rows as that view keeps, so that a burst is not skipped.
 pub(super) fn hits_max(context: &RequestContext<'_>) -> PageResult<usize> {
-    Ok(context.input.number("limit", 1..=500)?.unwrap_or(50) as usize)
+    let default = if context.input.text("after").is_some() { HITS_MAX } else { 50 };
+    Ok(context.input.number("limit", 1..=HITS_MAX)?.unwrap_or(default) as usize)
 }
 
 /// Ends the bounds at the first open transaction, unless the request includes aborted records. Returns how many offsets that hides.
