@@ -186,7 +186,8 @@ class Suite:
 
     def turns(self, round_number: int) -> list[str]:
         """Return the products in an order that is reversed in every other round."""
-        return self.options.product[:: 1 if round_number % 2 == 0 else -1]
+        products: list[str] = self.options.product
+        return products[:: 1 if round_number % 2 == 0 else -1]
 
     def measure_start(self) -> None:
         label = "One node: first start"

@@ -48,11 +48,11 @@ def enter_environment() -> None:
     if not (home / "complete").exists():
         progress(f"installing {CLIENT_PACKAGE} in {home}")
         subprocess.run([sys.executable, "-m", "venv", "--clear", home], check=True)
-        pip = [home / "bin/pip", "install", "--quiet", "--disable-pip-version-check"]
+        pip: list[str | Path] = [home / "bin/pip", "install", "--quiet", "--disable-pip-version-check"]
         subprocess.run([*pip, CLIENT_PACKAGE], check=True)
         (home / "complete").touch()
     python = home / "bin/python"
-    os.execv(python, [python, "-B", *sys.argv])
+    os.execv(python, [str(python), "-B", *sys.argv])
 
 
 def build(package: str, binary: str) -> Path:

@@ -35,6 +35,7 @@ def run_backup(broker: Broker, *arguments: str) -> Run:
     started = time.monotonic()
     command = [KLAMM, "backup", *arguments, STORE, "-b", broker.address, "--output", "json"]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
+        assert process.stdout is not None
         output = process.stdout.read()
         _, status, usage = os.wait4(process.pid, 0)
     assert status == 0, output

@@ -47,7 +47,8 @@ class Bench:
         self.wait_for_last_row(table)
 
     def end_offset(self, table: str) -> int:
-        return self.client.get_watermark_offsets(confluent_kafka.TopicPartition(topic_of(table), 0))[1]
+        offset: int = self.client.get_watermark_offsets(confluent_kafka.TopicPartition(topic_of(table), 0))[1]
+        return offset
 
     def wait_for_last_row(self, table: str) -> None:
         """Read only the end of the topic, so that the client takes almost no CPU time."""
@@ -85,7 +86,7 @@ class Bench:
         Path("insert.sql").write_text(INSERT.format(table=table, rows=1))
         count = LATENCY_RATE * LATENCY_SECONDS
         command = [f"{self.database.bin}/pgbench", "-n", "-f", "insert.sql", f"-R{LATENCY_RATE}", f"-t{count}"]
-        delays = []
+        delays: list[float] = []
         with subprocess.Popen(command, env=self.database.environment(), stdout=subprocess.DEVNULL):
             while len(delays) < count:
                 record = consumer.poll(60)

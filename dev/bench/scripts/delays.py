@@ -116,6 +116,7 @@ def schedule(broker: Broker, count: int, first_due_ms: int) -> None:
     span_ms = 1000 * count // DUE_PER_SECOND
     command = [KLAMM, "produce", "jobs.scheduled", "-f", "%h %s\\n", "-b", broker.address]
     with subprocess.Popen(command, stdin=subprocess.PIPE, text=True) as producer:
+        assert producer.stdin is not None
         times = (first_due_ms + int(random.random() * span_ms) for _ in range(count))
         producer.stdin.writelines(f"klamm-deliver-at={due_ms} {VALUE}\n" for due_ms in times)
     assert producer.returncode == 0

@@ -23,7 +23,7 @@ from contextlib import contextmanager
 
 from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, NewTopic
-from klamm_nodes import CLUSTER_ID, Cluster, Kafka, Klamm, Node
+from klamm_nodes import CLUSTER_ID, Cluster, Kafka, Klamm, Node, Product
 
 CONTROLLER = 9
 MIB = 1 << 20
@@ -78,13 +78,14 @@ class Brokers:
         return sum(segment.stat().st_size for segment in segments)
 
     def leader(self, topic: str) -> int:
-        return self.admin.list_topics(topic).topics[topic].partitions[0].leader
+        leader: int = self.admin.list_topics(topic).topics[topic].partitions[0].leader
+        return leader
 
 
 @contextmanager
 def start(klamm: str, libs: str, products: list[str]) -> Iterator[Brokers]:
     """Start a broker for each product. The controller is Kafka's if any broker is."""
-    by_name = {
+    by_name: dict[str, Product] = {
         "klamm": Klamm(klamm, ["--cluster-id", CLUSTER_ID]),
         "kafka": Kafka(["java", "-Xmx512m", "-cp", f"{libs}/*"]),
     }

@@ -13,6 +13,7 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 from confluent_kafka import Consumer, TopicPartition
@@ -58,8 +59,9 @@ def roll(cluster: MixedCluster, load: Load, product: str) -> float:
         cluster.wait_until_healthy()
         cluster.command("cluster", "elect", "--yes", check=False)
         time.sleep(2)
-    print(f"to {product}: {load.longest_pause:.2f} s", flush=True)
-    return load.longest_pause
+    longest_pause: float = load.longest_pause
+    print(f"to {product}: {longest_pause:.2f} s", flush=True)
+    return longest_pause
 
 
 def measure_pauses(rounds: int) -> None:
@@ -76,6 +78,10 @@ def measure_pauses(rounds: int) -> None:
 
 def record_count(client: Consumer, topic: str) -> int:
     return sum(client.get_watermark_offsets(TopicPartition(topic, it), 30)[1] for it in range(PARTITIONS))
+
+
+def has_records(client: Consumer, topic: str, count: int) -> bool:
+    return record_count(client, topic) >= count
 
 
 def measure_mirrors(rounds: int, records: int) -> None:
@@ -103,7 +109,7 @@ def measure_mirrors(rounds: int, records: int) -> None:
             cpu_before, started = mirror.cpu_seconds(), time.monotonic()
             mirror.send_signal(signal.SIGCONT)
             total = records * (number + 1)
-            wait_until(f"{topic} is copied", lambda topic=topic, total=total: record_count(client, topic) >= total)
+            wait_until(f"{topic} is copied", partial(has_records, client, topic, total))
             result = (mirror.cpu_seconds() - cpu_before) / gigabytes, 1000 * gigabytes / (time.monotonic() - started)
             print(f"round {number}, {topic}: {result[0]:.2f} s/GB, {result[1]:.0f} MB/s", flush=True)
             # The first round warms up the JVM.
@@ -175,7 +181,8 @@ def measure_distant(rounds: int, records: int) -> None:
 
     def poll_copy() -> int:
         time.sleep(POLL_SECONDS)
-        return client.get_watermark_offsets(TopicPartition("busy", 0), 30)[1]
+        end_offset: int = client.get_watermark_offsets(TopicPartition("busy", 0), 30)[1]
+        return end_offset
 
     # The first request connects, which must not delay a measurement.
     poll_copy()

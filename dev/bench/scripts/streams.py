@@ -119,8 +119,8 @@ class Process:
                 if report.line.split()[: len(expected)] == expected:
                     return report
         except queue.Empty:
-            raise BenchmarkError(f"{self.child.args} stalled before {expected}") from None
-        raise BenchmarkError(f"{self.child.args} ended before {expected}")
+            raise BenchmarkError(f"{self.child.args!r} stalled before {expected}") from None
+        raise BenchmarkError(f"{self.child.args!r} ended before {expected}")
 
     def close(self) -> float:
         """Let the application commit and end, and return its peak resident memory in MiB."""
@@ -131,10 +131,10 @@ class Process:
             pid, status, usage = os.wait4(self.child.pid, os.WNOHANG)
             if pid:
                 self.child.returncode = os.waitstatus_to_exitcode(status)
-                expect(f"the exit code of {self.child.args}", self.child.returncode, 0)
+                expect(f"the exit code of {self.child.args!r}", self.child.returncode, 0)
                 return usage.ru_maxrss / 1024
             time.sleep(0.05)
-        raise BenchmarkError(f"{self.child.args} did not close")
+        raise BenchmarkError(f"{self.child.args!r} did not close")
 
 
 class Benchmark:

@@ -21,6 +21,8 @@ def write_properties(path: str, settings: Settings) -> str:
 class Node(Process):
     """A node with the files NAME.properties, NAME.log and NAME-data. The name may include a directory."""
 
+    port: int
+
     def __init__(
         self, name: str | Path, product: Product, node_id: int = 1, roles: Roles = "broker,controller"
     ) -> None:

@@ -88,7 +88,7 @@ def create(klamm: Klamm, directory: Path, delay_ms: float) -> Iterator[SlowDisk]
         wrapper = ["env", f"LD_PRELOAD={library}", f"SLOW_DISK_COUNTS={counts_directory}"]
         wrapper.append(f"SLOW_DISK_FLUSH_US={round(1000 * delay_ms)}")
 
-        loop = [*wrapper, sys.executable, "-B", Path(__file__).with_name("flush_loop.py"), data / "probe"]
+        loop = [*wrapper, sys.executable, "-B", str(Path(__file__).with_name("flush_loop.py")), str(data / "probe")]
         flush_ms = float(subprocess.check_output(loop, timeout=STEP_TIMEOUT_S))
         if flush_ms < delay_ms:
             raise BenchmarkError(f"a flush took only {flush_ms:.3f} ms, so {library} was not loaded")
