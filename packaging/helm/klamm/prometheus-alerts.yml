@@ -1,5 +1,5 @@
 # Prometheus alert rules for Klamm. List this file under rule_files, and scrape /metrics on every node, mirror and Connect worker.
-# The rules assume that each cluster has its own scrape job. docs/operate/monitoring.md explains each alert.
+# The rules assume that each cluster has its own scrape job. docs/operate/monitoring.md has an example.
 groups:
   - name: klamm-cluster
     rules:
