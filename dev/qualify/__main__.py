@@ -1,4 +1,4 @@
-"""Qualify a release: run every feature together under faults, then disasters, power cuts, simulations and fuzzing.
+"""Qualify a release: run every feature together under faults, then the stages with one subject each.
 
 It needs Linux and the programs from `.ci/install tools`. docs/dev/qualification.md describes the stages.
 """
@@ -23,9 +23,9 @@ sys.path.append(str(DEV / "bench/runner"))
 import tools
 from power_cuts import plan
 
-PREVIOUS_RELEASE = "c25b92c2"
+PREVIOUS_RELEASE = "e8b06434"
 BUILDS = tools.TARGET / "qualify"
-SHARED_MODULES = ["python", "qualify", "e2e/tests/connect", "e2e/tests/tiered"]
+SHARED_MODULES = ["python", "qualify", "e2e/tests/connect", "bench/runner", "e2e/tests/tiered"]
 # The selections of `cargo xtask test` that run seeded simulations.
 SIMULATIONS = [
     "-p broker histories cluster::tiered",
@@ -175,6 +175,12 @@ def power_cuts(options: argparse.Namespace, directory: Path) -> Iterator[str]:
         raise StageError(f"{', '.join(failed)}; the logs are in the directories with these names")
 
 
+def memory(options: argparse.Namespace, directory: Path) -> Iterator[str]:
+    check_requirements(options.klamm)
+    prepare_scripts(options.klamm)
+    yield from output(sys.executable, "-B", "-m", "cycles", cwd=directory)
+
+
 def simulations(options: argparse.Namespace, _: Path) -> Iterator[str]:
     """Uses debug builds, because release builds check neither overflows nor the expensive invariants."""
     first = options.seed * SEED_STRIDE
@@ -199,7 +205,14 @@ def fuzzing(options: argparse.Namespace, _: Path) -> Iterator[str]:
     yield f"ok      {count} targets for {seconds} s each"
 
 
-STAGES = {"system": system, "disasters": disasters, "power-cuts": power_cuts, "simulations": simulations, "fuzzing": fuzzing}
+STAGES = {
+    "system": system,
+    "disasters": disasters,
+    "power-cuts": power_cuts,
+    "memory": memory,
+    "simulations": simulations,
+    "fuzzing": fuzzing,
+}
 
 
 def time_out(*_: object) -> None:

@@ -105,9 +105,9 @@ class Faults:
 
     def hanging_disk(self) -> None:
         node = self._victim()
-        node.machine.set_sickness(is_disk_hanging=True)
+        node.machine.sickness.set(is_disk_hanging=True)
         self._hold("KlammDiskStalled", instance=node.http_address)
-        node.machine.set_sickness()
+        node.machine.sickness.set()
 
     def full_disk(self) -> None:
         node = self._victim()
@@ -136,9 +136,9 @@ class Faults:
 
     def clock_jump(self) -> None:
         node = self._victim()
-        node.machine.set_sickness(clock_shift_s=self.random.choice(CLOCK_SHIFTS_S))
+        node.machine.sickness.set(clock_shift_s=self.random.choice(CLOCK_SHIFTS_S))
         self._hold("KlammClockWrong", instance=node.http_address)
-        node.machine.set_sickness()
+        node.machine.sickness.set()
 
     def store_outage(self) -> None:
         self.cluster.store.send_signal(signal.SIGSTOP)

@@ -45,12 +45,31 @@ def isolate() -> None:
     subprocess.run(["cc", "-Wall", "-Wextra", "-Werror", "-shared", "-fPIC", "-o", "sick_node.so", source], check=True)
 
 
+class Sickness:
+    """Controls sick_node.c in the process that `wrapper` starts."""
+
+    def __init__(self, name: str) -> None:
+        self.file = Path(f"sickness-{name}")
+        self.file.write_bytes(bytes(FAULTS.size + HEAP.size))
+        self.wrapper = ["env", "LD_PRELOAD=./sick_node.so", f"SICK_NODE={self.file}"]
+
+    def set(self, is_disk_hanging: bool = False, clock_shift_s: int = 0) -> None:
+        with self.file.open("r+b") as file:
+            file.write(FAULTS.pack(is_disk_hanging, clock_shift_s))
+
+    def heap_mib(self) -> float:
+        """Returns the size of the process's allocations, without the free space between them."""
+        with self.file.open("r+b") as file, mmap.mmap(file.fileno(), 0) as shared:
+            HEAP.pack_into(shared, FAULTS.size, 0)
+            size: int = wait_until(f"the heap is in {self.file}", lambda: HEAP.unpack_from(shared, FAULTS.size)[0])
+        return size / (1 << 20)
+
+
 class Machine:
     def __init__(self, number: int) -> None:
         self.ip = f"{SUBNET}.{number}"
         self.disk = Path(f"disk-{number}").absolute()
-        self.sickness = Path(f"sickness-{number}")
-        self.sickness.write_bytes(bytes(FAULTS.size + HEAP.size))
+        self.sickness = Sickness(str(number))
         self.disk.mkdir()
         shell(f"mount -t tmpfs -o size={DISK_MIB}m none {self.disk.name}")
 
@@ -61,18 +80,7 @@ class Machine:
         shell(f"ip link add port{number} master switch up type veth peer name eth0 netns {holder.pid}")
         shell(f"ip link set lo up; ip link set eth0 up; ip address add {self.ip}/24 dev eth0", *self.enter)
 
-        self.wrapper = [*self.enter, "env", "LD_PRELOAD=./sick_node.so", f"SICK_NODE={self.sickness}"]
-
-    def set_sickness(self, is_disk_hanging: bool = False, clock_shift_s: int = 0) -> None:
-        with self.sickness.open("r+b") as file:
-            file.write(FAULTS.pack(is_disk_hanging, clock_shift_s))
-
-    def heap_mib(self) -> float:
-        """Returns the size of the node's allocations, without the free space between them."""
-        with self.sickness.open("r+b") as file, mmap.mmap(file.fileno(), 0) as shared:
-            HEAP.pack_into(shared, FAULTS.size, 0)
-            size: int = wait_until(f"{self.ip} measures its heap", lambda: HEAP.unpack_from(shared, FAULTS.size)[0])
-        return size / (1 << 20)
+        self.wrapper = [*self.enter, *self.sickness.wrapper]
 
     def block(self, addresses: list[str]) -> None:
         """Drops the packets that arrive from exactly these addresses."""

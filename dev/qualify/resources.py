@@ -27,7 +27,7 @@ class Resources:
         cached_mib = self._cached_mib()
         sample = {
             "MiB resident": self.node.resident_mib("RssAnon") - cached_mib,
-            "MiB of heap": self.node.machine.heap_mib() - cached_mib,
+            "MiB of heap": self.node.machine.sickness.heap_mib() - cached_mib,
             "descriptors": len(os.listdir(f"/proc/{self.node.pid}/fd")),
             "MiB of disk": shutil.disk_usage(self.node.data).used >> 20,
         }

@@ -13,11 +13,11 @@
 #include <time.h>
 #include <unistd.h>
 
-/* This is shared with Machine in machines.py. */
+/* This is shared with Sickness in machines.py. */
 static volatile struct {
     int64_t is_disk_hanging;
     int64_t clock_shift_s;
-    /* Zero requests a measurement at the next flush. */
+    /* Zero requests a measurement when the process next reads a clock. */
     int64_t heap_bytes;
 } *shared;
 
@@ -33,11 +33,6 @@ __attribute__((constructor)) static void map_shared(void) {
 }
 
 static int flush(long call, int file) {
-    if (shared->heap_bytes == 0) {
-        struct mallinfo2 heap = mallinfo2();
-        shared->heap_bytes = (int64_t)(heap.uordblks + heap.hblkhd);
-    }
-
     while (shared->is_disk_hanging) usleep(10000);
     return (int)syscall(call, file);
 }
@@ -47,6 +42,11 @@ int fdatasync(int file) { return flush(SYS_fdatasync, file); }
 int syncfs(int file) { return flush(SYS_syncfs, file); }
 
 int clock_gettime(clockid_t clock, struct timespec *time) {
+    if (shared->heap_bytes == 0) {
+        struct mallinfo2 heap = mallinfo2();
+        shared->heap_bytes = (int64_t)(heap.uordblks + heap.hblkhd);
+    }
+
     int status = real_clock_gettime(clock, time);
     if (status == 0 && clock == CLOCK_REALTIME) time->tv_sec += shared->clock_shift_s;
     return status;

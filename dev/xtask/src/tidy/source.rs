@@ -13,6 +13,7 @@ const FILE_LINES_LONG: usize = 500;
 
 /// The crates (folders under `crates/`) that must not use I/O, clocks, threads or randomness directly.
 const PURE: &[&str] = &[
+    "assignment",
     "balance",
     "cluster",
     "config",
@@ -26,11 +27,23 @@ const PURE: &[&str] = &[
     "util",
 ];
 
-/// Folders with the same restriction, in crates that do I/O elsewhere.
-const PURE_FOLDERS: &[&str] = &[
+/// Folders and files with the same restriction, in crates that do I/O elsewhere.
+const PURE_PATHS: &[&str] = &[
+    "crates/backup/src/batches.rs",
+    "crates/backup/src/create/cursor.rs",
+    "crates/backup/src/keys.rs",
+    "crates/backup/src/manifest.rs",
+    "crates/backup/src/origin.rs",
     "crates/client/src/config/",
     "crates/client/src/core/",
+    "crates/connect/src/data/",
+    "crates/connect/src/transform/",
     "crates/console/src/lag/",
+    "crates/mirror/src/batches.rs",
+    "crates/mirror/src/notes.rs",
+    "crates/mirror/src/progress.rs",
+    "crates/mirror/src/rewrite.rs",
+    "crates/mirror/src/settings.rs",
     "crates/registry/src/state/",
 ];
 
@@ -119,7 +132,7 @@ fn check_file_name(path: &str, findings: &mut Vec<Finding>) {
 
 fn check_purity(path: &str, code: &Code, findings: &mut Vec<Finding>) {
     let pure = crate_of(path).is_some_and(|name| PURE.contains(&name))
-        || PURE_FOLDERS.iter().any(|folder| path.starts_with(folder));
+        || PURE_PATHS.iter().any(|start| path.starts_with(start));
     if !pure || !path.contains("/src/") || is_test_file(path) {
         return;
     }
