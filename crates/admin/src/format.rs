@@ -246,10 +246,14 @@ impl Format {
 
     /// Expects line feeds alone where the format has Windows' line ends, for input that has been converted.
     pub fn remove_carriage_returns(&mut self) {
-        for specifier in &mut self.specifiers {
-            if let Some(start) = specifier.suffix.strip_suffix(b"\r\n") {
-                specifier.suffix = [start, b"\n"].concat();
-            }
+        let suffixes = self.specifiers.iter_mut().map(|specifier| &mut specifier.suffix);
+        for literal in suffixes.chain([&mut self.prefix]) {
+            literal.dedup_by(|next, previous| {
+                let is_pair = (*previous, *next) == (b'\r', b'\n');
+                *previous = if is_pair { b'\n' } else { *previous };
+                is_pair
+            });
+            literal.iter_mut().filter(|byte| **byte == b'\r').for_each(|byte| *byte = b'\n');
         }
     }
 
@@ -398,6 +402,13 @@ mod tests {
         let format = Format { null: Some(b"NULL".into()), ..Format::lines(Some(":"), false) };
         let value = |line: &'static [u8]| format.read(line, false).unwrap().unwrap().0.value;
         assert_eq!([value(b"k:NULL\r\n"), value(b"k:v\r\n")], [None, Some(b"v\r".into())]);
+    }
+
+    #[test]
+    fn a_format_is_converted_like_its_input() {
+        let mut format: Format = r"%k\r%s\r\n\r\n".parse().unwrap();
+        format.remove_carriage_returns();
+        assert_eq!(format.read(b"a\nb\n\nc\nd\n\n", true).unwrap().unwrap().1, 5);
     }
 
     #[test]

@@ -234,6 +234,11 @@ impl Authenticator {
         task.await.unwrap_or(Err(AuthError::Unreachable(Error::Closed)))
     }
 
+    /// Removes a user from the cache, because the cluster has rejected their credential since.
+    pub fn forget(&self, user: &Arc<AuthenticatedUser>) {
+        self.0.users.lock().ignore_poison().retain(|_, cached| !Arc::ptr_eq(cached, user));
+    }
+
     fn cached_outcome(&self, key: &str) -> Option<Result<Arc<AuthenticatedUser>, AuthError>> {
         if let Some(user) = self.0.users.lock().ignore_poison().get(key) {
             return Some(Ok(user.clone()));

@@ -143,6 +143,11 @@ impl<'a> Rewriter<'a> {
             self.fill_to(fetch.stable_end, &mut out);
         }
         out.position.next = out.position.next.max(out.position.end);
+        debug_assert!(
+            out.position.end >= position.end && out.position.next >= position.next,
+            "a copy only moves forward"
+        );
+        debug_assert_eq!(out.position.end > position.end, out.batch_count > 0, "each batch takes offsets");
         Ok(out)
     }
 

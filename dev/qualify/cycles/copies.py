@@ -4,8 +4,8 @@ import http.server
 import threading
 
 from confluent_kafka import Consumer, Producer, TopicPartition
-from harness import KLAMM, STRING, Worker, klamm
-from klamm_nodes import Klamm, Node, Process, Settings, free_port, wait_until, write_properties
+from harness import KLAMM, STRING, KlammWorker, klamm
+from klamm_nodes import Klamm, Node, Process, Settings, wait_until
 from machines import Sickness
 
 TOPIC = "events"
@@ -36,11 +36,7 @@ class Copies:
         mirror = [KLAMM, "mirror", "run", "--from", self.source.address, "--topics", TOPIC, "-b", self.target.address]
         self.mirror = Process("mirror", [*self.heaps["mirror"].wrapper, *mirror]).start()
 
-        port = free_port()
-        file = write_properties("worker.properties", {"listeners": f"http://127.0.0.1:{port}"})
-        self.worker = Worker("worker", [*self.heaps["worker"].wrapper, KLAMM, "connect", "-b", self.source.address, file], port)
-        self.worker.url = f"http://127.0.0.1:{port}"
-        self.worker.start().ready()
+        self.worker = KlammWorker(self.source, wrapper=self.heaps["worker"].wrapper)
 
         webhook = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Webhook)
         threading.Thread(target=webhook.serve_forever, daemon=True).start()

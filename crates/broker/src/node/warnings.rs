@@ -1,5 +1,5 @@
 //! Logs the conditions that no single event reports: a wrong clock, limits that clients are using up, and scheduled records
-//! that are held up. On a standalone node, this task also drives the [`LoneClock`].
+//! that are held up. This task also expires fetch sessions, and drives the [`LoneClock`] of a standalone node.
 
 use std::sync::Arc;
 
@@ -23,6 +23,7 @@ pub(super) async fn run(broker: Arc<Broker>, mut stop: watch::Receiver<bool>) {
             () = broker.host.sleep_until(broker.host.mono().plus_ms(CHECK_INTERVAL_MS)) => {}
         }
 
+        broker.fetch_sessions.expire(broker.host.mono());
         if broker.accepts_clock_jumps() {
             clock.check(&broker).await;
         }

@@ -1,4 +1,4 @@
-//! Fails the requests that have waited too long for other replicas, and expires fetch sessions.
+//! Fails the requests that have waited too long for other replicas.
 //!
 //! One periodic sweep keeps timers off the request path. The task waits for nothing else, so requests also time out while
 //! no controller can be reached.
@@ -34,6 +34,5 @@ pub(crate) async fn run(broker: Arc<Broker>, mut stop: watch::Receiver<bool>) {
             }
         }
         broker.coordinators.time_out(now, write_timeout_ms);
-        broker.fetch_sessions.expire(now);
     }
 }

@@ -52,7 +52,7 @@ pub(super) enum WrongColumns {
     #[error("the header has another separator; use -K '{separator}'")]
     Separator { separator: String },
     #[error(
-        "the header has other columns; read them with -f '{format}\\n', or copy the console's export of JSON lines with --json"
+        "the header has other columns; read them with -f '{format}\\n' instead of -K, or copy the console's export of JSON lines with --json"
     )]
     Order { format: String },
 }
@@ -206,10 +206,13 @@ impl Habits {
         })
     }
 
-    /// Most data has a digit somewhere in its first row, and the names of columns have none.
+    /// Most data has a number, a date or JSON in its first row.
     fn may_be_header(&self, line: &[u8]) -> bool {
-        let is_name =
-            |cell: &[u8]| cell.iter().all(|byte| byte.is_ascii_alphabetic() || b"\"_ \n".contains(byte));
+        let is_name = |cell: &[u8]| {
+            cell.iter()
+                .find(|byte| !b"\" ".contains(byte))
+                .is_some_and(|first| first.is_ascii_alphabetic() || !first.is_ascii())
+        };
         self.reads_cells && self.cells(line).all(is_name)
     }
 }

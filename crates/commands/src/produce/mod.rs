@@ -167,6 +167,9 @@ pub(crate) async fn run(args: Produce, session: &mut Session) -> Result<()> {
     if args.text || args.csv {
         format.remove_carriage_returns();
     }
+    if args.skip > 0 && format.line_end().is_none() {
+        return Err(usage_error("--skip needs a format whose records end with a line feed"));
+    }
     warn_of_unknown_modifiers(&format);
     // JSON escaping can expand one byte to six.
     let line_bytes_max = properties

@@ -468,6 +468,10 @@ impl Reader<'_> {
     }
 
     async fn write(&mut self, records: &[Record], mut next: PartitionOffsets) -> TaskResult<()> {
+        debug_assert!(
+            next.iter().all(|(partition, offset)| self.written.get(partition) <= Some(offset)),
+            "only a new start moves a position back"
+        );
         self.sink.write(records, &next).await?;
         next.keys().for_each(|partition| self.attempt.progress.note_topic(&partition.topic));
         self.written.extend(next.clone());

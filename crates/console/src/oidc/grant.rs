@@ -70,6 +70,17 @@ impl Grant {
         self.current()
     }
 
+    /// Treats `token` as expired, if it is the current one and can be replaced.
+    pub(crate) fn handle_rejection(&self, token: &str) {
+        if let Some(state) = &mut *self.state.lock().ignore_poison()
+            && state.token == token
+            && state.refresh_token.is_some()
+        {
+            state.refresh_at = Instant::now();
+            state.expires_at = state.refresh_at;
+        }
+    }
+
     fn current(&self) -> Result<Option<String>, ProviderDown> {
         match &*self.state.lock().ignore_poison() {
             Some(state) if Instant::now() < state.expires_at => Ok(Some(state.token.clone())),

@@ -86,6 +86,9 @@ impl From<Error> for PageError {
             _ if matches!(error, Error::Unsupported { .. }) => {
                 (StatusCode::NOT_IMPLEMENTED, "The cluster is too old to support this")
             }
+            _ if matches!(error.root_cause(), Error::NotLetIn { .. }) => {
+                (StatusCode::UNAUTHORIZED, "The cluster no longer accepts your login; reload the page")
+            }
             _ if error.class() == Class::Retriable => {
                 (StatusCode::SERVICE_UNAVAILABLE, "The cluster is temporarily unavailable")
             }

@@ -8,12 +8,13 @@
 //! - Every change, including one that the cluster denies, is written to the audit log.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use axum::body::Body;
 use axum::http::request::Parts;
 use axum::http::{Extensions, Method, StatusCode, header};
 use axum::response::{Html, IntoResponse, Redirect, Response};
-use klamm_http::{Admission, AuthError, ClientLogin, Credential, Peer, Signer};
+use klamm_http::{Admission, AuthError, AuthenticatedUser, ClientLogin, Credential, Peer, Signer};
 
 use super::context::{Outcome, PageError, PageResult, RequestContext};
 use super::pages::paths;
@@ -127,30 +128,76 @@ impl RequestHandler<'_> {
             self.read_form(cluster, path, body).await?;
         }
 
-        let credential = match (path, &self.session) {
-            (["login" | "logout"], _) if !is_post || !cluster.authenticator.requires_credential() => {
+        match path {
+            ["login" | "logout"] if !is_post || !cluster.authenticator.requires_credential() => {
                 return Ok(Some(self.redirect(None)));
             }
-            (["login"], _) => return self.log_in(cluster).await.map(Some),
-            (["logout"], _) => {
+            ["login"] => return self.log_in(cluster).await.map(Some),
+            ["logout"] => {
                 self.end_session();
                 return Ok(Some(self.redirect(None)));
             }
-            (_, Some((_, login))) => login.credential().await.map_err(|ProviderDown| {
-                let message =
-                    "Your token has expired, and the identity provider cannot be reached. Try again later.";
-                PageError::Failure(StatusCode::SERVICE_UNAVAILABLE, message.to_owned())
-            })?,
-            (_, None) => Credential::from_headers(&self.request.headers).filter(|_| !is_post),
-        };
-        let user = match self.session {
-            Some((_, Login::SignedOn(_))) => {
-                sign_on::authenticate(cluster, credential.as_ref(), self.ip).await
-            }
-            _ => cluster.authenticator.authenticate(credential.as_ref(), self.ip).await,
-        };
-        let user = user.map_err(|error| self.auth_failure(cluster, error))?;
+            _ => {}
+        }
 
+        let may_change = admission == Admission::Full;
+        let mut may_repeat = !is_post;
+        loop {
+            let (credential, user) = self.authenticate(cluster).await?;
+            let result = self.run_page(cluster, path, may_change, credential, &user).await;
+
+            // A broker can reject the credential later than the cache of users does, for example after a change of keys.
+            let Err(PageError::Failure(StatusCode::UNAUTHORIZED, _)) = result else { return result };
+            cluster.authenticator.forget(&user);
+            if !std::mem::take(&mut may_repeat) {
+                return result;
+            }
+            self.page = Page::default();
+        }
+    }
+
+    /// A token from the provider that the cluster rejects is replaced once.
+    async fn authenticate(
+        &mut self,
+        cluster: &Cluster,
+    ) -> PageResult<(Option<Credential>, Arc<AuthenticatedUser>)> {
+        let mut credential = self.credential().await?;
+        let mut user = cluster.authenticator.authenticate(credential.as_ref(), self.ip).await;
+
+        if let (
+            Err(AuthError::InvalidCredential),
+            Some((_, Login::SignedOn(grant))),
+            Some(Credential::Token(token)),
+        ) = (&user, &self.session, &credential)
+        {
+            grant.handle_rejection(token);
+            credential = self.credential().await?;
+            user = sign_on::authenticate(cluster, credential.as_ref(), self.ip).await;
+        }
+        Ok((credential, user.map_err(|error| self.auth_failure(cluster, error))?))
+    }
+
+    async fn credential(&self) -> PageResult<Option<Credential>> {
+        let Some((_, login)) = &self.session else {
+            return Ok(Credential::from_headers(&self.request.headers)
+                .filter(|_| self.request.method != Method::POST));
+        };
+        login.credential().await.map_err(|ProviderDown| {
+            PageError::unavailable(
+                "Your token has expired, and the identity provider cannot be reached. Try again later.",
+            )
+        })
+    }
+
+    async fn run_page(
+        &mut self,
+        cluster: &Cluster,
+        path: &[&str],
+        may_change: bool,
+        credential: Option<Credential>,
+        user: &AuthenticatedUser,
+    ) -> PageResult<Option<Response>> {
+        let is_post = self.request.method == Method::POST;
         let _slot = cluster.requests.try_take(&user.caller).ok_or_else(|| {
             PageError::Failure(
                 StatusCode::SERVICE_UNAVAILABLE,
@@ -184,7 +231,7 @@ impl RequestHandler<'_> {
             caller: &user.caller,
             ip: self.ip,
             cache_key: self.site.cache_key(cluster, credential.as_ref(), self.ip),
-            may_change: admission == Admission::Full,
+            may_change,
             is_post,
         };
         let result = paths::route(&context, &mut self.page).await;

@@ -156,11 +156,11 @@ class Worker(Process):
 
 
 class KlammWorker(Worker):
-    def __init__(self, broker, name="worker", settings=None, files=()):
+    def __init__(self, broker, name="worker", settings=None, files=(), wrapper=()):
         port = free_port()
         self.url = f"http://127.0.0.1:{port}"
         file = write_properties(f"{name}.properties", {"listeners": self.url} | (settings or {}))
-        super().__init__(name, [KLAMM, "connect", "-b", broker.address, file, *files], port)
+        super().__init__(name, [*wrapper, KLAMM, "connect", "-b", broker.address, file, *files], port)
         self.start().ready()
 
 

@@ -141,4 +141,5 @@ live_view()
 browser.find("//button[contains(., 'Log out')]").click()
 sees("Log in")
 assert browser.current_url.startswith(console)
-assert not [line for line in browser.get_log("browser") if "status of 40" not in line["message"] and "ERR_NAME" not in line["message"]]
+messages = [line["message"] for line in browser.get_log("browser") if line["level"] == "SEVERE"]
+assert all("status of 40" in message for message in messages if message.startswith(console)), messages

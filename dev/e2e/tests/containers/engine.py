@@ -117,6 +117,7 @@ def _start_podman():
     os.environ |= {
         "CONTAINERS_CONF": str(scratch() / "containers.conf"),
         "CONTAINERS_STORAGE_CONF": str(scratch() / "storage.conf"),
+        "DISABLE_HC_SYSTEMD": "true",
         "DOCKER_HOST": "unix:///run/podman.sock",
     }
 

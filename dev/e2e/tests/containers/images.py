@@ -75,7 +75,7 @@ def without_variables():
             == "kept\n"
         )
         node.stop()
-        assert node.stderr() == ""
+        assert node.stderr() == "", node.stderr()
 
 
 def any_user_in_the_root_group():
@@ -84,7 +84,7 @@ def any_user_in_the_root_group():
         node = healthy(Container(image, "node", {}, ports={9092: 9092}, user=1000650000, mounts={data: image}))
         round_trip("localhost:9092")
         node.stop()
-        assert node.stderr() == ""
+        assert node.stderr() == "", node.stderr()
 
 
 def kerberos_between_two_containers():
@@ -413,7 +413,7 @@ def testcontainers():
         node = started_by_a_script(path, mode, run, script, environment, phrase)
         round_trip("localhost:32001")
         node.exec("sh", "-c", "echo >/opt/kafka/start.sh")
-        assert node.stderr() == ""
+        assert node.stderr() == "", node.stderr()
         node.remove()
 
     # Node's module creates a SCRAM user by formatting, and passes a variable with hyphens through sh.
