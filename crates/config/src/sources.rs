@@ -180,7 +180,11 @@ impl Sources {
     /// file and fill its placeholders. Strimzi's `OAUTH_*` variables stand for such options.
     pub(super) fn java_properties(&self) -> BTreeMap<String, String> {
         let mut properties = jaas::system_properties(&|name| self.variable(name).map(str::to_owned));
-        for (name, value) in self.environment.iter().filter(|(name, _)| name.starts_with("OAUTH_")) {
+        for (name, value) in self
+            .environment
+            .iter()
+            .filter(|(name, _)| name.starts_with("OAUTH_") || name.starts_with("oauth."))
+        {
             properties.entry(name.to_lowercase().replace('_', ".")).or_insert_with(|| value.clone());
         }
         properties

@@ -106,7 +106,7 @@ impl Decoder<'_> {
         let may_be_number = header.is_none() && plain.number_type().is_some();
         Some(match self.with_schema(&part.subject(record.topic()), id, plain.bytes, payload).await {
             Ok(decoded) => decoded,
-            Err(Problem::NoRegistry | Problem::Data(_)) if may_be_number => plain,
+            Err(_) if may_be_number => plain,
             Err(problem) => Decoded { problem: Some(problem), ..plain },
         })
     }

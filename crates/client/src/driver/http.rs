@@ -351,9 +351,10 @@ impl HttpClient {
             Err(error) => error,
         };
 
-        // A runtime that forbids an address must not be evaded through the proxy.
-        let kind = error.downcast_ref::<io::Error>().map(io::Error::kind);
-        if second.is_some() && kind == Some(io::ErrorKind::PermissionDenied) {
+        // A runtime that forbids an address must not be evaded through the proxy, unlike a firewall that demands one.
+        let own_error = error.downcast_ref::<io::Error>().filter(|error| error.raw_os_error().is_none());
+        if second.is_some() && own_error.is_some_and(|error| error.kind() == io::ErrorKind::PermissionDenied)
+        {
             return Err(error);
         }
         let sender = self.connect_through(second, runtime).await;

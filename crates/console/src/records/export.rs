@@ -142,6 +142,9 @@ impl Export {
             Ok(true) if self.is_csv => write_row(record, decoder, out).await?,
             Ok(true) => json_lines.write(&RecordFields::from(record), out),
             Ok(false) | Err(Unsearchable::Binary) => {}
+            Err(Unsearchable::Undecodable(problem @ Problem::Registry(_))) => {
+                return Err(ExportError::Decoding(problem));
+            }
             Err(reason) => return Ok(Some(reason)),
         }
         Ok(None)
@@ -157,13 +160,8 @@ async fn write_row(
     let whole = |data: &Decoded<'_>| data.number().unwrap_or_else(|| preview(data, usize::MAX));
     let parts =
         [decoder.decode(record, RecordPart::Key).await, decoder.decode(record, RecordPart::Value).await];
-    // A `Long` only looks as if it had a schema ID.
-    let problem = parts
-        .iter()
-        .flatten()
-        .filter(|part| part.number_type().is_none())
-        .find_map(|part| part.problem.clone());
-    if let Some(problem @ Problem::Registry(_)) = problem {
+    if let Some(problem @ Problem::Registry(_)) = parts.iter().flatten().find_map(|part| part.problem.clone())
+    {
         return Err(ExportError::Decoding(problem));
     }
 

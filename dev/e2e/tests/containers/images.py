@@ -106,7 +106,7 @@ def kerberos_between_two_containers():
         SASL_KERBEROS_SERVICE_NAME="kafka",
         LISTENER_NAME_SASL__PLAINTEXT_GSSAPI_SASL_JAAS_CONFIG=login("kafka/broker"),
     )
-    node = healthy(Container("klamm-kerberos", "broker", environment, **files))
+    node = healthy(Container("klamm-kerberos", "broker", environment, is_read_only=True, **files))
 
     settings = ["security.protocol=SASL_PLAINTEXT", "sasl.mechanism=GSSAPI", f"sasl.jaas.config={login('anna')}"]
     create = ["klamm", "topic", "create", "a", "-b", "broker:9092", *(f"-X{setting}" for setting in settings)]

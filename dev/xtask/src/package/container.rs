@@ -95,8 +95,8 @@ pub fn library_layer(release: &Release, binary: &Path) -> Result<Layer> {
     let mut tree = Tree::default();
     libraries::add_to(&mut tree, release.arch.rust, &[binary, &binary.with_file_name("klamm-connect")])?;
     tree.file("etc/nsswitch.conf", 0o644, NAME_SERVICES);
-    // Kerberos keeps its replay cache here.
-    tree.folder("var/tmp", 0o1777, Owner::ROOT);
+    // Red Hat's krb5.conf includes this directory, and is invalid without it.
+    tree.folder("etc/krb5.conf.d", 0o755, Owner::ROOT);
     Layer::new(&tree, release.epoch)
 }
 

@@ -136,7 +136,11 @@ fn images(release: &Release, linking: Linking, binary: &Path) -> Result<Vec<Pack
             return Ok(Vec::new());
         }
     };
-    let image = |name: &str, settings, layers: &[oci::Layer]| -> Result<Package> {
+    let image = |name: &str, mut settings: serde_json::Value, layers: &[oci::Layer]| -> Result<Package> {
+        if let (Linking::Dynamic, Some(variables)) = (linking, settings["Env"].as_array_mut()) {
+            // Kerberos' replay cache must be writable even if the root file system is not.
+            variables.push("KRB5RCACHEDIR=/dev/shm".into());
+        }
         let name = format!("{name}{suffix}");
         Ok((format!("{name}-{}-oci.tar", release.version), oci::write(release, &name, settings, layers)?))
     };
