@@ -350,19 +350,13 @@ pub(super) fn protocols(
         None if controller_names.contains(&name) && !settings.has_explicit_protocols => {
             Ok((name, SecurityProtocol::Plaintext))
         }
-        None => {
-            // Advice must not open a listener of a cluster whose other listeners are protected.
-            let is_protected = settings.has_explicit_protocols && protocols.values().any(|protocol| *protocol != SecurityProtocol::Plaintext);
-            let sasl = if name.contains("SASL") || is_protected && !name.contains("PLAINTEXT") && !name.contains("SSL") { "SASL_" } else { "" };
-            let transport = if name.contains("SSL") { "SSL" } else { "PLAINTEXT" };
-            Err((
-                key,
-                format!(
-                    "has no protocol for listener {name}; add an entry such as {name}:{sasl}{transport}, and note that only SASL \
-                     or client certificates keep strangers out"
-                ),
-            ))
-        }
+        None => Err((
+            key,
+            format!(
+                "has no protocol for listener {name}; add {name}:SASL_SSL, {name}:SASL_PLAINTEXT or {name}:SSL, or \
+                 {name}:PLAINTEXT if anyone who can reach it may use it without logging in"
+            ),
+        )),
     });
     mapped.try_collect_ordered()
 }

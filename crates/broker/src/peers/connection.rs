@@ -35,8 +35,7 @@ const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// bytes arrive.
 const FETCH_RESPONSE_BYTES_MAX: usize = i32::MAX as usize;
 
-/// A buffer that has grown beyond this size is given up after this many smaller responses in a row.
-const KEPT_BUFFER_BYTES: usize = 64 << 10;
+/// A buffer is given up after this many responses in a row have needed at most a quarter of it.
 const SMALL_RESPONSES_MAX: u32 = 16;
 
 /// The reason why a request to another node got no response.
@@ -93,7 +92,8 @@ pub(crate) struct Peer {
     features: BTreeMap<String, i16>,
     correlation_id: i32,
     input: BytesMut,
-    /// How many small responses have arrived since the last large one.
+    /// The largest response since `input` was allocated, and how many in a row have been much smaller.
+    largest_response_bytes: usize,
     small_response_count: u32,
     /// The traffic since the owner has last reset these counts.
     pub(crate) sent_bytes: u64,
@@ -164,6 +164,7 @@ impl Peer {
             features: BTreeMap::new(),
             correlation_id: 0,
             input: BytesMut::new(),
+            largest_response_bytes: 0,
             small_response_count: 0,
             sent_bytes: 0,
             received_bytes: 0,
@@ -322,10 +323,13 @@ impl Peer {
 
     /// A busy follower reuses its buffer, but one that has caught up must not keep the largest that it ever needed.
     fn release_idle_buffer(&mut self, response_bytes: usize) {
-        let is_small = response_bytes <= KEPT_BUFFER_BYTES;
-        self.small_response_count = if is_small { self.small_response_count.saturating_add(1) } else { 0 };
+        self.largest_response_bytes = self.largest_response_bytes.max(response_bytes);
+        let is_small = response_bytes <= self.largest_response_bytes / 4;
+        self.small_response_count = if is_small { self.small_response_count + 1 } else { 0 };
+
         if self.small_response_count == SMALL_RESPONSES_MAX {
             self.input = BytesMut::from(&self.input[..]);
+            (self.largest_response_bytes, self.small_response_count) = (0, 0);
         }
     }
 }

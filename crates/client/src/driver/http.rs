@@ -14,7 +14,7 @@ use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::SendRequest;
 use hyper::{Request, Response, Uri};
-use klamm_protocol::time::WallMs;
+use klamm_protocol::time::{MonoMs, WallMs};
 use klamm_util::sync::Poison;
 
 use super::proxy::{Proxies, Proxy};
@@ -339,14 +339,13 @@ impl HttpClient {
     async fn connect(&self, runtime: &dyn Runtime) -> Result<Sender, AnyError> {
         let proxy = self.proxy.as_ref();
         if !proxy.is_some_and(|proxy| proxy.is_optional) {
-            return self.connect_through(proxy, runtime).await;
+            return self.connect_through(proxy, None, runtime).await;
         }
 
         let needs_proxy = self.needs_proxy.load(Ordering::Relaxed);
         let [first, second] = if needs_proxy { [proxy, None] } else { [None, proxy] };
         let deadline = runtime.mono().plus_ms(FIRST_ROUTE_MS_MAX);
-        let attempt = runtime.timeout_at(deadline, self.connect_through(first, runtime)).await;
-        let error = match attempt.unwrap_or_else(|| Err(io::Error::from(io::ErrorKind::TimedOut).into())) {
+        let error = match self.connect_through(first, Some(deadline), runtime).await {
             Ok(sender) => return Ok(sender),
             Err(error) => error,
         };
@@ -357,20 +356,32 @@ impl HttpClient {
         {
             return Err(error);
         }
-        let sender = self.connect_through(second, runtime).await;
+        let sender = self.connect_through(second, None, runtime).await;
         let sender = sender.map_err(|other| format!("{error}; on the other route: {other}"))?;
         self.needs_proxy.store(!needs_proxy, Ordering::Relaxed);
         Ok(sender)
     }
 
+    /// The deadline leaves out the TLS handshake, because a server that is slow has been reached.
     async fn connect_through(
         &self,
         proxy: Option<&Proxy>,
+        deadline: Option<MonoMs>,
         runtime: &dyn Runtime,
     ) -> Result<Sender, AnyError> {
-        let mut stream = match proxy {
-            Some(proxy) => proxy.connect(runtime, &self.url).await?,
-            None => runtime.connect(&self.address.host, self.address.port, SocketBuffers::default()).await?,
+        let open = async {
+            match proxy {
+                Some(proxy) => proxy.connect(runtime, &self.url).await,
+                None => {
+                    runtime.connect(&self.address.host, self.address.port, SocketBuffers::default()).await
+                }
+            }
+        };
+        let mut stream = match deadline {
+            Some(deadline) => {
+                runtime.timeout_at(deadline, open).await.unwrap_or(Err(io::ErrorKind::TimedOut.into()))?
+            }
+            None => open.await?,
         };
         if let Some(tls) = &self.tls {
             stream = tls.wrap(stream, &self.address).await?;

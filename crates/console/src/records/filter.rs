@@ -90,7 +90,7 @@ impl Filter {
         match (&value.text, value.text.is_none().then(other_text).flatten()) {
             _ if value.any_text(&has_field) => Ok(true),
             (Some(text), _) if text.len() > PARSED_BYTES_MAX => Err(Unsearchable::TooLarge),
-            (Some(text), _) if text.starts_with('{') && parse_json(text).is_none() => {
+            (Some(text), _) if text.trim_start().starts_with('{') && parse_json(text).is_none() => {
                 Err(Unsearchable::InvalidJson)
             }
             (Some(_), _) => Ok(false),

@@ -6,6 +6,7 @@ use std::io::ErrorKind;
 use klamm_log::disk;
 use klamm_util::random::Rng;
 
+use super::client::TOPIC;
 use super::losses::Loss;
 use super::{Cluster, host_name};
 
@@ -89,13 +90,16 @@ impl Cluster {
         }
     }
 
-    /// Has `node` suffer a random fault or loss for a while, and waits until the running `nodes` serve the test topic again.
+    /// Has `node` suffer a random fault, loss or reassignment for a while, and waits until the running `nodes` serve the test topic again.
     pub(super) async fn suffer_any_fault(&mut self, node: i32, nodes: &[i32], rng: &mut Rng) {
         self.nodes = nodes.to_vec();
         let is_cluster = nodes.len() > 1;
         if is_cluster && rng.below(4) == 0 {
             Box::pin(self.lose(pick(rng, &Loss::ALL), node, rng)).await;
             return self.settle().await;
+        }
+        if is_cluster && rng.below(6) == 0 {
+            return Box::pin(self.move_away_and_back(node, rng)).await;
         }
 
         let faults = MachineFault::ALL.into_iter().filter(|fault| is_cluster || !fault.needs_cluster());
@@ -116,6 +120,23 @@ impl Cluster {
         if is_cluster {
             self.settle().await;
         }
+    }
+
+    /// Removes a node's replica of the test topic, and then gives it a new one.
+    async fn move_away_and_back(&mut self, node: i32, rng: &mut Rng) {
+        let others = Vec::from_iter(self.nodes.iter().copied().filter(|other| *other != node));
+        for replicas in [others.clone(), [&[node], &others[..]].concat()] {
+            self.wait_until("the replicas have moved", async |cluster| {
+                let _ = cluster.try_reassign(TOPIC, 0, &replicas).await;
+                cluster
+                    .describe_partition(node)
+                    .await
+                    .is_some_and(|(_, partition)| partition.replica_nodes == replicas)
+            })
+            .await;
+            self.sleep(rng.below(2_000)).await;
+        }
+        self.settle().await;
     }
 
     /// Cuts a node's power. If the cluster does not flush, that would lose records, so this only kills the process.
