@@ -55,6 +55,8 @@ fn chart_runs_and_restarts_without_a_failed_write() {
 #[ignore = "interop: needs Podman, bash-static, busybox-static, Python, Java, Maven, Go and Node.js"]
 fn testcontainers_modules_run_the_manuals_lines() {
     if klamm_long_runs::require_long() {
-        run("languages.py", &["java", "mvn", "go", "npm"], &[PACKAGES[0], "testcontainers==4.15.0"]);
+        // Python's module uses `packaging` without depending on it.
+        let packages = [PACKAGES[0], "testcontainers==4.15.0", "packaging==26.4"];
+        run("languages.py", &["java", "mvn", "go", "npm"], &packages);
     }
 }

@@ -59,8 +59,8 @@ def records():
     for value, why in [("AAAAAAF+", "00 00 00 00 01 7e"), ("AAAAAAk=", "40403")]:
         visitor.ask("topics/t/produce").send(value=value, p=0, **{"value-format": "base64"}).gives(200, "Decoding with a schema failed").gives(200, why)
     visitor.ask("topics/t/messages?path=city").gives(200, "2 records could not be decoded")
-    visitor.ask("topics/_schemas/delete").gives(200, "stores its schemas in this topic")
-    visitor.ask("topics/__consumer_offsets/messages").gives(200, 'group: ".."')
+    visitor.ask("topics/_schemas/delete").gives(200, "holds the registry's schemas")
+    visitor.ask("topics/__consumer_offsets/messages").gives(200, '"group":".."')
     large = b"<p>" * 33_333_333
     open("large", "wb").write(large)
     sh("kcat -b $KLAMM_BOOTSTRAP_SERVER -P -t t -p 1 -X message.max.bytes=104000000 large")

@@ -61,10 +61,10 @@ assert node.total("failed_logins") == 0
 print(["c", *others], "sent", len(sent), "records each;", open("log").read().count("SASL session expired"), "sessions ran out")
 
 
-def opens(token):
+def opens(token, refusal="invalid_token"):
     pathlib.Path("token").write_text(token)
     said = sh(f"klamm topic list -b {node.logins} --command-config ours -X sasl.oauthbearer.token.endpoint.url=file:token 2>&1 || echo refused")
-    assert ("refused" in said) == ("invalid_token" in said), said
+    assert ("refused" in said) == (refusal in said), said
     return "refused" not in said
 
 
@@ -76,7 +76,7 @@ Visitor(node.http).ask("/debug/bundle", headers={"Authorization": "Bearer " + is
 # A new key is asked for when a token names it, and nothing that the server does instead takes the old one away.
 issuer.mood = "slow"
 issuer.keys = issuer.keys | {"ES256": ec.generate_private_key(ec.SECP256R1())}
-assert not opens(issuer.token("ES256"))
+assert not opens(issuer.token("ES256"), "closed the connection")
 for issuer.mood, count in ("slow", 1), ("moved", 2), ("huge", 2), ("empty", 2), ("gone", 2):
     soon(lambda: issuer.asked.count(issuer.mood) >= count)
     assert opens(issuer.token()), issuer.mood

@@ -1,6 +1,6 @@
 import sys
 
-from testcontainers.kafka import KafkaContainer
+from testcontainers.community.kafka import KafkaContainer
 
 with KafkaContainer("klamm-kafka:8.0.0").with_kraft() as kafka:
     print(kafka.get_bootstrap_server(), flush=True)
