@@ -212,5 +212,7 @@ def login():
 
 
 browser.set_window_size(1280, 900)
-first_topic(), stuck_group(), schemas(), administration(), login()
+first_topic(), stuck_group()
+if SCRIPTS or "KLAMM_LONG" in os.environ:
+    schemas(), administration(), login()
 print(f"{len(audited)} pages audited")
