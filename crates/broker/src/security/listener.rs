@@ -89,7 +89,8 @@ impl ListenerSecurity {
             this.add_sasl(configs, usage, random)?;
         }
         if this.mechanisms.contains(&Mechanism::OAuthBearer) {
-            this.strimzi_warning = super::strimzi::check_options(configs)?;
+            this.strimzi_warning =
+                super::strimzi::check_options(configs, &jaas_options(configs, Mechanism::OAuthBearer)?)?;
         }
         Ok(this)
     }

@@ -3,18 +3,21 @@
 //! Klamm refuses those handlers. Without them, an option that restricts access or names users would silently stop applying, so
 //! it is an error unless the equivalent setting of Kafka has the same value.
 
+use std::collections::BTreeMap;
+
 use klamm_security::sasl::Mechanism;
 
 use super::keys::{SecurityConfigs, SecurityError};
-use super::listener::jaas_options;
 
 const NO_EQUIVALENT: &str = "it has no equivalent, and without it, every valid token of the issuer for the expected audience is \
     accepted, under the name in sasl.oauthbearer.sub.claim.name; have the provider issue that audience only to the users who may \
     log in, check the names in your ACLs, and only then remove the option";
 
 /// Returns a warning about the JAAS options that have no effect, if there are any.
-pub(super) fn check_options(configs: &SecurityConfigs) -> Result<Option<String>, SecurityError> {
-    let in_jaas = jaas_options(configs, Mechanism::OAuthBearer)?;
+pub(super) fn check_options(
+    configs: &SecurityConfigs,
+    in_jaas: &BTreeMap<String, String>,
+) -> Result<Option<String>, SecurityError> {
     let options = || in_jaas.iter().chain(&configs.java_properties);
     let client_id = options().find(|(key, _)| *key == "oauth.client.id").map(|(_, id)| id.trim());
 
@@ -85,7 +88,7 @@ mod tests {
             let mut configs = SecurityConfigs::without_files("CLIENTS", &ConfigLayers::default());
             configs.java_properties = singleton((format!("oauth.{option}"), value.to_owned()));
 
-            let problem = check_options(&configs).err().map(|error| error.problem);
+            let problem = check_options(&configs, &BTreeMap::new()).err().map(|error| error.problem);
             assert_eq!(problem.is_some(), advice.is_some(), "{option}");
             assert!(problem.unwrap_or_default().contains(advice.unwrap_or_default()), "{option}");
         }

@@ -137,6 +137,8 @@ fn check_purity(path: &str, code: &Code, findings: &mut Vec<Finding>) {
         return;
     }
     for (index, line) in code.code.iter().enumerate().take(code.tests_start) {
+        // Signing takes the system's randomness, on which no decision depends.
+        let line = &line.replace("aws_lc_rs::rand", "");
         for (word, advice) in IMPURE {
             if contains_word(line, word) {
                 findings.push(Finding::error(
