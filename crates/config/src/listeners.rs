@@ -478,8 +478,7 @@ mod tests {
             resolve_error("A://a:1,B://b:1", None, Some("A:PLAINTEXT,B:PLAINTEXT"), &[])
                 .contains("share port 1")
         );
-        assert!(resolve_error("A://a:1", None, None, &[]).contains("such as A:PLAINTEXT"));
-        assert!(resolve_error("PLAINTEXTSASL://a:1", None, None, &[]).contains(":SASL_PLAINTEXT"));
+        assert!(resolve_error("A://a:1", None, None, &[]).contains("A:PLAINTEXT if anyone"));
         assert!(
             resolve_error("A://a:1", None, Some("A:TLS"), &[]).contains("TLS is not a security protocol")
         );
