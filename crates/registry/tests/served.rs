@@ -90,10 +90,12 @@ async fn the_first_change_creates_the_topic_and_all_registries_see_changes_immed
     run_transcript(&routers[1], r#"GET /schemas/ids/1?subject=t => {"schema":<A>}"#).await;
 
     cluster.admin().delete_topics(["_schemas"]).await.unwrap().one().unwrap();
-    run_transcript(&routers[0], FIRST).await;
+    // A running registry does not assign the IDs of the deleted topic again.
+    let next = r#"POST /subjects/s/versions {"schema":<A>} => {"id":31}"#;
+    run_transcript(&routers[0], next).await;
     run_transcript(&routers[1], "GET /subjects/s/versions => [1]").await;
     cluster.kill(1);
-    run_transcript(&routers[1], &format!("{FIRST}\nGET /schemas/ids/1?subject=other => {{\"schema\":<A>}}"))
+    run_transcript(&routers[1], &format!("{next}\nGET /schemas/ids/31?subject=other => {{\"schema\":<A>}}"))
         .await;
 }
 
