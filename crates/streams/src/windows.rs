@@ -167,6 +167,15 @@ impl Windowing {
         }
     }
 
+    /// Returns the size of the windows, if they have one that their keys do not contain.
+    pub(crate) fn size_ms(self) -> Option<i64> {
+        match self {
+            Self::Time(windows) => Some(windows.size_ms),
+            Self::Sliding(windows) => Some(windows.difference_ms),
+            Self::Session(_) => None,
+        }
+    }
+
     /// Returns how long a window stays open after its end.
     pub(crate) fn closing_delay_ms(self) -> i64 {
         match self {

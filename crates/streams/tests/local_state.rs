@@ -138,6 +138,28 @@ fn an_open_window_survives_a_restart_after_retention_has_emptied_its_changelog()
 }
 
 #[test]
+fn a_changed_window_size_is_reported_even_by_an_instance_without_local_state() {
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let subscriber = tracing_subscriber::fmt().with_writer(Arc::new(log.reopen().unwrap())).finish();
+    let _guard = tracing::subscriber::set_default(subscriber);
+
+    simulate(1, async |cluster| {
+        for (size_ms, warning_count) in [(60_000, 0), (60_000, 0), (30_000, 1), (30_000, 1)] {
+            let counting = topology(|b| {
+                let grouped = b.stream::<String, String>("in").group_by_key();
+                _ = grouped.windowed_by(TimeWindows::of(ms(size_ms))).count().stored("windows");
+            });
+            send(&cluster, "in", [("k", "x")]).await;
+            start_and_settle(&Application::new(&cluster, counting)).await.close().await.unwrap();
+
+            let text = std::fs::read_to_string(log.path()).unwrap();
+            assert_eq!(text.matches("the windows of windows have changed").count(), warning_count, "{text}");
+            assert_eq!(text.matches("from 60000 ms to 30000 ms").count(), warning_count);
+        }
+    });
+}
+
+#[test]
 fn the_retention_of_a_changelog_grows_with_its_store_and_never_shrinks() {
     simulate(1, async |cluster| {
         for (grace_days, expected_days) in [(0, 1), (7, 8), (2, 8)] {

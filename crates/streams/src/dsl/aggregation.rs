@@ -109,6 +109,7 @@ impl AggregateTable {
         if let Some(windowing) = self.windowing {
             node.time_name = Some(time_name);
             node.expiring_stores.push(store);
+            node.window_size_ms = windowing.size_ms();
             node.emits_on_close = self.emits_on_close;
             node.on_time =
                 Some(Box::new(move |cx| aggregates::emit_closed(cx, windowing, &Headers::default())));

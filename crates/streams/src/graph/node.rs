@@ -90,6 +90,8 @@ pub(crate) struct Node {
     pub(crate) calls: Option<Calls>,
     /// The number of asynchronous operators whose results the node must wait for, one after another.
     pub(crate) stage: usize,
+    /// The size of an aggregate's windows, unless they are sessions.
+    pub(crate) window_size_ms: Option<i64>,
     /// Whether a windowed aggregate forwards only closed windows.
     pub(crate) emits_on_close: bool,
     /// In one side of a table join, whether the other side may already have seen the update that is being joined.
@@ -120,6 +122,7 @@ impl Node {
             keeps_counter: false,
             calls: None,
             stage: 0,
+            window_size_ms: None,
             emits_on_close: false,
             shares_input: false,
             condition: None,

@@ -6,6 +6,8 @@
 //!
 //! Each watermark has two more entries, as far as they fit. Java commits entries that it does not know unchanged, so
 //! these count only together with the offset that they were written for.
+//!
+//! The remaining space holds the sizes of the aggregates' windows, because a store's rows do not show them.
 
 use std::collections::BTreeMap;
 
@@ -68,6 +70,35 @@ pub(super) fn add_watermarks<'a>(
         let [released, highest] = names_of(watermark);
         if CommitMetadata::fits(entries.keys().map(String::as_str).chain([&*released, &*highest, STAMP])) {
             entries.extend([(released, times.released), (highest, times.highest), (STAMP.to_owned(), -1)]);
+        }
+    }
+}
+
+/// Adds the sizes of as many aggregates' windows as fit.
+pub(super) fn add_window_sizes(
+    graph: &Graph,
+    subtopology: &Subtopology,
+    entries: &mut BTreeMap<String, i64>,
+) {
+    for (_, entry, size_ms) in window_sizes(graph, subtopology) {
+        if CommitMetadata::fits(entries.keys().map(String::as_str).chain([&*entry])) {
+            entries.insert(entry, size_ms);
+        }
+    }
+}
+
+/// Warns about each aggregate whose windows had another size when `entries` were committed.
+pub(super) fn warn_about_resized_windows(
+    graph: &Graph,
+    subtopology: &Subtopology,
+    entries: &BTreeMap<String, i64>,
+) {
+    for (store, entry, size_ms) in window_sizes(graph, subtopology) {
+        if let Some(old_ms) = entries.get(&entry).filter(|old_ms| **old_ms != size_ms) {
+            tracing::warn!(
+                "the windows of {store} have changed from {old_ms} ms to {size_ms} ms, so those that it already \
+                 holds have wrong results; give the store a new name, or reset the application"
+            );
         }
     }
 }
@@ -170,6 +201,19 @@ fn fields(graph: &Graph, subtopology: &Subtopology) -> Vec<(String, NodeId, Fiel
         }
     }
     fields
+}
+
+/// Returns the name, the entry's name and the window size of each aggregate that has one.
+fn window_sizes<'a>(
+    graph: &'a Graph,
+    subtopology: &'a Subtopology,
+) -> impl Iterator<Item = (&'a str, String, i64)> {
+    subtopology.nodes.iter().filter_map(|&id| {
+        let node = &graph.nodes[id];
+        let size_ms = node.window_size_ms?;
+        let store = &*graph.stores[node.own_store?.0].name;
+        Some((store, hashed(&format!("{store}/size")), size_ms))
+    })
 }
 
 fn names_of(watermark: &Watermark) -> [String; 2] {

@@ -95,6 +95,7 @@ impl Task {
             let time = metadata.as_ref().map_or(-1, |metadata| metadata.partition_time.max(-1));
             if let Some(metadata) = &metadata {
                 entries::restore(&app.graph, &subtopology, &metadata.entries, &mut data.times);
+                entries::warn_about_resized_windows(&app.graph, &subtopology, &metadata.entries);
             }
             data.stream_time = data.stream_time.max(time);
             queues.push(InputQueue::new(partition, source, progress, committed_offset, time));
@@ -369,6 +370,7 @@ impl Task {
         assert!(!self.has_backlog(), "a commit waits for all calls");
         let mut entries = entries::collect(&self.app.graph, &self.subtopology, &self.data.times);
         entries::add_watermarks(&mut entries, self.watermark_times());
+        entries::add_window_sizes(&self.app.graph, &self.subtopology, &mut entries);
 
         let mut metadata = CommitMetadata { partition_time: -1, entries };
         for queue in &self.queues {
