@@ -34,6 +34,11 @@ QUICK_EXPIRY = {
     "transaction.remove.expired.transaction.cleanup.interval.ms": 1000,
     "producer.id.expiration.ms": 5000,
     "producer.id.expiration.check.interval.ms": 1000,
+    # An active segment keeps its indexes in memory, until it rolls.
+    "metadata.log.segment.bytes": 8 << 20,
+    "offsets.topic.segment.bytes": 1 << 18,
+    "transaction.state.log.segment.bytes": 1 << 18,
+    "log.segment.bytes": 1 << 20,
     "log.segment.delete.delay.ms": 1000,
     "log.retention.check.interval.ms": 1000,
 }
@@ -89,10 +94,12 @@ def main() -> bool:
 
     figures = []
     for numbers in range(FIRST_COUNT), range(FIRST_COUNT, 11 * FIRST_COUNT):
-        for cycles in clients.connections, clients.topics, clients.groups, clients.transactions:
+        for cycles in clients.topics, clients.groups, clients.transactions:
             run(cycles, numbers, THREAD_COUNT)
         for cycles in clients.elections, copies.records:
             run(cycles, numbers, 1)
+        # Fetch sessions outlive the wait below. These cycles come last, so that both figures include a full cache of them.
+        run(clients.connections, numbers, THREAD_COUNT)
 
         copies.wait_for_mirror(numbers.stop)
         time.sleep(SETTLING_S)

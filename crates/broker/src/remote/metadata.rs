@@ -115,6 +115,18 @@ impl Remote {
         Ok(self.view(source).state.lock().unpoisoned().catalog.clone())
     }
 
+    /// Returns whether what has been read of `source` so far mentions a partition that `matches`.
+    pub(super) fn has_entry(&self, source: Source, matches: &dyn Fn(&PartitionId) -> bool) -> bool {
+        self.view(source).state.lock().unpoisoned().catalog.partitions().any(|entry| matches(entry.id()))
+    }
+
+    /// Drops the entry of a deleted topic's partition, unless it has segments.
+    pub(super) async fn forget(&self, source: Source, partition: &PartitionId) {
+        let view = self.view(source);
+        let _reading = view.reading.lock().await;
+        view.state.lock().unpoisoned().catalog.forget(partition);
+    }
+
     /// Returns the first offset of a partition of the metadata topic whose record must stay, or `limit` if that is lower.
     pub(crate) async fn first_needed_record(
         &self,

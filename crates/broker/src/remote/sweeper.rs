@@ -20,7 +20,6 @@ use klamm_protocol::topics::METADATA_TOPIC;
 use klamm_storage::partition::Partition;
 use klamm_tiering::documents::{Handover, TopicNote};
 use klamm_tiering::{PartitionCatalog, PartitionId};
-use klamm_util::sync::Poison as _;
 
 use super::context::Remote;
 use super::error::RemoteError;
@@ -70,20 +69,24 @@ pub(super) async fn run(remote: Remote) {
 /// Every broker drops the entries of deleted topics from its catalogs, once their segments are gone.
 async fn forget_deleted_partitions(remote: &Remote) {
     let is_deleted = |id: &PartitionId| remote.broker.topics.load().by_id(id.topic_id).is_none();
-    let views = Vec::from_iter(remote.storage.metadata.lock().unpoisoned().values().cloned());
 
-    let mut candidates = Vec::new();
-    for view in &views {
-        let state = view.state.lock().unpoisoned();
-        let empty = state.catalog.partitions().filter(|partition| partition.segments().next().is_none());
-        candidates.extend(
-            empty.map(|partition| partition.id()).filter(|id| is_deleted(id)).map(|id| (view, id.clone())),
-        );
+    let mut emptied = Vec::new();
+    for source in remote.sources() {
+        // Without a replica that needs this source, nothing else would read of the deletions.
+        if remote.has_entry(source, &is_deleted)
+            && let Ok(catalog) = remote.whole_catalog(source).await
+        {
+            let empty = catalog.partitions().filter(|partition| partition.segments().next().is_none());
+            let ids = empty.map(|partition| partition.id()).filter(|id| is_deleted(id));
+            emptied.extend(ids.map(|id| (source, id.clone())));
+        }
     }
 
-    if !candidates.is_empty() && await_current_metadata(remote).await {
-        for (view, id) in candidates.iter().filter(|(_, id)| is_deleted(id)) {
-            view.state.lock().unpoisoned().catalog.forget(id);
+    if !emptied.is_empty() && await_current_metadata(remote).await {
+        for (source, id) in &emptied {
+            if is_deleted(id) {
+                remote.forget(*source, id).await;
+            }
         }
     }
 }

@@ -343,6 +343,7 @@ impl Fetcher {
         self.pauses.retain(|key, (epoch, until)| {
             now < *until && partitions.get(key).is_some_and(|partition| partition.leader_epoch() == *epoch)
         });
+        self.failing_partitions.retain(|key| partitions.contains_key(key));
 
         let image = self.broker.image.load();
         let is_adding = |(topic, index): &Key| {

@@ -55,7 +55,7 @@ pub(super) fn check_options(
             let origin = if in_jaas.contains_key(key) {
                 String::new()
             } else {
-                format!(", from {variable} or -D{key}")
+                format!(", from -D{key} or the variable {variable} or {key}")
             };
             let problem = format!("Klamm does not support Strimzi's option {key}{origin}; {problem}");
             return Err(configs.jaas_error(Mechanism::OAuthBearer, problem));

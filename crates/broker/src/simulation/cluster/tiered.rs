@@ -35,7 +35,33 @@ struct Run<'a> {
     may_have_orphans: bool,
 }
 
-impl Run<'_> {
+impl<'a> Run<'a> {
+    /// Starts three brokers that share a store, with a tiered topic.
+    async fn start(cluster: &'a mut Cluster) -> Self {
+        let store = FaultyStore::new(&cluster.world.start("store", Arc::default()));
+        cluster.store = Some(config::StoreClient(store.clone()));
+        cluster.settings.extend(
+            ["broker.session.timeout.ms=2000", "broker.heartbeat.interval.ms=500", CAP].map(str::to_owned),
+        );
+        cluster.machine(2).settings.push("follower.fetch.last.tiered.offset.enable=true".to_owned());
+        cluster.use_dedicated_controller();
+
+        cluster.start_all();
+        let topic = cluster.start_with_topic(&NODES).await;
+        let mut run = Run {
+            cluster,
+            store,
+            topic,
+            acknowledged: BTreeMap::new(),
+            deleted_end: 0,
+            may_have_orphans: false,
+        };
+        for (key, value) in TOPIC_SETTINGS {
+            run.configure(key, value).await;
+        }
+        run
+    }
+
     fn random(&self, bound: u64) -> u64 {
         self.cluster.client.random() as u64 % bound
     }
@@ -316,22 +342,7 @@ impl Run<'_> {
 }
 
 async fn history(cluster: &mut Cluster) {
-    let store = FaultyStore::new(&cluster.world.start("store", Arc::default()));
-    cluster.store = Some(config::StoreClient(store.clone()));
-    cluster.settings.extend(
-        ["broker.session.timeout.ms=2000", "broker.heartbeat.interval.ms=500", CAP].map(str::to_owned),
-    );
-    cluster.machine(2).settings.push("follower.fetch.last.tiered.offset.enable=true".to_owned());
-    cluster.use_dedicated_controller();
-
-    cluster.start_all();
-    let topic = cluster.start_with_topic(&NODES).await;
-    let mut run =
-        Run { cluster, store, topic, acknowledged: BTreeMap::new(), deleted_end: 0, may_have_orphans: false };
-    for (key, value) in TOPIC_SETTINGS {
-        run.configure(key, value).await;
-    }
-
+    let mut run = Run::start(cluster).await;
     for _ in 0..8 {
         run.recover().await;
         run.produce(run.random(15)).await;
@@ -372,6 +383,31 @@ fn no_record_is_lost_and_no_object_is_leaked() {
     for seed in klamm_long_runs::seeds(0..2) {
         run(seed, &BROKER_SETTINGS, async |cluster| Box::pin(history(cluster)).await);
     }
+}
+
+#[test]
+fn every_broker_forgets_the_segments_of_a_deleted_topic() {
+    run(1, &BROKER_SETTINGS, async |cluster| {
+        let mut run = Run::start(cluster).await;
+        let entry_counts = |run: &mut Run<'_>| {
+            NODES.map(|node| {
+                let broker = run.cluster.broker(node);
+                let views = broker.remote_storage.as_ref().unwrap().metadata.lock().unwrap();
+                views
+                    .values()
+                    .map(|view| view.state.lock().unwrap().catalog.partitions().count())
+                    .sum::<usize>()
+            })
+        };
+
+        run.produce(30).await;
+        run.cluster.sleep(10_000).await;
+        assert_eq!(entry_counts(&mut run), [1; 3]);
+
+        run.delete_topic().await;
+        run.cluster.sleep(45_000).await;
+        assert_eq!(entry_counts(&mut run), [0; 3]);
+    });
 }
 
 #[test]
