@@ -13,7 +13,7 @@ fn commit() -> Option<String> {
     // The sources may have been unpacked inside another project's repository.
     git(&["rev-parse", "--show-prefix"]).filter(|prefix| prefix == "crates/cli/")?;
 
-    for name in ["HEAD", "logs/HEAD"] {
+    for name in ["HEAD", "refs/heads", "reftable"] {
         let path = git(&["rev-parse", "--git-path", name]).filter(|path| std::path::Path::new(path).exists());
         path.inspect(|path| println!("cargo::rerun-if-changed={path}"));
     }

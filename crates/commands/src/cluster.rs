@@ -380,7 +380,7 @@ async fn elect_preferred(
     // Only an unclean election asks for confirmation.
     let consent = Consent { yes: consent.yes || !consent.dry_run, ..consent };
     if candidates.is_empty() {
-        session.hint("no partition needs an election");
+        session.note("no partition needs an election");
     } else if session.confirm(consent, "elect the preferred replicas")? {
         let mut results = admin.elect_leaders(candidates.into_keys().collect_ordered(), false).await?;
         results.0.retain(|_, result| {

@@ -201,6 +201,13 @@ impl Session {
         }
     }
 
+    /// Like [`Self::hint`], but also without a terminal.
+    pub(crate) fn note(&self, text: &str) {
+        if !self.is_quiet {
+            print_stderr(text);
+        }
+    }
+
     /// Starts a progress line. `label` follows the count, as in `120 records written`.
     pub(crate) fn progress(&self, label: &'static str) -> Progress {
         Progress::start(label, !self.is_quiet)

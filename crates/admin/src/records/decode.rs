@@ -106,6 +106,10 @@ impl Decoder<'_> {
         let may_be_number = header.is_none() && plain.number_type().is_some();
         Some(match self.with_schema(&part.subject(record.topic()), id, plain.bytes, payload).await {
             Ok(decoded) => decoded,
+            // Only the registry can tell this from a `Long`. That deserves a warning, but must not end an export.
+            Err(Problem::Registry(reason)) if may_be_number => {
+                Decoded { problem: Some(Problem::Data(reason)), ..plain }
+            }
             Err(_) if may_be_number => plain,
             Err(problem) => Decoded { problem: Some(problem), ..plain },
         })

@@ -98,6 +98,12 @@ impl Opener<'_> {
     /// Fails if a container or a pod has half of an identity. `object_store` would silently use the machine's role instead.
     fn check_role_variables(&self) -> Result<(), OpenError> {
         let has = |name| variable(self.environment, name).is_some();
+        // Amazon's SDKs go on too, so this is no error.
+        if has("AWS_ROLE_ARN") && !has("AWS_WEB_IDENTITY_TOKEN_FILE") {
+            tracing::warn!(
+                "AWS_ROLE_ARN is ignored in favour of the machine's role, because AWS_WEB_IDENTITY_TOKEN_FILE is not set"
+            );
+        }
         let pairs = [
             ("AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_ROLE_ARN"),
             ("AWS_CONTAINER_AUTHORIZATION_TOKEN", "AWS_CONTAINER_CREDENTIALS_FULL_URI"),

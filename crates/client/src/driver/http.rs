@@ -4,8 +4,8 @@
 //! A server may close an idle connection just as a request is sent on it. A request that gets no response on a reused
 //! connection is therefore sent once more on a new one, so every request must be safe to repeat.
 
+use std::collections::BTreeSet;
 use std::io;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
@@ -29,10 +29,15 @@ type AnyError = Box<dyn std::error::Error + Send + Sync>;
 /// How long an idle connection stays open. It is short, because a server that handles one connection at a time serves
 /// no other client meanwhile.
 const IDLE_MS_MAX: u64 = 2_000;
-/// How long the first of two routes to a server may take to connect.
+/// How long the first of two routes to a server is tried alone.
 const FIRST_ROUTE_MS_MAX: u64 = 3_000;
+/// How long the first route may take for DNS and TCP.
+const SLOW_ROUTE_MS_MAX: u64 = 8_000;
 /// How many idle connections a client keeps.
 const IDLE_CONNECTIONS_MAX: usize = 8;
+
+/// The servers whose last connection went through an optional proxy. Some callers create a client for each request.
+static PROXIED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
 /// An HTTP client for one URL. The URL may contain a token, so errors show only its host and port.
 pub struct HttpClient {
@@ -40,8 +45,6 @@ pub struct HttpClient {
     pub(super) address: Address,
     tls: Option<Tls>,
     proxy: Option<Proxy>,
-    /// Whether the last connection that could be opened went through an optional proxy.
-    needs_proxy: AtomicBool,
     /// The most recently used connection is last.
     idle: Arc<Mutex<Vec<IdleConnection>>>,
 }
@@ -136,7 +139,6 @@ impl HttpClient {
         );
         Ok(Self {
             proxy: Proxies::of_process().select(&url),
-            needs_proxy: false.into(),
             url,
             address,
             tls: is_tls
@@ -342,10 +344,34 @@ impl HttpClient {
             return self.connect_through(proxy, None, runtime).await;
         }
 
-        let needs_proxy = self.needs_proxy.load(Ordering::Relaxed);
+        let server = self.address.to_string();
+        let needs_proxy = PROXIED.lock().ignore_poison().contains(&server);
         let [first, second] = if needs_proxy { [proxy, None] } else { [None, proxy] };
-        let deadline = runtime.mono().plus_ms(FIRST_ROUTE_MS_MAX);
-        let error = match self.connect_through(first, Some(deadline), runtime).await {
+        let now = runtime.mono();
+        let mut attempt =
+            Box::pin(self.connect_through(first, Some(now.plus_ms(SLOW_ROUTE_MS_MAX)), runtime));
+        let mut fallback = Box::pin(async {
+            let sender = self.connect_through(second, None, runtime).await?;
+            let mut proxied = PROXIED.lock().ignore_poison();
+            _ = if needs_proxy { proxied.remove(&server) } else { proxied.insert(server) };
+            Ok(sender)
+        });
+        let both = |error: AnyError, other: AnyError| {
+            AnyError::from(format!("{error}; on the other route: {other}"))
+        };
+
+        // The first route may be merely slow, so it continues beside the second.
+        let outcome = match runtime.timeout_at(now.plus_ms(FIRST_ROUTE_MS_MAX), &mut attempt).await {
+            Some(outcome) => outcome,
+            None => tokio::select! { biased;
+                outcome = &mut attempt => outcome,
+                outcome = &mut fallback => return match outcome {
+                    Ok(sender) => Ok(sender),
+                    Err(other) => attempt.await.map_err(|error| both(error, other)),
+                },
+            },
+        };
+        let error = match outcome {
             Ok(sender) => return Ok(sender),
             Err(error) => error,
         };
@@ -356,10 +382,7 @@ impl HttpClient {
         {
             return Err(error);
         }
-        let sender = self.connect_through(second, None, runtime).await;
-        let sender = sender.map_err(|other| format!("{error}; on the other route: {other}"))?;
-        self.needs_proxy.store(!needs_proxy, Ordering::Relaxed);
-        Ok(sender)
+        fallback.await.map_err(|other| both(error, other))
     }
 
     /// The deadline leaves out the TLS handshake, because a server that is slow has been reached.
@@ -451,6 +474,12 @@ mod tests {
         assert_eq!(connection_number(&client, &runtime, "GET").await.unwrap(), "4");
     }
 
+    fn with_optional_proxy(host: &str) -> HttpClient {
+        let options = [("KAFKA_OPTS".to_owned(), "-Dhttps.proxyHost=proxy.test".to_owned())];
+        let proxy = Proxies::new(None, &options).unwrap().select(&Uri::from_static("https://any.test"));
+        HttpClient { proxy, ..HttpClient::new(&format!("http://{host}.test"), &Properties::new()).unwrap() }
+    }
+
     #[tokio::test(start_paused = true)]
     async fn an_optional_proxy_is_the_second_route_until_it_has_worked() {
         let hosts = Arc::new(Mutex::new(Vec::new()));
@@ -464,17 +493,34 @@ mod tests {
             })
         });
 
-        let options = [("KAFKA_OPTS".to_owned(), "-Dhttps.proxyHost=proxy.test".to_owned())];
-        let proxy = Proxies::new(None, &options).unwrap().select(&Uri::from_static("https://any.test"));
         for (host, expected) in
             [("near", "near near"), ("far", "far proxy proxy"), ("forbidden", "forbidden forbidden")]
         {
-            let mut client = HttpClient::new(&format!("http://{host}.test"), &Properties::new()).unwrap();
-            client.proxy = proxy.clone();
             for _ in 0..2 {
-                assert_eq!(client.connect(&runtime).await.is_ok(), host != "forbidden");
+                assert_eq!(with_optional_proxy(host).connect(&runtime).await.is_ok(), host != "forbidden");
             }
             assert_eq!(std::mem::take(&mut *hosts.lock().ignore_poison()).join(" "), expected);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_route_continues_while_the_other_is_tried() {
+        for (host, delay_s, has_proxy, expected_s) in [("slow", 5, false, 5), ("silent", 60, true, 3)] {
+            let runtime = TokioRuntime::current().with_connector(move |host, _| {
+                let is_proxy = host == "proxy.test";
+                async move {
+                    if !is_proxy {
+                        tokio::time::sleep(std::time::Duration::from_secs(delay_s)).await;
+                    } else if !has_proxy {
+                        return Err(io::ErrorKind::ConnectionRefused.into());
+                    }
+                    Ok(Box::new(tokio::io::duplex(1).0) as Box<dyn Stream>)
+                }
+            });
+
+            let started_at = tokio::time::Instant::now();
+            with_optional_proxy(host).connect(&runtime).await.unwrap();
+            assert_eq!(started_at.elapsed().as_secs(), expected_s, "{host}");
         }
     }
 

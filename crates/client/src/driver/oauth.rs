@@ -99,6 +99,15 @@ impl TokenProvider {
         Self::from_values(&values, &options)
     }
 
+    /// Takes over the token of a provider with the same settings.
+    #[cfg(all(feature = "schema-registry", feature = "wire"))]
+    pub(crate) fn inherit(&self, earlier: &Self) {
+        if let (Source::Endpoint(own), Source::Endpoint(earlier)) = (&self.0, &earlier.0) {
+            let cache = std::mem::take(&mut *earlier.cache.lock().ignore_poison());
+            *own.cache.lock().ignore_poison() = cache;
+        }
+    }
+
     pub(super) fn from_callback(source: TokenSource) -> Self {
         Self(Source::Callback(source))
     }
@@ -325,5 +334,17 @@ mod tests {
             jaas_options(&values).unwrap().into_iter().map(|(name, value)| format!("{name} {value}")),
         );
         assert_eq!(options, ["extension_logicalCluster a", "extension_pools b,c"]);
+    }
+
+    #[cfg(all(feature = "schema-registry", feature = "wire"))]
+    #[tokio::test(start_paused = true)]
+    async fn a_successor_keeps_the_token() {
+        let (earlier, runtime, endpoint) = start();
+        earlier.get(&runtime).await.unwrap();
+        endpoint.is_down.store(true, Relaxed);
+
+        let (tokens, ..) = start();
+        tokens.inherit(&earlier);
+        assert_eq!(tokens.get(&runtime).await.unwrap(), "1");
     }
 }

@@ -18,6 +18,8 @@ const HEAD_BYTES_MAX: usize = 16 << 10;
 /// The rules that select a proxy.
 pub struct Proxies {
     matcher: Matcher,
+    /// The beginnings of the hosts that Java's options exempt, as in `idp.*`.
+    direct_prefixes: Vec<String>,
     includes_loopback: bool,
     is_optional: bool,
 }
@@ -36,14 +38,15 @@ impl Proxies {
     pub fn new(setting: Option<&str>, environment: &[(String, String)]) -> Option<Self> {
         let from_variables = from_variables(environment);
         let is_optional = setting.is_none() && from_variables.is_none();
+        let mut direct_prefixes = Vec::new();
         let matcher = match setting {
-            None => from_variables.unwrap_or_else(|| from_java_options(environment)),
+            None => from_variables.unwrap_or_else(|| from_java_options(environment, &mut direct_prefixes)),
             Some(word) if word.eq_ignore_ascii_case("none") => Matcher::builder().build(),
             // The scheme is required, so that a word such as "off" is not taken for a host.
             Some(url) if url.contains("://") && is_usable(url) => Matcher::builder().all(url).build(),
             Some(_) => return None,
         };
-        Some(Self { matcher, includes_loopback: setting.is_some(), is_optional })
+        Some(Self { matcher, direct_prefixes, includes_loopback: setting.is_some(), is_optional })
     }
 
     /// Returns the proxies of this process's environment, all of which are optional.
@@ -75,7 +78,8 @@ impl Proxies {
         // A proxy can read plain HTTP, and its own page could pass for the server's response.
         let is_readable = self.is_optional && url.scheme_str() != Some("https");
 
-        if is_metadata || is_readable || (is_loopback && !self.includes_loopback) {
+        let is_exempt = self.direct_prefixes.iter().any(|prefix| host.starts_with(prefix));
+        if is_metadata || is_readable || is_exempt || (is_loopback && !self.includes_loopback) {
             return None;
         }
         Some(Proxy { intercept: self.matcher.intercept(url)?, is_optional: self.is_optional })
@@ -157,7 +161,7 @@ fn from_variables(environment: &[(String, String)]) -> Option<Matcher> {
 }
 
 /// Reads Java's system properties, such as `-Dhttps.proxyHost`, from the variables that Kafka's scripts pass to Java.
-fn from_java_options(environment: &[(String, String)]) -> Matcher {
+fn from_java_options(environment: &[(String, String)], direct_prefixes: &mut Vec<String>) -> Matcher {
     let options =
         ["JAVA_TOOL_OPTIONS", "KAFKA_OPTS"].into_iter().filter_map(|name| variable(environment, name));
     let options = Vec::from_iter(options.flat_map(str::split_whitespace));
@@ -172,12 +176,10 @@ fn from_java_options(environment: &[(String, String)]) -> Matcher {
     let port = property("https.proxyPort").unwrap_or("443");
     let https = property("https.proxyHost").map(|host| format!("http://{host}:{port}"));
     let https = https.filter(|url| is_usable(url)).unwrap_or_default();
-    matcher(
-        "",
-        &https,
-        &Vec::from_iter(property("http.nonProxyHosts").unwrap_or_default().split('|').map(as_range))
-            .join(","),
-    )
+    let exceptions = property("http.nonProxyHosts").unwrap_or_default().split('|');
+    direct_prefixes
+        .extend(exceptions.clone().filter_map(|entry| entry.strip_suffix('*')).map(str::to_ascii_lowercase));
+    matcher("", &https, &Vec::from_iter(exceptions.map(as_range)).join(","))
 }
 
 /// Turns Java's `10.1.*` into `10.1.0.0/16`, and returns any other entry unchanged.
@@ -267,6 +269,10 @@ mod tests {
         let urls =
             ["https://c.test", "http://c.test", "https://x.a.test", "https://b.test", "https://192.0.2.1"];
         assert_eq!(urls.map(|url| is_proxied(None, &variables, url)), [true, false, false, false, false]);
+
+        let variables = [("KAFKA_OPTS", "-Dhttps.proxyHost=p.test -Dhttp.nonProxyHosts=IDP.*")];
+        let urls = ["https://idp.a.test", "https://idpx.test"];
+        assert_eq!(urls.map(|url| is_proxied(None, &variables, url)), [false, true]);
 
         let optional = Proxies { is_optional: true, ..Proxies::new(Some("http://p.test"), &[]).unwrap() };
         assert!(optional.select(&Uri::from_static("http://c.test")).is_none());

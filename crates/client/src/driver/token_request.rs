@@ -117,7 +117,8 @@ impl TokenRequest {
 
         let form =
             Vec::from_iter(form.iter().map(|(name, value)| format!("{name}={}", escape(value)))).join("&");
-        let (status, body) = self.http.call(runtime, &headers, Some(&form), RESPONSE_BYTES_MAX).await?;
+        let response = self.http.call(runtime, &headers, Some(&form), RESPONSE_BYTES_MAX).await;
+        let (status, body) = response.map_err(with_own_settings)?;
         let response: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
         let text = |name: &str| response[name].as_str().map(str::trim).filter(|text| !text.is_empty());
 
@@ -206,6 +207,21 @@ impl Assertion {
             }
         }
     }
+}
+
+/// The advice in a TLS error names the settings for brokers, which do not apply to the endpoint.
+fn with_own_settings(error: Error) -> Error {
+    let Error::Network { address, reason } = error else { return error };
+    let mut reason =
+        reason.replace("bootstrap.servers and security.protocol", "the token endpoint's URL").replace(
+            "set security.protocol to PLAINTEXT or SASL_PLAINTEXT",
+            "use http:// for the token endpoint",
+        );
+    if reason.contains(" ssl.") {
+        reason += "; the token endpoint takes ssl.* only as options in sasl.jaas.config, or as \
+            schema.registry.ssl.* with bearer.auth.credentials.source=OAUTHBEARER";
+    }
+    Error::Network { address, reason }
 }
 
 fn escape(text: &str) -> String {

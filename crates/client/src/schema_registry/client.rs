@@ -197,6 +197,12 @@ impl SchemaRegistry {
         Self::from_servers(self.0.servers.with_authorization(authorization))
     }
 
+    /// Takes over the token of a client with the same settings. This method is not covered by semantic versioning.
+    #[cfg(all(feature = "tls", feature = "wire"))]
+    pub fn inherit_token(&self, earlier: &Self) {
+        self.0.servers.inherit_token(&earlier.0.servers);
+    }
+
     /// Deserializes a record's value with the schema that it refers to.
     ///
     /// A null value is an error, unless `T` is an `Option`.

@@ -107,11 +107,10 @@ impl Servers {
             properties.resolved(key, &resolve_config_provider)
         };
         let get = |key: &str| lookup(key).map_err(SetupError::Property);
-        let source = get("bearer.auth.credentials.source")?.unwrap_or_default().to_ascii_uppercase();
         let default_authorization = match get("basic.auth.user.info")? {
             Some(user_info) => Some(basic_auth_header(&user_info)),
             // A token that was pasted before the source was set has probably expired.
-            None if cfg!(feature = "tls") && source.contains("OAUTHBEARER") => None,
+            None if can_fetch_tokens(properties, &get)? => None,
             None => get("bearer.auth.token")?.map(|token| format!("Bearer {token}")),
         };
 
@@ -167,6 +166,13 @@ impl Servers {
             #[cfg(feature = "tls")]
             tokens: provider.map(|provider| Tokens { provider, runtime: runtime.cloned() }),
         })
+    }
+
+    #[cfg(all(feature = "tls", feature = "wire"))]
+    pub(super) fn inherit_token(&self, earlier: &Self) {
+        if let (Some(own), Some(earlier)) = (&self.tokens, &earlier.tokens) {
+            own.provider.inherit(&earlier.provider);
+        }
     }
 
     #[cfg(any(feature = "wire", feature = "streams"))]
@@ -297,6 +303,18 @@ fn split_credentials(url: &str) -> (String, Option<String>) {
     parts.unwrap_or_else(|| (url.to_owned(), None))
 }
 
+/// Returns whether the properties name both a source of tokens and its endpoint.
+fn can_fetch_tokens(
+    properties: &Properties,
+    get: &dyn Fn(&str) -> Result<Option<String>, SetupError>,
+) -> Result<bool, SetupError> {
+    let source = get("bearer.auth.credentials.source")?.unwrap_or_default().to_ascii_uppercase();
+    let inherits =
+        source.contains("INHERIT") && properties.get("sasl.oauthbearer.token.endpoint.url").is_some();
+    let has_endpoint = inherits || get("bearer.auth.issuer.endpoint.url")?.is_some();
+    Ok(cfg!(feature = "tls") && source.contains("OAUTHBEARER") && has_endpoint)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -312,5 +330,15 @@ mod tests {
         assert_eq!(token.unwrap(), Some(format!("Bearer {}", std::env::var("CARGO").unwrap())));
         let error = authorization("basic.auth.user.info", "${env:KLAMM_UNSET}").unwrap_err();
         assert!(error.to_string().contains("KLAMM_UNSET is not set"), "{error}");
+    }
+
+    #[test]
+    fn a_fixed_token_is_used_if_the_source_of_tokens_has_no_endpoint() {
+        for source in ["OAUTHBEARER", "SASL_OAUTHBEARER_INHERIT"] {
+            let properties =
+                Properties::new().set("bearer.auth.credentials.source", source).set("bearer.auth.token", "T");
+            let servers = Servers::from_urls("http://localhost:8081", &properties, None).unwrap();
+            assert_eq!(servers.all[0].authorization.as_deref(), Some("Bearer T"));
+        }
     }
 }

@@ -72,7 +72,7 @@ pub(crate) async fn elect_unclean(
     let (cluster, elections) = plan(topics, recreates_lost, admin).await?;
     show(&cluster, &elections, session);
     if elections.is_empty() {
-        session.hint("no partition needs an election");
+        session.note("no partition needs an election");
         return Ok(());
     }
 

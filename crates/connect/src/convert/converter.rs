@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use klamm_client::runtime::Runtime;
+use klamm_client::schema_registry::SchemaRegistry;
 
 use super::cloud_events::CloudEventsWriter;
 use super::json_read::{Envelope, JsonReader};
@@ -62,6 +63,15 @@ enum ClassError {
 }
 
 impl Converter {
+    /// Returns the client of the converter's schema registry, if it has one.
+    pub fn registry(&self) -> Option<&SchemaRegistry> {
+        match self {
+            Self::Registry(converter) => Some(&converter.registry),
+            Self::Bytes(_, Some(delegate)) => delegate.registry(),
+            _ => None,
+        }
+    }
+
     /// Reads `key.converter` or `value.converter`, and the settings with that prefix.
     pub fn from_settings(
         settings: &Settings<'_>,

@@ -19,7 +19,9 @@ use crate::settings::Settings;
 
 /// The limit for each of the two caches.
 const CACHED_ENTRIES_MAX: usize = 4_096;
-const SECRET_KEYS: [&str; 6] = [
+const SECRET_KEYS: [&str; 8] = [
+    "schema.registry.bearer.auth.token",
+    "schema.registry.bearer.auth.client.secret",
     "basic.auth.user.info",
     "schema.registry.basic.auth.user.info",
     "bearer.auth.token",
@@ -28,7 +30,12 @@ const SECRET_KEYS: [&str; 6] = [
     "sasl.oauthbearer.client.credentials.client.secret",
 ];
 /// A converter inherits only its own `sasl.*` settings. The worker's token must not reach a registry that a connector names.
-const TOKEN_KEYS: [&str; 8] = [
+const TOKEN_KEYS: [&str; 13] = [
+    "schema.registry.bearer.auth.issuer.endpoint.url",
+    "schema.registry.bearer.auth.client.id",
+    "schema.registry.bearer.auth.scope",
+    "schema.registry.bearer.auth.logical.cluster",
+    "schema.registry.bearer.auth.identity.pool.id",
     "bearer.auth.issuer.endpoint.url",
     "bearer.auth.client.id",
     "bearer.auth.scope",
@@ -40,7 +47,7 @@ const TOKEN_KEYS: [&str; 8] = [
 ];
 
 pub struct RegistryConverter {
-    registry: SchemaRegistry,
+    pub(super) registry: SchemaRegistry,
     is_key: bool,
     subjects: SubjectNameStrategy,
     registers: bool,
@@ -73,6 +80,7 @@ impl RegistryConverter {
         settings.choice("connect.meta.data", &["true"]);
         settings.choice("use.latest.version", &["false"]);
         settings.choice("basic.auth.credentials.source", &["USER_INFO", "URL"]);
+        settings.choice("schema.registry.basic.auth.credentials.source", &["USER_INFO", "URL"]);
 
         let strategy_key = if is_key { "key.subject.name.strategy" } else { "value.subject.name.strategy" };
         let subjects = match settings.text(strategy_key, "TopicNameStrategy").rsplit('.').next() {
@@ -208,9 +216,13 @@ fn registry_client(settings: &Settings<'_>, runtime: &Arc<dyn Runtime>) -> Optio
         }
         properties = properties.set_verbatim(key, value);
     }
-    let source_key = "bearer.auth.credentials.source";
-    let source = settings.choice(source_key, &["STATIC_TOKEN", "OAUTHBEARER", "SASL_OAUTHBEARER_INHERIT"]);
-    properties = properties.set(source_key, source);
+    for key in ["bearer.auth.credentials.source", "schema.registry.bearer.auth.credentials.source"] {
+        let source = settings.choice(key, &["STATIC_TOKEN", "OAUTHBEARER", "SASL_OAUTHBEARER_INHERIT"]);
+        // A prefixed default would override the plain key.
+        if settings.optional(key).is_some() {
+            properties = properties.set(key, source);
+        }
+    }
 
     for (key, value) in settings.all_within("schema.registry.ssl.") {
         properties = properties.set_verbatim(&format!("schema.registry.ssl.{key}"), value);

@@ -50,8 +50,8 @@ const FIXED_PROPERTIES: [(&str, &str); 5] = [
 ];
 
 pub struct Pipeline {
-    pub(super) key_converter: Converter,
-    pub(super) value_converter: Converter,
+    pub key_converter: Converter,
+    pub value_converter: Converter,
     pub(super) header_converter: HeaderConverter,
     pub(super) transforms: Chain,
     pub(super) tolerates_errors: bool,

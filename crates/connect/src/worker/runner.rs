@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use futures_util::FutureExt as _;
+use klamm_client::schema_registry::SchemaRegistry;
 use klamm_util::backoff::Backoff;
 
 use super::plan::{Plan, Role, Validation};
@@ -61,10 +62,14 @@ async fn retry(
 ) -> TaskResult<()> {
     let (name, task) = id;
     let mut failures: u32 = 1;
+    let mut registries = [None, None];
     loop {
         // References are resolved for each attempt, so a task picks up a rotated password when it reconnects.
         let mut validation = Validation::offline(worker, name, &connector.config);
         let secrets = std::mem::take(&mut validation.secrets);
+        if let Some(plan) = &validation.plan {
+            pass_on_tokens(&mut registries, plan);
+        }
         let attempt = Attempt {
             name,
             cluster: &worker.cluster,
@@ -93,6 +98,18 @@ async fn retry(
         attempt.report_retry(&message);
         if stop.unless_requested(worker.cluster.sleep(BACKOFF.delay_ms(failures))).await.is_none() {
             return Ok(());
+        }
+    }
+}
+
+/// The converters' tokens outlive an attempt, because the identity provider may be down too.
+fn pass_on_tokens(earlier: &mut [Option<SchemaRegistry>; 2], Plan { pipeline, .. }: &Plan) {
+    for (converter, earlier) in [&pipeline.key_converter, &pipeline.value_converter].into_iter().zip(earlier)
+    {
+        if let Some(registry) = converter.registry()
+            && let Some(earlier) = earlier.replace(registry.clone())
+        {
+            registry.inherit_token(&earlier);
         }
     }
 }

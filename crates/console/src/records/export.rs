@@ -157,11 +157,13 @@ async fn write_row(
     decoder: Decoder<'_>,
     out: &mut Vec<u8>,
 ) -> Result<(), ExportError> {
-    let whole = |data: &Decoded<'_>| data.number().unwrap_or_else(|| preview(data, usize::MAX));
+    let whole = |data: &Decoded<'_>| {
+        data.number().filter(|_| data.problem.is_none()).unwrap_or_else(|| preview(data, usize::MAX))
+    };
     let parts =
         [decoder.decode(record, RecordPart::Key).await, decoder.decode(record, RecordPart::Value).await];
-    if let Some(problem @ Problem::Registry(_)) = parts.iter().flatten().find_map(|part| part.problem.clone())
-    {
+    let mut problems = parts.iter().flatten().filter_map(|part| part.problem.clone());
+    if let Some(problem) = problems.find(|problem| matches!(problem, Problem::Registry(_))) {
         return Err(ExportError::Decoding(problem));
     }
 

@@ -94,8 +94,8 @@ impl Filter {
                 Err(Unsearchable::InvalidJson)
             }
             (Some(_), _) => Ok(false),
-            (None, Some(text)) => Ok(has_field(&text)),
-            (None, None) => Err(value.problem.map_or(Unsearchable::Binary, Unsearchable::Undecodable)),
+            (None, Some(text)) if value.problem.is_none() || has_field(&text) => Ok(has_field(&text)),
+            (None, _) => Err(value.problem.map_or(Unsearchable::Binary, Unsearchable::Undecodable)),
         }
     }
 }

@@ -87,7 +87,7 @@ impl From<Error> for PageError {
                 (StatusCode::NOT_IMPLEMENTED, "The cluster is too old to support this")
             }
             _ if matches!(error.root_cause(), Error::NotLetIn { .. }) => {
-                (StatusCode::UNAUTHORIZED, "The cluster no longer accepts your login; reload the page")
+                (StatusCode::UNAUTHORIZED, "The connection to a broker was refused; reload the page")
             }
             _ if error.class() == Class::Retriable => {
                 (StatusCode::SERVICE_UNAVAILABLE, "The cluster is temporarily unavailable")

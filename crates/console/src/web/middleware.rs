@@ -144,10 +144,18 @@ impl RequestHandler<'_> {
         let mut may_repeat = !is_post;
         loop {
             let (credential, user) = self.authenticate(cluster).await?;
-            let result = self.run_page(cluster, path, may_change, credential, &user).await;
+            let result = self.run_page(cluster, path, may_change, credential.clone(), &user).await;
 
             // A broker can reject the credential later than the cache of users does, for example after a change of keys.
-            let Err(PageError::Failure(StatusCode::UNAUTHORIZED, _)) = result else { return result };
+            let Err(PageError::Failure(StatusCode::UNAUTHORIZED, message)) = &result else { return result };
+            if !cluster.authenticator.requires_credential() {
+                return Err(PageError::unavailable(message));
+            }
+            if let (Some((_, Login::SignedOn(grant))), Some(Credential::Token(token))) =
+                (&self.session, &credential)
+            {
+                grant.handle_rejection(token);
+            }
             cluster.authenticator.forget(&user);
             if !std::mem::take(&mut may_repeat) {
                 return result;

@@ -21,6 +21,7 @@ without_node_1() {
 with_all_again() {
   says 'elected a leader for t-0' klamm cluster elect
   soon says '|t 0 1 1,3 ' klamm topic describe t
+  soon says 'no partition needs' klamm cluster elect
   klamm cluster features set transaction.version=1 --yes
   soon says '|transaction.version 1 ' klamm cluster features
   echo in version 1 | klamm produce t -p 1 --transactional-id x

@@ -1,11 +1,14 @@
 # klamm produce and klamm consume.
-klamm topic create odd copy long many signals open
+klamm topic create odd eight copy long many signals open
 printf 'a\r\n\n\xff\xfe\0b\n  c  ' > odd
 klamm produce odd odd
 cmp <(klamm consume odd -o ..end) <(cat odd; echo)
 printf 'k:NIL\nno key\n:\n' | says '^0 4|0 5|0 6|$' klamm produce odd -K : -Z NIL -H h=ä --print
 says '^4 1 -1 h=ä|5 -1 6 h=ä|6 0 0 h=ä|$' klamm consume odd -o -3 -e -f '%o %K %S %h\n'
 says '^fffe0062|$' klamm consume odd -o 1..4 --grep b -f '%s{hex}\n'
+# Only a registry can tell these eight bytes from a number.
+printf '\0\0\0\0\1\4DE\n' | klamm produce eight
+says 'may miss records' klamm consume eight -o ..end --grep '"DE' --registry http://127.0.0.1:1
 (klamm consume odd -o ..end --json; echo) | klamm produce copy --json
 cmp <(klamm consume odd -o ..end --json | cut -d, -f2-) <(klamm consume 'c.p.' -r --from-beginning -e --json | cut -d, -f2-)
 echo '{"id": 1}' | gives 1 'line 1: --json expects' klamm produce copy --json

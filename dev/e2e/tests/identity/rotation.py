@@ -113,7 +113,7 @@ SINK = {
     "value.converter.bearer.auth.credentials.source": "OAUTHBEARER",
     "value.converter.bearer.auth.issuer.endpoint.url": f"{ISSUER}/token",
     "value.converter.bearer.auth.client.id": "program",
-    "value.converter.bearer.auth.client.secret": "s3cret",
+    "value.converter.schema.registry.bearer.auth.client.secret": "s3cret",
 }
 worker_port = free_port()
 worker_file = write_properties("worker.properties", {"listeners": f"http://127.0.0.1:{worker_port}"})
