@@ -26,7 +26,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [system, disasters, power-cuts, memory, simulations, fuzzing]
+        stage: [system, disasters, power-cuts, memory, kafka-tests, simulations, fuzzing]
     runs-on: ubuntu-24.04
     timeout-minutes: 240
     steps:

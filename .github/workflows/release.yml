@@ -25,6 +25,7 @@ jobs:
       - name: Allow user namespaces, in which the tests run their networks and containers
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run --full
+      - run: cargo xtask kafka-tests
 
   package:
     strategy:

@@ -38,6 +38,7 @@ LOG_SEEDS_PER_ROUND = 500
 # Runs with different seeds share no simulation.
 SEED_STRIDE = 1_000_000
 SYSTEM_PROGRAMS = ["cc", "ip", "javac", "nft", "nsenter", "openssl", "prometheus", "psql", "unshare", "weed"]
+KAFKA_TEST_PROGRAMS = ["ip", "javac", "mvn", "unshare"]
 POWER_CUT_PROGRAMS = ["ip", "mount", "tar", "umount", "unshare"]
 # How long a stage may exceed its duration, for its builds and checks.
 OVERTIME_MINUTES = 150
@@ -181,6 +182,13 @@ def memory(options: argparse.Namespace, directory: Path) -> Iterator[str]:
     yield from output(sys.executable, "-B", "-m", "cycles", cwd=directory)
 
 
+def kafka_tests(options: argparse.Namespace, _: Path) -> Iterator[str]:
+    """Many of these tests have deadlines that hold only on an idle machine."""
+    require_programs(KAFKA_TEST_PROGRAMS)
+    run("cargo", "xtask", "kafka-tests", "--klamm", options.klamm.resolve() if options.klamm else packaged_binary())
+    yield "ok      only the expected tests have failed"
+
+
 def simulations(options: argparse.Namespace, _: Path) -> Iterator[str]:
     """Uses debug builds, because release builds check neither overflows nor the expensive invariants."""
     first = options.seed * SEED_STRIDE
@@ -210,6 +218,7 @@ STAGES = {
     "disasters": disasters,
     "power-cuts": power_cuts,
     "memory": memory,
+    "kafka-tests": kafka_tests,
     "simulations": simulations,
     "fuzzing": fuzzing,
 }

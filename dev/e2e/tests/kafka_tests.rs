@@ -1,4 +1,6 @@
-//! Runs Apache Kafka's own integration tests through `dev/kafka-tests`: those of some requests, or with `--long` all.
+//! Runs Apache Kafka's own integration tests of some requests, through `dev/kafka-tests`.
+//!
+//! The others need an optimised binary and an idle machine, so they are a stage of `cargo xtask qualify`.
 
 use std::process::Command;
 
@@ -24,8 +26,6 @@ fn only_the_expected_ones_fail() {
     let mut command = Command::new("python3");
     command.arg("-B").arg(binary::workspace_root().join("dev/kafka-tests"));
     command.arg("--klamm").arg(binary::klamm()).arg("--cache").arg(cache::folder());
-    if !klamm_long_runs::is_long() {
-        command.args(SHORT_RUN);
-    }
+    command.args(SHORT_RUN);
     assert!(command.status().expect("start Python").success());
 }

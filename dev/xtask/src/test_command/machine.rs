@@ -46,9 +46,9 @@ impl Machine {
     }
 
     /// Returns how many tests can run at once.
-    pub fn test_jobs(self, has_interop_tests: bool) -> u64 {
+    pub fn test_jobs(self, has_interop_tests: bool, tests_per_core: u32) -> u64 {
         let test_bytes = if has_interop_tests { INTEROP_TEST_BYTES } else { TEST_BYTES };
-        (self.available_bytes / test_bytes).clamp(1, self.cores * u64::from(TESTS_PER_CORE))
+        (self.available_bytes / test_bytes).clamp(1, self.cores * u64::from(tests_per_core))
     }
 }
 
@@ -100,7 +100,7 @@ mod tests {
     fn memory_limits_how_much_runs_at_once() {
         let jobs = |cores, gib: u64| {
             let machine = Machine { cores, available_bytes: gib * GIB };
-            (machine.build_jobs_max(), machine.test_jobs(false), machine.test_jobs(true))
+            (machine.build_jobs_max(), machine.test_jobs(false, 2), machine.test_jobs(true, 2))
         };
         assert_eq!(jobs(2, 24), (None, 4, 4));
         assert_eq!(jobs(32, 16), (Some(13), 20, 8));

@@ -19,7 +19,7 @@ use anyhow::{Context, Result, ensure};
 use klamm_long_runs::{LONG_VARIABLE, SEEDS_VARIABLE};
 
 use super::compile::Build;
-use super::machine::Machine;
+use super::machine::{Machine, TESTS_PER_CORE};
 use super::options::Options;
 use super::report::{Outcome, Status};
 use super::test::{Kind, Test};
@@ -86,15 +86,28 @@ impl<'a> Runner<'a> {
 
     /// Runs the tests, and passes each outcome to `finished` as it arrives.
     pub fn run_all(&self, mut tests: Vec<&Test>, times: &Times, mut finished: impl FnMut(Outcome)) {
-        // The longest tests start first, so that no core is idle while one of them finishes. Long forms have no
-        // recorded time, but nearly all of them are interop tests.
-        let is_long = |test: &Test| self.options.is_long() && test.kind == Kind::Interop;
-        tests.sort_by_cached_key(|test| Reverse((is_long(test), times.of(test))));
+        // The longest tests start first, so that no core is idle while one of them finishes.
+        tests.sort_by_cached_key(|test| Reverse(times.of(test)));
+
+        // A long form keeps a whole cluster busy, and misses its deadlines on half a core.
+        let (long, short): (Vec<_>, Vec<_>) =
+            tests.into_iter().partition(|test| self.options.is_long() && test.kind == Kind::Interop);
+        self.run_together(&long, worker_count(&long, 1), times, &mut finished);
+        self.run_together(&short, worker_count(&short, TESTS_PER_CORE), times, &mut finished);
+    }
+
+    fn run_together(
+        &self,
+        tests: &[&Test],
+        worker_count: u64,
+        times: &Times,
+        finished: &mut dyn FnMut(Outcome),
+    ) {
         let queue = Mutex::new(tests.iter());
         std::thread::scope(|scope| {
             // If printing panics because the output is closed, the receiver is dropped, which stops the workers.
             let (sender, outcomes) = sync_channel(tests.len());
-            for _ in 0..worker_count(&tests) {
+            for _ in 0..worker_count {
                 let queue = &queue;
                 let sender = sender.clone();
                 scope.spawn(move || {
@@ -260,10 +273,12 @@ fn read_from(file: &File, offset: u64) -> Result<Vec<u8>> {
 }
 
 /// `RUST_TEST_THREADS` overrides what the machine allows.
-fn worker_count(tests: &[&Test]) -> u64 {
+fn worker_count(tests: &[&Test], tests_per_core: u32) -> u64 {
     let requested = std::env::var("RUST_TEST_THREADS").ok().and_then(|count| count.parse().ok());
     let has_interop_tests = tests.iter().any(|test| test.kind == Kind::Interop);
-    requested.filter(|count| *count > 0).unwrap_or_else(|| Machine::detect().test_jobs(has_interop_tests))
+    requested
+        .filter(|count| *count > 0)
+        .unwrap_or_else(|| Machine::detect().test_jobs(has_interop_tests, tests_per_core))
 }
 
 /// libtest cannot skip a test at run time, so a test that lacks a program prints `skipped: REASON` and passes.
