@@ -24,6 +24,7 @@ import tools
 from power_cuts import plan
 
 PREVIOUS_RELEASE = "e8b06434"
+PREVIOUS_PROGRAMS = ["klamm", "klamm-connect", "balances"]
 BUILDS = tools.TARGET / "qualify"
 SHARED_MODULES = ["python", "qualify", "e2e/tests/connect", "bench/runner", "e2e/tests/tiered"]
 # The selections of `cargo xtask test` that run seeded simulations.
@@ -59,9 +60,7 @@ def parse_options() -> argparse.Namespace:
     add("--seed", type=whole_number, default=random.randrange(SEED_STRIDE), help="chooses the faults (default: random)")
     add("--minutes", type=whole_number, default=60, help="the minimum duration of each stage (default: 60)")
     add("--klamm", type=Path, metavar="FILE", help="use this dynamically linked binary instead of a new package")
-    add(
-        "--previous", type=Path, metavar="FILE", help=f"start with this binary instead of a build of {PREVIOUS_RELEASE}"
-    )
+    add("--previous", type=Path, metavar="FILE", help=f"start with this binary instead of building {PREVIOUS_RELEASE}")
     add("--file-system", choices=plan.FILE_SYSTEMS, action="append", help="cut the power only on these file systems")
     return parser.parse_args()
 
@@ -104,12 +103,18 @@ def packaged_binary() -> Path:
 def previous_binary() -> Path:
     folder = BUILDS / PREVIOUS_RELEASE
     binary = folder / "target/release/klamm"
-    if not binary.exists():
+    if missing_programs(binary):
         folder.mkdir(parents=True, exist_ok=True)
         run("git", "archive", "--output", folder / "source.tar", PREVIOUS_RELEASE)
         run("tar", "xf", "source.tar", cwd=folder)
-        run("cargo", "build", "--release", "--locked", "--package", "klamm", "--target-dir", "target", cwd=folder)
+        packages = ["--package=klamm", "--package=klamm-connect", "--package=klamm-e2e"]
+        programs = [f"--bin={name}" for name in PREVIOUS_PROGRAMS]
+        run("cargo", "build", "--release", "--locked", *packages, *programs, "--target-dir", "target", cwd=folder)
     return binary
+
+
+def missing_programs(previous: Path) -> list[str]:
+    return [name for name in PREVIOUS_PROGRAMS if not previous.with_name(name).exists()]
 
 
 def require_programs(programs: list[str]) -> None:
@@ -138,9 +143,14 @@ def prepare_scripts(klamm: Path | None) -> None:
 
 def system(options: argparse.Namespace, directory: Path) -> Iterator[str]:
     check_requirements(options.klamm)
+    previous = options.previous.resolve(strict=True) if options.previous else previous_binary()
+    if missing := missing_programs(previous):
+        raise StageError(f"{' and '.join(missing)} must be beside {previous}; omit --previous to build them")
+
     prepare_scripts(options.klamm)
     os.environ.update(
-        KLAMM_PREVIOUS_BIN=str(options.previous.resolve(strict=True) if options.previous else previous_binary()),
+        KLAMM_PREVIOUS_BIN=str(previous),
+        PREVIOUS_BALANCES=str(previous.with_name("balances")),
         BALANCES=str(tools.TARGET / "debug/balances"),
         JAVA_LIBS=str(tools.kafka_libraries()),
     )

@@ -1,6 +1,7 @@
 """The cluster under test: three nodes with TLS, SCRAM and ACLs, and a bucket for tiered topics."""
 
 import json
+import os
 import subprocess
 from pathlib import Path
 
@@ -9,6 +10,7 @@ from klamm_nodes import CLUSTER_ID, Klamm, NodeError, Process, wait_until, write
 from machines import OUTSIDE, SUBNET, Machine, shell
 from seaweed import SECRET, Seaweed
 
+PREVIOUS_KLAMM = os.environ.get("KLAMM_PREVIOUS_BIN", KLAMM)
 MECHANISM = "SCRAM-SHA-256"
 PASSWORD = "qualification"
 USERS = ["node", "admin", "app", "guest"]
@@ -27,9 +29,9 @@ def jaas(user: str) -> str:
     return f'org.apache.kafka.common.security.scram.ScramLoginModule required username="{user}" password="{PASSWORD}";'
 
 
-def attempt(*arguments: str, client: str = "admin") -> subprocess.CompletedProcess[str]:
-    """Runs a command of the new release with the file CLIENT.client."""
-    command = [KLAMM, *arguments, "--command-config", f"{client}.client"]
+def attempt(*arguments: str, client: str = "admin", binary: str = KLAMM) -> subprocess.CompletedProcess[str]:
+    """Runs a command with the file CLIENT.client."""
+    command = [binary, *arguments, "--command-config", f"{client}.client"]
     return subprocess.run(command, input="", capture_output=True, errors="replace", timeout=PATIENCE_S, check=False)
 
 
@@ -117,7 +119,7 @@ class Broker(Process):
 
 
 class Cluster:
-    def __init__(self, binary: str) -> None:
+    def __init__(self) -> None:
         write_credentials()
         self.store = Seaweed(bind="0.0.0.0")
         assert self.store.port is not None
@@ -125,7 +127,7 @@ class Cluster:
         self.voters = [Broker(node_id, self.store_port) for node_id in VOTER_IDS]
         self.spare = Broker(SPARE_ID, self.store_port)
         for node in self.voters:
-            node.run(binary)
+            node.run(PREVIOUS_KLAMM)
         self.wait_for_health()
 
     def running(self) -> list[Broker]:

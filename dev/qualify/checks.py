@@ -110,8 +110,6 @@ def jobs(workload: Workload) -> str:
     expect("finished jobs", lambda: set(done()), range(workload.ticks))
     expect("the queue's start", lambda: [sum(group_offsets("workers").values())], [workload.ticks])
 
-    # The backoff was enabled before the first job was scheduled.
-    first_with_backoff = min(workload.due_ms)
     due_ms = dict(workload.due_ms)
     accepted = set()
     for event, job, at_ms in worker_events():
@@ -120,7 +118,7 @@ def jobs(workload: Workload) -> str:
             assert at_ms >= due_ms.get(job, 0), f"job {job} came {due_ms[job] - at_ms} ms early"
         elif event == "accepted":
             accepted.add(job)
-        elif job >= first_with_backoff:
+        else:
             due_ms[job] = at_ms + BACKOFF_MS
 
     repeats = len(done()) - workload.ticks
@@ -177,26 +175,34 @@ def objects(_: Workload) -> str:
     return "klamm remote check passes"
 
 
-def restore(name: str, settings: dict[str, str]) -> None:
-    run("backup", "verify", "backups")
+def restore(store: str, name: str, settings: dict[str, str]) -> None:
+    run("backup", "verify", store)
     single_node(name, settings)
-    run("backup", "restore", "backups", "--replication-factor", "1", "--yes", client=name)
+    run("backup", "restore", store, "--replication-factor", "1", "--yes", client=name)
+
+
+def restore_backup_under_load(workload: Workload, store: str, name: str, event_count: int) -> None:
+    """The store's last backup must have the events that had been acknowledged when it began."""
+    restore(store, name, {})
+    promised = set(workload.acknowledged[:event_count])
+    assert promised <= set(read("events", client=name)) <= set(workload.acknowledged), f"{store} has the wrong events"
+
+    # The restored cluster delivers the pending jobs itself, at other offsets.
+    foreign = [record for record in set(history(name)) - set(history("admin")) if not record.startswith("jobs ")]
+    assert not foreign, f"{store} has foreign records: {foreign[:3]}"
+    assert offsets(name), f"{store} has no group offsets"
+
+
+def previous_backups(workload: Workload) -> str:
+    restore_backup_under_load(workload, "previous-backups", "previous", workload.previous_backup)
+    return f"the previous release's backups restore its first {workload.previous_backup} events"
 
 
 def backups(workload: Workload) -> str:
-    assert workload.backups, "no backup has succeeded"
-    restore("earlier", {})
-    promised = set(workload.acknowledged[: workload.backups[-1]])
-    assert promised <= set(read("events", client="earlier")) <= set(workload.acknowledged), (
-        "the last backup under load is wrong"
-    )
-    # The restored cluster delivers the pending jobs itself, at other offsets.
-    foreign = [record for record in set(history("earlier")) - set(history("admin")) if not record.startswith("jobs ")]
-    assert not foreign, f"the last backup under load has foreign records: {foreign[:3]}"
-    assert offsets("earlier"), "the last backup under load has no group offsets"
+    restore_backup_under_load(workload, "backups", "earlier", workload.backups[-1])
 
     run("backup", "create", "backups", *SELECTION)
-    restore("final", bucket_settings(workload.store_port, "restored") | PROMPT_CLEANUP)
+    restore("backups", "final", bucket_settings(workload.store_port, "restored") | PROMPT_CLEANUP)
     wait_for_tiering("final")
     count = expect("restored records", lambda: contents("final"), contents("admin"), 0)
     expect("restored offsets", lambda: offsets("final"), offsets("admin"), 0)
@@ -226,4 +232,5 @@ def logs() -> str:
 
 
 # The copies come last, when the applications have stopped writing.
-DATA_CHECKS = [events, transactions, databases, balances, jobs, replicas, acls, standby, bucket, backups, objects]
+DATA_CHECKS = [events, transactions, databases, balances, jobs, replicas, acls]
+DATA_CHECKS += [standby, bucket, previous_backups, backups, objects]

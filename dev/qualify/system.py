@@ -1,10 +1,9 @@
 """system.py SEED MINUTES: runs the whole system in the current directory, and prints one line for each check.
 
-KLAMM is the new binary, with klamm-connect beside it, and KLAMM_PREVIOUS_BIN the one that the nodes start with. BALANCES
-is the streams application, and JAVA_LIBS the directory with Kafka's jars.
+KLAMM is the new binary and KLAMM_PREVIOUS_BIN the one to start with, each with klamm-connect beside it. BALANCES and
+PREVIOUS_BALANCES are the streams application of each release, and JAVA_LIBS is the directory with Kafka's jars.
 """
 
-import os
 import subprocess
 import sys
 import time
@@ -31,7 +30,7 @@ WORK = {
 
 class System:
     def __init__(self, seed: int) -> None:
-        self.cluster = Cluster(os.environ["KLAMM_PREVIOUS_BIN"])
+        self.cluster = Cluster()
         self.workload = Workload(seed, self.cluster.store_port)
         self.prometheus = Prometheus(self.workload.mirror_address)
         self.prometheus.watch([node.http_address for node in self.cluster.voters])
@@ -43,13 +42,18 @@ class System:
         wait_until(
             "a segment is tiered", lambda: self.prometheus.labels("klamm_remote_size_bytes > 0", "topic"), PATIENCE_S, 1
         )
-        self.workload.wait_for_writes()
-
-        progress("upgrade")
-        self.cluster.upgrade()
-        self.workload.enable_new_features()
         self.workload.wait_for_progress()
-        return "the nodes were upgraded one by one under load"
+        self.workload.back_up_with_previous_release()
+
+        progress("upgrade of the nodes")
+        self.cluster.upgrade()
+        self.workload.wait_for_progress()
+        self.workload.back_up_with_previous_release()
+
+        progress("upgrade of the programs")
+        self.workload.upgrade()
+        self.workload.wait_for_progress()
+        return "the nodes, the standby, the mirror, the worker and the streams application were upgraded under load"
 
     def endure(self, minutes: int) -> str:
         deadline = time.monotonic() + 60 * minutes

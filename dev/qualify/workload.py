@@ -7,11 +7,12 @@
     librdkafka --> noise, which the disk cap evicts
     librdkafka's transactions --> ledger (tiered), keys (compacted)
 
-The mirror and the backups copy all of these but `noise` and `keys`.
+The mirror and the backups copy all of these but `noise` and `keys`. Klamm's programs start on the previous release.
 """
 
 import os
 import random
+import shutil
 import subprocess
 import threading
 import time
@@ -19,7 +20,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from pathlib import Path
 
-from brokers import BOOTSTRAP, MECHANISM, PARTITIONS, PASSWORD, PATIENCE_S, attempt, group_offsets, run
+from brokers import BOOTSTRAP, MECHANISM, PARTITIONS, PASSWORD, PATIENCE_S, PREVIOUS_KLAMM, attempt, group_offsets, run
 from confluent_kafka import Consumer, KafkaError, Message, Producer
 from harness import KLAMM, Postgres, Session, java_command
 from klamm_nodes import Klamm, Node, Process, free_address, wait_until, write_properties
@@ -46,9 +47,9 @@ LIBRDKAFKA = {
 }
 
 
-def single_node(name: str, settings: dict[str, str]) -> Node:
+def single_node(name: str, settings: dict[str, str], binary: str = KLAMM) -> Node:
     """Starts a cluster of one node, which commands reach as the client `name`."""
-    node = Node(name, Klamm(KLAMM)).configure(settings).start().ready()
+    node = Node(name, Klamm(binary)).configure(settings).start().ready()
     write_properties(f"{name}.client", {"bootstrap.servers": node.address})
     return node
 
@@ -60,7 +61,6 @@ class Workload:
         self.is_stopping = threading.Event()
         self.loops: list[Future[None]] = []
         self.mirror_address = free_address()
-        self.has_schedule = False
 
         # Each tick sends one event and one job with its number.
         self.ticks = 0
@@ -72,12 +72,18 @@ class Workload:
         # For each backup, the number of events that had been acknowledged when it began.
         self.backups: list[int] = []
         self.failed_backups = 0
+        # The same for the last backup of the previous release.
+        self.previous_backup = 0
 
         create_topics()
         self.database = create_databases()
         self.session = Session(self.database)
         self.session_lock = threading.Lock()
-        self.programs = [program.start() for program in applications(self.database)]
+        standby = single_node("standby", {}, PREVIOUS_KLAMM)
+        link = ["--from-config", "admin.client", "-b", standby.address, "--listen", self.mirror_address]
+        mirror = Process("mirror", [PREVIOUS_KLAMM, "mirror", "run", *link, *SELECTION])
+        self.programs = [standby, *(program.start() for program in [mirror, *applications(self.database)])]
+
         self.producer = Producer(LIBRDKAFKA | {"enable.idempotence": True, "message.timeout.ms": 0})
         self.consumer = Consumer(LIBRDKAFKA | {"group.id": "audit", "auto.offset.reset": "earliest"})
         self.consumer.subscribe(["events"])
@@ -85,15 +91,23 @@ class Workload:
         self._repeat(self._tick, TICK_S)
         self._repeat(self.ledger.transact, TRANSACTION_INTERVAL_S)
 
-    def enable_new_features(self) -> None:
-        run("config", "set", "group", "workers", f"klamm.share.retry.backoff.ms={BACKOFF_MS}")
-        run("config", "set", "topic", "jobs", "klamm.schedule.enable=true")
-        run("config", "set", "broker", "default", "klamm.balance.enable=true")
-        self.has_schedule = True
+    def back_up_with_previous_release(self) -> None:
+        self._back_up(PREVIOUS_KLAMM)
+        assert not self.failed_backups, "the previous release could not make a backup; see backups.log"
+        self.previous_backup = self.backups[-1]
 
-        standby = single_node("standby", {})
-        link = ["--from-config", "admin.client", "-b", standby.address, "--listen", self.mirror_address]
-        self.programs += [standby, Process("mirror", [KLAMM, "mirror", "run", *link, *SELECTION]).start()]
+    def upgrade(self) -> None:
+        """Upgrades the programs in turn, and lets the new release continue the backups."""
+        replacements = {PREVIOUS_KLAMM: KLAMM, os.environ["PREVIOUS_BALANCES"]: os.environ["BALANCES"]}
+        for program in [program for program in self.programs if program.command[0] in replacements]:
+            if program is self.programs[-1]:
+                # The streams application now has one instance of each release.
+                self.wait_for_progress()
+            program.stop()
+            program.command = [replacements[str(program.command[0])], *program.command[1:]]
+            program.start()
+
+        shutil.copytree("backups", "previous-backups")
         self._back_up()
         self._repeat(self._back_up, BACKUP_INTERVAL_S)
 
@@ -192,7 +206,7 @@ class Workload:
         options = {"partition": number % PARTITIONS, "on_delivery": self._delivered}
         self.producer.produce("events", str(number), **options)
         self.producer.produce("noise", bytes(NOISE_BYTES), **options)
-        if self.has_schedule and number % 2:
+        if number % 2:
             self.due_ms[number] = int(1000 * time.time()) + self.random.randrange(10_000)
             headers = {"klamm-deliver-at": str(self.due_ms[number])}
             self.producer.produce("jobs.scheduled", str(number), headers=headers, **options)
@@ -218,10 +232,10 @@ class Workload:
         if record.topic() == "events":
             self.acknowledged.append(position(record))
 
-    def _back_up(self) -> None:
+    def _back_up(self, binary: str = KLAMM) -> None:
         """A backup may fail during a fault, as long as it says so."""
         count = len(self.acknowledged)
-        result = attempt("backup", "create", "backups", *SELECTION)
+        result = attempt("backup", "create", "backups", *SELECTION, binary=binary)
         with open("backups.log", "a") as log:
             print(time.strftime("%T"), result.returncode, result.stdout, result.stderr, file=log)
 
@@ -241,6 +255,8 @@ def position(record: Message) -> str:
 
 def create_topics() -> None:
     run("topic", "create", "jobs", "noise")
+    run("config", "set", "topic", "jobs", "klamm.schedule.enable=true")
+    run("config", "set", "broker", "default", "klamm.balance.enable=true")
 
     # Only these roll often, because the segments of a topic that keeps them would pile up.
     compacted = ["-c", "segment.ms=20s", "-c", "cleanup.policy=compact"]
@@ -250,6 +266,7 @@ def create_topics() -> None:
     run("topic", "create", *TIERED_TOPICS, *tiered)
 
     run("config", "set", "group", "workers", "share.auto.offset.reset=earliest", "share.delivery.count.limit=10")
+    run("config", "set", "group", "workers", f"klamm.share.retry.backoff.ms={BACKOFF_MS}")
     resources = ["--topic", "*", "--group", "*", "--transactional-id", "*"]
     run("acl", "add", "--allow", "app", "--operation", "all", *resources)
 
@@ -273,10 +290,10 @@ def applications(database: Postgres) -> list[Process]:
     classes = f".:{os.environ['JAVA_LIBS']}/*"
     subprocess.run(["javac", "-proc:none", "-cp", classes, "-d", ".", worker], check=True)
     return [
-        Process("connect", [KLAMM, "connect", "--command-config", "app.client", *files]),
+        Process("connect", [PREVIOUS_KLAMM, "connect", "--command-config", "app.client", *files]),
         Process("worker", [*java_command("200m"), "-cp", classes, worker.stem, BOOTSTRAP, "app.client"]),
         *(
-            Process(name, [os.environ["BALANCES"], "app.client", f"{name}-state"])
+            Process(name, [os.environ["PREVIOUS_BALANCES"], "app.client", f"{name}-state"])
             for name in ("streams-1", "streams-2")
         ),
     ]

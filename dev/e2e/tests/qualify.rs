@@ -17,6 +17,7 @@ fn the_whole_system_survives_a_rolling_restart() {
         command
             .args(["1", "0"])
             .env("KLAMM_PREVIOUS_BIN", binary::klamm())
+            .env("PREVIOUS_BALANCES", env!("CARGO_BIN_EXE_balances"))
             .env("BALANCES", env!("CARGO_BIN_EXE_balances"));
         require_postgres(name).and(with_java(name, command))
     });
