@@ -237,7 +237,7 @@ class Suite:
             if meter:
                 self.notes[-1] += f" They used {meter.share():.1%} in the measured rounds."
 
-            label = f"{SIZE_NAMES[node_count]}: after these workloads"
+            label = f"{SIZE_NAMES[node_count]}: after all workloads"
             for product, admin in admins.items():
                 self.record(product, {Row(label, "Memory per node, MiB"): admin.cluster.resident_mib()})
 
