@@ -10,6 +10,7 @@
 The mirror and the backups copy all of these but `noise` and `keys`. Klamm's programs start on the previous release.
 """
 
+import json
 import os
 import random
 import shutil
@@ -93,22 +94,23 @@ class Workload:
 
     def back_up_with_previous_release(self) -> None:
         self._back_up(PREVIOUS_KLAMM)
-        assert not self.failed_backups, "the previous release could not make a backup; see backups.log"
-        self.previous_backup = self.backups[-1]
+        assert self.backups, "the previous release could not make a backup; see backups.log"
+        self.previous_backup = self.backups.pop()
 
     def upgrade(self) -> None:
         """Upgrades the programs in turn, and lets the new release continue the backups."""
         replacements = {PREVIOUS_KLAMM: KLAMM, os.environ["PREVIOUS_BALANCES"]: os.environ["BALANCES"]}
         for program in [program for program in self.programs if program.command[0] in replacements]:
             if program is self.programs[-1]:
-                # The streams application now has one instance of each release.
+                wait_until("both releases share the streams tasks", has_two_working_instances, PATIENCE_S, 1)
                 self.wait_for_progress()
-            program.stop()
+            assert program.stop() == 0, f"{program.log.stem} did not stop cleanly"
             program.command = [replacements[str(program.command[0])], *program.command[1:]]
             program.start()
 
         shutil.copytree("backups", "previous-backups")
         self._back_up()
+        assert self.backups, "the new release could not continue the backups; see backups.log"
         self._repeat(self._back_up, BACKUP_INTERVAL_S)
 
     def check_alive(self) -> None:
@@ -244,6 +246,11 @@ class Workload:
             self.backups.append(count)
         else:
             self.failed_backups += 1
+
+
+def has_two_working_instances() -> bool:
+    described = json.loads(run("group", "describe", "balances", "--output", "json"))
+    return len({row["client"] for row in described["partitions"] if row["client"]}) == 2
 
 
 def position(record: Message) -> str:
