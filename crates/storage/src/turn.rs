@@ -74,14 +74,14 @@ impl<State, Work> CombiningLock<State, Work> {
     }
 
     /// Releases the state if the queue is empty. Otherwise returns the state with the queued work, which the
-    /// caller must do before it tries again.
+    /// caller must do before it tries again. In both cases, a closed lock opens.
     #[must_use = "the caller must do the queued work"]
     pub fn release(&self, state: State) -> Option<(State, VecDeque<Work>)> {
         let mut inner = self.lock_inner();
+        inner.is_closed = false;
         if !inner.queue.is_empty() {
             return Some((state, std::mem::take(&mut inner.queue)));
         }
-        inner.is_closed = false;
         let other = inner.state.replace(state);
         assert!(other.is_none(), "only the holder can release the state");
         None

@@ -133,6 +133,22 @@ fn a_closed_lock_rejects_work_until_the_state_is_released() {
     explore(close_and_reopen);
 }
 
+/// A coordinator reloads when it finds its lock closed, so it would get a second state.
+#[test]
+fn a_state_that_comes_with_work_opens_the_lock() {
+    loom::model(|| {
+        let lock = Arc::new(CombiningLock::closed());
+        lock.requeue([(0, 0)].into());
+        let (mut done, queued) = lock.release(Done::new()).expect("the work is returned");
+
+        assert!(!lock.is_closed());
+        assert!(do_or_enqueue(&lock, (0, 1), drain_and_release));
+        done.extend(queued);
+        drain_and_release(&lock, done);
+        assert_eq!(take_free_state(&lock), [(0, 0), (0, 1)]);
+    });
+}
+
 #[test]
 fn work_is_rejected_until_there_is_a_state() {
     loom::model(|| {
