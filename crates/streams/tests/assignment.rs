@@ -265,6 +265,31 @@ fn transactions_go_on_while_a_rebalance_waits_for_a_dead_member() {
     }
 }
 
+/// New input arrives during every commit, so the worker's consumer always has records for it.
+#[test]
+fn a_worker_that_is_never_idle_joins_a_rebalance() {
+    log_if_requested();
+    Cluster::builder().simulate(0, async |cluster| {
+        create_topics(&cluster, &[("in", 1), ("out", 1)]).await;
+        let properties = format!("{EXACTLY_ONCE} commit.interval.ms=0");
+        let applications = [(); 2].map(|()| Application::new(&cluster, counting()).with(&properties));
+        let _busy = applications[0].start().await;
+
+        let producer = Producer::connect(&cluster).await.unwrap();
+        cluster.set_delay(ms(100));
+        tokio::spawn(async move {
+            while producer.enqueue(Record::to("in").key("a").value("x")).await.is_ok() {
+                sleep(ms(50)).await;
+            }
+        });
+        sleep(ms(15_000)).await;
+
+        let newcomer = applications[1].start().await;
+        sleep(ms(15_000)).await;
+        assert_eq!(newcomer.state(), State::Running);
+    });
+}
+
 /// The survivor's transactions are open when the rebalance ends, and it must give up tasks.
 #[test]
 fn a_long_rebalance_neither_repeats_nor_loses_output() {

@@ -34,6 +34,10 @@ impl Worker {
             match self.consumer.try_next() {
                 Ok(Some(Event::Records(records))) => {
                     self.enqueue(&records);
+                    // A busy worker may never find its consumer empty.
+                    if self.must_join() {
+                        self.join().await?;
+                    }
                     return Ok(true);
                 }
                 Ok(Some(Event::Revoking(partitions))) => self.handle_revoking(&partitions).await?,
@@ -47,14 +51,16 @@ impl Worker {
                 }
                 Ok(Some(Event::Lost(_))) => self.handle_lost()?,
                 Ok(Some(_)) => {}
-                Ok(None) if self.consumer.is_waiting_to_join() && !self.instance.is_stopping() => {
-                    self.join().await?
-                }
+                Ok(None) if self.must_join() => self.join().await?,
                 Ok(None) => return Ok(has_events),
                 Err(error) => self.handle_consumer_error(error)?,
             }
             has_events = true;
         }
+    }
+
+    fn must_join(&self) -> bool {
+        self.consumer.is_waiting_to_join() && !self.instance.is_stopping()
     }
 
     /// Stops a task, and has it look up its committed offsets again.
