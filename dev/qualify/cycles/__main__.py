@@ -36,8 +36,8 @@ QUICK_EXPIRY = {
     "producer.id.expiration.check.interval.ms": 1000,
     # An active segment keeps its indexes in memory, until it rolls.
     "metadata.log.segment.bytes": 8 << 20,
-    "offsets.topic.segment.bytes": 1 << 18,
-    "transaction.state.log.segment.bytes": 1 << 18,
+    "offsets.topic.segment.bytes": 1 << 20,
+    "transaction.state.log.segment.bytes": 1 << 20,
     "log.segment.bytes": 1 << 20,
     "log.segment.delete.delay.ms": 1000,
     "log.retention.check.interval.ms": 1000,
