@@ -72,9 +72,9 @@ class Workload:
         self.passed: dict[str, int] = {}
         # For each backup, the number of events that had been acknowledged when it began.
         self.backups: list[int] = []
-        self.failed_backups = 0
-        # The same for the last backup of the previous release.
+        # That number for the previous release's last backup.
         self.previous_backup = 0
+        self.failed_backups = 0
 
         create_topics()
         self.database = create_databases()
