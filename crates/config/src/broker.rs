@@ -20,6 +20,7 @@ use super::{
     consistency::{
         check_disk_cap, check_groups, check_per_ip_overrides, check_quorum, has_authorizer,
         has_rack_aware_reads, inter_broker_listener_name, log_time_problem, node_id, queued_bytes,
+        segment_bytes,
     },
     fetchers::{KeyFetcher, TokenFetcher},
     listeners::{self, HostPort, Listener, ListenerSettings, SecurityProtocol, resolve_listeners},
@@ -329,19 +330,23 @@ impl BrokerConfig {
             offsets_topic: InternalTopicConfig {
                 num_partitions: reader.int("offsets.topic.num.partitions"),
                 replication_factor: reader.short("offsets.topic.replication.factor"),
-                segment_bytes: reader.int("offsets.topic.segment.bytes"),
+                segment_bytes: segment_bytes(&reader, "offsets.topic.segment.bytes", warnings),
                 min_insync_replicas: 1,
             },
             transaction_state_log: InternalTopicConfig {
                 num_partitions: reader.int("transaction.state.log.num.partitions"),
                 replication_factor: reader.short("transaction.state.log.replication.factor"),
-                segment_bytes: reader.int("transaction.state.log.segment.bytes"),
+                segment_bytes: segment_bytes(&reader, "transaction.state.log.segment.bytes", warnings),
                 min_insync_replicas: reader.int("transaction.state.log.min.isr"),
             },
             share_coordinator_state_topic: InternalTopicConfig {
                 num_partitions: reader.int("share.coordinator.state.topic.num.partitions"),
                 replication_factor: reader.short("share.coordinator.state.topic.replication.factor"),
-                segment_bytes: reader.int("share.coordinator.state.topic.segment.bytes"),
+                segment_bytes: segment_bytes(
+                    &reader,
+                    "share.coordinator.state.topic.segment.bytes",
+                    warnings,
+                ),
                 min_insync_replicas: reader.int("share.coordinator.state.topic.min.isr"),
             },
             layers: layers.clone(),
@@ -593,6 +598,24 @@ mod tests {
         };
         assert!(warnings(&[])[0].contains("set default.replication.factor=3"));
         assert!(warnings(&["default.replication.factor=3"]).is_empty());
+    }
+
+    #[test]
+    fn internal_topics_get_a_segment_size_that_topics_accept() {
+        let set = [
+            "offsets.topic.segment.bytes=1000",
+            "transaction.state.log.segment.bytes=1048575",
+            "share.coordinator.state.topic.segment.bytes=1048576",
+        ];
+        let loaded = loaded(&set).expect("the configuration is valid");
+        let config = loaded.config;
+
+        for topic in
+            [config.offsets_topic, config.transaction_state_log, config.share_coordinator_state_topic]
+        {
+            assert_eq!(topic.segment_bytes, 1 << 20);
+        }
+        assert_eq!(loaded.warnings.len(), 2);
     }
 
     #[test]

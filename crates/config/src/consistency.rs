@@ -195,6 +195,18 @@ pub(super) fn check_per_ip_overrides(reader: &ConfigReader<'_>) -> Result<(), Pr
     Ok(())
 }
 
+/// Returns the segment size of an internal topic. Kafka accepts sizes with which the topic can never be created.
+pub(super) fn segment_bytes(reader: &ConfigReader<'_>, key: &str, warnings: &mut Vec<String>) -> i32 {
+    const BYTES_MIN: i32 = 1 << 20;
+
+    let bytes = reader.int(key);
+    if bytes < BYTES_MIN {
+        warnings
+            .push(format!("{key}={bytes} is below the smallest segment size of a topic; using {BYTES_MIN}"));
+    }
+    bytes.max(BYTES_MIN)
+}
+
 /// Returns the request memory budget. It must be at least the maximum request size, or such a request could
 /// never be read.
 pub(super) fn queued_bytes(
