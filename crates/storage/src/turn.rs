@@ -104,6 +104,11 @@ impl<State, Work> CombiningLock<State, Work> {
         std::mem::take(&mut inner.queue)
     }
 
+    /// Accepts work for a state that the caller is about to release.
+    pub fn open(&self) {
+        self.lock_inner().is_closed = false;
+    }
+
     /// Returns true while no work can be queued.
     pub fn is_closed(&self) -> bool {
         self.lock_inner().is_closed

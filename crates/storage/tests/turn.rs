@@ -150,6 +150,18 @@ fn a_state_that_comes_with_work_opens_the_lock() {
 }
 
 #[test]
+fn an_opened_lock_queues_work_for_the_coming_state() {
+    loom::model(|| {
+        let lock = Arc::new(CombiningLock::closed());
+        lock.open();
+        assert!(do_or_enqueue(&lock, (0, 0), drain_and_release));
+
+        drain_and_release(&lock, Done::new());
+        assert_eq!(take_free_state(&lock), [(0, 0)]);
+    });
+}
+
+#[test]
 fn work_is_rejected_until_there_is_a_state() {
     loom::model(|| {
         let lock = Arc::new(CombiningLock::closed());

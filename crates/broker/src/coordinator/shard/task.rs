@@ -143,6 +143,8 @@ impl<C: Coordinator + Default> Shard<C> {
             out: Outcome::default(),
         });
         self.commits.reset(end);
+        // The state machine reads the image next, so it must get every change from now on.
+        self.lock.open();
 
         let mut out = Outcome::default();
         self.with_context(|cx| active.machine.loaded(cx, &mut out));
