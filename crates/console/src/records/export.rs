@@ -6,7 +6,7 @@
 //! - The records of a partition are in the order of their offsets.
 //! - An export that is incomplete ends with a line that says so, and then with a broken connection. A proxy that speaks HTTP/1.0
 //!   to the console would hide the broken connection.
-//! - If the filter could not judge some records, the last line says so too, but the download succeeds.
+//! - If some records could not be searched or decoded, the last line says so too, but the download succeeds.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -85,7 +85,7 @@ impl Export {
         let mut text = if self.is_csv { CSV_HEAD.into() } else { Vec::new() };
         let json_lines = Format::lines(None, true);
         let mut slice_start = Instant::now();
-        let mut unjudged = None;
+        let mut doubtful = None;
 
         for (partition, mut range) in self.offsets.clone() {
             while !range.is_empty() {
@@ -93,7 +93,7 @@ impl Export {
                 for records in &mut fetched {
                     for record in &records? {
                         if let Some(reason) = self.write(&record, &json_lines, &mut text).await? {
-                            unjudged.get_or_insert((0_i64, reason)).0 += 1;
+                            doubtful.get_or_insert((0_i64, reason)).0 += 1;
                         }
                         if text.len() >= CHUNK_BYTES {
                             send(std::mem::take(&mut text)).await?;
@@ -111,11 +111,9 @@ impl Export {
             }
         }
 
-        if let Some((count, reason)) = unjudged {
-            text.extend(last_line(&format!(
-                "the filter could not judge {}: {reason}",
-                pluralize(count, "record")
-            )));
+        if let Some((count, reason)) = doubtful {
+            let records = pluralize(count, "record");
+            text.extend(last_line(&format!("{records} could not be searched or decoded: {reason}")));
         }
         send(text).await
     }
@@ -130,7 +128,7 @@ impl Export {
         self.admin.with_extra_timeout(TRANSFER_TIME_MAX).fetch(wanted, self.reads_committed).await?.one()
     }
 
-    /// Returns the reason if it is unknown whether the record matches.
+    /// Returns the reason if it is unknown whether the record matches, or what it holds.
     async fn write(
         &self,
         record: &ConsumedRecord<'_>,
@@ -139,7 +137,9 @@ impl Export {
     ) -> Result<Option<Unsearchable>, ExportError> {
         let decoder = Decoder { registry: self.registry.as_deref(), form: JsonForm::Readable };
         match self.filter.matches(record, decoder).await {
-            Ok(true) if self.is_csv => write_row(record, decoder, out).await?,
+            Ok(true) if self.is_csv => {
+                return Ok(write_row(record, decoder, out).await?.map(Unsearchable::Undecodable));
+            }
             Ok(true) => json_lines.write(&RecordFields::from(record), out),
             Ok(false) | Err(Unsearchable::Binary) => {}
             Err(Unsearchable::Undecodable(problem @ Problem::Registry(_))) => {
@@ -151,12 +151,12 @@ impl Export {
     }
 }
 
-/// A null is an empty cell without quotes.
+/// A null is an empty cell without quotes. Returns the problem if data that may be a number was written as bytes.
 async fn write_row(
     record: &ConsumedRecord<'_>,
     decoder: Decoder<'_>,
     out: &mut Vec<u8>,
-) -> Result<(), ExportError> {
+) -> Result<Option<Problem>, ExportError> {
     let whole = |data: &Decoded<'_>| {
         data.number().filter(|_| data.problem.is_none()).unwrap_or_else(|| preview(data, usize::MAX))
     };
@@ -182,7 +182,9 @@ async fn write_row(
     }));
     csv::write_text(&headers.join("\n"), out);
     out.extend(b"\r\n");
-    Ok(())
+
+    let mut numbers = parts.into_iter().flatten().filter(|part| part.number_type().is_some());
+    Ok(numbers.find_map(|part| part.problem))
 }
 
 fn last_line(reason: &str) -> Vec<u8> {

@@ -3,12 +3,15 @@
 use std::collections::BTreeMap;
 
 use klamm_admin::records::Decoder;
-use klamm_client::{Bootstrap, NewTopic, Position, Record, TopicPartition, TransactionalProducer};
+use klamm_client::{Bootstrap, NewTopic, Position, Producer, Record, TopicPartition, TransactionalProducer};
+use klamm_http::Slots;
+use klamm_registry::RegistryClient;
 use klamm_testing::Cluster;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::display::pretty_json;
+use super::export::Export;
 use super::filter::{Filter, json_pointer};
 use super::search::Search;
 use crate::page::input::Input;
@@ -120,6 +123,36 @@ fn a_batch_may_take_longer_to_arrive_than_other_responses() {
         search.run(range.clone()).await.unwrap();
         cluster.set_delay(std::time::Duration::from_secs(6));
         assert_eq!(search.run(range).await.unwrap().hits.len(), 1);
+    });
+}
+
+#[test]
+fn an_export_says_if_only_the_registry_could_tell_a_number_from_a_schema_id() {
+    Cluster::builder().simulate(1, async |cluster| {
+        cluster.admin().create_topics([NewTopic::new("t").partitions(1)]).await.unwrap().all().unwrap();
+        let producer = Producer::connect(Bootstrap::from(&cluster)).await.unwrap();
+        for number in [7, 1_800_000_000_000_i64] {
+            producer.send(Record::to("t").value(number.to_be_bytes().to_vec())).await.unwrap();
+        }
+
+        let refusing = axum::Router::new().fallback(async || axum::http::StatusCode::FORBIDDEN);
+        let export = Export {
+            admin: cluster.admin().clone(),
+            registry: Some(RegistryClient::in_process(refusing)),
+            topic: "t".to_owned(),
+            filter: Filter::from_input(&Input::parse("", &[])).unwrap(),
+            reads_committed: true,
+            is_csv: true,
+            offsets: BTreeMap::from([(0, 0..2)]),
+        };
+        let body = export.start(Slots::new(1, 1).take("").await).await.unwrap();
+        let text = String::from_utf8(axum::body::to_bytes(body, usize::MAX).await.unwrap().into()).unwrap();
+
+        assert_eq!(text.lines().count(), 4, "{text}");
+        assert!(
+            text.contains("\nThis export is incomplete: 1 record could not be searched or decoded"),
+            "{text}"
+        );
     });
 }
 
