@@ -1,5 +1,6 @@
 //! Logs the conditions that no single event reports: a wrong clock, limits that clients are using up, and scheduled records
-//! that are held up. This task also expires fetch sessions, and drives the [`LoneClock`] of a standalone node.
+//! that are held up. This task also frees unused fetch sessions and read buffers, and drives the [`LoneClock`] of a
+//! standalone node.
 
 use std::sync::Arc;
 
@@ -24,6 +25,7 @@ pub(super) async fn run(broker: Arc<Broker>, mut stop: watch::Receiver<bool>) {
         }
 
         broker.fetch_sessions.expire(broker.host.mono());
+        broker.read_buffers.free_if_unused();
         if broker.accepts_clock_jumps() {
             clock.check(&broker).await;
         }

@@ -30,6 +30,8 @@ pub struct ReadBuffers(Mutex<PoolState>);
 struct PoolState {
     idle: Vec<ReadBuffer>,
     in_use_count: usize,
+    /// Whether a buffer was taken since the last call of [`ReadBuffers::free_if_unused`].
+    was_used: bool,
 }
 
 /// A buffer that returns to the pool when it is dropped.
@@ -53,10 +55,19 @@ impl ReadBuffers {
                 return None;
             }
             pool.in_use_count += 1;
+            pool.was_used = true;
             pool.idle.pop()
         };
         let buffer = idle.unwrap_or_else(|| ReadBuffer::new(REGION_BYTES_MAX));
         Some(PooledBuffer { buffer: Some(buffer), buffers: self.clone() })
+    }
+
+    /// Frees the idle buffers, unless one was taken since the last call.
+    pub fn free_if_unused(&self) {
+        let mut pool = self.0.lock().ignore_poison();
+        if !std::mem::take(&mut pool.was_used) {
+            pool.idle.clear();
+        }
     }
 }
 
@@ -107,5 +118,17 @@ mod tests {
         taken.clear();
         let pool = buffers.0.lock().unpoisoned();
         assert_eq!((pool.in_use_count, pool.idle.len()), (0, IDLE_BUFFERS_MAX));
+    }
+
+    #[test]
+    fn idle_buffers_are_freed_after_a_whole_interval_without_a_read() {
+        let buffers = Arc::new(ReadBuffers::default());
+        let idle_after_check = || {
+            buffers.free_if_unused();
+            buffers.0.lock().unpoisoned().idle.len()
+        };
+
+        drop(buffers.take());
+        assert_eq!([idle_after_check(), idle_after_check()], [1, 0]);
     }
 }

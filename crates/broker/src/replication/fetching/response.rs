@@ -119,7 +119,9 @@ impl Fetcher {
                     } else {
                         NOT_LEADER_RETRY_MS.min(self.backoff_ms)
                     };
+                    // A replica is closed when it is deleted or moved, or after a failure that has been logged.
                     if let Some(error) = failure
+                        && !matches!(error, ReplicationError::Append(AppendFailure::Closed))
                         && self.failing_partitions.insert(key)
                     {
                         tracing::warn!(topic = %partition.topic, partition = %partition.index, error = error.to_string(), "failed to replicate a partition; retrying");
