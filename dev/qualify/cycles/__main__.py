@@ -22,6 +22,8 @@ FIRST_COUNT = int(sys.argv[1]) if sys.argv[1:] else 10_000
 CYCLES_PER_CALL = 100
 THREAD_COUNT = 8
 GROWTH_MIB_MAX = 2
+# The cycles are ordinary work, and must not push real warnings out of a support bundle.
+WARNINGS_MAX = 100
 # Caches and idle buffers are given up within this time.
 SETTLING_S = 70
 QUICK_EXPIRY = {
@@ -74,6 +76,13 @@ def compare(name: str, first: float, second: float) -> str:
     return text
 
 
+def check_logs(cluster: Cluster) -> str:
+    counts = [node.log.read_text().count(" WARN ") for node in cluster.nodes]
+    text = f"the nodes have logged {counts} warnings"
+    assert max(counts) <= WARNINGS_MAX, text
+    return text
+
+
 def main() -> bool:
     isolate()
     # The disks are in memory, and the logs stay outside them.
@@ -90,6 +99,7 @@ def main() -> bool:
     clients = Clients(cluster)
     clients.create_topic(SHARED.topic, 1)
     clients.create_topic(ELECTED, CYCLES_PER_CALL)
+    clients.fill_audit_buffers()
     copies = Copies(QUICK_EXPIRY)
 
     figures = []
@@ -108,7 +118,7 @@ def main() -> bool:
         progress(f"the heaps have {figures[-1]} MiB")
 
     verdicts = [report(partial(compare, name, first, figures[1][name])) for name, first in figures[0].items()]
-    return all(verdicts)
+    return report(partial(check_logs, cluster)) and all(verdicts)
 
 
 sys.exit(0 if main() else 1)
