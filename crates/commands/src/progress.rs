@@ -4,6 +4,7 @@
 //! **Invariant:** The line is erased before anything else is written to the terminal through [`suspended`].
 
 use std::io::{IsTerminal, Write};
+use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -108,9 +109,9 @@ async fn draw(label: &'static str, counts: Arc<Counts>) {
             }
 
             // The line is not redrawn while a command waits for input, because the program that feeds it may
-            // be using the terminal, for example to prompt for a password.
+            // be using the terminal, for example to prompt for a password. A background job must not draw either.
             let total = counts.total.load(Relaxed);
-            if (done != last_done || total > 0) && is_in_foreground() {
+            if (done != last_done || total > 0) && is_in_foreground(std::io::stderr()) != Some(false) {
                 let detail = counts.detail.lock().ignore_poison().clone();
                 let text = if detail.is_empty() {
                     line(label, done, total, started.elapsed())
@@ -125,11 +126,11 @@ async fn draw(label: &'static str, counts: Arc<Counts>) {
     }
 }
 
-/// Returns whether this process is in the foreground, because a background job must not draw on the terminal.
-/// Returns `true` if that cannot be determined.
-fn is_in_foreground() -> bool {
-    let foreground = rustix::termios::tcgetpgrp(std::io::stderr()).ok();
-    foreground.is_none_or(|group| group == rustix::process::getpgrp())
+/// Returns whether this process is the foreground job of `terminal`, or `None` if that cannot be determined.
+pub(crate) fn is_in_foreground(terminal: impl AsFd) -> Option<bool> {
+    // The terminal is asked first, because `getpgrp` panics if the group's leader is outside this PID namespace.
+    let foreground = rustix::termios::tcgetpgrp(terminal).ok()?;
+    Some(foreground == rustix::process::getpgrp())
 }
 
 fn bar(done: u64, total: u64) -> String {
