@@ -6,7 +6,8 @@
 //! - The records of a partition are in the order of their offsets.
 //! - An export that is incomplete ends with a line that says so, and then with a broken connection. A proxy that speaks HTTP/1.0
 //!   to the console would hide the broken connection.
-//! - If some records could not be searched or decoded, the last line says so too, but the download succeeds.
+//! - If the filter could not judge some records, or CSV has bytes for what may be numbers, the last line says so too, but the
+//!   download succeeds.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
