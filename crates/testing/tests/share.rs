@@ -216,6 +216,8 @@ fn every_error_code_is_reported_or_retried_and_loses_no_record() {
     for (index, inject) in injectors.into_iter().enumerate() {
         simulate(1, async |cluster| {
             fill_queue(&cluster, 0).await;
+            // An error in a fetch's response hides its record until the lock expires, once for each code.
+            set_group_config(&cluster, "share.record.lock.duration.ms", "15000").await;
             for code in ERROR_CODES.filter(|code| *code != 0 && (is_long() || *code as usize % 12 == index)) {
                 let peer = Peer::new(&cluster);
                 inject(&peer, code);
