@@ -106,11 +106,13 @@ impl Log {
         stored_header: &[u8],
         copies: &'a [u8],
     ) -> Option<Vec<Batch<'a>>> {
-        let intact = scan_batches(copies).map_while(|scanned| match scanned {
+        let intact = Vec::from_iter(scan_batches(copies).map_while(|scanned| match scanned {
             Ok(ScannedEntry::Batch(batch)) if check_crc(batch.bytes) => Some((batch.header, batch.bytes)),
             _ => None,
-        });
+        }));
         let batches: Vec<Batch<'_>> = intact
+            .iter()
+            .copied()
             .filter(|(header, _)| {
                 header.base_offset >= range.offset && header.next_offset() <= range.end_offset
             })
@@ -119,13 +121,18 @@ impl Log {
             })
             .collect();
 
-        // One batch with the stored checksum is the original, whatever compaction has done around it.
+        // One batch with the stored checksum is the original, whatever compaction has done before it.
         let stored_crc = BatchHeader::parse(stored_header).ok().map(|header| header.crc);
         let mut same = batches
             .iter()
             .filter(|(header, _)| Some(header.crc) == stored_crc && header.batch_bytes == range.len_bytes());
         if let (Some(original), None) = (same.next(), same.next()) {
-            return Some(vec![*original]);
+            // The file may have been cut off after this batch, so any later offsets must be unused in the copy too.
+            let end = original.0.next_offset();
+            let mut later = intact.iter().map(|(header, _)| header.base_offset).filter(|base| *base >= end);
+            let is_whole =
+                end == range.end_offset || later.next().is_some_and(|base| base >= range.end_offset);
+            return is_whole.then(|| vec![*original]);
         }
 
         let record_count: i64 = batches.iter().map(|(header, _)| i64::from(header.record_count)).sum();

@@ -23,6 +23,7 @@ mod opening;
 mod past_cache;
 mod prefill;
 mod quarantine;
+mod repair;
 mod retention;
 mod tiered;
 mod transactions;
