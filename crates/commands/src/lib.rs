@@ -40,6 +40,7 @@ mod schemas;
 mod session;
 pub mod spec;
 mod streams;
+mod terminal;
 mod token;
 mod topic;
 mod transaction;

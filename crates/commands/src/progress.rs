@@ -4,12 +4,13 @@
 //! **Invariant:** The line is erased before anything else is written to the terminal through [`suspended`].
 
 use std::io::{IsTerminal, Write};
-use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use klamm_util::sync::Poison;
+
+use crate::terminal::is_in_foreground;
 
 const DELAY: Duration = Duration::from_secs(1);
 const INTERVAL: Duration = Duration::from_millis(200);
@@ -124,13 +125,6 @@ async fn draw(label: &'static str, counts: Arc<Counts>) {
         }
         tokio::time::sleep(INTERVAL).await;
     }
-}
-
-/// Returns whether this process is the foreground job of `terminal`, or `None` if that cannot be determined.
-pub(crate) fn is_in_foreground(terminal: impl AsFd) -> Option<bool> {
-    // The terminal is asked first, because `getpgrp` panics if the group's leader is outside this PID namespace.
-    let foreground = rustix::termios::tcgetpgrp(terminal).ok()?;
-    Some(foreground == rustix::process::getpgrp())
 }
 
 fn bar(done: u64, total: u64) -> String {

@@ -229,7 +229,7 @@ impl Session {
 
     /// Warns about a change that needs no `--yes`, and asks first if a person is there to answer.
     pub(crate) fn confirm_risks(&mut self, concerns: &[Concern], consent: Consent) -> Result<()> {
-        let is_in_foreground = progress::is_in_foreground(std::io::stdin()) == Some(true);
+        let is_in_foreground = crate::terminal::is_in_foreground(std::io::stdin()) == Some(true);
         if concerns.is_empty()
             || consent.yes
             || consent.dry_run
