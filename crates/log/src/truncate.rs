@@ -323,8 +323,17 @@ impl Log {
             .collect();
         let options = self.open_options(now);
         let mut report = RecoveryReport::default();
-        let Recovered { segments: mut list, active, .. } =
-            Recovery::new(&options, &mut self.epochs, &mut report).run(bases)?;
+        // Damage below the recovery point is kept for a repair, instead of being cut off with all that follows it.
+        let durable = OpenLogOptions { recovery_point: end.offset, ..self.open_options(now) };
+        let Recovered { segments: mut list, active, end: recovered_end, .. } =
+            Recovery::new(&durable, &mut self.epochs.clone(), &mut report).run(bases)?;
+        if recovered_end.position < end.position {
+            // The kept bytes ended with zeros. The follower must fetch those records again.
+            self.lower_limits(recovered_end, options.log_start);
+            if self.epochs.truncate_from_end(recovered_end.offset) {
+                self.store_truncated_epochs()?;
+            }
+        }
         list.push(Arc::clone(&active.segment));
         self.active = active;
         // Otherwise, index entries for the truncated batches could be mistaken for entries of the batches
