@@ -180,6 +180,7 @@ async fn run_with_faults(
     broker_count: u64,
 ) -> (Input, Vec<Instance>) {
     const FAULT_COUNT: usize = 12;
+    const FREEZE_MS_MAX: u64 = 12_000;
     let runtime = cluster.runtime();
     let below = |limit: u64| (runtime.random() % u128::from(limit)) as u64;
 
@@ -212,7 +213,7 @@ async fn run_with_faults(
             }
             5 | 6 => {
                 sleep(ms(below(150))).await;
-                instances[victim].freeze(ms(below(12_000)));
+                instances[victim].freeze(ms(below(FREEZE_MS_MAX)));
             }
             7 => cluster.cut_connections(),
             _ => {
@@ -226,6 +227,16 @@ async fn run_with_faults(
     }
 
     input.send(50).await;
+
+    // A freeze can outlast the timeout of a call. That is the only error for which an instance may stop.
+    sleep(ms(FREEZE_MS_MAX + 1_000)).await;
+    for (index, application) in applications.iter().enumerate() {
+        if let Err(error) = instances[index].running().await {
+            assert!(format!("{error:?}").contains("Calls::timeout"), "{error:?}");
+            instances.remove(index);
+            instances.insert(index, start(application).await);
+        }
+    }
     (input, instances)
 }
 
