@@ -22,10 +22,17 @@ A duration is written as `500ms`, `10s`, `1h30m` or `2d`.
 
 ";
 
+/// The rows of the options that an earlier section has described, each with that section's anchor.
+type Described = Vec<(String, String)>;
+
 fn page(mut root: Command) -> String {
     root.build();
     let client_command = root.find_subcommand("topic").unwrap();
     let shared = Vec::from_iter(arguments(client_command));
+    let consent = Vec::from_iter(
+        arguments(client_command.find_subcommand("delete").unwrap())
+            .filter(|argument| matches!(argument.get_long(), Some("yes" | "dry-run"))),
+    );
 
     let mut page = format!("{INTRODUCTION}| Command | Purpose |\n|---|---|\n");
     for command in subcommands(&root) {
@@ -35,16 +42,20 @@ fn page(mut root: Command) -> String {
     page +=
         "\n## Shared options\n\nThe commands that connect to a cluster as a client share these options.\n\n";
     page += &argument_table(&shared);
+    page += "## Confirmation\n\nMost commands that delete or move something have these options.\n\n";
+    page += &argument_table(&consent);
     page += VALUES;
 
     for command in subcommands(&root) {
-        page += &section(command, &root, &shared);
+        let mut described =
+            Vec::from_iter(consent.iter().map(|option| (row(option), "confirmation".to_owned())));
+        page += &section(command, &root, &shared, &mut described);
     }
     format!("{}\n", page.trim_end())
 }
 
 /// Describes `command` and its subcommands. An option that they inherit is listed only where it is defined.
-fn section(command: &Command, parent: &Command, shared: &[&Arg]) -> String {
+fn section(command: &Command, parent: &Command, shared: &[&Arg], described: &mut Described) -> String {
     let is_same = |a: &Arg, b: &Arg| a.is_global_set() && b.is_global_set() && a.get_id() == b.get_id();
     let (common, own): (Vec<&Arg>, Vec<&Arg>) = arguments(command)
         .filter(|argument| !arguments(parent).any(|inherited| is_same(argument, inherited)))
@@ -57,16 +68,42 @@ fn section(command: &Command, parent: &Command, shared: &[&Arg]) -> String {
     }
     text += "\n\n";
 
-    if !command.is_subcommand_required_set() {
-        text += &code_block(command.clone().render_usage().to_string().trim_start_matches("Usage: "));
+    let usage = command.clone().render_usage().to_string().replace("Usage: ", "");
+    if !command.is_subcommand_required_set() && usage != format!("{name} [OPTIONS]") {
+        text += &code_block(&usage);
     }
-    text += &argument_table(&own);
-    if let Some(remarks) = command.get_after_help() {
+    text += &options(&own, &name.replace(' ', "-"), described);
+    if let Some(remarks) = command.get_after_help().filter(|remarks| parent.get_after_help() != Some(remarks))
+    {
         text.extend(remarks.to_string().split("\n\n").map(paragraph));
     }
 
-    text.extend(subcommands(command).map(|subcommand| section(subcommand, command, shared)));
+    text.extend(subcommands(command).map(|subcommand| section(subcommand, command, shared, described)));
     text
+}
+
+/// Describes the arguments of the section `anchor`. An option that is already described gets only a link.
+fn options(arguments: &[&Arg], anchor: &str, described: &mut Described) -> String {
+    let (mut new, mut repeated) = (Vec::new(), Vec::new());
+    for &argument in arguments {
+        let earlier = described.iter().find(|(earlier, _)| *earlier == row(argument));
+        match argument.get_long().zip(earlier) {
+            Some((name, (_, anchor))) => repeated.push((format!("`--{name}`"), anchor.clone())),
+            None => new.push(argument),
+        }
+    }
+    described.extend(new.iter().map(|argument| (row(argument), anchor.to_owned())));
+
+    let links = Vec::from_iter(repeated.chunk_by(|a, b| a.1 == b.1).map(|group| {
+        let names = Vec::from_iter(group.iter().map(|(name, _)| name.as_str()));
+        format!("[{}](#{})", names.join(", "), group[0].1)
+    }));
+    let table = argument_table(&new);
+    match (links.is_empty(), new.is_empty()) {
+        (true, _) => table,
+        (false, true) => format!("Options: {}.\n\n", links.join(", ")),
+        (false, false) => format!("{table}Further options: {}.\n\n", links.join(", ")),
+    }
 }
 
 fn subcommands(command: &Command) -> impl Iterator<Item = &Command> {
@@ -90,12 +127,14 @@ fn argument_table(arguments: &[&Arg]) -> String {
         return String::new();
     }
 
-    let rows = arguments.iter().map(|argument| {
-        let short = argument.get_short().filter(|_| argument.get_long().is_some());
-        let short = short.map(|letter| format!("`-{letter}`, ")).unwrap_or_default();
-        table_row(&format!("{short}`{argument}`"), &description(argument))
-    });
-    format!("| Option | Description |\n|---|---|\n{}\n", String::from_iter(rows))
+    let rows = String::from_iter(arguments.iter().map(|argument| row(argument)));
+    format!("| Option | Description |\n|---|---|\n{rows}\n")
+}
+
+fn row(argument: &Arg) -> String {
+    let short = argument.get_short().filter(|_| argument.get_long().is_some());
+    let short = short.map(|letter| format!("`-{letter}`, ")).unwrap_or_default();
+    table_row(&format!("{short}`{argument}`"), &description(argument))
 }
 
 fn description(argument: &Arg) -> String {
