@@ -180,7 +180,6 @@ async fn run_with_faults(
     broker_count: u64,
 ) -> (Input, Vec<Instance>) {
     const FAULT_COUNT: usize = 12;
-    const FREEZE_MS_MAX: u64 = 12_000;
     let runtime = cluster.runtime();
     let below = |limit: u64| (runtime.random() % u128::from(limit)) as u64;
 
@@ -190,6 +189,7 @@ async fn run_with_faults(
         instances.push(start(application).await);
     }
 
+    let mut thawed_at = runtime.mono();
     for _ in 0..FAULT_COUNT {
         input.send(25).await;
         sleep(ms(below(2_500))).await;
@@ -213,7 +213,9 @@ async fn run_with_faults(
             }
             5 | 6 => {
                 sleep(ms(below(150))).await;
-                instances[victim].freeze(ms(below(FREEZE_MS_MAX)));
+                let freeze_ms = below(12_000);
+                instances[victim].freeze(ms(freeze_ms));
+                thawed_at = thawed_at.max(runtime.mono().plus_ms(freeze_ms));
             }
             7 => cluster.cut_connections(),
             _ => {
@@ -229,7 +231,7 @@ async fn run_with_faults(
     input.send(50).await;
 
     // A freeze can outlast the timeout of a call. That is the only error for which an instance may stop.
-    sleep(ms(FREEZE_MS_MAX + 1_000)).await;
+    runtime.sleep_until(thawed_at.plus_ms(1_000)).await;
     for (index, application) in applications.iter().enumerate() {
         if let Err(error) = instances[index].running().await {
             assert!(format!("{error:?}").contains("Calls::timeout"), "{error:?}");
