@@ -15,7 +15,7 @@ use klamm_protocol::ids::{Offset, TopicId};
 use klamm_protocol::time::WallMs;
 
 use crate::active::ActiveSegment;
-use crate::error::LogError;
+use crate::error::{LogError, ReadError};
 use crate::files::{self, LOG, remove_if_exists, remove_segment};
 use crate::journal::JournaledBatches;
 use crate::leader_epochs::LeaderEpochs;
@@ -66,7 +66,7 @@ impl Log {
         if let Some(start) = self.restart_offset(offset) {
             return self.truncate_fully_and_start_at(start, now);
         }
-        let end = self.view.position_of(offset).map_err(|error| error.into_log_error(&self.dir))?;
+        let end = self.batch_to_cut(offset).map_err(|error| error.into_log_error(&self.dir))?;
         let end = if end.offset > offset { end_in_gap(&segments, offset, end) } else { end };
         self.pending_removals.rename_all()?;
         self.write_indexes()?;
@@ -92,8 +92,25 @@ impl Log {
         if let Some(start) = self.restart_offset(offset) {
             return Ok(start);
         }
-        let batch = self.view.position_of(offset).map_err(|error| error.into_log_error(&self.dir))?;
+        let batch = self.batch_to_cut(offset).map_err(|error| error.into_log_error(&self.dir))?;
         Ok(batch.offset.min(offset))
+    }
+
+    /// Returns the position of the first batch that a truncation to `offset` removes.
+    fn batch_to_cut(&self, offset: Offset) -> Result<LogPosition, ReadError> {
+        let found = self.view.position_of(offset)?;
+        let follows_gap =
+            self.view.position_of(Offset(found.offset.0 - 1)).is_ok_and(|before| before == found);
+        if !follows_gap {
+            return Ok(found);
+        }
+
+        // The CRC does not cover a base offset, so this may be an earlier batch whose offset is corrupt.
+        let segments = self.view.segments();
+        let file = segments[segments.floor(found.segment_base)].file();
+        let header = found.position..found.position + 1;
+        self.view.verify_and_quarantine(file, found.segment_base, &header, None, &mut Vec::new())?;
+        self.view.position_of(offset)
     }
 
     /// Saves the batches from `offset` on as segments in the directory `to`. Whole segments are moved, so the caller must then
@@ -325,14 +342,13 @@ impl Log {
         let mut report = RecoveryReport::default();
         // Damage below the recovery point is kept for a repair, instead of being cut off with all that follows it.
         let durable = OpenLogOptions { recovery_point: end.offset, ..self.open_options(now) };
-        let Recovered { segments: mut list, active, end: recovered_end, .. } =
-            Recovery::new(&durable, &mut self.epochs.clone(), &mut report).run(bases)?;
+        let mut epochs = self.epochs.clone();
+        let mut recovery = Recovery::new(&durable, &mut epochs, &mut report);
+        recovery.may_be_prefilled = false;
+        let Recovered { segments: mut list, active, end: recovered_end, .. } = recovery.run(bases)?;
         if recovered_end.position < end.position {
-            // The kept bytes ended with zeros. The follower must fetch those records again.
-            self.lower_limits(recovered_end, options.log_start);
-            if self.epochs.truncate_from_end(recovered_end.offset) {
-                self.store_truncated_epochs()?;
-            }
+            let reason = "the batches before the new end of the log are out of order".to_owned();
+            return Err(LogError::Corrupt { path, position: recovered_end.position.into(), reason });
         }
         list.push(Arc::clone(&active.segment));
         self.active = active;
@@ -342,7 +358,17 @@ impl Log {
 
         self.view.publish_segments(Segments::new(list));
         self.spare_descriptor();
-        self.rebuild_producers(&options)
+        self.rebuild_producers(&options)?;
+
+        // This comes last, because a marker in a damaged range must still end its transaction.
+        let reopened = self.view.segments();
+        for old in segments.iter().filter(|old| old.base_offset() <= end.segment_base) {
+            let new = &reopened[reopened.floor(old.base_offset())];
+            if new.base_offset() == old.base_offset() {
+                new.file().inherit_damage(old.file(), new.size_bytes());
+            }
+        }
+        Ok(())
     }
 
     fn reset(&mut self, segments: &[Arc<Segment>], start: Offset, now: WallMs) -> Result<(), LogError> {

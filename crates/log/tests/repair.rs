@@ -1,7 +1,7 @@
 //! Tests of the repair of a corrupt batch with the batches of another replica.
 
 use klamm_log::disk::{Disk, MemoryDisk};
-use klamm_log::{AppendOrigin, LogConfig};
+use klamm_log::{AppendOrigin, Log, LogConfig};
 use klamm_protocol::ids::Offset;
 
 use crate::support::*;
@@ -62,30 +62,60 @@ fn a_patch_does_not_hide_the_batches_that_a_shortened_file_has_lost() {
     assert!(!is_repaired(&[0, 1, 2, 3], 2, &[0, 1]));
 }
 
+/// Opens a replica with the offsets 0 to 5, after `damage` has changed the batch at `damaged_offset`.
+fn damaged_log(damaged_offset: usize, damage: impl FnOnce(&mut [u8])) -> Log {
+    let disk = replica(&[0, 1, 2, 3, 4, 5]);
+    let (log, _) = reopen_unclean(&disk, config(), Offset(6));
+    disk.tamper(&segment_path(0, ".log"), |bytes| {
+        let batch_bytes = bytes.len() / 6;
+        damage(&mut bytes[damaged_offset * batch_bytes..][..batch_bytes]);
+    })
+    .unwrap();
+    log
+}
+
+/// Truncates the log to offset 4 and appends a record. Returns its offsets after a repair of the damage that it knows.
+fn offsets_after_truncation(mut log: Log) -> Vec<i64> {
+    assert_eq!(log.end_after_truncation(Offset(4)).unwrap(), Offset(4));
+    log.truncate_to(Offset(4), NOW).unwrap();
+    assert_eq!(log.view().limits().end.offset, Offset(4));
+    append(&mut log, &[plain_batch(&[9])])[0].as_ref().unwrap();
+
+    let [corruption] = &log.view().corruptions()[..] else { panic!("one range is corrupt") };
+    let copies = replica(&[0, 1, 2, 3]).read_file(&corruption.path, u64::MAX).unwrap();
+    assert!(log.repair(corruption, &copies, NOW).unwrap());
+    cleaning::read_all(&log).0.into_iter().map(|header| header.base_offset.0).collect()
+}
+
 #[test]
-fn a_truncation_leaves_no_gap_where_earlier_batches_are_damaged() {
-    let path = segment_path(0, ".log");
-    // Zeros directly before the new end look like prefilled space, so the log ends before them.
-    for (zeroed_batch, expected_end) in [(1, 4), (3, 3)] {
-        let disk = replica(&[0, 1, 2, 3, 4, 5]);
-        disk.tamper(&path, |bytes| {
-            let batch_bytes = bytes.len() / 6;
-            bytes[zeroed_batch * batch_bytes..][..batch_bytes].fill(0);
-        })
-        .unwrap();
-        let (mut log, _) = reopen_unclean(&disk, config(), Offset(6));
-        log.view().check_file(&path).unwrap();
-
-        log.truncate_to(Offset(4), NOW).unwrap();
-        assert_eq!(log.view().limits().end.offset, Offset(expected_end));
-        append(&mut log, &[plain_batch(&[9])])[0].as_ref().unwrap();
-
-        log.view().check_file(&path).unwrap();
-        let copies = replica(&[0, 1, 2, 3]).read_file(&path, u64::MAX).unwrap();
-        for corruption in log.view().corruptions() {
-            assert!(log.repair(&corruption, &copies, NOW).unwrap());
+fn a_truncation_keeps_earlier_damaged_batches_for_a_repair() {
+    let damages: [fn(&mut [u8]); 2] = [|batch| batch.fill(0), |batch| batch[batch.len() - 1] ^= 1];
+    for damage in damages {
+        // Zeros directly before the new end look like prefilled space.
+        for damaged_offset in [1, 3] {
+            let log = damaged_log(damaged_offset, damage);
+            log.view().check_file(&segment_path(0, ".log")).unwrap();
+            assert_eq!(offsets_after_truncation(log), [0, 1, 2, 3, 4]);
         }
-        let offsets = cleaning::read_all(&log).0.into_iter().map(|header| header.base_offset.0);
-        assert_eq!(Vec::from_iter(offsets), Vec::from_iter(0..=expected_end));
     }
+}
+
+#[test]
+fn a_truncation_does_not_cut_at_an_earlier_batch_with_a_corrupt_offset() {
+    for (damaged_offset, wrong_offset) in [(1, 4), (1, 5), (3, 4), (3, 5)] {
+        let log = damaged_log(damaged_offset, |batch| batch[7] = wrong_offset);
+        assert_eq!(offsets_after_truncation(log), [0, 1, 2, 3, 4]);
+    }
+}
+
+#[test]
+fn a_truncation_to_the_log_start_offset_ignores_zeros_before_it() {
+    let mut log = damaged_log(3, |batch| batch.fill(0));
+    log.view().check_file(&segment_path(0, ".log")).unwrap();
+    log.view().raise_high_watermark(log.view().position_of(Offset(4)).unwrap());
+    let _ = log.advance_log_start(Offset(4)).unwrap();
+
+    log.truncate_to(Offset(4), NOW).unwrap();
+    let limits = log.view().limits();
+    assert_eq!([limits.log_start, limits.high_watermark.offset, limits.end.offset], [Offset(4); 3]);
 }

@@ -186,6 +186,14 @@ impl SegmentFile {
         self.quarantine.ranges().map_or_else(Vec::new, |ranges| ranges.to_vec())
     }
 
+    /// Takes over the damage that was known in the first `len_bytes` of this file before it was reopened.
+    pub(crate) fn inherit_damage(&self, old: &Self, len_bytes: u32) {
+        for range in old.quarantined().into_iter().filter(|range| range.end_position <= len_bytes) {
+            self.quarantine.add(range);
+        }
+        self.has_skipped_batches.fetch_or(old.has_skipped_batches.load(Ordering::Relaxed), Ordering::Relaxed);
+    }
+
     /// Returns whether direct reads have already reached `end`, which means that the data is being read
     /// again.
     pub(crate) fn was_read_direct(&self, end: u32) -> bool {

@@ -45,6 +45,8 @@ pub(crate) struct Recovery<'a> {
     has_epochs: bool,
     /// Whether that checkpoint may have lost its last entries.
     pub is_checkpoint_torn: bool,
+    /// Whether zeros at the end of a segment may be prefilled space. Otherwise they are damaged batches.
+    pub may_be_prefilled: bool,
     /// The number of durable batches that agree with the checkpoint, minus the number that contradict it.
     epoch_agreement: i64,
     report: &'a mut RecoveryReport,
@@ -66,7 +68,15 @@ impl<'a> Recovery<'a> {
         report: &'a mut RecoveryReport,
     ) -> Self {
         let has_epochs = epochs.latest().is_some();
-        Self { options, epochs, has_epochs, is_checkpoint_torn: false, epoch_agreement: 0, report }
+        Self {
+            options,
+            epochs,
+            has_epochs,
+            is_checkpoint_torn: false,
+            may_be_prefilled: true,
+            epoch_agreement: 0,
+            report,
+        }
     }
 
     /// Recovers the segments with these base offsets and sizes, which are in ascending order.

@@ -221,7 +221,9 @@ impl Recovery<'_> {
             batches.jump_to(next_valid.position);
             scan.active.keep_up_to(next_valid.position);
             Skipped::ToNextBatch
-        } else if tail::is_prefill(batches.file(), *position, scan.len).map_err(LogError::io("read", path))? {
+        } else if self.may_be_prefilled
+            && tail::is_prefill(batches.file(), *position, scan.len).map_err(LogError::io("read", path))?
+        {
             return Ok(Skipped::Nothing);
         } else {
             if context.next.is_none() {
