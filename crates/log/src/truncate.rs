@@ -34,6 +34,14 @@ use crate::tail;
 /// keeping a few records.
 const DELETED_ACTIVE_BYTES_MIN: u32 = 1 << 20;
 
+/// What a truncation of the tail leaves.
+enum Cut {
+    /// An empty log at this offset.
+    RestartAt(Offset),
+    /// The batches before this position.
+    EndAt(LogPosition),
+}
+
 /// Returns the new log end when `offset` falls into a gap left by compaction. `next` is the position of the
 /// first batch after the gap. If that batch's segment also starts after `offset`, the previous segment
 /// becomes the last one.
@@ -48,6 +56,7 @@ fn end_in_gap(segments: &[Arc<Segment>], offset: Offset, next: LogPosition) -> L
 impl Log {
     /// Truncates the log so that it ends at `offset`, or at the start of the batch that contains `offset`.
     ///
+    /// If that batch contains the log start offset, all data is deleted and the log restarts there.
     /// If `offset` is before the first segment, all data is deleted and the log restarts at `offset`. If it
     /// is at or past the log end offset, only leader epochs that start at the log end are removed: they
     /// contain no records, and the leader would not recognise them.
@@ -62,12 +71,10 @@ impl Log {
             return Ok(());
         }
 
-        let offset = self.before_hole(offset);
-        if let Some(start) = self.restart_offset(offset) {
-            return self.truncate_fully_and_start_at(start, now);
-        }
-        let end = self.batch_to_cut(offset).map_err(|error| error.into_log_error(&self.dir))?;
-        let end = if end.offset > offset { end_in_gap(&segments, offset, end) } else { end };
+        let end = match self.cut_for(offset)? {
+            Cut::RestartAt(start) => return self.truncate_fully_and_start_at(start, now),
+            Cut::EndAt(end) => end,
+        };
         self.pending_removals.rename_all()?;
         self.write_indexes()?;
         if end.segment_base < limits.end.segment_base {
@@ -88,12 +95,29 @@ impl Log {
             return Ok(limits.end.offset);
         }
 
+        Ok(match self.cut_for(offset)? {
+            Cut::RestartAt(start) => start,
+            Cut::EndAt(end) => end.offset,
+        })
+    }
+
+    /// Decides what a truncation to `offset`, which is below the log end offset, leaves of the log.
+    fn cut_for(&self, offset: Offset) -> Result<Cut, LogError> {
         let offset = self.before_hole(offset);
         if let Some(start) = self.restart_offset(offset) {
-            return Ok(start);
+            return Ok(Cut::RestartAt(start));
         }
+
         let batch = self.batch_to_cut(offset).map_err(|error| error.into_log_error(&self.dir))?;
-        Ok(batch.offset.min(offset))
+        let (limits, segments) = self.view.load();
+        Ok(if batch.offset < limits.log_start {
+            // `DeleteRecords` can put the log start offset inside a batch.
+            Cut::RestartAt(limits.log_start)
+        } else if batch.offset > offset {
+            Cut::EndAt(end_in_gap(&segments, offset, batch))
+        } else {
+            Cut::EndAt(batch)
+        })
     }
 
     /// Returns the position of the first batch that a truncation to `offset` removes.
@@ -101,11 +125,11 @@ impl Log {
         let found = self.view.position_of(offset)?;
         let follows_gap =
             self.view.position_of(Offset(found.offset.0 - 1)).is_ok_and(|before| before == found);
-        if !follows_gap {
+        if found.offset == offset && !follows_gap {
             return Ok(found);
         }
 
-        // The CRC does not cover a base offset, so this may be an earlier batch whose offset is corrupt.
+        // The CRC does not cover a base offset, so this batch may belong to other offsets than it says.
         let segments = self.view.segments();
         let file = segments[segments.floor(found.segment_base)].file();
         let header = found.position..found.position + 1;

@@ -1,4 +1,4 @@
-//! Tests of the repair of a corrupt batch with the batches of another replica.
+//! Tests of the repair of a corrupt batch with the batches of another replica, and of truncations beside damage.
 
 use klamm_log::disk::{Disk, MemoryDisk};
 use klamm_log::{AppendOrigin, Log, LogConfig};
@@ -118,4 +118,42 @@ fn a_truncation_to_the_log_start_offset_ignores_zeros_before_it() {
     log.truncate_to(Offset(4), NOW).unwrap();
     let limits = log.view().limits();
     assert_eq!([limits.log_start, limits.high_watermark.offset, limits.end.offset], [Offset(4); 3]);
+}
+
+/// Returns a log with two batches of four records, all committed.
+fn log_with_two_batches(disk: &MemoryDisk) -> Log {
+    let mut log = create(disk, config());
+    for _ in 0..2 {
+        append(&mut log, &[plain_batch(&[1, 2, 3, 4])])[0].as_ref().unwrap();
+    }
+    log.view().raise_high_watermark(log.view().limits().end);
+    log
+}
+
+#[test]
+fn a_truncation_does_not_trust_an_offset_that_overlaps_the_previous_batch() {
+    let disk = MemoryDisk::new();
+    let mut log = log_with_two_batches(&disk);
+    disk.tamper(&segment_path(0, ".log"), |bytes| {
+        let second_batch = bytes.len() / 2;
+        bytes[second_batch + 7] = 2;
+    })
+    .unwrap();
+
+    log.truncate_to(Offset(4), NOW).unwrap_err();
+    assert_eq!(log.view().limits().high_watermark.offset, Offset(8));
+    assert_eq!(log.view().corruptions()[0].range.offset, Offset(4));
+}
+
+#[test]
+fn a_truncation_in_the_batch_with_the_log_start_offset_restarts_the_log_there() {
+    for offset in [Offset(5), Offset(7)] {
+        let mut log = log_with_two_batches(&MemoryDisk::new());
+        let _ = log.advance_log_start(Offset(5)).unwrap();
+
+        assert_eq!(log.end_after_truncation(offset).unwrap(), Offset(5));
+        log.truncate_to(offset, NOW).unwrap();
+        let limits = log.view().limits();
+        assert_eq!([limits.log_start, limits.high_watermark.offset, limits.end.offset], [Offset(5); 3]);
+    }
 }
