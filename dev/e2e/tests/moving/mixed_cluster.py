@@ -65,10 +65,12 @@ class MixedCluster(Cluster):
                 "ssl.keystore.password": "secret",
             }
             write_properties("controller.properties", {"security.protocol": "SSL"} | stores)
-        self.configure(lambda node: self.settings(node) | settings).format(self.format_arguments)
+        self.extra_settings = settings
+        self.listener_of_brokers = "CONTROLLER"
+        self.configure(self.settings).format(self.format_arguments)
 
     def settings(self, node):
-        names = self.controller_listeners if node.is_voter else self.controller_listeners[-1:]
+        names = self.controller_listeners if node.is_voter else [self.listener_of_brokers]
         listeners = [f"CLIENTS://{node.address}"] if node.is_broker else []
         listeners += [f"{name}://{self.controller_addresses[name][node.id]}" for name in names if node.is_voter]
         protocols = ["SASL_SSL", "SSL"] if self.is_secure else ["PLAINTEXT", "PLAINTEXT"]
@@ -97,7 +99,7 @@ class MixedCluster(Cluster):
                 "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
                 "super.users": "User:admin;User:CN=node",
             }
-        return settings
+        return settings | self.extra_settings
 
     def format_arguments(self, node):
         arguments = ["--add-scram", "SCRAM-SHA-512=[name=admin,password=secret]"] if self.is_secure else []
@@ -109,7 +111,18 @@ class MixedCluster(Cluster):
     def start(self):
         super().start()
         self.wait_until_healthy()
+        if self.listener_of_brokers != self.controller_listeners[-1]:
+            self.move_brokers_to_second_listener()
         return self
+
+    def move_brokers_to_second_listener(self):
+        """A new Kafka broker exits if a follower lacks the leader's endpoint. Later, it has that from the voter set."""
+        self.listener_of_brokers = self.controller_listeners[-1]
+        self.configure(self.settings)
+        for node in self.nodes:
+            if not node.is_voter:
+                node.stop()
+        self.start()
 
     def command(self, *arguments, check=True):
         if self.is_secure and arguments[0] == "migrate":
