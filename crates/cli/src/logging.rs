@@ -2,7 +2,7 @@
 //! kept in memory for support bundles.
 
 use std::collections::VecDeque;
-use std::io::{self, IsTerminal as _};
+use std::io::{self, BufRead as _, IsTerminal as _};
 use std::sync::Mutex;
 
 use anyhow::Context as _;
@@ -18,13 +18,14 @@ use tracing_subscriber::{EnvFilter, reload};
 
 use crate::server_log::CopiedStderr;
 
-const LINES_MAX: usize = 10_000;
 const RING_BYTES_MAX: usize = 2 << 20;
 const LINE_BYTES_MAX: usize = 16 << 10;
+/// Ends each buffered line. A message can contain line breaks, but UTF-8 never contains this byte.
+const LINE_END: u8 = 0xff;
 
 /// The in-memory log buffers. Audit lines go to the second one, so that a client that is denied all day
 /// cannot push warnings out of the first.
-static RINGS: [Ring; 2] = [const { Ring(Mutex::new(Buffer { lines: VecDeque::new(), bytes: 0 })) }; 2];
+static RINGS: [Ring; 2] = [const { Ring(Mutex::new(VecDeque::new())) }; 2];
 
 #[derive(Clone, Copy, ValueEnum)]
 pub enum LogFormat {
@@ -72,31 +73,37 @@ pub fn init(format: LogFormat) -> anyhow::Result<()> {
 
 /// Returns the buffered log lines, sorted by time.
 pub fn recent_lines() -> Vec<String> {
-    let mut lines: Vec<_> =
-        RINGS.iter().flat_map(|ring| ring.0.lock().ignore_poison().lines.clone()).collect();
+    let mut lines: Vec<_> = RINGS.iter().flat_map(Ring::lines).collect();
     lines.shared_sort();
     lines
 }
 
-/// A ring buffer of log lines.
-struct Ring(Mutex<Buffer>);
+/// A ring buffer of log lines, in one allocation. Separate lines would be scattered over the heap, where each could keep
+/// an otherwise free page resident for hours.
+struct Ring(Mutex<VecDeque<u8>>);
 
-struct Buffer {
-    lines: VecDeque<String>,
-    /// The total size of the lines.
-    bytes: usize,
+impl Ring {
+    fn lines(&self) -> Vec<String> {
+        let bytes = Vec::from(self.0.lock().ignore_poison().clone());
+        let lines = bytes.split(|byte| *byte == LINE_END).filter(|line| !line.is_empty());
+        lines.map(|line| String::from_utf8_lossy(line).into_owned()).collect()
+    }
 }
 
 /// The subscriber passes each event in a single `write` call.
 impl io::Write for &Ring {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
-        let line = String::from_utf8_lossy(&event[..event.len().min(LINE_BYTES_MAX)]).trim_end().to_owned();
-        let Buffer { lines, bytes } = &mut *self.0.lock().ignore_poison();
-        *bytes += line.len();
-        lines.push_back(line);
-        while lines.len() > LINES_MAX || *bytes > RING_BYTES_MAX {
-            *bytes -= lines.pop_front().map_or(0, |line| line.len());
+        let text = String::from_utf8_lossy(&event[..event.len().min(LINE_BYTES_MAX)]);
+        let line = text.trim_end().as_bytes();
+
+        let ring = &mut *self.0.lock().ignore_poison();
+        // The pages become resident only when they are written.
+        ring.reserve_exact(RING_BYTES_MAX - ring.len());
+        while ring.len() + line.len() >= RING_BYTES_MAX {
+            ring.skip_until(LINE_END)?;
         }
+        ring.extend(line);
+        ring.push_back(LINE_END);
         Ok(event.len())
     }
 
@@ -116,5 +123,25 @@ impl MakeWriter<'_> for Rings {
 
     fn make_writer_for(&self, event: &tracing::Metadata<'_>) -> Self::Writer {
         &RINGS[usize::from(event.target() == "klamm::audit")]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write as _;
+
+    use super::*;
+
+    #[test]
+    fn a_full_ring_has_the_latest_whole_lines_in_one_allocation() {
+        let ring = Ring(Mutex::default());
+        let written = Vec::from_iter((0..5_000).map(|number| format!("{number}\n{}", "é".repeat(500))));
+        for line in &written {
+            (&ring).write_all(format!("{line}\n").as_bytes()).unwrap();
+        }
+
+        let kept_count = RING_BYTES_MAX / (written[4_999].len() + 1);
+        assert!(ring.lines() == written[written.len() - kept_count..]);
+        assert_eq!(ring.0.lock().unwrap().capacity(), RING_BYTES_MAX);
     }
 }

@@ -99,7 +99,6 @@ def main() -> bool:
     clients = Clients(cluster)
     clients.create_topic(SHARED.topic, 1)
     clients.create_topic(ELECTED, CYCLES_PER_CALL)
-    clients.fill_audit_buffers()
     copies = Copies(QUICK_EXPIRY)
 
     figures = []

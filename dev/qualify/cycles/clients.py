@@ -17,7 +17,6 @@ NODE_IDS = [1, 2, 3]
 TIMEOUT_MS = 60_000
 SESSION_TIMEOUT_MS = 5_000
 RETRY_PAUSE_S = 0.005
-AUDIT_BUFFER_BYTES = 2 << 20
 # Flexible versions end the header and each structure with this, and use it for a null.
 NO_TAGS = NULL = b"\0"
 
@@ -45,13 +44,6 @@ class Clients(threading.local):
     def create_topic(self, name: str, partition_count: int) -> None:
         request = messages.create_topic(name, [NODE_IDS] * partition_count, {})
         assert messages.read_create_topic(self.nodes[1].call(request))[0] == 0
-
-    def fill_audit_buffers(self) -> None:
-        """A node keeps its latest audit lines for support bundles. The first run has too few to reach that limit."""
-        request = messages.delete_topics([f"{number}-{'x' * 200}" for number in range(50)])
-        for node in self.nodes.values():
-            for _ in range(AUDIT_BUFFER_BYTES // 10_000):
-                node.call(request)
 
     def connections(self, numbers: range) -> None:
         """Each client has its own software name, and abandons a fetch session."""
