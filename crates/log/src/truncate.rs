@@ -56,7 +56,7 @@ fn end_in_gap(segments: &[Arc<Segment>], offset: Offset, next: LogPosition) -> L
 impl Log {
     /// Truncates the log so that it ends at `offset`, or at the start of the batch that contains `offset`.
     ///
-    /// If that batch contains the log start offset, all data is deleted and the log restarts there.
+    /// If that batch starts below the log start offset, all data is deleted and the log restarts at the log start offset.
     /// If `offset` is before the first segment, all data is deleted and the log restarts at `offset`. If it
     /// is at or past the log end offset, only leader epochs that start at the log end are removed: they
     /// contain no records, and the leader would not recognise them.
@@ -129,7 +129,7 @@ impl Log {
             return Ok(found);
         }
 
-        // The CRC does not cover a base offset, so this batch may belong to other offsets than it says.
+        // The CRC does not cover a base offset, so a gap or an overlap may mean that this batch's offset is corrupt.
         let segments = self.view.segments();
         let file = segments[segments.floor(found.segment_base)].file();
         let header = found.position..found.position + 1;
@@ -362,12 +362,12 @@ impl Log {
             .take_while(|segment| segment.base_offset() <= end.segment_base)
             .map(|segment| (segment.base_offset(), segment.size_bytes()))
             .collect();
-        let options = self.open_options(now);
         let mut report = RecoveryReport::default();
         // Damage below the recovery point is kept for a repair, instead of being cut off with all that follows it.
-        let durable = OpenLogOptions { recovery_point: end.offset, ..self.open_options(now) };
+        let options = OpenLogOptions { recovery_point: end.offset, ..self.open_options(now) };
+        // The recovery gets a copy, because it discards epochs that damaged batches contradict.
         let mut epochs = self.epochs.clone();
-        let mut recovery = Recovery::new(&durable, &mut epochs, &mut report);
+        let mut recovery = Recovery::new(&options, &mut epochs, &mut report);
         recovery.may_be_prefilled = false;
         let Recovered { segments: mut list, active, end: recovered_end, .. } = recovery.run(bases)?;
         if recovered_end.position < end.position {
@@ -382,9 +382,9 @@ impl Log {
 
         self.view.publish_segments(Segments::new(list));
         self.spare_descriptor();
-        self.rebuild_producers(&options)?;
+        self.rebuild_producers(&self.open_options(now))?;
 
-        // This comes last, because a marker in a damaged range must still end its transaction.
+        // The quarantined ranges are restored last. The replay would skip them, and miss a transaction marker in one.
         let reopened = self.view.segments();
         for old in segments.iter().filter(|old| old.base_offset() <= end.segment_base) {
             let new = &reopened[reopened.floor(old.base_offset())];

@@ -236,7 +236,7 @@ impl SaslSession {
         })
     }
 
-    /// Returns the issuer, if this session authenticates with its tokens.
+    /// Returns the listener's token issuer, if the mechanism is OAUTHBEARER.
     pub(super) fn token_issuer(&self) -> Option<&TokenIssuer> {
         self.listener.issuer.as_deref().filter(|_| self.mechanism == Mechanism::OAuthBearer)
     }

@@ -116,7 +116,7 @@ class MixedCluster(Cluster):
         return self
 
     def move_brokers_to_second_listener(self):
-        """A new Kafka broker exits if a follower lacks the leader's endpoint. Later, it has that from the voter set."""
+        """Kafka's brokers first need the voter set. Without it, they exit if a follower omits the leader's endpoint."""
         self.listener_of_brokers = self.controller_listeners[-1]
         self.configure(self.settings)
         for node in self.nodes:
