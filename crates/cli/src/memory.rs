@@ -12,30 +12,46 @@ use std::time::Duration;
 /// A page that is used again after a trim costs a page fault, so trims must be rare.
 pub(crate) const TRIM_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Limits the number of malloc arenas. Must be called before the first thread is spawned.
+/// Limits the number of malloc arenas, and the free memory at their ends. Must be called before the first thread is
+/// spawned.
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 pub(crate) fn limit_arenas() {
-    /// The `mallopt` parameter that limits the number of arenas, from `malloc.h`.
+    // The parameters of `mallopt`, from `malloc.h`.
+    const M_TRIM_THRESHOLD: i32 = -1;
+    const M_MMAP_THRESHOLD: i32 = -3;
     const M_ARENA_MAX: i32 = -8;
     /// The minimum number of arenas. With two arenas in total, the load described above used about 10% more
     /// CPU.
     const ARENAS_MIN: i32 = 4;
+    /// The free bytes that an arena may keep at its end, which `malloc_trim` returns only for the main arena.
+    /// By default, glibc raises this limit to twice the largest block that was ever freed.
+    const FREE_END_BYTES_MAX: i32 = 2 << 20;
+    /// The size from which a block gets its own mapping. This is the most that glibc chooses by itself. With a fixed
+    /// trim threshold, it would stay at 128 KiB, and every large batch would cost page faults.
+    const MAPPED_BYTES_MIN: i32 = 32 << 20;
     // SAFETY: the signature matches the declaration in `malloc.h`.
     unsafe extern "C" {
         fn mallopt(parameter: i32, value: i32) -> i32;
     }
-    // An explicit setting in the environment takes precedence.
-    if std::env::var_os("MALLOC_ARENA_MAX").is_some() {
-        return;
-    }
+
     let cpus = std::thread::available_parallelism().map_or(2, usize::from);
     let arenas = i32::try_from(2 * cpus).unwrap_or(i32::MAX).max(ARENAS_MIN);
-    // SAFETY: this calls a glibc function with the types it expects, and no other thread is running yet. If
-    // the call fails, the allocator is left unchanged.
-    let _ = unsafe { mallopt(M_ARENA_MAX, arenas) };
+    let tunables = std::env::var("GLIBC_TUNABLES").unwrap_or_default();
+    for (parameter, variable, tunable, value) in [
+        (M_ARENA_MAX, "MALLOC_ARENA_MAX", "malloc.arena_max=", arenas),
+        (M_TRIM_THRESHOLD, "MALLOC_TRIM_THRESHOLD_", "malloc.trim_threshold=", FREE_END_BYTES_MAX),
+        (M_MMAP_THRESHOLD, "MALLOC_MMAP_THRESHOLD_", "malloc.mmap_threshold=", MAPPED_BYTES_MIN),
+    ] {
+        // An explicit setting in the environment takes precedence.
+        if std::env::var_os(variable).is_none() && !tunables.contains(tunable) {
+            // SAFETY: this calls a glibc function with the types it expects, and no other thread is running yet.
+            // If the call fails, the allocator is left unchanged.
+            let _ = unsafe { mallopt(parameter, value) };
+        }
+    }
 }
 
-/// Does nothing, because `M_ARENA_MAX` is specific to glibc.
+/// Does nothing, because these limits are specific to glibc.
 #[cfg(not(all(target_os = "linux", target_env = "gnu")))]
 pub(crate) fn limit_arenas() {}
 
@@ -76,6 +92,18 @@ mod tests {
         let status = std::fs::read_to_string("/proc/self/status").unwrap();
         let kib = status.split_whitespace().skip_while(|word| *word != "RssAnon:").nth(1).unwrap();
         kib.parse::<u64>().unwrap() >> 10
+    }
+
+    #[test]
+    fn the_end_of_an_arena_is_returned_after_a_large_block_was_freed() {
+        limit_arenas();
+        let before_mib = resident_mib();
+
+        drop(std::hint::black_box(vec![1u8; 24 << 20]));
+        drop(std::hint::black_box(vec![vec![1u8; 64 << 10]; 400]));
+
+        let after_mib = resident_mib();
+        assert!(after_mib < before_mib + 8, "{after_mib} MiB are resident, and {before_mib} were before");
     }
 
     #[test]
