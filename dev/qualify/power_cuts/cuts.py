@@ -20,6 +20,8 @@ LOAD_S_MAX = 1.5
 TRANSITION_S_MAX = 0.3
 # How long nodes run on full disks after the cut.
 FULL_S = 2
+# With a smaller reserve, a node may refuse to start until it has space.
+RESERVE_BYTES_MIN = 1 << 20
 # Enough for the nodes to be still creating replicas at the cut.
 WIDE_PARTITIONS = 24
 DISK_FULL = re.compile(rb"No space left|is full")
@@ -31,6 +33,7 @@ class Cuts:
         self.rack = rack
         self.clients = clients
         self.counts: collections.Counter[str] = collections.Counter()
+        self.lost_reserve_count = 0
         self.kinds = [
             self.under_load,
             self.under_one_load,
@@ -116,7 +119,11 @@ class Cuts:
         for disk in self.rack.disks_of(nodes):
             disk.fill()
         for node in self.rack.nodes:
-            node.start()
+            # If the cut fell between a release of the reserve and its refill, the filler now has that space.
+            if node in nodes and self.rack.reserve_bytes(node) < RESERVE_BYTES_MIN:
+                self.lost_reserve_count += 1
+            else:
+                node.start()
         time.sleep(FULL_S)
 
         for disk in self.rack.disks_of(nodes):

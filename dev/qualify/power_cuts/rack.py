@@ -48,6 +48,11 @@ class Rack(Cluster):
     def disks_of(self, nodes: list[Node]) -> list[Disk]:
         return [disk for node in nodes for disk in self.disks[node]]
 
+    def reserve_bytes(self, node: Node) -> int:
+        """Returns the size of the node's smallest reserve file."""
+        paths = [disk.path / "data/klamm-reserve" for disk in self.disks[node]]
+        return min(path.stat().st_size if path.exists() else 0 for path in paths)
+
     def cut_power(self, nodes: list[Node]) -> None:
         """Leaves the nodes stopped, with their disks mounted again. The store fails only together with all nodes."""
         disks = self.disks_of(nodes) + ([self.store] if nodes == self.nodes else [])
