@@ -5,6 +5,7 @@ use std::process::Stdio;
 
 use anyhow::{Context, Result, ensure};
 use serde::Deserialize;
+use tempfile::TempPath;
 
 use super::workspace::{Crate, Selection};
 
@@ -18,12 +19,12 @@ pub struct Executable {
 }
 
 /// The executables that cargo built.
-#[derive(Default)]
 pub struct Build {
     pub executables: Vec<Executable>,
     pub klamm: Option<PathBuf>,
-    /// The file with cargo's messages, in which a test can look up the compiled libraries.
-    pub messages_path: PathBuf,
+    /// The file with cargo's messages, in which a test can look up the compiled libraries. It is temporary, so that
+    /// another run in the same checkout does not replace it.
+    pub messages_path: TempPath,
 }
 
 /// Cargo's message about an executable that it has built. Its other messages do not have this shape.
@@ -61,19 +62,20 @@ pub fn build(root: &Path, selection: &Selection) -> Result<Build> {
         .output()
         .context("cannot run cargo build")?;
     ensure!(output.status.success(), "the tests do not compile");
-    let build = Build::from_messages(&String::from_utf8_lossy(&output.stdout), &selection.crates);
+    let build = Build::from_messages(&String::from_utf8_lossy(&output.stdout), &selection.crates)?;
     ensure!(build.klamm.is_some() || !needs_klamm, "cargo did not report the klamm binary");
-
-    let messages_path = selection.target_directory.join("test-build.jsonl");
-    std::fs::write(&messages_path, output.stdout)
-        .with_context(|| format!("cannot write {}", messages_path.display()))?;
-    Ok(Build { messages_path, ..build })
+    Ok(build)
 }
 
 impl Build {
-    /// Parses cargo's JSON messages, one per line.
-    fn from_messages(messages: &str, crates: &[Crate]) -> Self {
-        let mut build = Self::default();
+    /// Parses and stores cargo's JSON messages, one per line.
+    fn from_messages(messages: &str, crates: &[Crate]) -> Result<Self> {
+        let file = tempfile::NamedTempFile::new().context("cannot create a file for cargo's messages")?;
+        let messages_path = file.into_temp_path();
+        std::fs::write(&messages_path, messages)
+            .with_context(|| format!("cannot write {}", messages_path.display()))?;
+
+        let mut build = Self { executables: Vec::new(), klamm: None, messages_path };
         for artifact in messages.lines().filter_map(|line| serde_json::from_str::<Artifact>(line).ok()) {
             let path = artifact.executable;
             let directory = artifact.manifest_path.parent();
@@ -87,7 +89,7 @@ impl Build {
 
         // Cargo reports them in the order in which they finish.
         build.executables.sort_by(|a, b| (&a.owner.name, &a.path).cmp(&(&b.owner.name, &b.path)));
-        build
+        Ok(build)
     }
 }
 
@@ -107,9 +109,16 @@ mod tests {
             directory: "/cli".into(),
             has_library: false,
         };
-        let build = Build::from_messages(messages, &[cli]);
+        let build = Build::from_messages(messages, &[cli]).unwrap();
         assert_eq!(build.klamm, Some(PathBuf::from("/t/klamm")));
         let paths: Vec<&Path> = build.executables.iter().map(|item| item.path.as_path()).collect();
         assert_eq!(paths, [Path::new("/t/deps/klamm-1")]);
+    }
+
+    #[test]
+    fn a_build_keeps_its_messages_while_another_one_runs() {
+        let first = Build::from_messages("first", &[]).unwrap();
+        let _second = Build::from_messages("second", &[]).unwrap();
+        assert_eq!(std::fs::read_to_string(&first.messages_path).unwrap(), "first");
     }
 }
