@@ -35,7 +35,7 @@ def endure(rack: Rack, seed: str, deadline: float) -> str:
         summary = cuts.apply(kind)
         if len(cuts.counts) == len(cuts.kinds) and time.monotonic() >= deadline:
             break
-    return f"{summary} survived these cuts: {listing(cuts.counts)}; {cuts.lost_reserve_count} reserves were lost"
+    return f"{summary} survived these cuts: {listing(cuts.counts)}; lost reserves: {cuts.lost_reserve_count}"
 
 
 def control(rack: Rack, seed: str) -> str:
