@@ -26,8 +26,8 @@ pub(crate) fn limit_arenas() {
     /// The free bytes that an arena may keep at its end, which `malloc_trim` returns only for the main arena.
     /// By default, glibc raises this limit to twice the largest block that was ever freed.
     const FREE_END_BYTES_MAX: i32 = 2 << 20;
-    /// The size from which a block gets its own mapping. This is the most that glibc chooses by itself. With a fixed
-    /// trim threshold, it would stay at 128 KiB, and every large batch would cost page faults.
+    /// The size from which a block gets its own mapping. glibc raises it from 128 KiB up to this value, but not
+    /// once the trim threshold is set. Every large batch would then cost page faults.
     const MAPPED_BYTES_MIN: i32 = 32 << 20;
     // SAFETY: the signature matches the declaration in `malloc.h`.
     unsafe extern "C" {
