@@ -33,7 +33,7 @@ def endure(rack: Rack, seed: str, deadline: float) -> str:
     cuts = Cuts(seed, rack, Clients(rack).with_all_loads())
     for kind in itertools.cycle(cuts.kinds):
         summary = cuts.apply(kind)
-        if len(cuts.counts) == len(cuts.kinds) and time.monotonic() >= deadline:
+        if cuts.is_complete and time.monotonic() >= deadline:
             break
     return f"{summary} survived these cuts: {listing(cuts.counts)}; lost reserves: {cuts.lost_reserve_count}"
 

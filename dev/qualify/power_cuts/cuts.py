@@ -22,6 +22,8 @@ TRANSITION_S_MAX = 0.3
 FULL_S = 2
 # With a smaller reserve, a node may refuse to start until it has space.
 RESERVE_BYTES_MIN = 1 << 20
+# A cut seldom costs the reserve, so one of this many must leave it.
+FULL_DISK_CUTS_MAX = 3
 # Enough for the nodes to be still creating replicas at the cut.
 WIDE_PARTITIONS = 24
 DISK_FULL = re.compile(rb"No space left|is full")
@@ -34,6 +36,7 @@ class Cuts:
         self.clients = clients
         self.counts: collections.Counter[str] = collections.Counter()
         self.lost_reserve_count = 0
+        self.full_start_count = 0
         self.kinds = [
             self.under_load,
             self.under_one_load,
@@ -45,6 +48,11 @@ class Cuts:
         if len(rack.nodes) > 1:
             self.kinds += [self.one_node_first, self.one_node_full]
         self.random.shuffle(self.kinds)
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether every kind was applied, and a node has started on a full disk."""
+        return len(self.counts) == len(self.kinds) and self.full_start_count > 0
 
     def apply(self, kind: Callable[[], None]) -> str:
         """Cuts the power, and checks the cluster once it has recovered. Returns what was compared."""
@@ -105,11 +113,13 @@ class Cuts:
 
     def full_disks(self) -> None:
         self._cut_while_full(self.rack.nodes)
+        assert self.full_start_count or self.counts["full_disks"] < FULL_DISK_CUTS_MAX, "no reserve survives a cut"
 
     def one_node_full(self) -> None:
         self._cut_while_full([self.random.choice(self.rack.nodes)])
 
     def _cut_while_full(self, nodes: list[Node]) -> None:
+        self.rack.wait_until("the nodes have their reserves", lambda: all(map(self._has_reserve, nodes)))
         progress(f"  filling the disks of {[node.id for node in nodes]}")
         self._fill(nodes)
         self._linger(LOAD_S_MAX)
@@ -118,17 +128,22 @@ class Cuts:
         # The cut has freed the space of all that was not flushed.
         for disk in self.rack.disks_of(nodes):
             disk.fill()
+
+        # If the cut fell between a release of the reserve and its refill, the filler now has that space.
+        without_reserve = [node for node in nodes if not self._has_reserve(node)]
+        self.lost_reserve_count += len(without_reserve)
+        self.full_start_count += len(nodes) - len(without_reserve)
         for node in self.rack.nodes:
-            # If the cut fell between a release of the reserve and its refill, the filler now has that space.
-            if node in nodes and self.rack.reserve_bytes(node) < RESERVE_BYTES_MIN:
-                self.lost_reserve_count += 1
-            else:
+            if node not in without_reserve:
                 node.start()
         time.sleep(FULL_S)
 
         for disk in self.rack.disks_of(nodes):
             disk.free()
         self.rack.start()
+
+    def _has_reserve(self, node: Node) -> bool:
+        return self.rack.reserve_bytes(node) >= RESERVE_BYTES_MIN
 
     def _fill(self, nodes: list[Node]) -> None:
         """Keeps taking the space that the nodes free, until a write has failed."""
