@@ -86,7 +86,12 @@ pub(crate) fn start_trimming(_interval: Duration) {}
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 #[expect(clippy::disallowed_methods, reason = "the test polls the real process")]
 mod tests {
+    use std::sync::Mutex;
+
     use super::*;
+
+    /// Both tests measure the whole process, which they share under `cargo test`.
+    static PROCESS: Mutex<()> = Mutex::new(());
 
     fn resident_mib() -> u64 {
         let status = std::fs::read_to_string("/proc/self/status").unwrap();
@@ -96,6 +101,7 @@ mod tests {
 
     #[test]
     fn the_end_of_an_arena_is_returned_after_a_large_block_was_freed() {
+        let _alone = PROCESS.lock();
         limit_arenas();
         let before_mib = resident_mib();
 
@@ -108,6 +114,7 @@ mod tests {
 
     #[test]
     fn free_space_between_allocations_is_returned() {
+        let _alone = PROCESS.lock();
         let blocks = std::hint::black_box(vec![vec![1u8; 64 << 10]; 2_001]);
         let peak_mib = resident_mib();
         let kept: Vec<_> = blocks.into_iter().step_by(10).collect();
