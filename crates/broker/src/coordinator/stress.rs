@@ -175,31 +175,32 @@ fn marker(coordinator_epoch: i32) -> ValidatedBatch {
 }
 
 /// A connection can batch the responses to its pipelined requests only if submitting a command never flushes.
-#[test]
-fn submit_never_flushes_and_is_pending_only_if_a_flush_is_needed() {
-    on_threads(async {
-        for durability in [Durability::PageCache, Durability::Flushed] {
-            let disk = MemoryDisk::new();
-            let partition = partition_in(&directory_on(&disk), &disk, 0, durability);
-            let host = Host::real();
-            let (_stop, stopped) = watch::channel(false);
-            let shard =
-                Shard::<WritingCoordinator>::start(shard_shared(host.clone()), partition.clone(), stopped);
-            while shard.execute(false).await == Err(CoordinatorUnavailable::Loading) {
-                tokio::task::yield_now().await;
-            }
+#[tokio::test]
+async fn submit_never_flushes_and_is_pending_only_if_a_flush_is_needed() {
+    for durability in [Durability::PageCache, Durability::Flushed] {
+        let disk = MemoryDisk::new();
+        let dir = directory_on(&disk);
+        let partition = partition_in(&dir, &disk, 0, durability);
+        let host = Host::real();
+        tokio::spawn(dir.run_flusher(host.clone()));
+        let (_stop, stopped) = watch::channel(false);
+        let shard =
+            Shard::<WritingCoordinator>::start(shard_shared(host.clone()), partition.clone(), stopped);
+        while shard.execute(false).await == Err(CoordinatorUnavailable::Loading) {
+            tokio::task::yield_now().await;
+        }
 
-            match shard.submit(false).expect("the shard has loaded") {
-                Submitted::Ready(()) => assert_eq!(durability, Durability::PageCache),
-                Submitted::Pending(pending) => {
-                    assert_eq!(durability, Durability::Flushed);
-                    let limits = partition.view.limits();
-                    assert!(limits.flushed.offset < limits.end.offset);
-                    assert_eq!(pending.wait(&host).await, Ok(()));
-                }
+        // This runtime has one thread, so the shard's task is not holding the state machine.
+        match shard.submit(false).expect("the shard has loaded") {
+            Submitted::Ready(()) => assert_eq!(durability, Durability::PageCache),
+            Submitted::Pending(pending) => {
+                assert_eq!(durability, Durability::Flushed);
+                let limits = partition.view.limits();
+                assert!(limits.flushed.offset < limits.end.offset);
+                assert_eq!(pending.wait(&host).await, Ok(()));
             }
         }
-    });
+    }
 }
 
 #[test]
