@@ -12,7 +12,7 @@ pub const FILE: &str = "dev/xtask/budget/code-size.txt";
 const HEADER: &str =
     "# KiB of machine code in the test build. `cargo xtask code-size --record` writes this file.\n";
 
-/// The limits hold until version 0.3.0. A change that does not fit must remove other code.
+/// The limits are fixed. A change that does not fit must remove other code.
 const PRODUCT_KIB_MAX: u64 = 90_040;
 const DEPENDENCIES_KIB_MAX: u64 = 42_870;
 const TESTS_KIB_MAX: u64 = 113_580;

@@ -16,7 +16,7 @@ use super::times::Times;
 /// The time of the slowest test that is in the quick tier without being listed below.
 const QUICK_TEST_MAX: Duration = Duration::from_secs(1);
 
-// The budgets. They include the 5% by which the tests may grow until version 0.3.0, so do not raise them.
+// The budgets. They already include 5% for growth, so do not raise them.
 const QUICK_MAX: Duration = Duration::from_secs(425);
 /// What CI always adds to the quick tier.
 const CI_FIXED_MAX: Duration = Duration::from_secs(1_535);
