@@ -14,6 +14,7 @@
 //! - Directory entries become durable before file contents, and file contents before the target is published.
 //! - A flush publishes its target and nothing later, and nothing that was truncated in the meantime (see
 //!   `log/tests/crash.rs`).
+//! - A file system sync counts only for the files that are on that file system (see `log/tests/linked.rs`).
 //! - The leader epoch checkpoint covers every durable batch.
 //! - A failed flush is never retried, and no more of the log counts as durable after it.
 //! - The flushes of one log run one at a time, because the operating system reports a lost write only once.
@@ -211,13 +212,17 @@ impl FlushJob {
         Ok(self.publish())
     }
 
-    /// Like [`FlushJob::run`], but relies on a sync of the whole file system that began after this job was
-    /// created. `outcome` is the result of that sync.
+    /// Like [`FlushJob::run`], but relies on a sync of the log directory's file system that began after this job was
+    /// created. `outcome` is the result of that sync. Files that it has not covered are synced one by one.
     ///
     /// # Errors
     /// See [`FlushJob::run`].
     pub fn finish_after_syncfs(self, outcome: &Result<(), LogError>) -> Result<LogPosition, LogError> {
         let flush = &self.view.flush;
+        if flush.is_elsewhere && outcome.is_ok() {
+            return self.run();
+        }
+
         let _guard = flush.lock()?;
         match outcome {
             Ok(()) => Ok(self.publish()),
@@ -267,10 +272,11 @@ impl FlushJob {
         Ok(self.target)
     }
 
-    /// Syncs one file of the job. Returns `None` if the job has no files, or that one no longer exists.
+    /// Syncs one file of the job. Returns `None` if the job has no file on the log directory's file system, or that one no
+    /// longer exists.
     #[must_use]
     pub fn sync_one(&self) -> Option<Result<(), LogError>> {
-        let file = self.files.last()?;
+        let file = self.files.last().filter(|_| !self.view.flush.is_elsewhere)?;
         // Hold the log's flush lock, because the operating system reports a lost write only once.
         let flush = &self.view.flush;
         let _guard = match flush.lock() {

@@ -18,6 +18,8 @@ use crate::segment::SegmentFile;
 pub(crate) struct FlushState {
     pub disk: Arc<dyn Disk>,
     pub dir: PathBuf,
+    /// Whether a link or a mount point puts some of the files on another file system than the log directory's.
+    pub is_elsewhere: bool,
     /// Counts new entries in the partition's directory.
     pub dir_changes: ChangeCounter,
     /// Counts truncations of the active segment after failed writes. Until a truncation is durable, the
@@ -65,7 +67,7 @@ impl ChangeCounter {
 }
 
 impl FlushState {
-    pub(crate) fn new(disk: Arc<dyn Disk>, dir: PathBuf) -> Self {
+    pub(crate) fn new(disk: Arc<dyn Disk>, dir: PathBuf, is_elsewhere: bool) -> Self {
         // The directory entries that exist when a log is opened may date from just before a crash, so they
         // are not assumed to be durable.
         let dir_changes = ChangeCounter::new(1);
@@ -75,6 +77,7 @@ impl FlushState {
         Self {
             disk,
             dir,
+            is_elsewhere,
             dir_changes,
             truncations,
             epoch_changes: ChangeCounter::new(0),

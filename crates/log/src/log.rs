@@ -212,9 +212,14 @@ impl Log {
     /// # Errors
     /// See [`Log::close`].
     pub fn close_unsynced(mut self) -> Result<FlushJob, LogError> {
-        self.check_not_poisoned()?;
-        self.write_shutdown_files(false)?;
-        Ok(self.view.begin_flush())
+        let view = self.view();
+        if view.flush.is_elsewhere {
+            self.close()?;
+        } else {
+            self.check_not_poisoned()?;
+            self.write_shutdown_files(false)?;
+        }
+        Ok(view.begin_flush())
     }
 
     /// Writes the indexes and the producer snapshot, which the next open trusts after a clean shutdown.

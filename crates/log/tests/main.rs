@@ -18,6 +18,7 @@ mod full_disk;
 mod gaps;
 mod holes;
 mod journal;
+mod linked;
 mod model;
 mod opening;
 mod past_cache;

@@ -185,13 +185,16 @@ impl LogDirectory {
         meta_properties::write(&*self.disk, &self.path, properties)
     }
 
-    /// Lists the partition directories, sorted by topic and partition.
+    /// Lists the partition directories and the links to them, sorted by topic and partition.
     pub fn partitions(&self) -> Result<Vec<PartitionDirectory>, LogError> {
         let entries = self.disk.list_dir(&self.path).map_err(LogError::io("list", &self.path))?;
+        let links_to_dir =
+            |name: &str| self.disk.metadata(&self.path.join(name)).is_ok_and(|found| found.is_dir);
         let mut directories: Vec<PartitionDirectory> = entries
             .iter()
-            .filter(|entry| entry.is_dir)
-            .filter_map(|entry| PartitionDirectory::parse(&entry.name))
+            .filter_map(|entry| {
+                PartitionDirectory::parse(&entry.name).filter(|_| entry.is_dir || links_to_dir(&entry.name))
+            })
             .collect();
         directories.shared_sort();
         Ok(directories)

@@ -181,7 +181,7 @@ impl MemoryDisk {
         self.set_dir_capacity_bytes(Path::new("/"), bytes);
     }
 
-    /// Limits the total size of the files below `dir`.
+    /// Limits the total size of the files below `dir`, which then counts as a device of its own.
     pub fn set_dir_capacity_bytes(&self, dir: &Path, bytes: Option<u64>) {
         let capacities = &mut self.state().capacities;
         match bytes {
@@ -481,16 +481,13 @@ impl Disk for MemoryDisk {
     fn metadata(&self, path: &Path) -> io::Result<Metadata> {
         let state = self.state();
         state.check_power()?;
-        match state.names.find(path) {
-            Some(Node::File(file)) => Ok(Metadata {
-                len_bytes: names::file_len(&file),
-                is_dir: false,
-                modified_ms: 0,
-                created_ms: 0,
-            }),
-            Some(Node::Dir(_)) => Ok(Metadata { len_bytes: 0, is_dir: true, modified_ms: 0, created_ms: 0 }),
-            None => Err(io::ErrorKind::NotFound.into()),
-        }
+        let (len_bytes, is_dir) = match state.names.find(path) {
+            Some(Node::File(file)) => (names::file_len(&file), false),
+            Some(Node::Dir(_)) => (0, true),
+            None => return Err(io::ErrorKind::NotFound.into()),
+        };
+        let device = state.capacities.keys().filter(|dir| path.starts_with(dir)).count() as u64;
+        Ok(Metadata { len_bytes, is_dir, modified_ms: 0, created_ms: 0, device })
     }
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {

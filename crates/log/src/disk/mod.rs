@@ -90,6 +90,8 @@ pub struct Metadata {
     pub modified_ms: i64,
     /// The creation time in the same form. A copy of a file does not usually keep it.
     pub created_ms: i64,
+    /// Identifies the file system, which a link or a mount point can change along a path.
+    pub device: u64,
 }
 
 /// A lock on a lock file. Dropping it releases the lock.
@@ -115,7 +117,7 @@ pub trait Disk: Send + Sync + 'static {
     fn sync_dir(&self, path: &Path) -> io::Result<()>;
     /// Returns a handle for syncing the whole file system that contains `path`. The handle only reports write
     /// failures that occur after it was created, so create it before the first write. Fails with
-    /// `Unsupported` if the operating system has no such call.
+    /// `Unsupported` unless such a call is known to cover every file there, and to report every failed write.
     fn file_system(&self, path: &Path) -> io::Result<Arc<dyn FileSystem>>;
     /// Takes an exclusive lock that is visible to other processes, including Java processes. Fails with
     /// `WouldBlock` if the lock is already held.

@@ -11,7 +11,7 @@ mod portable;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, IoSlice};
 use std::os::fd::{AsFd, BorrowedFd};
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -123,6 +123,7 @@ impl Disk for RealDisk {
             is_dir: metadata.is_dir(),
             modified_ms: to_ms(metadata.modified()),
             created_ms: to_ms(metadata.created()),
+            device: metadata.dev(),
         })
     }
 

@@ -108,7 +108,9 @@ impl Log {
             epochs.store(&**disk, dir)?;
         }
 
-        let view = durable_view(&options, log_start, end, segments, epochs.clone());
+        let is_elsewhere = is_elsewhere(&**disk, dir, active.segment.file().path())?;
+        let flush = FlushState::new(Arc::clone(disk), dir.clone(), is_elsewhere);
+        let view = durable_view(&options, flush, log_start, end, segments, epochs.clone());
         let rebuilt = rebuild_producers(&options, &view, &mut report)?;
         let name = dir.file_name().map_or_else(String::new, |name| name.to_string_lossy().into_owned());
         let mut log = Self {
@@ -209,9 +211,19 @@ fn load_epochs(disk: &dyn Disk, dir: &Path, report: &mut RecoveryReport) -> Resu
     }
 }
 
+/// Returns whether a partition's directory or its active segment is on another file system than the log directory.
+fn is_elsewhere(disk: &dyn Disk, dir: &Path, active: &Path) -> Result<bool, LogError> {
+    let device =
+        |path: &Path| disk.metadata(path).map(|found| found.device).map_err(LogError::io("stat", path));
+    let Some(log_dir) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) else { return Ok(true) };
+    let expected = device(log_dir)?;
+    Ok(device(dir)? != expected || device(active)? != expected)
+}
+
 /// Creates the readers' view of a recovered log, all of which is durable.
 fn durable_view(
     options: &OpenLogOptions,
+    flush: FlushState,
     log_start: Offset,
     end: LogPosition,
     segments: Vec<Arc<Segment>>,
@@ -226,7 +238,6 @@ fn durable_view(
         last_stable: end,
         generation: 0,
     };
-    let flush = FlushState::new(Arc::clone(&options.disk), options.dir.clone());
 
     let view = Arc::new(PartitionView::new(flush, limits, Segments::new(segments), epochs));
     view.publish_tiered(options.config.is_tiered);

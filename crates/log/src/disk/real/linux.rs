@@ -21,6 +21,10 @@ pub(super) const DIRECT_FLAG: Option<i32> = Some(libc::O_DIRECT);
 
 const FAR_PAST_EOF: u64 = 1 << 62;
 
+/// The magic numbers of the file systems whose `syncfs` does all that `fsync` does for each file: ext4, XFS, btrfs and
+/// tmpfs. Linux leaves the call to each file system. It does nothing on FUSE and SMB, and hides failed writes on overlayfs.
+const SYNCFS_MAGICS: [u32; 4] = [0xEF53, 0x5846_5342, 0x9123_683E, 0x0102_1994];
+
 /// A file system, identified by any open file on it. Here that file is a directory.
 struct RealFileSystem(File);
 
@@ -37,10 +41,12 @@ impl FileSystem for RealFileSystem {
 
 /// Older kernels are unsupported, because their `syncfs` does not report failed writes.
 pub(super) fn file_system(path: &Path) -> io::Result<Arc<dyn FileSystem>> {
-    if !syncfs_reports_errors(rustix::system::uname().release().to_bytes()) {
-        return Err(io::ErrorKind::Unsupported.into());
-    }
-    Ok(Arc::new(RealFileSystem(File::open(path)?)))
+    let dir = File::open(path)?;
+    // The field's type differs between platforms, but every magic number has 32 bits.
+    let magic = rustix::fs::fstatfs(&dir)?.f_type as u32;
+    let is_trusted =
+        SYNCFS_MAGICS.contains(&magic) && syncfs_reports_errors(rustix::system::uname().release().to_bytes());
+    if is_trusted { Ok(Arc::new(RealFileSystem(dir))) } else { Err(io::ErrorKind::Unsupported.into()) }
 }
 
 pub(super) fn read_at_nonblocking(file: &File, buf: &mut [u8], position: u64) -> io::Result<usize> {
@@ -214,6 +220,12 @@ mod tests {
                 eprintln!("\nskipped: the file system of TMPDIR has no direct reads");
             }
         }
+    }
+
+    #[test]
+    fn syncfs_is_not_used_on_an_unknown_file_system() {
+        let error = file_system(Path::new("/proc")).err().expect("procfs is not on the list");
+        assert_eq!(error.kind(), io::ErrorKind::Unsupported);
     }
 
     #[test]
