@@ -66,6 +66,26 @@ async fn start_and_produce(
 }
 
 #[test]
+fn the_journal_of_an_idle_node_is_all_zeros_within_a_minute() {
+    let disk = Arc::new(MemoryDisk::default());
+    let read_disk = disk.clone();
+    let is_blank = move || {
+        let bytes =
+            klamm_log::disk::Disk::read_file(&*read_disk, Path::new("/data/klamm-commit-journal"), u64::MAX);
+        bytes.unwrap().iter().all(|byte| *byte == 0)
+    };
+    sim::run_on(1, disk.clone(), |host| async move {
+        let running = start(&host).await;
+        produce_concurrently(&host, &running, &disk, None).await;
+        host.sleep_until(host.mono().plus_ms(5_000)).await;
+        assert!(!is_blank(), "the rounds should have left bytes behind");
+
+        host.sleep_until(host.mono().plus_ms(50_000)).await;
+        assert!(is_blank());
+    });
+}
+
+#[test]
 fn power_cut_at_any_step_loses_no_record_that_was_only_in_the_journal() {
     let disk = Arc::new(MemoryDisk::default());
     let run_disk = disk.clone();

@@ -7,7 +7,7 @@
 //! recovery restores the batches that had not reached the segments (see [`restore`]).
 //! `docs/adr/0014-commit-journal.md` has the reasons and the measurements.
 //!
-//! Rounds are padded to whole pages, and bypass the page cache if the file system allows that.
+//! Clearing leaves most bytes in place, so they are erased later (see [`residue`]). Rounds are padded to whole pages, and bypass the page cache if the file system allows that.
 //!
 //! The flusher, not this module, decides which rounds use the journal and when segments are flushed. The
 //! journal deliberately stores no file names. A copy belongs to an offset in a topic partition, so it applies
@@ -20,18 +20,22 @@
 
 mod buffer;
 mod read;
+mod residue;
 mod restore;
 mod round;
 
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use klamm_protocol::ids::{PartitionIndex, TopicId};
+use klamm_protocol::time::MonoMs;
 use klamm_util::sync::Poison;
 
 use self::buffer::AlignedBuffer;
+use self::residue::Residue;
 use crate::disk::{DIRECT_ALIGN_BYTES, Disk, DiskFile, DiskMutex, OpenMode, write_all_at};
 use crate::error::LogError;
 
@@ -43,7 +47,7 @@ pub use round::JournalRound;
 /// directories.
 pub const JOURNAL: &str = "klamm-commit-journal";
 
-/// The size of the direct writes that fill a new journal with zeros. Other I/O waits for one of them.
+/// The size of the direct writes that fill a journal with zeros. Other I/O waits for one of them.
 const FILL_BYTES: usize = 256 << 10;
 /// A half has space for at least this many small rounds. The tiny journals of simulations thus get less padding.
 const ROUNDS_MIN: usize = 64;
@@ -62,6 +66,9 @@ pub struct CommitJournal {
     half_bytes: u32,
     /// The size of a round is a multiple of this.
     block_bytes: usize,
+    /// The size of one write of zeros.
+    fill_bytes: usize,
+    residues: Mutex<[Residue; 2]>,
     writer: Mutex<Writer>,
     /// The partitions that have copies in each half.
     partitions: Mutex<[BTreeSet<(TopicId, PartitionIndex)>; 2]>,
@@ -105,16 +112,12 @@ impl CommitJournal {
     pub fn create(disk: &dyn Disk, dir: &Path, half_bytes: u32) -> Result<Self, LogError> {
         let path = dir.join(JOURNAL);
         let block_bytes = DIRECT_ALIGN_BYTES.min(half_bytes as usize / ROUNDS_MIN).max(round::HEADER_BYTES);
-        let create = |mode, write_bytes| {
+        let create = |mode, fill_bytes| {
             disk.open(&path, OpenMode::Create)?.set_len(0)?;
             let file = disk.open(&path, mode)?;
-            let zeros = AlignedBuffer::zeroed(write_bytes);
-            let file_bytes = 2 * half_bytes as usize;
-            for position in (0..file_bytes).step_by(write_bytes) {
-                write_all_at(&*file, &zeros[..write_bytes.min(file_bytes - position)], position as u64)?;
-            }
+            write_zeros(&*file, 0..2 * u64::from(half_bytes), fill_bytes)?;
             // A device with larger blocks rejects this write.
-            write_all_at(&*file, &zeros[..block_bytes], u64::from(half_bytes))?;
+            write_all_at(&*file, &AlignedBuffer::zeroed(block_bytes), u64::from(half_bytes))?;
 
             file.sync_all()?;
             disk.sync_dir(dir)?;
@@ -124,6 +127,8 @@ impl CommitJournal {
                 path: path.clone(),
                 half_bytes,
                 block_bytes,
+                fill_bytes,
+                residues: Mutex::default(),
                 writer: Mutex::new(Writer::new(0, 1)),
                 partitions: Mutex::default(),
             })
@@ -192,7 +197,9 @@ impl CommitJournal {
     pub fn switch_half(&self) -> FullHalf {
         let mut writer = self.lock_writer();
         let full = FullHalf { half: writer.half, last_write: writer.last_write.take() };
-        if full.last_write.is_some() {
+        self.residues.lock().unpoisoned()[usize::from(full.half)].record_use(writer.position);
+        // Only a half that takes no rounds can be erased.
+        if self.has_residue() {
             *writer = Writer::new(1 - writer.half, writer.generation + 1);
         }
         full
@@ -218,6 +225,31 @@ impl CommitJournal {
         Ok(())
     }
 
+    /// Returns whether a half may still have bytes of cleared rounds. Keep switching, clearing and erasing until none has.
+    #[must_use]
+    pub fn has_residue(&self) -> bool {
+        self.residues.lock().unpoisoned().iter().any(|residue| !residue.is_empty())
+    }
+
+    /// Zeroes the bytes of a cleared half that no round has overwritten for a while. Call this before the next switch.
+    ///
+    /// # Errors
+    /// See [`CommitJournal::flush`].
+    pub fn erase(&self, cleared: &FullHalf, now: MonoMs) -> Result<(), LogError> {
+        let half = usize::from(cleared.half);
+        let mut residue = self.residues.lock().unpoisoned()[half];
+        let stale = residue.take_stale(now);
+        if !stale.is_empty() {
+            let start = self.half_start(cleared.half);
+            let positions = start + u64::from(stale.start)..start + u64::from(stale.end);
+            write_zeros(&*self.file_for_clearing, positions, self.fill_bytes)
+                .and_then(|()| self.file_for_clearing.sync_data())
+                .map_err(LogError::io("erase", &self.path))?;
+        }
+        self.residues.lock().unpoisoned()[half] = residue;
+        Ok(())
+    }
+
     /// Reserves space for a round, and returns the writer's state from before that.
     fn reserve(&self, round: &JournalRound, outcome: &WriteOutcome) -> Option<Writer> {
         let mut writer = self.lock_writer();
@@ -238,6 +270,13 @@ impl CommitJournal {
     fn lock_writer(&self) -> MutexGuard<'_, Writer> {
         self.writer.lock().unpoisoned()
     }
+}
+
+fn write_zeros(file: &dyn DiskFile, positions: Range<u64>, write_bytes: usize) -> io::Result<()> {
+    let zeros = AlignedBuffer::zeroed(write_bytes);
+    positions.clone().step_by(write_bytes).try_for_each(|position| {
+        write_all_at(file, &zeros[..write_bytes.min((positions.end - position) as usize)], position)
+    })
 }
 
 /// Replaces the journal that an earlier process has left with one that has only `tails`.

@@ -28,6 +28,8 @@ const JOURNAL_HALF_BYTES: [u32; 3] = [16 << 20, 4 << 20, 1 << 20];
 const JOURNAL_FREE_SPACE_FACTOR: u64 = 16;
 /// The delay before checking again whether there is enough space for the journal.
 const JOURNAL_RETRY_MS: u64 = 60_000;
+/// How often an idle directory looks at one half of its journal, until both are erased.
+const ERASE_CHECK_MS: u64 = 2_000;
 
 impl DirFlusher {
     /// Requests the creation of a journal.
@@ -195,18 +197,20 @@ impl DirState {
             return false;
         }
 
-        if let (Some(journal), Some(full)) = (journal, uncleared.take())
-            && let Err(error) = journal.clear(&full)
-        {
+        let (Some(journal), Some(full)) = (journal, uncleared.take()) else { return true };
+        let cleared = journal.clear(&full);
+        let is_cleared = cleared.is_ok();
+        match cleared.and_then(|()| journal.erase(&full, host.mono())) {
             // Even overwriting takes space on a copy-on-write file system.
-            if error.is_full() {
-                *uncleared = Some(full);
-            } else {
-                self.fail(&error);
-            }
-            return false;
+            Err(error) if error.is_full() => *uncleared = Some(full).filter(|_| !is_cleared),
+            Err(error) => self.fail(&error),
+            Ok(()) => {}
         }
-        true
+
+        if journal.has_residue() {
+            self.flusher.set_write_back_due(host.mono().plus_ms(ERASE_CHECK_MS));
+        }
+        is_cleared && !self.is_offline()
     }
 
     /// Creates the commit journal if there is enough disk space. Without it, a commit of many partitions
