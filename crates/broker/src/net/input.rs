@@ -91,17 +91,17 @@ impl InputBuffer {
     /// Records the progress of the first buffered request, and returns whether the connection must still wait
     /// for memory.
     ///
-    /// If [`Self::read_buffer`] got no memory and the request's owner is within its fair share, this
-    /// overdraws the budget to grow the buffer.
+    /// If [`Self::read_buffer`] got no memory, this overdraws the budget to grow the buffer, as far as the request is
+    /// allowed to.
     pub(crate) fn report_progress(
         &mut self,
         request: &UnfinishedRequest,
         now: MonoMs,
         mut is_starved: bool,
     ) -> bool {
-        if is_starved && request.is_within_share(self.claim.budget_bytes()) {
+        if is_starved {
             let additional_bytes = self.growth_bytes();
-            if self.claim.overdraw(self.buffer.len() + additional_bytes) {
+            if self.claim.overdraw(self.buffer.len() + additional_bytes, request) {
                 self.buffer.reserve(additional_bytes);
                 is_starved = false;
             }

@@ -6,6 +6,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use super::unfinished::{Allowance, UnfinishedRequest};
+
 /// The budget, shared by all connections.
 #[derive(Debug)]
 pub(crate) struct MemoryBudget {
@@ -46,14 +48,13 @@ impl MemoryClaim {
         self.resize_within(bytes, self.budget.bytes_max)
     }
 
-    /// Like `resize`, but allows up to twice the budget. This is for an owner that others have crowded out.
-    pub(crate) fn overdraw(&mut self, bytes: usize) -> bool {
-        self.resize_within(bytes, self.budget.bytes_max.saturating_mul(2))
-    }
-
-    /// The size of the whole budget.
-    pub(crate) fn budget_bytes(&self) -> usize {
-        self.budget.bytes_max
+    /// Like `resize`, but exceeds the budget by what `request` is allowed.
+    pub(crate) fn overdraw(&mut self, bytes: usize, request: &UnfinishedRequest) -> bool {
+        match request.allowance(self.budget.used_bytes(), self.budget.bytes_max) {
+            Allowance::None => false,
+            Allowance::FairShare => self.resize_within(bytes, self.budget.bytes_max.saturating_mul(2)),
+            Allowance::Unlimited => self.resize_within(bytes, usize::MAX),
+        }
     }
 
     fn resize_within(&mut self, bytes: usize, used_bytes_max: usize) -> bool {

@@ -5,8 +5,11 @@
 //! count against its peer. The owner that holds the most memory loses its requests first, and an owner within
 //! an equal share may overdraw the budget instead of waiting for that owner.
 //!
-//! **Invariant:** while an old request can be read, no request is evicted whose peer has had less than
-//! [`GRACE_MS`] to send it.
+//! Requests that each hold a part of the budget could wait for one another forever. The oldest of them therefore gets an
+//! *overdraft*: it may grow without limit until it is complete or evicted.
+//!
+//! **Invariants:** no request is evicted whose peer has had less than [`GRACE_MS`] to send it. At most one request has the
+//! overdraft. While requests wait, one of them can grow, or memory is held by a request that needs no more.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,8 +21,6 @@ use tokio::sync::Notify;
 
 /// The minimum time that a peer gets to send a request.
 const GRACE_MS: u64 = 2_000;
-/// If no request has obtained memory for this long, the requests are waiting for one another.
-const DEADLOCK_MS: u64 = 5_000;
 
 /// All partially received requests that hold more memory than every connection is guaranteed.
 #[derive(Debug, Default)]
@@ -32,6 +33,21 @@ struct Registry {
     next_id: u64,
     by_id: BTreeMap<u64, RequestProgress>,
     by_owner: BTreeMap<Arc<str>, Owner>,
+    /// The bytes that all of these requests hold.
+    held_bytes: usize,
+    /// The request that may grow without limit.
+    overdraft: Option<u64>,
+}
+
+/// How far a request that finds the budget used up may exceed it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Allowance {
+    /// It must wait.
+    None,
+    /// Others have crowded its owner out.
+    FairShare,
+    /// It has the overdraft.
+    Unlimited,
 }
 
 #[derive(Debug, Default)]
@@ -46,10 +62,18 @@ impl Registry {
         let owner = self.by_owner.get_mut(&progress.owner).expect("every request has an owner");
         owner.request_count -= 1;
         owner.held_bytes -= progress.held_bytes;
+        self.held_bytes -= progress.held_bytes;
+        self.overdraft.take_if(|holder| *holder == id);
         if owner.request_count == 0 {
             self.by_owner.remove(&progress.owner);
         }
         Some(progress)
+    }
+
+    /// Returns true if other owners compete for a budget of `bytes_max`, and this request's owner holds less
+    /// than an equal share.
+    fn is_within_share(&self, request: &RequestProgress, bytes_max: usize) -> bool {
+        self.by_owner.len() > 1 && self.by_owner[&request.owner].held_bytes < bytes_max / self.by_owner.len()
     }
 }
 
@@ -121,22 +145,20 @@ impl UnfinishedRequests {
         UnfinishedRequest { requests: self.clone(), id, eviction }
     }
 
-    /// Frees memory by evicting the slowest request of the owner that holds the most. If all of that owner's
-    /// requests are stuck waiting for memory, the newest is evicted.
+    /// Frees memory by evicting the slowest request of the owner that holds the most. If none of them is slow,
+    /// they may be waiting for the overdraft, so its holder must not be slow either.
     pub(crate) fn evict_one(&self, now: MonoMs) {
         let mut registry = self.registry.lock().unpoisoned();
         let Some((largest, _)) = registry.by_owner.iter().max_by_key(|(_, owner)| owner.held_bytes) else {
             return;
         };
-        let requests = || registry.by_id.iter().filter(|(_, request)| request.owner == *largest);
-        let slow = requests().filter(|(_, request)| request.readable_ms(now) >= GRACE_MS);
-        let slowest = slow.min_by_key(|(_, request)| request.bytes as u64 / request.readable_ms(now));
-        let is_stuck = |request: &RequestProgress| {
-            request.starved_since.is_some_and(|since| now.since_ms(since) >= DEADLOCK_MS)
-        };
-        let are_all_stuck = || requests().all(|(_, request)| is_stuck(request));
-        let newest = || if are_all_stuck() { requests().next_back() } else { None };
-        let id = slowest.or_else(newest).map(|(id, _)| *id);
+        let slow = registry.by_id.iter().filter(|(_, request)| request.readable_ms(now) >= GRACE_MS);
+        let slowest = slow
+            .filter(|(id, request)| request.owner == *largest || registry.overdraft == Some(**id))
+            .min_by_key(|(_, request)| {
+                (request.owner != *largest, request.bytes as u64 / request.readable_ms(now))
+            });
+        let id = slowest.map(|(id, _)| *id);
         if let Some(evicted) = id.and_then(|id| registry.remove(id)) {
             evicted.eviction.is_evicted.store(true, Ordering::Relaxed);
             evicted.eviction.notify.notify_one();
@@ -151,6 +173,7 @@ impl UnfinishedRequest {
         let Some(progress) = registry.by_id.get_mut(&self.id) else { return };
         let owner = registry.by_owner.get_mut(&progress.owner).expect("every request has an owner");
         owner.held_bytes = owner.held_bytes - progress.held_bytes + held_bytes;
+        registry.held_bytes = registry.held_bytes - progress.held_bytes + held_bytes;
         progress.held_bytes = held_bytes;
         progress.bytes = bytes;
         match progress.starved_since {
@@ -163,13 +186,30 @@ impl UnfinishedRequest {
         }
     }
 
-    /// Returns true if other owners compete for a budget of `bytes_max`, and this request's owner holds less
-    /// than an equal share.
-    pub(crate) fn is_within_share(&self, bytes_max: usize) -> bool {
-        let registry = self.requests.registry.lock().unpoisoned();
-        let Some(progress) = registry.by_id.get(&self.id) else { return false };
-        registry.by_owner.len() > 1
-            && registry.by_owner[&progress.owner].held_bytes < bytes_max / registry.by_owner.len()
+    /// Decides whether this request may grow, although `used_bytes` of a budget of `bytes_max` leave no room for that.
+    pub(crate) fn allowance(&self, used_bytes: usize, bytes_max: usize) -> Allowance {
+        let mut registry = self.requests.registry.lock().unpoisoned();
+        let Some(progress) = registry.by_id.get(&self.id) else { return Allowance::None };
+        if registry.overdraft == Some(self.id) {
+            return Allowance::Unlimited;
+        }
+        if registry.is_within_share(progress, bytes_max) {
+            return Allowance::FairShare;
+        }
+
+        // Complete requests release their memory without help. Overdrafts would otherwise pile up behind a slow disk.
+        let complete_bytes = used_bytes.saturating_sub(registry.held_bytes);
+        let is_in_line = |request: &RequestProgress| {
+            request.starved_since.is_some() && !registry.is_within_share(request, bytes_max)
+        };
+        if registry.overdraft.is_some()
+            || complete_bytes > bytes_max
+            || registry.by_id.range(..self.id).any(|(_, older)| is_in_line(older))
+        {
+            return Allowance::None;
+        }
+        registry.overdraft = Some(self.id);
+        Allowance::Unlimited
     }
 
     pub(crate) fn is_evicted(&self) -> bool {
@@ -225,21 +265,49 @@ mod tests {
     fn the_owner_that_holds_the_most_is_evicted_first() {
         let requests = Arc::default();
         let anns = begin(&requests, 0, 10, false);
-        assert!(!anns.is_within_share(100), "there is no competing owner");
+        assert_eq!(anns.allowance(300, 100), Allowance::None, "there is no competing owner");
         let bobs = requests.begin("bob".into(), MonoMs(0), Arc::default());
         bobs.record_progress(MonoMs(0), 90, 90, false);
-        assert_eq!([&anns, &bobs].map(|request| request.is_within_share(100)), [true, false]);
+        assert_eq!(
+            [&anns, &bobs].map(|request| request.allowance(300, 100)),
+            [Allowance::FairShare, Allowance::None]
+        );
         requests.evict_one(MonoMs(GRACE_MS));
         assert_eq!([&anns, &bobs].map(UnfinishedRequest::is_evicted), [false, true]);
     }
 
     #[test]
-    fn the_newest_request_is_evicted_to_break_a_deadlock() {
+    fn the_oldest_waiting_request_keeps_the_overdraft_until_it_ends() {
         let requests = Arc::default();
-        let all = [0, 1, 2].map(|at| begin(&requests, at, 100, true));
-        requests.evict_one(MonoMs(DEADLOCK_MS));
-        assert!(all.iter().all(|request| !request.is_evicted()));
-        requests.evict_one(MonoMs(DEADLOCK_MS + 2));
-        assert_eq!(all.each_ref().map(UnfinishedRequest::is_evicted), [false, false, true]);
+        let [first, second, third] = [0, 1, 2].map(|at| begin(&requests, at, 100, true));
+        let has_overdraft = |request: &UnfinishedRequest, used_bytes| {
+            request.allowance(used_bytes, 300) == Allowance::Unlimited
+        };
+        assert_eq!(
+            [&third, &second, &first].map(|request| has_overdraft(request, 300)),
+            [false, false, true]
+        );
+
+        first.record_progress(MonoMs(3), 500, 500, false);
+        assert_eq!([&second, &first].map(|request| has_overdraft(request, 700)), [false, true]);
+        drop(first);
+        assert!(!has_overdraft(&second, 700), "the complete request still holds its memory");
+        assert_eq!([&third, &second].map(|request| has_overdraft(request, 200)), [false, true]);
+    }
+
+    #[test]
+    fn a_slow_holder_of_the_overdraft_is_evicted_although_another_owner_holds_more() {
+        let requests: Arc<UnfinishedRequests> = Arc::default();
+        let bobs = requests.begin("bob".into(), MonoMs(0), Arc::default());
+        bobs.record_progress(MonoMs(0), 60, 60, false);
+        let anns = begin(&requests, 0, 70, true);
+        assert_eq!(
+            [&bobs, &anns].map(|request| request.allowance(130, 100)),
+            [Allowance::Unlimited, Allowance::None]
+        );
+
+        requests.evict_one(MonoMs(GRACE_MS));
+        assert_eq!([&bobs, &anns].map(UnfinishedRequest::is_evicted), [true, false]);
+        assert_eq!(anns.allowance(70, 100), Allowance::Unlimited);
     }
 }
