@@ -1,7 +1,7 @@
 //! Tests that an invalid ACL or credential fails without affecting the others, and that the number of
 //! delegation tokens is limited.
 
-use klamm_cluster::controller::{ControllerCommand, ControllerReply, ScramChange, TokenChange};
+use klamm_cluster::controller::{AclFilter, ControllerCommand, ControllerReply, ScramChange, TokenChange};
 use klamm_cluster::image::{AclEntry, DelegationToken, ScramCredential, Secret};
 use klamm_protocol::error_code::ErrorCode::*;
 use klamm_protocol::time::WallMs;
@@ -29,6 +29,34 @@ fn only_valid_acls_are_stored_and_duplicates_are_stored_once() {
         results.into_iter().map(|result| result.err().map_or(None, |error| error.code)).collect();
     assert_eq!(codes, [InvalidRequest, InvalidRequest, InvalidRequest, InvalidRequest, None, None]);
     assert_eq!(world.replayed().acls().len(), 1);
+}
+
+proptest::proptest! {
+    #[test]
+    fn a_filter_selects_what_it_matches(
+        acls in proptest::collection::vec(("[ab*]{1,2}", 3..=4_i8, "User:[ab]{1,2}"), 0..12),
+        filters in proptest::collection::vec((proptest::option::of("[ab*]{1,3}"), 1..=4_i8, proptest::option::of("User:[ab]")), 4),
+    ) {
+        let acl = |(name, pattern_type, principal): (String, i8, String)| AclEntry {
+            resource_type: 2,
+            resource_name: name.into(),
+            pattern_type,
+            principal: principal.into(),
+            host: "*".into(),
+            operation: 3,
+            permission_type: 3,
+        };
+        let mut world = cluster();
+        world.execute(ControllerCommand::CreateAcls(acls.into_iter().map(acl).collect()));
+
+        for (resource_name, pattern_type, principal) in filters {
+            let filter = AclFilter { resource_type: 1, resource_name, pattern_type, principal, host: Option::None, operation: 1, permission_type: 1 };
+            let image = world.replayed();
+            let matching = image.acls().iter().filter(|(_, acl)| filter.matches(acl)).map(|(id, acl)| (*id, acl));
+            proptest::prop_assert!(filter.select(&image).into_iter().eq(matching));
+            world.execute(ControllerCommand::DeleteAcls(vec![filter]));
+        }
+    }
 }
 
 #[test]

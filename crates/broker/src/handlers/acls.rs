@@ -43,7 +43,7 @@ pub(super) async fn describe(cx: AdminContext, request: DescribeAclsRequest) -> 
 
     let filter = filter!(request);
     let mut by_resource = BTreeMap::<_, Vec<_>>::new();
-    for acl in cx.image.acls().values().filter(|acl| filter.matches(acl)) {
+    for acl in filter.select(&cx.image).into_values() {
         let DeleteAclsMatchingAcl {
             resource_type,
             resource_name,

@@ -1,6 +1,6 @@
 //! Handles CreateAcls and DeleteAcls. Enforcing the ACLs is the job of the authorizer.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use klamm_protocol::error_code::ErrorCode;
@@ -11,10 +11,32 @@ use super::command::AclFilter;
 use super::decision::{Decision, DecisionContext};
 use super::{ApiError, Controller, ControllerReply, RECORDS_PER_BATCH_MAX};
 use crate::acl::{ALLOW, ANY, CLUSTER_NAME, DENY, LITERAL, MATCH, Operation, PREFIXED, ResourceType};
-use crate::image::AclEntry;
+use crate::image::{AclEntry, MetadataImage};
 use crate::record::MetadataRecord;
 
+/// Looking up every prefix of a name takes time with the square of its length, so a longer one is compared with every ACL.
+const PREFIX_BYTES_MAX: usize = 256;
+
 impl AclFilter {
+    /// Returns the ACLs in `image` that the filter matches, by ID.
+    #[must_use]
+    pub fn select<'a>(&self, image: &'a MetadataImage) -> BTreeMap<Uuid, &'a Arc<AclEntry>> {
+        let names = match (self.resource_name.as_deref(), self.pattern_type) {
+            (Some(name), MATCH) if name.len() <= PREFIX_BYTES_MAX => {
+                (0..=name.len()).filter_map(|end| name.get(..end)).chain(["*"]).map(Some).collect()
+            }
+            (_, MATCH) => vec![None],
+            (name, _) => vec![name],
+        };
+
+        let mut selected = BTreeMap::new();
+        for name in names {
+            selected
+                .extend(image.acls_of(name, self.principal.as_deref()).filter(|(_, acl)| self.matches(acl)));
+        }
+        selected
+    }
+
     /// Returns whether the filter matches `acl`.
     #[must_use]
     pub fn matches(&self, acl: &AclEntry) -> bool {
@@ -41,10 +63,17 @@ impl AclFilter {
 
 impl Controller {
     pub(super) fn create_acls(&self, cx: &mut DecisionContext<'_>, acls: &[AclEntry]) -> Decision {
-        let mut existing: BTreeSet<&AclEntry> = self.image().acls().values().map(|acl| &**acl).collect();
+        let exists = |acl: &AclEntry| {
+            self.image()
+                .acls_of(Some(&acl.resource_name), Some(&acl.principal))
+                .any(|(_, known)| **known == *acl)
+        };
         let results: Vec<_> = acls.iter().map(|acl| self.check_acl(acl)).collect();
-        let new_acls =
-            acls.iter().zip(&results).filter(|(acl, result)| result.is_ok() && existing.insert(acl));
+        let mut created = BTreeSet::new();
+        let new_acls = acls
+            .iter()
+            .zip(&results)
+            .filter(|(acl, result)| result.is_ok() && !exists(acl) && created.insert(*acl));
         let records = new_acls.map(|(acl, _)| {
             let id = Uuid::from_random(u128::from((cx.random)()) << 64 | u128::from((cx.random)()));
             MetadataRecord::from(acl.to_record(id))
@@ -56,8 +85,7 @@ impl Controller {
         let mut ids = BTreeSet::new();
         let mut count = 0;
         let results = filters.iter().map(|filter| {
-            let matching: Vec<_> =
-                self.image().acls().iter().filter(|(_, acl)| filter.matches(acl)).collect();
+            let matching = filter.select(self.image());
             if count + matching.len() > RECORDS_PER_BATCH_MAX {
                 let message = format!(
                     "Cannot remove more than {RECORDS_PER_BATCH_MAX} acls in a single delete operation."
@@ -65,8 +93,8 @@ impl Controller {
                 return Err(ApiError::new(ErrorCode::InvalidRequest, message));
             }
             count += matching.len();
-            ids.extend(matching.iter().map(|(id, _)| **id));
-            Ok(matching.into_iter().map(|(_, acl)| Arc::clone(acl)).collect())
+            ids.extend(matching.keys().copied());
+            Ok(matching.into_values().cloned().collect())
         });
         let reply = ControllerReply::DeleteAcls(results.collect());
         self.write(ids.into_iter().map(|id| RemoveAccessControlEntryRecord { id }.into()).collect(), reply)

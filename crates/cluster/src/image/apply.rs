@@ -70,10 +70,16 @@ impl MetadataImage {
             }
             MetadataRecord::ClientQuota(record) => self.set_quota(record),
             MetadataRecord::AccessControlEntry(record) => {
-                self.acls.insert(record.id, Arc::new(AclEntry::from_record(record)));
+                let acl = Arc::new(AclEntry::from_record(record));
+                if let Some(replaced) = self.acls.insert(record.id, acl.clone()) {
+                    self.acl_index.remove(record.id, &replaced);
+                }
+                self.acl_index.insert(record.id, &acl);
             }
             MetadataRecord::RemoveAccessControlEntry(record) => {
-                self.acls.remove(&record.id);
+                if let Some(removed) = self.acls.remove(&record.id) {
+                    self.acl_index.remove(record.id, &removed);
+                }
             }
             MetadataRecord::UserScramCredential(record) => {
                 let key = (record.mechanism, Arc::from(&*record.name));

@@ -7,6 +7,7 @@
 //! This module deliberately does no validation, because a controller has already validated every record that
 //! reaches `apply`. A record that refers to an unknown entity has no effect.
 
+mod acl_index;
 mod apply;
 mod cluster;
 mod configs;
@@ -44,6 +45,7 @@ pub struct MetadataImage {
     next_producer_id: ProducerId,
     quotas: OrdMap<QuotaEntity, OrdMap<Arc<str>, f64>>,
     acls: OrdMap<Uuid, Arc<AclEntry>>,
+    acl_index: acl_index::AclIndex,
     scram: OrdMap<(i8, Arc<str>), Arc<ScramCredential>>,
     scram_incarnations: OrdMap<(i8, Arc<str>), Incarnation>,
     tokens: OrdMap<Arc<str>, Arc<DelegationToken>>,
@@ -255,6 +257,15 @@ impl MetadataImage {
     #[must_use]
     pub fn quotas(&self) -> &OrdMap<QuotaEntity, OrdMap<Arc<str>, f64>> {
         &self.quotas
+    }
+
+    /// Returns the ACLs with exactly this resource name and principal, where `None` stands for any.
+    pub fn acls_of(
+        &self,
+        name: Option<&str>,
+        principal: Option<&str>,
+    ) -> impl Iterator<Item = (Uuid, &Arc<AclEntry>)> + use<'_> {
+        self.acl_index.find(name, principal).into_iter().map(|id| (id, &self.acls[&id]))
     }
 
     /// Returns the ACLs by ID.
