@@ -55,13 +55,22 @@ impl PartitionView {
         up_to: LogPosition,
     ) -> Result<Vec<AbortedTransaction>, ReadError> {
         let segments = self.segments();
-        let mut listed = self.aborted_in_segments(&segments, from, blocking_mode)?;
-        if listed.is_empty() {
-            return Ok(listed);
+        // Finding the end of the region takes a read, which a log without aborted transactions can do without.
+        let mut end = None;
+        for segment in &segments[segments.floor(from)..] {
+            let entries = segment
+                .transactions
+                .entries_with_mode(blocking_mode)
+                .map_err(|error| segment.read_error(error))?;
+            if entries.last().is_some_and(|last| last.last_offset >= from) {
+                end = Some(self.offset_after(&segments, region, up_to, blocking_mode)?);
+                break;
+            }
         }
-        let end_offset = self.offset_after(&segments, region, up_to, blocking_mode)?;
-        listed.retain(|entry| entry.first_offset < end_offset);
-        Ok(listed)
+        match end {
+            Some(end) => self.aborted_in_segments(&segments, from..end, blocking_mode),
+            None => self.check_complete_from(from).map(|()| Vec::new()),
+        }
     }
 
     /// Returns the aborted transactions whose markers are at or after `from`, which must be a local offset.
@@ -70,26 +79,29 @@ impl PartitionView {
         from: Offset,
         blocking_mode: BlockingMode,
     ) -> Result<Vec<AbortedTransaction>, ReadError> {
-        self.aborted_in_segments(&self.segments(), from, blocking_mode)
+        self.aborted_in_segments(&self.segments(), from..Offset(i64::MAX), blocking_mode)
     }
 
     fn aborted_in_segments(
         &self,
         segments: &Segments,
-        from: Offset,
+        offsets: Range<Offset>,
         blocking_mode: BlockingMode,
     ) -> Result<Vec<AbortedTransaction>, ReadError> {
-        let first = segments.floor(from);
         let mut listed = Vec::new();
-        for segment in &segments[first..] {
+        for segment in &segments[segments.floor(offsets.start)..] {
             let entries = segment
                 .transactions
                 .entries_with_mode(blocking_mode)
                 .map_err(|error| segment.read_error(error))?;
-            listed.extend(entries.iter().filter(|entry| entry.last_offset >= from).copied());
+            listed.extend(entries.overlapping(offsets.clone()));
         }
-        // The log start offset moves before segments and their files are deleted. Check it last, so that an
-        // incomplete list is never returned.
+        self.check_complete_from(offsets.start).map(|()| listed)
+    }
+
+    /// Fails if the indexes may lack a transaction after `from`. Call this after reading them, because the log start offset
+    /// moves before segments and their files are deleted.
+    fn check_complete_from(&self, from: Offset) -> Result<(), ReadError> {
         let limits = self.limits();
         if from < limits.log_start {
             let log_start = limits.log_start;
@@ -100,8 +112,7 @@ impl PartitionView {
             return Err(ReadError::Tiered { offset: from });
         }
         // The marker that aborts an earlier record may be in a hole.
-        self.check_skipped(from..limits.end.offset)?;
-        Ok(listed)
+        self.check_skipped(from..limits.end.offset)
     }
 
     /// Returns whether the result of [`PartitionView::aborted_transactions`] can be trusted for `region`.
@@ -237,7 +248,7 @@ fn find_unlisted(
                 let is_listed = |aborted: &AbortedTransaction| {
                     aborted.producer_id == header.producer_id && aborted.last_offset == header.base_offset
                 };
-                if !listed.iter().any(is_listed) {
+                if !listed.overlapping(header.base_offset..header.next_offset()).any(is_listed) {
                     unlisted.insert(index);
                 }
             }

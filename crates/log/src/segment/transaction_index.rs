@@ -1,7 +1,7 @@
 //! The aborted transactions of one segment, stored in Kafka's `.txnindex` format with 34 bytes per entry.
 //!
-//! There are few entries, so the entire file is read on first use and cached. An aborted transaction is
-//! listed in the segment that contains its marker. The first unreadable entry ends the list. The file has no
+//! Entries are small, so the entire file is read on first use and cached. An aborted transaction is
+//! listed in the segment that contains its marker. The first entry that is unreadable or out of order ends the list. The file has no
 //! checksum, and does not exist if the segment has no aborted transactions. A list read from disk is
 //! therefore trusted only for the byte ranges whose transactions have been compared with their markers (see
 //! [`crate::read`]).
@@ -10,7 +10,7 @@
 //! rewritten before a producer snapshot depends on it.
 
 use std::io;
-use std::ops::Range;
+use std::ops::{Deref, Range};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -37,11 +37,48 @@ pub struct AbortedTransaction {
     pub last_stable_offset: Offset,
 }
 
+/// The aborted transactions of a segment, in the order of their markers.
+#[derive(Clone, Default)]
+pub(crate) struct AbortedList {
+    entries: Vec<AbortedTransaction>,
+    /// The largest distance between a transaction's first record and its marker.
+    span_max: i64,
+}
+
+impl AbortedList {
+    fn from_entries(entries: impl IntoIterator<Item = AbortedTransaction>) -> Arc<Self> {
+        let mut list = Self::default();
+        entries.into_iter().for_each(|entry| list.push(entry));
+        Arc::new(list)
+    }
+
+    fn push(&mut self, entry: AbortedTransaction) {
+        self.span_max = self.span_max.max(entry.last_offset.0.saturating_sub(entry.first_offset.0));
+        self.entries.push(entry);
+    }
+
+    /// Returns the transactions that start before the end of `offsets`, and whose markers are not before their start.
+    pub(crate) fn overlapping(&self, offsets: Range<Offset>) -> impl Iterator<Item = &AbortedTransaction> {
+        let first = self.entries.partition_point(|entry| entry.last_offset < offsets.start);
+        let last_marker = Offset(offsets.end.0.saturating_add(self.span_max));
+        let near = self.entries[first..].iter().take_while(move |entry| entry.last_offset < last_marker);
+        near.filter(move |entry| entry.first_offset < offsets.end)
+    }
+}
+
+impl Deref for AbortedList {
+    type Target = [AbortedTransaction];
+
+    fn deref(&self) -> &Self::Target {
+        &self.entries
+    }
+}
+
 pub(crate) struct TransactionIndex {
     disk: Arc<dyn Disk>,
     path: PathBuf,
     /// `None` until the file has been read.
-    entries: DiskMutex<Option<Arc<Vec<AbortedTransaction>>>>,
+    entries: DiskMutex<Option<Arc<AbortedList>>>,
     /// Whether the file may have unflushed data.
     is_dirty: AtomicBool,
     /// Whether the file lacks entries that are in memory.
@@ -88,16 +125,13 @@ impl TransactionIndex {
         self.mark_checked(0..u32::MAX);
     }
 
-    pub(crate) fn entries(&self) -> io::Result<Arc<Vec<AbortedTransaction>>> {
+    pub(crate) fn entries(&self) -> io::Result<Arc<AbortedList>> {
         self.load(&mut self.entries.lock().unpoisoned())
     }
 
     /// Like `entries`, but in non-blocking mode it neither reads the file nor waits for another thread that
     /// is reading it.
-    pub(crate) fn entries_with_mode(
-        &self,
-        blocking_mode: BlockingMode,
-    ) -> io::Result<Arc<Vec<AbortedTransaction>>> {
+    pub(crate) fn entries_with_mode(&self, blocking_mode: BlockingMode) -> io::Result<Arc<AbortedList>> {
         match blocking_mode {
             BlockingMode::Blocking => self.entries(),
             BlockingMode::NonBlocking => {
@@ -107,10 +141,7 @@ impl TransactionIndex {
         }
     }
 
-    fn load(
-        &self,
-        slot: &mut Option<Arc<Vec<AbortedTransaction>>>,
-    ) -> io::Result<Arc<Vec<AbortedTransaction>>> {
+    fn load(&self, slot: &mut Option<Arc<AbortedList>>) -> io::Result<Arc<AbortedList>> {
         if let Some(entries) = slot {
             return Ok(Arc::clone(entries));
         }
@@ -119,7 +150,13 @@ impl TransactionIndex {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             Err(error) => return Err(error),
         };
-        let entries = Arc::new(bytes.chunks_exact(ENTRY_BYTES).map_while(decode).collect::<Vec<_>>());
+        let mut previous = Offset(-1);
+        let is_in_order = |entry: &AbortedTransaction| {
+            std::mem::replace(&mut previous, entry.last_offset) < entry.last_offset
+        };
+        let entries = AbortedList::from_entries(
+            bytes.chunks_exact(ENTRY_BYTES).map_while(decode).take_while(is_in_order),
+        );
         *slot = Some(Arc::clone(&entries));
         Ok(entries)
     }
@@ -128,7 +165,9 @@ impl TransactionIndex {
     /// in memory only.
     pub(crate) fn append(&self, entry: AbortedTransaction) {
         let mut slot = self.entries.lock().unpoisoned();
-        let mut entries = slot.as_ref().expect("existing entries should be loaded before an append").to_vec();
+        // This copies the list only while a reader has it.
+        let entries =
+            Arc::make_mut(slot.as_mut().expect("existing entries should be loaded before an append"));
         entries.push(entry);
         self.is_dirty.store(true, Ordering::Release);
         if !self.is_file_stale.load(Ordering::Acquire) {
@@ -138,7 +177,6 @@ impl TransactionIndex {
                 self.is_file_stale.store(true, Ordering::Release);
             }
         }
-        *slot = Some(Arc::new(entries));
     }
 
     /// Replaces the entries below `up_to` with `listed`, which was rebuilt from the markers.
@@ -150,7 +188,7 @@ impl TransactionIndex {
         let existing = self.load(&mut slot)?;
         listed.extend(existing.iter().filter(|entry| entry.last_offset >= up_to));
         self.is_file_stale.store(true, Ordering::Release);
-        *slot = Some(Arc::new(listed));
+        *slot = Some(AbortedList::from_entries(listed));
         Ok(())
     }
 
@@ -190,12 +228,12 @@ impl TransactionIndex {
 
     /// Caches the entries that the file will contain once it has its final name.
     pub(crate) fn set_cached_entries(&self, entries: Vec<AbortedTransaction>) {
-        *self.entries.lock().unpoisoned() = Some(Arc::new(entries));
+        *self.entries.lock().unpoisoned() = Some(AbortedList::from_entries(entries));
     }
 
     /// Durably replaces all entries. Recovery uses this to rebuild the index from the markers.
     pub(crate) fn replace(&self, entries: Vec<AbortedTransaction>) -> io::Result<()> {
-        if *self.entries()? != entries || entries.is_empty() {
+        if **self.entries()? != entries || entries.is_empty() {
             if entries.is_empty() && !self.disk.exists(&self.path)? {
                 return Ok(());
             }
@@ -205,7 +243,7 @@ impl TransactionIndex {
             file.sync_data()?;
         }
         self.is_file_stale.store(false, Ordering::Release);
-        *self.entries.lock().unpoisoned() = Some(Arc::new(entries));
+        *self.entries.lock().unpoisoned() = Some(AbortedList::from_entries(entries));
         Ok(())
     }
 }
@@ -241,6 +279,21 @@ mod tests {
     use crate::disk::MemoryDisk;
     use std::path::Path;
 
+    proptest::proptest! {
+        #[test]
+        fn the_search_finds_what_a_scan_finds(spans in proptest::collection::vec(1..30_i64, 0..20), start in 0..70_i64, len in 1..20_i64) {
+            let entry = |(marker, span): (i64, i64)| AbortedTransaction {
+                producer_id: ProducerId(0),
+                first_offset: Offset(marker - span),
+                last_offset: Offset(marker),
+                last_stable_offset: Offset(0),
+            };
+            let list = AbortedList::from_entries((30..).step_by(2).zip(spans).map(entry));
+            let scanned = list.iter().filter(|entry| entry.last_offset.0 >= start && entry.first_offset.0 < start + len);
+            proptest::prop_assert!(list.overlapping(Offset(start)..Offset(start + len)).eq(scanned));
+        }
+    }
+
     #[test]
     fn entries_persist_and_a_torn_entry_is_dropped() {
         let disk = MemoryDisk::new();
@@ -257,9 +310,9 @@ mod tests {
         index.append(entry(1));
         index.append(entry(2));
         disk.tamper(path, |bytes| bytes.extend([0; 20])).unwrap();
-        assert_eq!(*open().entries().unwrap(), [entry(1), entry(2)]);
+        assert_eq!(**open().entries().unwrap(), [entry(1), entry(2)]);
         open().replace(vec![entry(2)]).unwrap();
-        assert_eq!(*open().entries().unwrap(), [entry(2)]);
+        assert_eq!(**open().entries().unwrap(), [entry(2)]);
         assert_eq!(disk.metadata(path).unwrap().len_bytes, 34);
     }
 
@@ -276,8 +329,9 @@ mod tests {
         let index = open();
         assert!(index.entries().unwrap().is_empty());
         disk.set_capacity_bytes(Some(0));
+        let later = AbortedTransaction { last_offset: Offset(5), ..entry };
         index.append(entry);
-        index.append(entry);
+        index.append(later);
         assert!(index.sync().is_err() && open().entries().unwrap().is_empty());
         disk.set_capacity_bytes(None);
         disk.inject(crate::disk::Fault::Sync(io::ErrorKind::Other));
@@ -285,6 +339,6 @@ mod tests {
         index.sync().unwrap();
         disk.sync_dir(Path::new("/")).unwrap();
         let reopened = TransactionIndex::new(Arc::new(disk.after_power_cut(0)), path.to_owned());
-        assert_eq!(*reopened.entries().unwrap(), [entry, entry]);
+        assert_eq!(**reopened.entries().unwrap(), [entry, later]);
     }
 }
