@@ -23,9 +23,9 @@ const ANCESTORS_KEY: &str = "klamm.metadata.history.ancestors";
 
 /// The amount by which a recovery advances every epoch, so that it exceeds any epoch that the lost part of
 /// the log may have used.
-const EPOCH_MARGIN: i32 = 10_000;
+pub(crate) const EPOCH_MARGIN: i32 = 10_000;
 /// The equivalent margin for producer IDs and for offsets, which also serve as broker epochs.
-const OFFSET_MARGIN: i64 = 100_000_000;
+pub(crate) const OFFSET_MARGIN: i64 = 100_000_000;
 
 /// A positive number that identifies one metadata log among all logs ever written under a cluster ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,7 +53,7 @@ impl HistoryId {
     /// Returns the ID of the log that `image` was replayed from.
     #[must_use]
     pub fn from_image(image: &MetadataImage) -> Option<Self> {
-        image.config_value(&ConfigResource::broker(PLACEHOLDER_BROKER), KEY)?.parse().ok()
+        config_value(image, KEY)?.parse().ok()
     }
 
     /// Returns the ID that `record` sets, if it sets one.
@@ -71,7 +71,13 @@ impl HistoryId {
     }
 }
 
-fn config_record(key: &'static str, value: String) -> MetadataRecord {
+/// Returns a value that the controller has stored for itself.
+pub(crate) fn config_value<'a>(image: &'a MetadataImage, key: &str) -> Option<&'a str> {
+    image.config_value(&ConfigResource::broker(PLACEHOLDER_BROKER), key).map(|value| &**value)
+}
+
+/// Returns the record that stores such a value.
+pub(crate) fn config_record(key: &'static str, value: String) -> MetadataRecord {
     let resource = ConfigResource::broker(PLACEHOLDER_BROKER);
     let record = ConfigRecord {
         resource_type: resource.resource_type.code(),
@@ -100,7 +106,7 @@ impl Ancestor {
             let (id, end) = entry.split_once(':')?;
             Some(Self { id: id.parse().ok()?, end: Offset(end.parse().ok()?) })
         };
-        let list = image.config_value(&ConfigResource::broker(PLACEHOLDER_BROKER), ANCESTORS_KEY);
+        let list = config_value(image, ANCESTORS_KEY);
         list.map(|list| list.split(',').filter_map(parse).collect()).unwrap_or_default()
     }
 }

@@ -8,6 +8,7 @@ pub mod typed_request;
 
 pub mod acl;
 pub mod config;
+pub mod epoch_skips;
 pub mod features;
 pub mod quota;
 pub mod record;

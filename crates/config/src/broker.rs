@@ -26,9 +26,7 @@ use super::{
     listeners::{self, HostPort, Listener, ListenerSettings, SecurityProtocol, resolve_listeners},
     metadata_log::MetadataLogLimits,
     problem::Problem,
-    quorum::{
-        ControllerQuorum, NodeRole, add_cluster_defaults, bootstrap_servers, node_role, replication_warning,
-    },
+    quorum::{ControllerQuorum, NodeRole, add_cluster_defaults, bootstrap_servers, node_role},
     reader::ConfigReader,
     remote::{RemoteConfig, SYSTEM_ENABLE},
     sources::RawSetting,
@@ -254,7 +252,6 @@ impl BrokerConfig {
             check_quorum(&reader, node_id)?;
             None
         };
-        warnings.extend(controller_quorum.as_ref().and_then(|quorum| replication_warning(&reader, quorum)));
         // `controller.quorum.voters` identifies the node by its ID, and takes precedence.
         let has_voters = !reader.list("controller.quorum.voters").unwrap_or_default().is_empty();
         let sole_controller =
@@ -584,20 +581,6 @@ mod tests {
             }
         }
         assert!(load_error(&["listeners=PLAINTEXT://0.0.0.0:1"]).contains("advertised.listeners"));
-    }
-
-    #[test]
-    fn a_default_replication_factor_of_1_in_a_cluster_causes_a_warning() {
-        let warnings = |more: &[&str]| {
-            let set = [
-                "controller.quorum.voters=1@a:1,2@b:1,3@c:1",
-                "listeners=PLAINTEXT://a:2,CONTROLLER://a:1",
-                "controller.listener.names=CONTROLLER",
-            ];
-            loaded(&[&set, more].concat()).expect("the configuration is valid").warnings
-        };
-        assert!(warnings(&[])[0].contains("set default.replication.factor=3"));
-        assert!(warnings(&["default.replication.factor=3"]).is_empty());
     }
 
     #[test]

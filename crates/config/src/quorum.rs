@@ -141,22 +141,6 @@ pub(super) fn add_cluster_defaults(values: &mut BTreeMap<String, String>) {
     }
 }
 
-/// Returns a warning if new topics in this cluster get only one replica. A controller's
-/// `default.replication.factor` always takes effect. A broker's only does if it is set explicitly.
-pub(super) fn replication_warning(reader: &ConfigReader<'_>, quorum: &ControllerQuorum) -> Option<String> {
-    const KEY: &str = "default.replication.factor";
-    let takes_effect = quorum.voter.is_some() || reader.is_set(KEY);
-    // Most brokers that are the only controller are also the only broker.
-    let may_be_alone = reader.list("process.roles").is_some_and(|roles| roles.len() > 1)
-        && [VOTERS, SERVERS].iter().all(|key| reader.list(key).unwrap_or_default().len() <= 1);
-    (takes_effect && !may_be_alone && reader.int(KEY) == 1).then(|| {
-        format!(
-            "{KEY} is 1, so a topic that is created without a replication factor loses records if a \
-             single disk fails; with three or more brokers, set {KEY}=3 and min.insync.replicas=2"
-        )
-    })
-}
-
 impl ControllerQuorum {
     pub(super) fn parse(reader: &ConfigReader<'_>, node_id: i32, role: NodeRole) -> Result<Self, Problem> {
         let ms = |key| reader.unsigned_or(key, 0);

@@ -31,6 +31,8 @@ pub(crate) const DELETED: &str = ".deleted";
 pub(crate) const CLEANED: &str = ".cleaned";
 /// The suffix of a finished segment that is about to replace others.
 pub(crate) const SWAP: &str = ".swap";
+/// The suffix of a segment that is being copied from another replica. A startup deletes every file that ends in `.tmp`.
+pub(crate) const COPIED: &str = ".copy.tmp";
 /// Marks a corrupt tail that was saved. It is followed by the tail's start position in its segment.
 const SAVED_TAIL: &str = ".corrupt-";
 /// The file that records the start offset of each leader epoch.

@@ -3,11 +3,13 @@
 //! Reading a hole fails, so that no consumer or follower skips records that another replica may still have. A lost head is a
 //! hole too, and does not raise the log start offset, which the followers would adopt.
 //!
-//! **Invariant:** a hole survives restarts. It ends when its offsets are deleted or truncated, or when the caller gives it up.
+//! **Invariants:** a hole survives restarts. It ends when its offsets are deleted, truncated or [refilled](crate::refill). No
+//! segment has a batch in a hole.
 
 use std::ops::Range;
 
 use klamm_protocol::ids::Offset;
+use klamm_util::sort::SharedSort;
 
 use crate::error::LogError;
 use crate::log::Log;
@@ -26,19 +28,19 @@ impl Log {
         self.view.publish_tiered(false);
     }
 
-    /// Lets readers skip the `lost` offsets at the start of a hole, because no replica has them. If the log starts there, its
-    /// start offset rises.
-    pub fn give_up(&mut self, lost: &Range<Offset>) {
-        let mut holes = self.view.holes();
-        let Some(hole) = holes.iter_mut().find(|hole| hole.start == lost.start) else { return };
-        hole.start = lost.end.min(hole.end);
-
-        let limits = self.view.limits();
-        if lost.start == limits.log_start {
-            self.raise_log_start(hole.start.min(limits.high_watermark.offset));
-        }
+    /// Adds holes, and joins those that touch.
+    pub(crate) fn add_holes(&self, mut holes: Vec<Range<Offset>>) {
+        holes.extend(self.view.holes());
+        holes.retain(|hole| !hole.is_empty());
+        holes.shared_sort_by_key(|hole| hole.start);
+        holes.dedup_by(|next, hole| {
+            let touches = next.start <= hole.end;
+            if touches {
+                hole.end = hole.end.max(next.end);
+            }
+            touches
+        });
         self.view.publish_holes(holes);
-        self.list_segments();
     }
 
     /// Lists the closed segments after they have changed. A failure only leaves the new ones unlisted until the next call.
@@ -48,17 +50,42 @@ impl Log {
         }
     }
 
+    /// Adds the segment that a roll has closed to the list.
+    pub(crate) fn list_last_closed(&self) {
+        let segments = self.view.segments();
+        let [.., closed, active] = &segments[..] else { return };
+        let entry = ListedSegment {
+            base: closed.base_offset(),
+            end: active.base_offset(),
+            size_bytes: closed.size_bytes(),
+        };
+        if self.config.detects_holes
+            && !segment_list::append(&*self.disk, &self.dir, entry, segments.len() - 1).unwrap_or(false)
+        {
+            self.list_segments();
+        }
+    }
+
     pub(crate) fn list_segments_durably(&self) -> Result<(), LogError> {
         self.unlist_segments(Offset(0)..Offset(0))
     }
 
-    /// Durably removes the segments with these offsets from the list, before their files change.
+    /// Durably removes the segments and holes with these offsets from the list, before their files change.
     pub(crate) fn unlist_segments(&self, offsets: Range<Offset>) -> Result<(), LogError> {
+        self.list_only(&|entry| entry.end <= offsets.start || offsets.end <= entry.base)
+    }
+
+    /// Durably removes the segments that begin at these offsets from the list, before they are replaced.
+    pub(crate) fn unlist_all_but_holes(&self, offsets: Range<Offset>) -> Result<(), LogError> {
+        self.list_only(&|entry| entry.is_hole() || !offsets.contains(&entry.base))
+    }
+
+    fn list_only(&self, is_kept: &dyn Fn(&ListedSegment) -> bool) -> Result<(), LogError> {
         if !self.config.detects_holes {
             return Ok(());
         }
         let mut entries = self.listed_segments();
-        entries.retain(|entry| entry.end <= offsets.start || offsets.end <= entry.base);
+        entries.retain(is_kept);
         match segment_list::write_durably(&*self.disk, &self.dir, &entries) {
             Err(error) if error.is_full() && self.view.holes().is_empty() => {
                 segment_list::remove(&*self.disk, &self.dir)
@@ -76,9 +103,6 @@ impl Log {
         });
 
         // The next process must find the holes again.
-        let holes = self.view.holes();
-        let is_open =
-            |entry: &ListedSegment| holes.iter().any(|hole| entry.base < hole.end && hole.start < entry.end);
-        closed.chain(self.missing_segments.iter().copied().filter(is_open)).collect()
+        closed.chain(self.view.holes().into_iter().map(ListedSegment::hole)).collect()
     }
 }

@@ -31,13 +31,17 @@ mod flush_state;
 mod holes;
 mod journal;
 mod log;
+mod loss_markers;
 mod plan;
+mod refill;
 mod removal;
 mod repair;
+mod replaced;
 mod reserve;
 mod retention;
 mod truncate;
 mod upkeep;
+mod vanished;
 mod verification;
 mod write;
 
@@ -71,6 +75,7 @@ pub use producer::{
 };
 pub use quarantine::QuarantinedRange;
 pub use read::{CheckedRead, Corruption, PartitionView, ReadBuffer, Segments, TimestampOffset};
+pub use refill::Refill;
 pub use removal::Removal;
 pub use reserve::Reserve;
 pub use retention::{HeadTruncation, RetentionLimits};

@@ -25,7 +25,6 @@ use crate::producer::{ProducerState, Verifications, write_snapshot};
 use crate::read::{PartitionView, Segments};
 use crate::removal::PendingRemovals;
 use crate::segment::Segment;
-use crate::segment_list::ListedSegment;
 
 /// A flush also writes the index files once this many entries are unwritten.
 const UNWRITTEN_INDEX_ENTRIES_MAX: usize = 256;
@@ -54,8 +53,6 @@ pub struct Log {
     pub(crate) has_stale_checkpoint: bool,
     pub(crate) poisoned: Option<String>,
     pub(crate) is_interrupted: bool,
-    /// The listed segments that were not found when the log was opened.
-    pub(crate) missing_segments: Vec<ListedSegment>,
     /// Segments that were removed from the head of the log but whose files have not been renamed yet.
     pub(crate) pending_removals: Arc<PendingRemovals>,
 }
@@ -390,7 +387,7 @@ impl Log {
         *last = Arc::new(last.to_closed(&self.disk, &self.dir));
         list.push(Arc::clone(&next.segment));
         self.view.publish_segments(Segments::new(list));
-        self.list_segments();
+        self.list_last_closed();
 
         self.active = next;
         self.version += 1;

@@ -117,6 +117,11 @@ impl Removal {
                 synced => synced.map_err(LogError::io("sync", dir))?,
             }
         }
+        if !is_start_durable && !bases.is_empty() {
+            // After a crash, the list would make these segments look lost. The next roll writes it again.
+            let PendingRemovals { disk, dir, .. } = &*self.pending_removals;
+            remove_if_exists(&**disk, &dir.join(files::SEGMENT_LIST))?;
+        }
         self.pending_removals.rename(bases, is_start_durable && !self.is_tiered)
     }
 

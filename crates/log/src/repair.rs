@@ -142,7 +142,7 @@ impl Log {
         (is_complete && size_bytes == range.len_bytes() as usize).then_some(batches)
     }
 
-    fn remove_snapshots_after(&self, offset: Offset) -> Result<(), LogError> {
+    pub(crate) fn remove_snapshots_after(&self, offset: Offset) -> Result<(), LogError> {
         let snapshots = list_snapshots(&*self.disk, &self.dir).map_err(LogError::io("list", &self.dir))?;
         for snapshot in snapshots.into_iter().filter(|snapshot| *snapshot > offset) {
             remove_if_exists(&*self.disk, &snapshot_path(&self.dir, snapshot))?;

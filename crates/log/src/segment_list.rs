@@ -1,12 +1,13 @@
 //! The list of a log's closed segments, with which a later process tells a lost file from a gap that compaction has left.
 //!
-//! Each entry has its own checksum, and is true by itself. The file is therefore overwritten in place, and flushed with the
+//! Each entry has its own checksum, and is true by itself. The file is therefore extended or overwritten in place, and flushed with the
 //! segments: a power cut can only lose entries.
 //!
 //! **Invariant:** an entry is removed durably before its segment is shortened or replaced. Entries below the log start offset
 //! mean nothing, so retention does not update the list.
 
 use std::io::{self, ErrorKind};
+use std::ops::Range;
 use std::path::Path;
 
 use bytes::{Buf, BufMut};
@@ -31,6 +32,17 @@ pub(crate) struct ListedSegment {
     pub(crate) size_bytes: u32,
 }
 
+impl ListedSegment {
+    /// Returns the entry for a hole, whose size no file has.
+    pub(crate) fn hole(offsets: Range<Offset>) -> Self {
+        Self { base: offsets.start, end: offsets.end, size_bytes: u32::MAX }
+    }
+
+    pub(crate) fn is_hole(&self) -> bool {
+        self.size_bytes == u32::MAX
+    }
+}
+
 /// Returns the intact entries of the list in `dir`.
 pub(crate) fn read(disk: &dyn Disk, dir: &Path) -> Result<Vec<ListedSegment>, LogError> {
     let path = dir.join(SEGMENT_LIST);
@@ -49,6 +61,24 @@ pub(crate) fn write(disk: &dyn Disk, dir: &Path, entries: &[ListedSegment]) -> i
         file.set_len(bytes.len() as u64)?;
     }
     Ok(())
+}
+
+/// Adds the last of `closed_count` segments. Returns false if the list must be replaced instead, because it lacks earlier
+/// entries, or because half of them are for deleted segments.
+pub(crate) fn append(
+    disk: &dyn Disk,
+    dir: &Path,
+    entry: ListedSegment,
+    closed_count: usize,
+) -> io::Result<bool> {
+    let file = disk.open(&dir.join(SEGMENT_LIST), OpenMode::Create)?;
+    let len = file.len()? as usize;
+    let may_extend = len.is_multiple_of(ENTRY_BYTES)
+        && (closed_count - 1..2 * closed_count).contains(&(len / ENTRY_BYTES));
+    if may_extend {
+        write_all_at(&*file, &encode(&[entry]), len as u64)?;
+    }
+    Ok(may_extend)
 }
 
 /// Replaces the list so that no old entry can return.

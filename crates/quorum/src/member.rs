@@ -33,6 +33,8 @@
 //!   copy of the log.
 //! - For a limited time after its start, a candidate needs the consent of every voter that responds, and after a crash that of
 //!   all. A majority may include a disk that has forgotten committed records.
+//! - A voter is *unconfirmed* from its start until it has caught up with a leader. A candidate that wins without some voter,
+//!   and only with an unconfirmed one, [skips to a new era](klamm_cluster::epoch_skips), so no forgotten epoch is used again.
 //! - A member that started with an empty disk is restricted until it has followed a leader up to the high
 //!   watermark. It does not vote for a candidate that has records, and it stands for election only while it
 //!   has none itself. The loss of a voter's disk therefore loses no committed record, even where voters are
@@ -116,8 +118,10 @@ pub struct Member {
     /// When this node next starts an election, gives up on the current one, or leaves the resigned role.
     election_at: MonoMs,
     deadline: MonoMs,
-    /// The end of [`MemberSettings::recovery_wait_ms`], which begins when a majority first consents.
+    /// The end of the wait for more voters, which begins when a majority with an unconfirmed voter first consents.
     recovery_until: Option<MonoMs>,
+    /// Whether this process has led, or has caught up with a leader.
+    is_confirmed: bool,
     has_joined: bool,
     is_stopping: bool,
     /// Whether this node was the most recent leader.
@@ -159,6 +163,7 @@ impl Member {
         let mut member = Self {
             observer: Observer::new(settings.observer.clone(), election.epoch, committed, seed as usize),
             recovery_until: None,
+            is_confirmed: false,
             settings,
             role: if election.leader == Some(own_id) { Role::Resigned } else { Role::Follower },
             role_epoch: election.epoch,
@@ -216,8 +221,9 @@ impl Member {
         }
         self.advance(cx);
 
-        if self.observer.is_caught_up() || self.leading_epoch().is_some() {
-            self.recovery_until = Some(MonoMs(0));
+        if self.observer.is_caught_up() && self.observer.has_live_leader() || self.leading_epoch().is_some() {
+            self.is_confirmed = true;
+            self.recovery_until = None;
         }
         self.was_last_leader &= self.followed_leader().is_none();
         if !self.has_joined && (self.observer.is_caught_up() || self.vote().is_some()) {
@@ -239,6 +245,12 @@ impl Member {
     #[must_use]
     pub fn deadline(&self) -> MonoMs {
         self.deadline
+    }
+
+    /// Until when this node waits for more voters, although a majority would elect it.
+    #[must_use]
+    pub fn recovery_until(&self) -> Option<MonoMs> {
+        self.recovery_until
     }
 
     /// The offset below which all records are committed and present in the local log.
@@ -593,7 +605,8 @@ impl Member {
             }
         };
 
-        let reply = Reply { error, is_granted, leader: self.leader_hint(cx.log) };
+        let reply =
+            Reply { error, is_granted, is_unconfirmed: !self.is_confirmed, leader: self.leader_hint(cx.log) };
         self.actions.push(Action::Respond(caller, Response::Reply(reply)));
     }
 

@@ -308,6 +308,11 @@ impl Observer {
         self.download = None;
     }
 
+    /// Makes `epoch` the one that [`Self::begin_epoch`] starts next, unless it has been reached.
+    pub(crate) fn skip_to(&mut self, epoch: LeaderEpoch) {
+        self.epoch = self.epoch.max(LeaderEpoch(epoch.0 - 1));
+    }
+
     /// Records that all records below `watermark` are committed. Used while this node is the leader.
     pub(crate) fn commit(&mut self, watermark: Offset) {
         self.watermark = self.watermark.max(watermark);

@@ -56,7 +56,7 @@ impl Node {
             panic!("{requests:?}")
         };
         let leader = LeaderHint { epoch: vote.epoch, leader: NodeId(-1), address: None };
-        let reply = Reply { error: ErrorCode::None, is_granted: true, leader };
+        let reply = Reply { error: ErrorCode::None, is_granted: true, is_unconfirmed: false, leader };
         self.handle(Event::RequestCompleted(*request_id, Ok(Response::Reply(reply))))
     }
 

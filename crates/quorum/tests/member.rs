@@ -203,7 +203,7 @@ fn empty_disk_does_not_bootstrap_until_all_voters_respond() {
             leader: NodeId(leader),
             address: None,
         };
-        Ok(Response::Reply(Reply { error: ErrorCode::None, is_granted, leader: hint }))
+        Ok(Response::Reply(Reply { error: ErrorCode::None, is_granted, is_unconfirmed: false, leader: hint }))
     };
 
     let others = new.handle(now, &empty, Event::RequestCompleted(request_ids[0], reply(true, -1)));

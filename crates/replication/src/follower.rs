@@ -8,6 +8,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{LeaderEpoch, Offset};
+use klamm_protocol::records::{ScannedEntry, scan_batches};
 
 use crate::copying::{InvalidBatch, common_end, complete_batches};
 
@@ -143,6 +144,17 @@ pub fn next_step(
     Ok(match reset_to {
         Some(offset) => Step::ResetAndAppend(offset, batches),
         None => Step::Append(batches),
+    })
+}
+
+/// Returns whether compaction has removed any record between `from` and the end of `batches`.
+#[must_use]
+pub fn has_gap(from: Offset, batches: &Bytes) -> bool {
+    let mut next = from;
+    scan_batches(batches).flatten().any(|scanned| {
+        let ScannedEntry::Batch(batch) = scanned else { return false };
+        let start = std::mem::replace(&mut next, batch.header.next_offset());
+        i64::from(batch.header.record_count) < next.0 - start.0
     })
 }
 

@@ -9,6 +9,7 @@
 
 pub mod copying;
 pub mod follower;
+pub mod holes;
 pub mod leader;
 pub mod session;
 pub mod throttle;

@@ -98,7 +98,6 @@ impl Simulation {
         let settings = ControllerSettings {
             node: NodeId(100),
             partition_count_default: 1,
-            replication_factor_default: 1,
             static_config: Arc::default(),
         };
         let mut this = Self {

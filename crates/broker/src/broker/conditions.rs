@@ -159,13 +159,7 @@ impl Broker {
 
     fn replica_conditions(&self) -> Vec<Condition> {
         let now = self.host.mono();
-        let mut conditions = Vec::from_iter(self.dirs.rescued().iter().map(|path| {
-            ConditionKind::LostRecords.with(format!(
-                "{} has committed records that its partition lost in an election; read them with `klamm debug dump`, and then delete the directory",
-                path.display()
-            ))
-        }));
-
+        let mut conditions = Vec::new();
         for topic in self.topics.load().topics() {
             for (index, replica) in (0..).map(PartitionIndex).zip(topic.partitions.load().iter()) {
                 let name = &topic.name;
@@ -191,13 +185,6 @@ impl Broker {
                         ConditionKind::CorruptReplica
                             .with(format!("{name}-{index} is damaged, and {advice}: {damage}")),
                     );
-                }
-                if let Some(lost) = partition.lost_offsets() {
-                    conditions.push(ConditionKind::LostRecords.with(format!(
-                        "{name}-{index} has lost the files with offsets {} to {}, which consumers skip, and transactions that were aborted there may appear committed; restore the files on every replica or accept the loss, and restart the node",
-                        lost.start,
-                        lost.end.plus(-1)
-                    )));
                 }
                 if partition.held_back_since().is_some_and(|since| now.since_ms(since) >= HELD_BACK_MS_MIN) {
                     conditions.push(ConditionKind::CompactionHeldBack.with(format!(
@@ -355,7 +342,8 @@ impl Broker {
 }
 
 pub(crate) fn disk_conditions(dirs: &LogDirs) -> Vec<Condition> {
-    let mut conditions = Vec::new();
+    let mut conditions =
+        Vec::from_iter(dirs.losses().into_values().map(|message| ConditionKind::LostRecords.with(message)));
     for disk in dirs.disks() {
         let state = match disk.state {
             DiskState::Healthy => continue,
@@ -376,8 +364,7 @@ pub(crate) fn render_counts(out: &mut Exposition, conditions: &[Condition]) {
     }
 }
 
-/// Describes each setting in the node's configuration that has no effect. The usual one is `min.insync.replicas`, which the
-/// controller stores as a cluster default at its first start. Values are not shown, because they may be secret.
+/// Describes each setting in the node's configuration that has no effect. Values are not shown, because they may be secret.
 pub(crate) fn overridden_settings(layers: &ConfigLayers, config: &BrokerConfig) -> Vec<String> {
     let scopes = [(&layers.broker, config.node_id.to_string()), (&layers.cluster, "default".to_owned())];
     let describe = |key| {

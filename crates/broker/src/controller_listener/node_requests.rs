@@ -7,7 +7,7 @@ use klamm_cluster::controller::liveness::{ClockReading, Heartbeat};
 use klamm_cluster::controller::requests::{self, TypedRequest};
 use klamm_cluster::controller::{
     AlterPartitions, ApiError, BrokerIdentity, ControllerCommand, DirectoryAssignment, IsrRequest, LogEnd,
-    NodeRegistration, RegisterBroker, ReturningBroker, UnfenceBrokers, WithdrawalCause,
+    NodeRegistration, RegisterBroker, ReturningBroker, WithdrawalCause,
 };
 use klamm_cluster::features::KRAFT_VERSION;
 use klamm_cluster::image::{BrokerRegistration, Endpoint, FeatureRange, MetadataImage, RecoveryState};
@@ -197,12 +197,11 @@ pub(super) async fn heartbeat(
     if unfencing.is_some() {
         let returning =
             ReturningBroker { identity: broker, has_crashed: request.has_crashed, log_ends, waited_ms: 0 };
-        let command = node.with_liveness(active.epoch, |liveness| UnfenceBrokers {
-            brokers: liveness.add_returning(now, returning),
-            reports: liveness.reports.clone(),
-            silent: liveness.silent(now, &image),
-            wait: node.config.recovery_wait(),
+        let command = node.with_liveness(active.epoch, |liveness| {
+            liveness.add_returning(now, returning);
+            liveness.unfencing(now, &image, node.config.recovery_wait(), Some(broker.node))
         });
+        active.set_returning(command.clone());
         match node.call_active(requests::unfence_brokers(command)).await {
             Ok(unfenced) => outcome.is_fenced = !unfenced.contains(&broker),
             Err(error) => return error_response(error),

@@ -83,7 +83,10 @@ pub(super) async fn handle(cx: RequestContext, request: ListOffsetsRequest) -> L
     };
 
     if !has_lookup && uncommitted.is_empty() {
-        let response = build_response(&cx.broker.topics.load(), &request, cx.version, &mut Vec::new());
+        let mut response = build_response(&cx.broker.topics.load(), &request, cx.version, &mut Vec::new());
+        if request.replica_id == DEBUGGING_CONSUMER_ID {
+            add_replica_state(&cx.broker.topics.load(), &mut response);
+        }
         return with_scheduled_counts(&cx.broker, response);
     }
 
@@ -108,6 +111,24 @@ pub(super) async fn handle(cx: RequestContext, request: ListOffsetsRequest) -> L
     let (mut response, searches) = host.offload(Pool::ColdRead, build).await;
     Box::pin(search_tiered(&cx.broker, searches, timeout_ms, version, &mut response)).await;
     with_scheduled_counts(&cx.broker, response)
+}
+
+/// Adds Klamm's tagged fields for a broker that repairs its own replica from this one.
+fn add_replica_state(index: &TopicIndex, response: &mut ListOffsetsResponse) {
+    for entries in &mut response.topics {
+        let Some(topic) = index.by_name(&entries.name) else { continue };
+        for entry in &mut entries.partitions {
+            let Ok(replica) = topic.replica(PartitionIndex(entry.partition_index)) else { continue };
+            let corrupt = replica
+                .view
+                .corruptions()
+                .into_iter()
+                .map(|corrupt| corrupt.range.offset..corrupt.range.end_offset);
+            let unreadable = replica.view.holes().into_iter().chain(corrupt);
+            entry.unreadable_offsets = unreadable.flat_map(|range| [range.start.0, range.end.0]).collect();
+            entry.tombstone_end = replica.tombstone_end().0;
+        }
+    }
 }
 
 /// Adds Klamm's tagged fields for the partitions of schedule topics.

@@ -7,13 +7,14 @@
 use std::sync::{Arc, Mutex};
 
 use klamm_cluster::controller::requests::TypedRequest;
-use klamm_cluster::controller::{Controller, ControllerCommand};
+use klamm_cluster::controller::{Controller, ControllerCommand, UnfenceBrokers};
+use klamm_cluster::epoch_skips::EpochSkip;
 use klamm_cluster::record::MetadataRecord;
 use klamm_protocol::ids::{LeaderEpoch, NodeId, Offset};
 use klamm_util::sync::Poison;
 use tokio::sync::{mpsc, oneshot};
 
-use super::controller_host::{CommandOutcome, ControllerHost, ControllerMessage};
+use super::controller_host::{CommandOutcome, ControllerHost, ControllerMessage, Reported};
 use super::error::ControllerCallError;
 use super::log::MetadataLog;
 use crate::observability::quorum::QuorumMetrics;
@@ -28,7 +29,7 @@ pub(crate) struct ActiveController {
     pub(crate) epoch: LeaderEpoch,
     pub(super) log: MetadataLog,
     commands: mpsc::Sender<ControllerMessage>,
-    stalled_brokers: Arc<Mutex<Vec<NodeId>>>,
+    reported: Arc<Mutex<Reported>>,
 }
 
 impl ActiveController {
@@ -42,6 +43,7 @@ impl ActiveController {
         epoch: LeaderEpoch,
         end: Offset,
         bootstrap: Option<Vec<MetadataRecord>>,
+        skips: Vec<EpochSkip>,
         metrics: Arc<QuorumMetrics>,
     ) -> Self {
         let log = MetadataLog::new(end);
@@ -50,6 +52,7 @@ impl ActiveController {
         let startup_commands = [
             ControllerCommand::AbortOpenTransaction,
             ControllerCommand::Bootstrap(bootstrap),
+            ControllerCommand::SkipEpochs(skips),
             ControllerCommand::AssignHistoryId,
         ];
         for command in startup_commands {
@@ -58,14 +61,20 @@ impl ActiveController {
         }
 
         let controller_host = ControllerHost::new(host.clone(), log.clone(), controller, metrics);
-        let stalled_brokers = controller_host.stalled_brokers.clone();
+        let reported = controller_host.reported.clone();
         host.spawn("controller", controller_host.run(receiver));
-        Self { epoch, log, commands, stalled_brokers }
+        Self { epoch, log, commands, reported }
     }
 
     /// Calls [`Controller::set_stalled_brokers`] before the next decision.
     pub(crate) fn set_stalled_brokers(&self, brokers: Vec<NodeId>) {
-        *self.stalled_brokers.lock().unpoisoned() = brokers;
+        self.reported.lock().unpoisoned().stalled_brokers = brokers;
+    }
+
+    /// Calls [`Controller::set_returning`] before the next decision.
+    pub(crate) fn set_returning(&self, returning: UnfenceBrokers) {
+        self.reported.lock().unpoisoned().returning =
+            (!returning.brokers.is_empty()).then(|| Arc::new(returning));
     }
 
     /// Returns the end of the committed records, which include those of every call that has returned.

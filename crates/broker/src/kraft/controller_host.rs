@@ -12,7 +12,9 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 
-use klamm_cluster::controller::{Controller, ControllerCommand, ControllerReply, DecisionContext};
+use klamm_cluster::controller::{
+    Controller, ControllerCommand, ControllerReply, DecisionContext, UnfenceBrokers,
+};
 use klamm_protocol::ids::{NodeId, Offset};
 use klamm_util::sync::Poison;
 use tokio::sync::{mpsc, oneshot};
@@ -47,7 +49,14 @@ pub(super) struct ControllerHost {
     /// Uncommitted commands, in the order in which they were decided.
     pending: VecDeque<PendingCommand>,
     metrics: Arc<QuorumMetrics>,
-    pub(super) stalled_brokers: Arc<Mutex<Vec<NodeId>>>,
+    pub(super) reported: Arc<Mutex<Reported>>,
+}
+
+/// What the brokers' heartbeats have reported.
+#[derive(Clone, Default)]
+pub(super) struct Reported {
+    pub(super) stalled_brokers: Vec<NodeId>,
+    pub(super) returning: Option<Arc<UnfenceBrokers>>,
 }
 
 struct PendingCommand {
@@ -66,7 +75,7 @@ impl ControllerHost {
         controller: Controller,
         metrics: Arc<QuorumMetrics>,
     ) -> Self {
-        Self { host, log, controller, pending: VecDeque::new(), metrics, stalled_brokers: Arc::default() }
+        Self { host, log, controller, pending: VecDeque::new(), metrics, reported: Arc::default() }
     }
 
     #[cfg(test)]
@@ -99,7 +108,9 @@ impl ControllerHost {
     /// Decides a command and queues its records for the next write.
     pub(super) fn decide(&mut self, command: ControllerCommand, reply_to: ReplySender) {
         let started_us = self.host.mono_us();
-        self.controller.set_stalled_brokers(self.stalled_brokers.lock().unpoisoned().clone());
+        let Reported { stalled_brokers, returning } = self.reported.lock().unpoisoned().clone();
+        self.controller.set_stalled_brokers(stalled_brokers);
+        self.controller.set_returning(returning);
         let before = self.controller.clone();
         let mut reply = None;
         let host = &self.host;

@@ -14,6 +14,18 @@ use klamm_protocol::wire::EncodeError;
 /// An error that makes the metadata log unusable.
 #[derive(Debug, thiserror::Error)]
 pub enum MetadataError {
+    /// The quorum has continued without records that this running node has applied.
+    #[error(
+        "the controllers have lost the metadata after offset {offset}, which this node has in {}; start it again, and it \
+         follows them",
+        path.display()
+    )]
+    Forgotten {
+        /// The log's directory.
+        path: PathBuf,
+        /// Where the controllers' log has ended.
+        offset: Offset,
+    },
     /// An operation on the log's files failed.
     #[error(transparent)]
     Log(#[from] LogError),

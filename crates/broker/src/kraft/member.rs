@@ -11,6 +11,7 @@
 
 mod actions;
 mod compaction;
+mod forgotten;
 mod lineage;
 mod requests;
 mod status;
@@ -211,6 +212,7 @@ type CompletedRequest = (RequestId, Address, Result<Response, QuorumRequestError
 
 struct MemberTask {
     host: Host,
+    settings: MemberSettings,
     member: Member,
     replica: MetadataReplica,
     replay: Replay,
@@ -301,7 +303,7 @@ impl MemberTask {
         let cluster_id = settings.observer.cluster_id.as_str().into();
         let seed = host.random() as u64;
         let quiet_until = host.mono().plus_ms(STARTUP_QUIET_MS);
-        let member = Member::new(settings, start, &replica.summary(), host.mono(), seed);
+        let member = Member::new(settings.clone(), start, &replica.summary(), host.mono(), seed);
         let (published, observed) = watch::channel(ObservedCluster {
             voters: replica.summary().voters,
             ..ObservedCluster::default()
@@ -310,6 +312,7 @@ impl MemberTask {
 
         let task = Self {
             host: host.clone(),
+            settings,
             member,
             replica,
             replay: Replay::from_image(image),
@@ -403,18 +406,34 @@ impl MemberTask {
                     stop_deadline = Some(self.host.mono().plus_ms(self.log.request_timeout_ms));
                     Event::Stop
                 }
-                Some((request_id, from, result)) = self.responses.recv() => match self.check_history(&from, result) {
-                    Ok(result) => self.handle_response(request_id, from, result),
-                    Err(error) => {
+                Some((request_id, from, result)) = self.responses.recv() => {
+                    let handled = Box::pin(self.accept_response(request_id, from, result)).await;
+                    let event;
+                    (self, event) = handled.inspect_err(|error| {
                         published.send_modify(|observed| observed.failure = Some(error.to_string()));
-                        return Err(error);
-                    }
-                },
+                    })?;
+                    event
+                }
                 Some(command) = commands.recv() => self.accept_command(command),
                 () = decided => Event::Woken,
                 () = self.host.sleep_until(deadline) => Event::Woken,
             };
         }
+    }
+
+    /// Returns the event for a response, unless its leader lacks what this node has.
+    async fn accept_response(
+        mut self,
+        request_id: RequestId,
+        from: Address,
+        result: Result<Response, QuorumRequestError>,
+    ) -> Result<(Self, Event), MetadataError> {
+        let result = self.check_history(&from, result)?;
+        if let Some(forgotten) = result.as_ref().ok().and_then(|response| self.find_forgotten(response)) {
+            return Ok((self.start_over(forgotten).await?, Event::Woken));
+        }
+        let event = self.handle_response(request_id, from, result);
+        Ok((self, event))
     }
 
     /// Stores the reply channel of `command`, and returns the event for the state machine.
@@ -466,6 +485,7 @@ impl MemberTask {
             }
             OutboundMessage::Respond(caller, mut response) => {
                 self.add_history_id(&mut response);
+                self.add_skips(&mut response);
                 if let Some(reply_to) = self.pending_requests.remove(&caller) {
                     let _ = reply_to.send(response);
                 }
@@ -544,6 +564,7 @@ impl MemberTask {
             epoch,
             committed,
             Some(bootstrap_records_with_users(self.bootstrap.clone(), &options.initial_users)),
+            self.skips(),
             self.metrics.clone(),
         );
         self.active.send_replace(Some(active));
@@ -567,6 +588,7 @@ impl MemberTask {
             self.problem = None;
         }
         let problem = self.problem.clone();
+        let recovery_until = self.member.recovery_until();
 
         self.published.send_if_modified(|current| {
             let has_changed = has_committed
@@ -574,6 +596,7 @@ impl MemberTask {
                 || current.leader_address != hint.address
                 || is_caught_up && !current.has_caught_up
                 || current.problem != problem
+                || current.recovery_until != recovery_until
                 || current.voters != summary.voters
                 || current.image.next_offset() != self.replay.stable_image().next_offset();
             if has_changed {
@@ -587,6 +610,9 @@ impl MemberTask {
                     lag,
                     problem,
                     failure: None,
+                    must_restart: false,
+                    recovery_until,
+                    was_ahead: current.was_ahead,
                 };
             }
             has_changed

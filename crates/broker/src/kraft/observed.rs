@@ -2,6 +2,7 @@
 
 use klamm_cluster::image::{ConfigResource, MetadataImage};
 use klamm_protocol::ids::{LeaderEpoch, NodeId};
+use klamm_protocol::time::MonoMs;
 use klamm_quorum::log_summary::Voters;
 use klamm_quorum::member::ReplicaKey;
 use klamm_quorum::observer::Address;
@@ -27,12 +28,22 @@ pub struct ObservedCluster {
     pub problem: Option<String>,
     /// The reason why the metadata log has stopped permanently, if it has.
     pub failure: Option<String>,
+    /// Whether that failure ends the process, because only a new start can load other metadata.
+    pub must_restart: bool,
+    /// Until when this voter waits for the others, although a majority is running.
+    pub recovery_until: Option<MonoMs>,
+    /// Whether this node's metadata log has had records that the quorum continued without.
+    pub was_ahead: bool,
 }
 
 impl ObservedCluster {
     /// Returns the reason why this node's view of the cluster is not current, if any.
     pub(crate) fn not_ready_reason(&self) -> Option<&'static str> {
-        if self.leader.is_none() {
+        if self.leader.is_none() && self.recovery_until.is_some() {
+            Some(
+                "a majority of the controllers is running, and waits up to klamm.recovery.wait.ms for the others",
+            )
+        } else if self.leader.is_none() {
             Some("no controller leads the quorum; a majority of the controllers must be running")
         } else {
             (!self.has_caught_up).then_some("catching up with the metadata log")

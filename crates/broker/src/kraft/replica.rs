@@ -3,7 +3,7 @@
 //!
 //! The files use Kafka's formats, so that a Kafka node can take over the directory. All methods are
 //! synchronous and must be called on a thread that may block. The replica never contacts other nodes, and
-//! does not flush appends on its own, because an observer simply refetches whatever a power failure loses.
+//! does not flush appends on its own.
 //!
 //! **Invariants:**
 //!
@@ -17,6 +17,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use klamm_cluster::epoch_skips::EpochSkip;
 use klamm_cluster::history::HistoryId;
 use klamm_cluster::image::MetadataImage;
 use klamm_cluster::metadata_log::METADATA_TOPIC_ID;
@@ -300,6 +301,34 @@ impl MetadataReplica {
                 records.iter().find_map(|(_, record)| HistoryId::from_record(record))
             }
             BatchContent::Control(_) => None,
+        })
+    }
+
+    /// Returns whether an uncommitted record that the era after `skip` lacks is more than the controller's own bookkeeping. Such a
+    /// record may have been committed without this node's knowledge.
+    pub(crate) fn has_changes_beyond(&self, skip: EpochSkip) -> bool {
+        use MetadataRecord::*;
+        let is_bookkeeping = |record: &MetadataRecord| {
+            matches!(
+                record,
+                NoOp(_)
+                    | PartitionChange(_)
+                    | RegisterBroker(_)
+                    | RegisterController(_)
+                    | BrokerRegistrationChange(_)
+                    | FenceBroker(_)
+                    | UnfenceBroker(_)
+                    | ProducerIds(_)
+                    | BeginTransaction(_)
+                    | EndTransaction(_)
+                    | AbortTransaction(_)
+            )
+        };
+        self.uncommitted.iter().filter(|batch| skip.lacks(batch.epoch, batch.end_offset)).any(|batch| {
+            match &batch.content {
+                BatchContent::Records(records) => !records.iter().all(|(_, record)| is_bookkeeping(record)),
+                BatchContent::Control(_) => false,
+            }
         })
     }
 

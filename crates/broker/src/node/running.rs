@@ -258,6 +258,7 @@ impl Broker {
         self.host.spawn("directories", watching);
         self.host.spawn("disk space", space::run(self.clone(), stopped.clone()));
         self.host.spawn("resignation", resignation::run(self.clone(), identity, stopped.clone()));
+        self.host.spawn("files", crate::replication::files::run(self.clone(), stopped.clone()));
         self.host.spawn("warnings", warnings::run(self.clone(), stopped.clone()));
 
         self.host.spawn("transactions", transactions::effects::run(self.clone(), stopped.clone()));
@@ -333,7 +334,14 @@ impl RunningBroker {
             }
         };
         let membership_failure = self.broker.membership.as_ref().map(Membership::wait_for_fatal_error);
+        let metadata_failure = async {
+            let mut observed = self.broker.controller.remote()?.observed().clone();
+            let failed =
+                observed.wait_for(|observed| observed.must_restart && observed.failure.is_some()).await;
+            failed.ok()?.failure.clone()
+        };
         tokio::select! { biased;
+            Some(reason) = metadata_failure => reason,
             reason = self.broker.host.panics().wait() => reason,
             reason = directory_failure => format!("{reason}; check the disk, then restart the node"),
             Some(reason) = OptionFuture::from(membership_failure) => reason,

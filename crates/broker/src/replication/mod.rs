@@ -6,6 +6,7 @@
 //! `klamm_replication` makes the decisions, and `klamm_storage` owns the logs.
 
 pub(crate) mod fetching;
+pub(crate) mod files;
 pub(crate) mod isr;
 mod repair;
 pub(crate) mod replica_reads;

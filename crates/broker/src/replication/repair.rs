@@ -1,11 +1,11 @@
 //! Repairs one damaged replica from the others.
 //!
-//! The corrupt batches are patched in place if another replica has the same ones. That takes milliseconds, and works even if
-//! every replica is damaged somewhere. Otherwise, or if the log has [holes], it is replaced:
+//! Lost files are [copied again](holes). Corrupt batches are patched in place if another replica has the same ones. That takes
+//! milliseconds, and works even if every replica is damaged somewhere. Otherwise the log is replaced:
 //!
 //! 1. The replica stops fetching and leaves the ISR, with a new leader epoch in which it has never fetched.
 //! 2. It reads the leader's whole log, to prove that the damaged one is not needed.
-//! 3. It starts again with an empty log. The old files stay until it is back in the ISR, if there is space for them.
+//! 3. It starts again with an empty log. The old files stay until it has copied their records.
 //!
 //! **Invariant:** a replica that could be elected cleanly is never emptied.
 
@@ -21,7 +21,6 @@ use klamm_host::Pool;
 use klamm_log::{Corruption, LogError};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{LeaderEpoch, NodeId, Offset, Uuid};
-use klamm_storage::log_dirs::PendingDeletion;
 use klamm_storage::partition::Partition;
 use klamm_storage::shared::Key;
 use klamm_util::backoff::Backoff;
@@ -60,8 +59,14 @@ pub(super) enum RepairError {
         "the other replica lacks offset {0}; run `klamm cluster verify`, and replace the replica that is wrong"
     )]
     Incomplete(Offset),
-    #[error("broker {0} may have the records; start it, or reassign its replica if it is gone for good")]
+    #[error(
+        "broker {0} may have the records; start it, or run `klamm cluster decommission {0}` if it is gone for good"
+    )]
     Unasked(NodeId),
+    #[error("the partition commits no records; start its other replicas")]
+    Uncommitted,
+    #[error("the log directory is full; free some disk space")]
+    NoSpace,
     #[error("the partition changed during the repair")]
     Changed,
     #[error(transparent)]
@@ -181,6 +186,9 @@ impl Repair {
 
         // A read also fails while a truncation or a compaction replaces its file, so wait for that and check again.
         let _permit = self.permits.acquire().await;
+        let replica = partition.clone();
+        let now = self.broker.host.wall();
+        partition.with_log_blocking(&self.broker.host, move |log| replica.drop_vanished(log, now)).await?;
         for _ in 0..2 {
             let suspected = partition.clone();
             self.broker.host.offload(Pool::ColdRead, move || suspected.check_suspects()).await;
@@ -271,10 +279,18 @@ impl Repair {
             partition.mark_discarded();
             host.offload(Pool::Flush, move || drop(log)).await;
         }
-        dirs.request_replacement(self.key, Uuid(host.random()));
+        let high_watermark =
+            open.map_or(Offset(0), |partition| partition.view.limits().high_watermark.offset);
+        dirs.request_replacement(self.key, Uuid(host.random()), high_watermark);
         follower.reopen().await;
-        let old_files = dirs.end_replacement(self.key).ok_or(RepairError::Changed)?;
-        self.remove_when_copied(old_files).await
+        if !dirs.end_replacement(self.key) {
+            return Err(RepairError::Changed);
+        }
+
+        while self.open().is_some_and(|partition| !partition.is_in_isr() && !partition.may_be_damaged()) {
+            self.sleep(POLL_MS).await;
+        }
+        Ok(())
     }
 
     async fn read_whole_log(&self, peer: NodeId) -> Result<(), RepairError> {
@@ -338,19 +354,6 @@ impl Repair {
         } else {
             Err(RepairError::Incomplete(gap.start))
         }
-    }
-
-    async fn remove_when_copied(&self, old_files: PendingDeletion) -> Result<(), RepairError> {
-        while self.open().is_some_and(|partition| !partition.is_in_isr() && !partition.may_be_damaged()) {
-            let dirs = self.broker.dirs.clone();
-            let low_on_space = self.broker.host.offload(Pool::Flush, move || dirs.dirs_low_on_space()).await;
-            if low_on_space.contains(&old_files.dir_index()) {
-                break;
-            }
-            self.sleep(POLL_MS).await;
-        }
-        let dirs = self.broker.dirs.clone();
-        Ok(self.broker.host.offload(Pool::Flush, move || dirs.remove_marked(&old_files)).await?)
     }
 
     /// Returns the leader, if no fetch up to `last_epoch` can make this replica a candidate for leadership.

@@ -6,14 +6,18 @@ use bytes::Bytes;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{LeaderEpoch, NodeId, Offset};
 use klamm_protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic, ReplicaState};
-use klamm_protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
+use klamm_protocol::messages::list_offsets::{
+    ListOffsetsPartition, ListOffsetsPartitionResponse, ListOffsetsRequest, ListOffsetsTopic,
+};
 use klamm_replication::copying::complete_batches;
+use klamm_replication::holes::PeerLog;
 use klamm_storage::shared::Key;
 
 use crate::broker::Broker;
 use crate::request::DEBUGGING_CONSUMER_ID;
 
-/// The special timestamps that request the log start offset, and the first offset on a broker's disk.
+/// The special timestamps that request the log end offset, the log start offset, and the first offset on a broker's disk.
+pub(super) const LATEST: i64 = -1;
 pub(super) const EARLIEST: i64 = -2;
 pub(super) const EARLIEST_LOCAL: i64 = -4;
 const FETCH_BYTES: i32 = 1 << 20;
@@ -74,13 +78,49 @@ pub(crate) async fn read(
     Ok(ReplicaRead { batches, next_offset, gaps, high_watermark: Offset(data.high_watermark) })
 }
 
+/// Returns the offsets that the replica on `node` has. Kafka and releases up to 0.3.0 do not say what they cannot read.
+pub(super) async fn describe(broker: &Broker, node: NodeId, key: Key) -> Result<PeerLog, ErrorCode> {
+    let log_start = offset(broker, node, key, EARLIEST).await?;
+    let end = offset(broker, node, key, LATEST).await?;
+    let local = list(broker, node, key, EARLIEST_LOCAL).await?;
+    Ok(PeerLog {
+        log_start,
+        local: Offset(local.offset)..end,
+        unreadable: local
+            .unreadable_offsets
+            .chunks_exact(2)
+            .map(|pair| Offset(pair[0])..Offset(pair[1]))
+            .collect(),
+        tombstone_end: Offset(local.tombstone_end),
+        is_in_sync: broker
+            .image
+            .load()
+            .partition(key.0, key.1)
+            .is_some_and(|state| state.isr.contains(&node)),
+    })
+}
+
+/// Returns the offset below which the replica on `node` may have removed tombstones, or -1 if it does not say.
+pub(super) async fn tombstone_end(broker: &Broker, node: NodeId, key: Key) -> Result<Offset, ErrorCode> {
+    Ok(Offset(list(broker, node, key, EARLIEST).await?.tombstone_end))
+}
+
 /// Returns the offset that a special `timestamp` stands for on `node`.
 pub(super) async fn offset(
     broker: &Broker,
     node: NodeId,
-    (topic, index): Key,
+    key: Key,
     timestamp: i64,
 ) -> Result<Offset, ErrorCode> {
+    Ok(Offset(list(broker, node, key, timestamp).await?.offset))
+}
+
+async fn list(
+    broker: &Broker,
+    node: NodeId,
+    (topic, index): Key,
+    timestamp: i64,
+) -> Result<ListOffsetsPartitionResponse, ErrorCode> {
     let image = broker.image.load_full();
     let name = image.topic(topic).ok_or(ErrorCode::UnknownTopicId)?.name.to_string().into();
     let partition = ListOffsetsPartition { partition_index: index.0, current_leader_epoch: -1, timestamp };
@@ -96,5 +136,5 @@ pub(super) async fn offset(
         .pop()
         .and_then(|mut topic| topic.partitions.pop())
         .ok_or(ErrorCode::UnknownServerError)?;
-    ErrorCode::check(listed.error_code).map(|()| Offset(listed.offset))
+    ErrorCode::check(listed.error_code).map(|()| listed)
 }

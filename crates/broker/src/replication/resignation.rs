@@ -8,7 +8,7 @@
 //! | Its disk is full. | This task | There is space again. |
 //! | Its log is not open. | This task | The log opens, or has been replaced. |
 //! | Its log is corrupt and cannot be patched. | [`repair`] | The log has been replaced. |
-//! | Its log has a hole that another replica can fill. | [`repair`] | The log has been replaced. |
+//! | Its log has missed tombstones, or has a hole that only remote storage can fill. | [`repair`] | The log has been replaced. |
 //! | A disk hangs. | The heartbeat | The disk has recovered. |
 
 use std::collections::BTreeSet;
@@ -18,7 +18,6 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use klamm_cluster::controller::{BrokerIdentity, WithdrawalCause};
 use klamm_cluster::image::PartitionImage;
-use klamm_host::Pool;
 use klamm_storage::partition::registry::LocalReplica;
 use klamm_storage::shared::Key;
 use tokio::sync::{Semaphore, oneshot, watch};
@@ -56,10 +55,6 @@ pub(crate) async fn run(broker: Arc<Broker>, identity: BrokerIdentity, mut stop:
             _ = stop.wait_for(|stop| *stop) => return,
             Some(Ok(key)) = repairs.next() => drop(in_repair.remove(&key)),
             () = broker.host.sleep_until(broker.host.mono().plus_ms(CHECK_INTERVAL_MS)) => {}
-        }
-        if !broker.dirs.rescued().is_empty() && !broker.dirs.node.is_stalled() {
-            let dirs = broker.dirs.clone();
-            broker.host.offload(Pool::ColdRead, move || dirs.check_rescued()).await;
         }
 
         let now = broker.host.mono();

@@ -25,6 +25,7 @@ mod new_topics;
 mod operations;
 mod quotas_and_sessions;
 mod read_replicas;
+mod repairs;
 mod replicas;
 mod schedule_histories;
 mod schedules;

@@ -84,6 +84,8 @@ pub enum ControllerCommand {
     WithdrawReplicas(BrokerIdentity, WithdrawalCause, Vec<(TopicId, PartitionIndex)>, Vec<NodeId>),
     /// Assigns a history ID to the metadata log if it has none.
     AssignHistoryId,
+    /// Raises the epochs of all partitions, unless the last of these skips of the quorum is recorded.
+    SkipEpochs(Vec<crate::epoch_skips::EpochSkip>),
     /// Removes a broker permanently (UnregisterBroker).
     UnregisterBroker(NodeId),
     /// Removes the registration of a controller (UnregisterController).

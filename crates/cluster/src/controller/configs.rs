@@ -49,9 +49,12 @@ impl Controller {
         self.alter_each(cx, command, |stored, new_values| {
             let kept: BTreeSet<&str> =
                 new_values.iter().map(|(name, _)| name.as_str()).chain(MIRROR_SETTINGS).collect_ordered();
-            let dropped = stored.keys().filter(|name| !kept.contains(name.as_str()));
+            // A client that lists its own settings does not know about the default that the topic was created with.
+            let dropped = stored.iter().filter(|(name, value)| {
+                !kept.contains(name.as_str()) && !self.is_default_min_insync(name, value)
+            });
             let mut changes: Vec<ConfigChange> = dropped
-                .map(|name| ConfigChange { name: name.clone(), op: AlterOp::Delete, value: None })
+                .map(|(name, _)| ConfigChange { name: name.clone(), op: AlterOp::Delete, value: None })
                 .collect();
             changes.extend(new_values.into_iter().map(|(name, value)| ConfigChange {
                 name,
@@ -113,6 +116,11 @@ impl Controller {
             .map_err(|error| to_api_error(scope, &error))?;
 
         let mut records = self.config_records(resource, &written);
+        if *resource == ConfigResource::broker_default()
+            && changes.iter().any(|change| change.name == MIN_INSYNC_REPLICAS)
+        {
+            records.push(super::replica_defaults::chosen_record());
+        }
         if let Some(topic) =
             self.image().topic_by_name(&resource.name).filter(|_| scope == ConfigScope::Topic)
         {

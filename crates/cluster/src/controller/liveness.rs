@@ -13,7 +13,7 @@ use klamm_protocol::ids::{NodeId, Offset};
 use klamm_protocol::time::{BootMs, MonoMs, WallMs};
 use klamm_util::sort::SharedSort;
 
-use super::returning::{LogEnds, ReturningBroker};
+use super::returning::{LogEnds, RecoveryWait, ReturningBroker, UnfenceBrokers};
 use super::{BrokerIdentity, ControllerCommand};
 use crate::image::{BrokerRegistration, MetadataImage};
 
@@ -178,20 +178,33 @@ impl Liveness {
         HeartbeatOutcome { may_shut_down: true, ..fence }
     }
 
-    /// Records that `broker` wants to be unfenced, and returns it with the other live brokers that do.
-    pub fn add_returning(&mut self, now: MonoMs, broker: ReturningBroker) -> Vec<ReturningBroker> {
-        let node = broker.identity.node;
-        match self.returning.iter_mut().find(|(_, known)| known.identity.node == node) {
+    /// Records that `broker` wants to be unfenced.
+    pub fn add_returning(&mut self, now: MonoMs, broker: ReturningBroker) {
+        match self.returning.iter_mut().find(|(_, known)| known.identity.node == broker.identity.node) {
             Some((_, known)) => *known = broker,
             None => self.returning.push((now, broker)),
         }
+    }
 
-        let live = self
-            .returning
-            .iter()
-            .filter(|(_, known)| known.identity.node == node || self.is_responsive(now, known.identity.node));
-        live.map(|(since, known)| ReturningBroker { waited_ms: now.since_ms(*since), ..known.clone() })
-            .collect()
+    /// Returns the request to unfence the live brokers that want that, and the one whose heartbeat has just `arrived`.
+    #[must_use]
+    pub fn unfencing(
+        &self,
+        now: MonoMs,
+        image: &MetadataImage,
+        wait: RecoveryWait,
+        arrived: Option<NodeId>,
+    ) -> UnfenceBrokers {
+        let is_live = |node| Some(node) == arrived || self.is_responsive(now, node);
+        let live = self.returning.iter().filter(|(_, known)| is_live(known.identity.node));
+        let brokers =
+            live.map(|(since, known)| ReturningBroker { waited_ms: now.since_ms(*since), ..known.clone() });
+        UnfenceBrokers {
+            brokers: brokers.collect(),
+            reports: self.reports.clone(),
+            silent: self.silent(now, image),
+            wait,
+        }
     }
 
     /// Records that the connection that carried the last heartbeat of `broker` has closed.

@@ -30,6 +30,7 @@ mod placement;
 mod quotas;
 mod reassignment;
 mod registration;
+mod replica_defaults;
 pub mod requests;
 mod returning;
 mod schedules;
@@ -43,6 +44,7 @@ use std::sync::Arc;
 use klamm_protocol::ids::{NodeId, Offset};
 use klamm_protocol::messages::metadata_records::{BeginTransactionRecord, EndTransactionRecord, NoOpRecord};
 
+use crate::epoch_skips::era_records;
 use crate::history::HistoryId;
 use crate::image::MetadataImage;
 use crate::record::MetadataRecord;
@@ -59,6 +61,7 @@ pub use decision::{Decision, DecisionContext};
 pub use names::{collision_key, is_internal};
 pub use nodes::bootstrap_records_with_users;
 pub use placement::check_assignment;
+pub use replica_defaults::{REPLICAS_DEFAULT_MAX, registration_entries};
 pub use returning::{LogEnd, LogEnds, RecoveryWait, ReturningBroker, UnfenceBrokers};
 pub use scram::SCRAM_ITERATIONS;
 
@@ -75,8 +78,6 @@ pub struct ControllerSettings {
     pub node: NodeId,
     /// `num.partitions`.
     pub partition_count_default: i32,
-    /// `default.replication.factor`.
-    pub replication_factor_default: i16,
     /// The values set at startup. The dynamic layers come from the image.
     pub static_config: Arc<BTreeMap<String, String>>,
 }
@@ -91,13 +92,15 @@ pub struct Controller {
     other_voters: Vec<NodeId>,
     /// The brokers whose last heartbeat has reported a hanging disk. The metadata does not record that.
     stalled_brokers: Vec<NodeId>,
+    /// The brokers that wait to be unfenced, which the metadata does not record either.
+    returning: Option<Arc<UnfenceBrokers>>,
 }
 
 impl Controller {
     /// Creates a controller that continues from `replay`, which has already loaded a snapshot and the log.
     #[must_use]
     pub fn new(settings: ControllerSettings, replay: Replay) -> Self {
-        Self { settings, replay, other_voters: Vec::new(), stalled_brokers: Vec::new() }
+        Self { settings, replay, other_voters: Vec::new(), stalled_brokers: Vec::new(), returning: None }
     }
 
     /// Sets the voters of the quorum, any of which may become the next active controller.
@@ -110,6 +113,11 @@ impl Controller {
     /// Sets the brokers that new partitions should avoid, because a disk of theirs hangs.
     pub fn set_stalled_brokers(&mut self, brokers: Vec<NodeId>) {
         self.stalled_brokers = brokers;
+    }
+
+    /// Sets the brokers whose wait a requested unclean election ends.
+    pub fn set_returning(&mut self, returning: Option<Arc<UnfenceBrokers>>) {
+        self.returning = returning;
     }
 
     /// Returns the image on which decisions are based. It includes all appended records, committed or not.
@@ -150,6 +158,15 @@ impl Controller {
         Decision::write(in_transaction("a long change", records), reply)
     }
 
+    /// Returns the controller as it will be once `records` have been applied.
+    fn after(&self, records: &[MetadataRecord]) -> Self {
+        let mut after = self.clone();
+        for record in records {
+            after.apply(after.image().next_offset(), record);
+        }
+        after
+    }
+
     /// Returns the records and the reply that `command` produces. This does not modify the controller,
     /// because every state change is expressed as a record.
     #[must_use]
@@ -175,6 +192,9 @@ impl Controller {
                 let is_missing = HistoryId::from_image(self.image()).is_none();
                 let record = is_missing.then(|| HistoryId::from_random((cx.random)()).record());
                 Decision::write(record.into_iter().collect(), ControllerReply::Done(Ok(())))
+            }
+            ControllerCommand::SkipEpochs(skips) => {
+                self.write(era_records(self.image(), &skips), ControllerReply::Done(Ok(())))
             }
             ControllerCommand::UnregisterBroker(node) => self.unregister_broker(node),
             ControllerCommand::UnregisterController(node) => self.unregister_controller(node),

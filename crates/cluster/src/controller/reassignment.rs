@@ -4,9 +4,12 @@
 //! A reassignment first adds the new replicas and completes when they are in sync. [`super::election`] checks
 //! for completion on every partition change.
 
+use std::collections::BTreeSet;
+
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{NodeId, PartitionIndex};
 use klamm_protocol::messages::metadata_records::PartitionChangeRecord;
+use klamm_util::ordered::CollectOrdered;
 
 use super::decision::Decision;
 use super::election::{
@@ -97,15 +100,26 @@ impl Controller {
             self.image().topics().values().flat_map(|topic| named_partitions(topic)).collect()
         });
 
-        let mut records = Vec::new();
+        let requested: BTreeSet<&NamedPartition> = partitions.iter().collect_ordered();
+        let mut records =
+            if command.is_unclean { self.end_wait(&|named| requested.contains(named)) } else { Vec::new() };
+        let after = self.after(&records);
+
         let mut results = Vec::new();
         for named in partitions {
             let (_, index) = named;
-            let found = self.find_named(&named).map_err(|_| self.unknown_in_election(&named));
+            let has_leader =
+                |controller: &Self| controller.find_named(&named).is_ok_and(|(_, state)| state.has_leader());
+            if has_leader(&after) && !has_leader(self) {
+                results.push((named, Ok(())));
+                continue;
+            }
+
+            let found = after.find_named(&named).map_err(|_| self.unknown_in_election(&named));
             let elected = found.and_then(|(topic, partition)| {
                 let elected = if command.is_unclean {
                     let choice = command.choices.get(&named).copied();
-                    unclean_election(self, topic, index, partition, UncleanElection::Requested { choice })
+                    unclean_election(&after, topic, index, partition, UncleanElection::Requested { choice })
                 } else {
                     preferred_election(self, topic, index, partition)
                 };

@@ -54,6 +54,7 @@ impl Controller {
         };
 
         records.push(register_broker_record(&broker).into());
+        records.extend(self.after(&records[records.len() - 1..]).raise_min_insync());
         self.write(records, ControllerReply::RegisterBroker(Ok(broker.epoch)))
     }
 

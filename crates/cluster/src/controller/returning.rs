@@ -20,7 +20,8 @@ use klamm_util::ordered::CollectOrdered;
 use super::decision::Decision;
 use super::election::{Elector, NodeEvent, partition_changes};
 use super::nodes::registration_change;
-use super::{BrokerIdentity, Controller, ControllerReply};
+use super::{BrokerIdentity, Controller, ControllerReply, NamedPartition};
+use crate::epoch_skips::election_record;
 use crate::image::{PartitionImage, TopicImage};
 use crate::record::MetadataRecord;
 
@@ -114,13 +115,33 @@ pub struct UnfenceBrokers {
 
 impl Controller {
     pub(super) fn unfence_brokers(&self, command: &UnfenceBrokers) -> Decision {
+        let (records, unfenced) = self.unfence(command, &|_| false);
+        self.write(records, ControllerReply::UnfenceBrokers(unfenced))
+    }
+
+    /// Returns the records that unfence the waiting brokers, if one is a candidate for a partition whose unclean election
+    /// `is_requested`. That election would otherwise overtake it.
+    pub(super) fn end_wait(&self, is_requested: &dyn Fn(&NamedPartition) -> bool) -> Vec<MetadataRecord> {
+        self.returning.as_ref().map_or_else(Vec::new, |command| self.unfence(command, is_requested).0)
+    }
+
+    fn unfence(
+        &self,
+        command: &UnfenceBrokers,
+        is_requested: &dyn Fn(&NamedPartition) -> bool,
+    ) -> (Vec<MetadataRecord>, Vec<BrokerIdentity>) {
         let is_fenced = |broker: &&ReturningBroker| {
             self.current_registration(broker.identity).is_ok_and(|known| known.is_fenced)
         };
         let mut brokers = Vec::from_iter(command.brokers.iter().filter(is_fenced));
         let mut contests = self.contests(&brokers, &command.silent);
 
-        let held = held_brokers(&contests, command.wait);
+        let mut held = held_brokers(&contests, command.wait);
+        if contests.iter().any(|contest| {
+            contest.has_returned_candidate() && is_requested(&(contest.topic.name.to_string(), contest.index))
+        }) {
+            held.clear();
+        }
         brokers.retain(|broker| !held.contains(&broker.identity.node));
         contests.retain(|contest| !contest.involves(&held));
 
@@ -133,12 +154,20 @@ impl Controller {
         );
         self.activate_other_partitions(&brokers, &mut records);
 
+        let mut unchecked = contests.iter().filter(|contest| contest.is_unchecked()).peekable();
+        if unchecked.peek().is_some() {
+            let after = self.after(&records);
+            records.extend(unchecked.filter_map(|Contest { topic, index, .. }| {
+                Some(election_record(topic.id, *index, after.image().partition(topic.id, *index)?))
+            }));
+        }
+
         let is_unfenced = |identity: &BrokerIdentity| {
             brokers.iter().any(|broker| broker.identity == *identity)
                 || self.current_registration(*identity).is_ok_and(|known| !known.is_fenced)
         };
         let unfenced = command.brokers.iter().map(|broker| broker.identity).filter(is_unfenced).collect();
-        self.write(records, ControllerReply::UnfenceBrokers(unfenced))
+        (records, unfenced)
     }
 
     /// Adds the changes that unfencing each broker by itself would still make after `records`.
@@ -265,8 +294,23 @@ impl Contest<'_> {
     /// Returns whether an unclean election could overtake a candidate that is kept waiting.
     fn is_urgent(&self) -> bool {
         self.elector.is_unclean_allowed
-            && self.returned.iter().any(|broker| self.is_candidate(broker.identity.node))
+            && self.has_returned_candidate()
             && self.partition.replicas.iter().any(|node| self.elector.is_alive(self.partition, *node))
+    }
+
+    fn has_returned_candidate(&self) -> bool {
+        self.returned.iter().any(|broker| self.is_candidate(broker.identity.node))
+    }
+
+    /// Returns whether one crashed candidate is elected although another, which may have more, is absent.
+    fn is_unchecked(&self) -> bool {
+        let (present, absent): (Vec<NodeId>, Vec<NodeId>) = self
+            .partition
+            .replicas
+            .iter()
+            .filter(|node| self.is_candidate(**node))
+            .partition(|node| self.is_present(**node));
+        matches!(present[..], [only] if self.has_crashed(only)) && !absent.is_empty()
     }
 
     /// Elects the most complete log. Returns `None` if no candidate has reported one.

@@ -73,9 +73,10 @@ impl Controller {
         &self,
         cx: &mut DecisionContext<'_>,
         topic: &str,
-        configs: BTreeMap<String, String>,
+        mut configs: BTreeMap<String, String>,
         replicas: &[Vec<NodeId>],
     ) -> Result<(CreatedTopic, Vec<MetadataRecord>), ApiError> {
+        self.add_default_min_insync(&mut configs, replicas.first().map_or(0, Vec::len));
         let id = self.new_topic_id(cx);
         let created = CreatedTopic {
             id,
@@ -123,7 +124,7 @@ impl Controller {
             return self.manual_replicas(topic);
         }
         let replication_factor = match topic.replication_factor {
-            -1 => self.settings.replication_factor_default,
+            -1 => self.default_replication_factor(),
             requested => requested,
         };
         if replication_factor < 1 {

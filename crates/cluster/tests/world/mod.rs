@@ -187,12 +187,7 @@ pub fn new_topic(name: &str, partition_count: i32) -> NewTopic {
 }
 
 pub fn settings() -> ControllerSettings {
-    ControllerSettings {
-        node: NODE,
-        partition_count_default: 4,
-        replication_factor_default: 1,
-        static_config: Arc::default(),
-    }
+    ControllerSettings { node: NODE, partition_count_default: 4, static_config: Arc::default() }
 }
 
 pub fn registration(node: NodeId, incarnation: u128) -> NodeRegistration {

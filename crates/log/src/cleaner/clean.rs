@@ -19,9 +19,10 @@ use super::filter::{DECOMPRESSED_BYTES_MAX, Filter, ProducerLastRecord, producer
 use super::group::{SegmentSizes, group};
 use super::key_map::KeyMap;
 use super::last_offsets::LastOffsets;
+use super::outputs::{RewriteContext, SEGMENT_BYTES_MAX};
 use super::range::CleanableRange;
 use super::reader::BatchReader;
-use super::rewrite::{Rewrite, RewriteContext};
+use super::rewrite::Rewrite;
 use super::swap::CleanedGroup;
 use super::transactions::TransactionTracker;
 use crate::disk::BlockingMode;
@@ -145,6 +146,8 @@ impl Log {
                 disk: Arc::clone(&self.disk),
                 dir: self.dir.clone(),
                 config: self.config.clone(),
+                suffix: CLEANED,
+                segment_bytes_max: SEGMENT_BYTES_MAX,
                 buffer_bytes: settings.buffer_bytes,
                 now: settings.clocks.wall,
             },

@@ -29,6 +29,7 @@ mod group;
 mod key_hash;
 mod key_map;
 mod last_offsets;
+mod outputs;
 mod range;
 mod reader;
 mod rewrite;
@@ -36,5 +37,6 @@ mod swap;
 mod transactions;
 
 pub use clean::{CleanSettings, CleanStats, Cleaning, Step};
+pub(crate) use outputs::{Outputs, RewriteContext};
 pub use range::{CleanableRange, CompactionLags};
 pub use swap::{CleanedGroup, ReplacedSegments};

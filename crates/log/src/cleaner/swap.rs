@@ -40,8 +40,8 @@ const SUFFIXES: [&str; 4] = [LOG, INDEX, TIME_INDEX, TXN_INDEX];
 /// Cleaned segments, which are durable as `.cleaned` files, together with their source segments.
 #[must_use = "the log does not change until the group is passed to `Log::replace_segments`"]
 pub struct CleanedGroup {
-    pub(super) sources: Vec<Arc<Segment>>,
-    pub(super) outputs: Vec<Arc<Segment>>,
+    pub(crate) sources: Vec<Arc<Segment>>,
+    pub(crate) outputs: Vec<Arc<Segment>>,
 }
 
 /// The files of the segments that a swap replaced, which are ready to be deleted.
@@ -77,6 +77,20 @@ impl Log {
     /// Deletes the files of a group that will not be swapped in.
     pub fn discard_cleaned(&self, group: &CleanedGroup) -> Result<(), LogError> {
         discard(&*self.disk, &self.dir, group)
+    }
+
+    /// Puts a group whose files end in `suffix` in the place of its sources, which begin at the index `first`. There may be none.
+    pub(crate) fn swap_staged(
+        &mut self,
+        first: usize,
+        group: &CleanedGroup,
+        suffix: &str,
+    ) -> Result<ReplacedSegments, LogError> {
+        for output in &group.outputs {
+            rename_all(&*self.disk, &self.dir, output.base_offset(), suffix, CLEANED)?;
+        }
+        sync(&*self.disk, &self.dir)?;
+        self.swap(&self.view.segments(), first, group)
     }
 
     fn swap(

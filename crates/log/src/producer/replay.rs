@@ -11,10 +11,18 @@ use klamm_protocol::records::BatchHeader;
 use klamm_protocol::time::WallMs;
 
 use super::marker::read_marker;
-use super::state::ProducerState;
+use super::state::{CompletedTransaction, ProducerState};
 use crate::disk::BlockingMode;
 use crate::limits::LogPosition;
 use crate::segment::{AbortedTransaction, Entry, Segment, Walk, WalkError, scan_buffer};
+
+impl From<CompletedTransaction> for AbortedTransaction {
+    fn from(completed: CompletedTransaction) -> Self {
+        let CompletedTransaction { producer_id, first_offset, last_offset, last_stable_offset, .. } =
+            completed;
+        Self { producer_id, first_offset, last_offset, last_stable_offset }
+    }
+}
 
 /// Applies the batches within `positions` to `state`. Returns the aborted transactions whose markers are in
 /// that range.
@@ -37,14 +45,7 @@ pub(crate) fn replay_batches(
             position: entry.position,
         };
         let completed = state.apply(header, first, marker.as_ref(), appended);
-        if let Some(completed) = completed.filter(|completed| completed.is_aborted) {
-            aborted.push(AbortedTransaction {
-                producer_id: completed.producer_id,
-                first_offset: completed.first_offset,
-                last_offset: completed.last_offset,
-                last_stable_offset: completed.last_stable_offset,
-            });
-        }
+        aborted.extend(completed.filter(|completed| completed.is_aborted).map(AbortedTransaction::from));
         Ok(())
     })?;
     Ok(aborted)

@@ -113,6 +113,11 @@ impl Segment {
         Self { transactions: Arc::clone(&self.transactions), is_cleaned: self.is_cleaned, ..closed }
     }
 
+    /// Like `to_closed`, but a limit that points into the result refers to its own positions.
+    pub(crate) fn without_cleaned_mark(&self, disk: &Arc<dyn Disk>, dir: &Path) -> Self {
+        Self { is_cleaned: false, ..self.to_closed(disk, dir) }
+    }
+
     /// Creates an output segment for the cleaner. Its indexes stay in memory until its files have their final
     /// names.
     pub(crate) fn cleaned(disk: &Arc<dyn Disk>, dir: &Path, file: Arc<SegmentFile>, base: Offset) -> Self {

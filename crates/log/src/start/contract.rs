@@ -2,7 +2,6 @@
 //!
 //! All startup steps read the same [`OpenLogOptions`] and add to the same [`RecoveryReport`].
 
-use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -39,13 +38,6 @@ pub struct OpenLogOptions {
     pub now: WallMs,
 }
 
-impl OpenLogOptions {
-    /// Returns whether lost offsets stay unreadable, because another replica may have them.
-    pub(super) fn keeps_holes(&self) -> bool {
-        self.config.detects_holes && self.high_watermark.is_some()
-    }
-}
-
 /// The problems found and the repairs made while opening a log, for the caller to log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecoveryReport {
@@ -65,8 +57,6 @@ pub struct RecoveryReport {
     pub ignored_files: Vec<PathBuf>,
     /// Corruption found in durable data. The bytes are left in place, and reading them returns an error.
     pub corruptions: Vec<CorruptLocation>,
-    /// The offsets whose files are missing or too short. Readers skip them if there is no other replica.
-    pub holes: Vec<Range<Offset>>,
 }
 
 /// The location of corrupt bytes found below the recovery point while opening a log.

@@ -130,7 +130,6 @@ impl Log {
             has_stale_checkpoint: false,
             poisoned: None,
             is_interrupted: false,
-            missing_segments: Vec::new(),
             pending_removals: PendingRemovals::new(Arc::clone(disk), dir.clone()),
         };
 
@@ -138,7 +137,7 @@ impl Log {
         log.remove_stray_snapshots(end.offset)?;
         log.set_high_watermark(options.high_watermark, &mut report)?;
         if options.config.detects_holes {
-            report.holes = log.find_holes(&options, &listed)?;
+            log.find_holes(&options, &listed, &mut report)?;
         }
 
         // Everything is durable, so close the file. Most partitions are idle, and an append or read reopens

@@ -199,6 +199,10 @@ pub struct ListOffsetsPartitionResponse {
     pub scheduled_count: i64,
     /// Versions 6+, tag 10001, default -1, ignorable.
     pub next_due_ms: i64,
+    /// Versions 6+, tag 10002, ignorable.
+    pub unreadable_offsets: Vec<i64>,
+    /// Versions 6+, tag 10003, default -1, ignorable.
+    pub tombstone_end: i64,
 }
 
 impl Default for ListOffsetsPartitionResponse {
@@ -211,6 +215,8 @@ impl Default for ListOffsetsPartitionResponse {
             leader_epoch: -1,
             scheduled_count: -1,
             next_due_ms: -1,
+            unreadable_offsets: Vec::new(),
+            tombstone_end: -1,
         }
     }
 }
@@ -229,12 +235,16 @@ impl Structure for ListOffsetsPartitionResponse {
             leader_epoch: if version >= 4 { d.i32()? } else { -1 },
             scheduled_count: -1,
             next_due_ms: -1,
+            unreadable_offsets: Vec::new(),
+            tombstone_end: -1,
         };
         if flexible {
             d.tagged_fields(|d, tag| {
                 match tag {
                     10000 => this.scheduled_count = d.i64()?,
                     10001 => this.next_due_ms = d.i64()?,
+                    10002 => this.unreadable_offsets = d.array(true, version)?,
+                    10003 => this.tombstone_end = d.i64()?,
                     _ => return Ok(false),
                 }
                 Ok(true)
@@ -256,13 +266,24 @@ impl Structure for ListOffsetsPartitionResponse {
             EncodeError::unless_default(self.leader_epoch != -1, "LeaderEpoch", version)?;
         }
         if flexible {
-            let present = [self.scheduled_count != -1, self.next_due_ms != -1];
+            let present = [
+                self.scheduled_count != -1,
+                self.next_due_ms != -1,
+                !self.unreadable_offsets.is_empty(),
+                self.tombstone_end != -1,
+            ];
             s.tag_count(present);
             if present[0] {
                 s.tagged(10000, &self.scheduled_count, version)?;
             }
             if present[1] {
                 s.tagged(10001, &self.next_due_ms, version)?;
+            }
+            if present[2] {
+                s.tagged(10002, &self.unreadable_offsets, version)?;
+            }
+            if present[3] {
+                s.tagged(10003, &self.tombstone_end, version)?;
             }
         }
         Ok(())

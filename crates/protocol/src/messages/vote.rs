@@ -201,6 +201,8 @@ pub struct ResponsePartitionData {
     pub leader_epoch: i32,
     /// Every version.
     pub vote_granted: bool,
+    /// Every version, tag 10000, ignorable.
+    pub is_unconfirmed: bool,
 }
 
 impl Structure for ResponsePartitionData {
@@ -208,25 +210,36 @@ impl Structure for ResponsePartitionData {
 
     #[inline(never)]
     fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
-        let this = Self {
+        let mut this = Self {
             partition_index: d.i32()?,
             error_code: d.i16()?,
             leader_id: d.i32()?,
             leader_epoch: d.i32()?,
             vote_granted: d.bool()?,
+            is_unconfirmed: false,
         };
-        d.no_tagged_fields()?;
+        d.tagged_fields(|d, tag| {
+            match tag {
+                10000 => this.is_unconfirmed = d.bool()?,
+                _ => return Ok(false),
+            }
+            Ok(true)
+        })?;
         Ok(this)
     }
 
     #[inline(never)]
-    fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
+    fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
         s.i32(self.partition_index);
         s.error_code(self.error_code);
         s.i32(self.leader_id);
         s.i32(self.leader_epoch);
         s.bool(self.vote_granted);
-        s.tag_count([]);
+        let present = [self.is_unconfirmed];
+        s.tag_count(present);
+        if present[0] {
+            s.tagged(10000, &self.is_unconfirmed, version)?;
+        }
         Ok(())
     }
 }

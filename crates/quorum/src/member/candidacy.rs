@@ -1,5 +1,6 @@
 //! Elections: requesting votes as a candidate, and deciding whether to grant this node's vote.
 
+use klamm_cluster::epoch_skips::next_era;
 use klamm_cluster::metadata_log::control::Voter;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{DirectoryId, NodeId, Offset};
@@ -37,6 +38,7 @@ struct Ballot {
     state: VoteState,
     /// Whether the last request got no response from the voter.
     is_down: bool,
+    is_unconfirmed: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -89,6 +91,7 @@ impl Member {
             voter: voter.clone(),
             state: VoteState::Unsent(cx.now),
             is_down: false,
+            is_unconfirmed: false,
         });
         self.role = Role::Candidate(CandidateState { is_pre_vote, ballots: ballots.collect() });
         self.role_epoch = self.epoch();
@@ -105,22 +108,36 @@ impl Member {
         let voter_count = cx.log.voters.all.len();
         // The candidate's own vote counts towards the majority only if it is in the voter set.
         let majority = voter_count / 2 + 1 - usize::from(other_count < voter_count);
-        if candidate.count(VoteState::Granted) >= majority {
-            self.recovery_until.get_or_insert(cx.now.plus_ms(self.settings.recovery_wait_ms));
+        let granted_count = candidate.count(VoteState::Granted);
+        let is_sound = |ballot: &&Ballot| ballot.state == VoteState::Granted && !ballot.is_unconfirmed;
+        let is_doubtful = is_pre_vote
+            && (!self.is_confirmed || candidate.ballots.iter().filter(is_sound).count() < majority);
+        if is_doubtful && granted_count >= majority {
+            // A node that has been following waits only for the responses that are on their way.
+            let wait_ms = if self.is_confirmed {
+                self.settings.election_timeout_ms
+            } else {
+                self.settings.recovery_wait_ms
+            };
+            self.recovery_until.get_or_insert(cx.now.plus_ms(wait_ms));
         }
 
         // A majority with empty disks may be the remains of a cluster whose last copy of the log is on a
         // voter that is down.
         let needed = if is_pre_vote && cx.log.end == Offset(0) {
             other_count
-        } else if is_pre_vote && Some(cx.now) < self.recovery_until {
-            let is_awaited = |ballot: &&Ballot| self.settings.has_crashed || !ballot.is_down;
+        } else if is_doubtful && Some(cx.now) < self.recovery_until {
+            let is_awaited =
+                |ballot: &&Ballot| self.settings.has_crashed && !self.is_confirmed || !ballot.is_down;
             majority.max(candidate.ballots.iter().filter(is_awaited).count())
         } else {
             majority
         };
-        if candidate.count(VoteState::Granted) >= needed {
+        if granted_count >= needed {
             if is_pre_vote {
+                if is_doubtful && granted_count < other_count {
+                    self.observer.skip_to(next_era(cx.log.last_epoch()));
+                }
                 self.become_candidate(cx, Round::Vote);
             } else {
                 self.become_leader(cx);
@@ -211,6 +228,7 @@ impl Member {
         };
 
         ballot.state = if reply.is_granted { VoteState::Granted } else { VoteState::Rejected };
+        ballot.is_unconfirmed = reply.is_unconfirmed;
         // The next request goes to the same address.
         self.addresses_tried.entry(ballot.voter.node).and_modify(|tried| *tried = tried.saturating_sub(1));
     }

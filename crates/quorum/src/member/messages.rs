@@ -73,6 +73,8 @@ pub struct Reply {
     pub error: ErrorCode,
     /// Whether the vote was granted.
     pub is_granted: bool,
+    /// Whether the voter has not caught up with a leader since its start. Kafka and releases up to 0.3.0 do not say.
+    pub is_unconfirmed: bool,
     /// The leader, as far as the responding node knows.
     pub leader: LeaderHint,
 }
@@ -114,7 +116,7 @@ macro_rules! partition {
 
 /// Implements the conversions between [`Reply`] and the response type of one election API.
 macro_rules! replies {
-    ($module:ident, $response:ident $(, $granted:ident)?) => {
+    ($module:ident, $response:ident $(, $granted:ident, $unconfirmed:ident)?) => {
         impl From<&$response> for Reply {
             fn from(response: &$response) -> Self {
                 let partition = response.topics.first().and_then(|topic| topic.partitions.first());
@@ -127,19 +129,20 @@ macro_rules! replies {
                 Self {
                     error: ErrorCode::from_code(code).unwrap_or(ErrorCode::UnknownServerError),
                     is_granted: false $(|| partition.is_some_and(|partition| partition.$granted))?,
+                    is_unconfirmed: false $(|| partition.is_some_and(|partition| partition.$unconfirmed))?,
                     leader: LeaderHint { epoch: LeaderEpoch(epoch), leader: NodeId(node), address },
                 }
             }
         }
 
         impl From<Reply> for $response {
-            fn from(Reply { error, is_granted: _is_granted, leader }: Reply) -> Self {
+            fn from(Reply { error, is_granted: _is_granted, is_unconfirmed: _is_unconfirmed, leader }: Reply) -> Self {
                 let partition = $module::ResponsePartitionData {
                     partition_index: 0,
                     error_code: error.code(),
                     leader_id: leader.leader.0,
                     leader_epoch: leader.epoch.0,
-                    $($granted: _is_granted,)?
+                    $($granted: _is_granted, $unconfirmed: _is_unconfirmed,)?
                 };
                 let topic = $module::ResponseTopicData {
                     topic_name: METADATA_TOPIC.into(),
@@ -160,7 +163,7 @@ macro_rules! replies {
     };
 }
 
-replies!(vote, VoteResponse, vote_granted);
+replies!(vote, VoteResponse, vote_granted, is_unconfirmed);
 replies!(begin, BeginQuorumEpochResponse);
 replies!(end, EndQuorumEpochResponse);
 

@@ -290,11 +290,17 @@ async fn swap_in(
 
     // A replica that has been added or emptied since the cleaning began needs what it has removed.
     let job_partition = partition.clone();
-    let swap = move |log: &mut klamm_log::Log| match is_checkpointed
-        && job_partition.replicated_end() >= replicated_end
-    {
-        true => log.replace_segments(&group),
-        false => log.discard_cleaned(&group).map(|()| None),
+    let disk = host.disk();
+    let swap = move |log: &mut klamm_log::Log| {
+        if !is_checkpointed
+            || job_partition.replicated_end() < replicated_end
+            || !log.view().holes().is_empty()
+        {
+            return log.discard_cleaned(&group).map(|()| None);
+        }
+        let tombstone_end = replicated_end.min(log.view().limits().end.segment_base);
+        job_partition.raise_tombstone_end(&*disk, log.dir(), tombstone_end)?;
+        log.replace_segments(&group)
     };
     let replaced = match partition.with_log_blocking(host, swap).await {
         // The partition was deleted or changed, or retention removed the segments first.

@@ -179,7 +179,7 @@ impl CapState {
     }
 
     /// Records an append, and wakes the retention task if it exceeds the cap.
-    pub(crate) fn record_written(&self, bytes: u64) {
+    pub fn record_written(&self, bytes: u64) {
         if self.cap_bytes.load(Relaxed) == 0 {
             return;
         }

@@ -60,7 +60,7 @@ pub struct DirState {
     pub(crate) is_delayed: AtomicBool,
     /// Whether the high watermark of a replicated partition has moved since the checkpoints were last
     /// written.
-    pub(crate) has_watermark_moved: ChangeFlag,
+    pub has_watermark_moved: ChangeFlag,
     /// Whether a log has grown since the recovery points were last prepared.
     pub(crate) has_appended: ChangeFlag,
     /// Whether an acknowledgement may be waiting, so that it can time out.

@@ -330,6 +330,18 @@ impl LogDirs {
         checkpoints.cleaned.write(|cleaned| dir.directory.write_cleaner_offsets(cleaned))
     }
 
+    /// Durably has a log cleaned again from its start, because it is about to get another replica's segments. This blocks.
+    ///
+    /// # Errors
+    /// Fails if the disk does.
+    pub fn forget_cleaning(&self, partition: &Partition) -> Result<(), LogError> {
+        let Some(dir) = self.partition_dir_index(partition).map(|index| &self.dirs[index]) else {
+            return Ok(());
+        };
+        dir.forget_cleaning(&partition.topic, partition.index);
+        dir.write_lowered_offsets()
+    }
+
     /// Returns a partition's directory and its locked checkpoints, or `None` if the partition was deleted.
     fn lock_partition_checkpoints(
         &self,
@@ -430,6 +442,21 @@ impl Dir {
     /// Call [`Dir::write_lowered_offsets`] before the first append.
     pub(super) fn lower_offsets(&self, topic: &str, index: PartitionIndex, end: Offset) {
         self.checkpoints().lower(&(topic.to_owned(), index), end);
+    }
+
+    /// Records that a log that is being opened has been flushed up to `end`. Call [`Dir::write_lowered_offsets`] before the first
+    /// append.
+    pub(super) fn raise_recovery_point(&self, topic: &str, index: PartitionIndex, end: Offset) {
+        let mut checkpoints = self.checkpoints();
+        checkpoints.recovery_points.set((topic.to_owned(), index), end);
+        checkpoints.has_unwritten_truncation = true;
+    }
+
+    /// Has a log cleaned again from its start. Call [`Dir::write_lowered_offsets`] before its segments are replaced.
+    pub(super) fn forget_cleaning(&self, topic: &str, index: PartitionIndex) {
+        let mut checkpoints = self.checkpoints();
+        checkpoints.has_unwritten_truncation |=
+            checkpoints.cleaned.lower(&(topic.to_owned(), index), Offset(0));
     }
 
     /// Makes the entries that have been lowered durable.

@@ -4,7 +4,7 @@
 //! The API is synchronous and must be called where blocking is allowed. `start` locks and reads the
 //! directories, `opening` opens or creates partitions, and `journal_recovery` holds their batches from the
 //! commit journals. `checkpoints` maintains the offset files, `strays` sets partitions aside and deletes
-//! them, and `moves` moves a partition between directories. Notifying the controller is left to
+//! them, `losses` reports lost records, and `moves` moves a partition between directories. Notifying the controller is left to
 //! `broker/src/node/directories/watching.rs`.
 //!
 //! **Invariants:** every directory is locked for the lifetime of [`LogDirs`], and has this cluster's ID and
@@ -20,10 +20,11 @@ mod describe;
 mod error;
 mod journal_recovery;
 mod locations;
+mod losses;
+mod lost_tail;
 mod moves;
 mod opening;
 mod replacement;
-mod rescued;
 mod reserves;
 mod shortened;
 mod stalls;
@@ -52,6 +53,7 @@ pub use describe::{LogDirDescription, Volume};
 pub use error::LogDirsError;
 use journal_recovery::JournalRecovery;
 use locations::Locations;
+pub use losses::mark_as_lost;
 pub use moves::{FutureReplica, Move, MoveRejection, PartitionKey};
 pub use opening::{PartitionSpec, log_report};
 pub use replacement::OpenFailure;

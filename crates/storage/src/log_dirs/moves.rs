@@ -25,7 +25,6 @@ use super::locations::Precedence;
 use super::{LogDirs, PendingDeletion, io_error};
 use crate::log_dir::DirState;
 use crate::partition::Partition;
-use crate::partition::compaction::store_first_copy;
 
 /// A marker file in a partition directory that is a copy. The source is authoritative as long as it exists.
 const COPY_MARKER: &str = "klamm-copy";
@@ -223,7 +222,7 @@ impl LogDirs {
         source.record_log_start(partition);
         log.close()?;
         copy.finish(&partition.view)?;
-        store_first_copy(&*self.disk, &target.directory.path().join(&future.name), partition.first_copy())?;
+        partition.store_compaction_state(&*self.disk, &target.directory.path().join(&future.name))?;
 
         let live = PartitionDirectory::live_name(&partition.topic, partition.index);
         let old = source.directory.path().join(&live);

@@ -36,6 +36,8 @@ pub struct PartitionSpec {
     pub directory: DirectoryId,
     /// True if nothing can have been written to the partition yet.
     pub is_new: bool,
+    /// True if the node is opening the partitions that it had before its start.
+    pub is_starting: bool,
     /// False if the partition cannot have any records in remote storage yet.
     pub may_have_archive: bool,
     /// The log settings from the topic's configuration.
@@ -144,7 +146,8 @@ impl LogDirs {
             dir.state.clone(),
         );
         if spec.config.is_compacted {
-            partition.load_first_copy(&*self.disk, &dir.directory.partition_path(&spec.topic, spec.index));
+            partition
+                .load_compaction_state(&*self.disk, &dir.directory.partition_path(&spec.topic, spec.index));
         }
 
         let limits = partition.view.limits();
@@ -152,8 +155,9 @@ impl LogDirs {
             partition.tiered.raise_doubt(Doubt::Opened);
         }
 
-        if spec.role.is_sole_replica() {
-            report.holes.iter().for_each(|hole| partition.record_lost(hole));
+        // One write then serves all logs that will be repaired.
+        if !partition.view.holes().is_empty() {
+            dir.forget_cleaning(&spec.topic, spec.index);
         }
         report.corruptions.iter().for_each(|corruption| partition.suspect(&corruption.path));
         Some(partition)
@@ -204,13 +208,17 @@ impl LogDirs {
         let exists = has_dir
             && partition_metadata::read_intact(&*self.disk, &path)?
                 .is_none_or(|found| found == spec.topic_id);
+        let (flushed_end, _) = dir.checkpointed_offsets(&spec.topic, spec.index);
         if !exists {
-            let (flushed_end, _) = dir.checkpointed_offsets(&spec.topic, spec.index);
             if !spec.is_new && flushed_end > Offset(0) {
                 self.record_shortened(dir, spec, Offset(0), flushed_end);
+            } else if !spec.is_new {
+                self.record_missing();
             }
             if has_dir {
                 self.set_aside(dir, &spec.topic, spec.index)?;
+            } else {
+                self.report_missing_log(dir, spec, flushed_end)?;
             }
             dir.remove_offsets_durably(&spec.topic, spec.index)?;
         }
@@ -248,6 +256,9 @@ impl LogDirs {
             if spec.config.is_tiered && spec.may_have_archive {
                 log.set_mark(Mark::Recreated)?;
             }
+            if self.has_reported_loss(&dir.state, (spec.topic_id, spec.index)) {
+                self.skip_lost_tail(dir, spec, &mut log, flushed_end, now)?;
+            }
             return Ok((log, RecoveryReport::default()));
         }
 
@@ -259,7 +270,8 @@ impl LogDirs {
         if end < recovery_point {
             self.record_shortened(dir, spec, end, recovery_point);
         }
-        dir.lower_offsets(&spec.topic, spec.index, end);
+        self.skip_lost_tail(dir, spec, &mut log, recovery_point, now)?;
+        dir.lower_offsets(&spec.topic, spec.index, log.view().limits().end.offset);
         Ok((log, report))
     }
 }

@@ -1,19 +1,27 @@
 //! Logs that are unusable, and their replacement with an empty log that copies the leader's.
 //!
-//! **Invariant:** a log is replaced only while it is being opened, and only if its replica is outside the ISR. A rename makes
-//! that atomic, so a crash never leaves a log without its first segments.
+//! The old log becomes a stray directory with a marker, which shrinks as the new log catches up.
+//!
+//! **Invariants:** a log is replaced only while it is being opened, and only if its replica is outside the ISR. A rename makes
+//! that atomic, so a crash never leaves a log without its first segments. The old log keeps every committed record that the new
+//! one lacks, and is reported as a loss if the new one joins the ISR without them.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::MutexGuard;
 
 use klamm_log::LogError;
 use klamm_log::directory::{DirectoryKind, PartitionDirectory};
-use klamm_protocol::ids::{PartitionIndex, TopicId, Uuid};
+use klamm_protocol::ids::{Offset, PartitionIndex, TopicId, Uuid};
 use klamm_util::sync::Poison;
 
 use super::shortened::ShortenedLogs;
-use super::{LogDirs, PartitionSpec, PendingDeletion};
+use super::{LogDirs, PartitionSpec, io_error, mark_as_lost};
+use crate::partition::registry::{LocalReplica, TopicIndex};
+
+/// Marks a replaced log. It holds the topic ID in hexadecimal, the partition and the high watermark.
+const MARKER: &str = "klamm-replaced-log";
+const MARKER_BYTES_MAX: u64 = 128;
 
 pub(super) type Key = (TopicId, PartitionIndex);
 
@@ -30,9 +38,17 @@ pub struct OpenFailure {
 pub(super) struct FaultyLogs {
     pub(super) failures: BTreeMap<Key, OpenFailure>,
     pub(super) shortened: ShortenedLogs,
-    pub(super) rescued: Vec<PathBuf>,
-    to_replace: BTreeMap<Key, Uuid>,
-    replaced: BTreeMap<Key, PendingDeletion>,
+    pub(super) losses: BTreeMap<PathBuf, String>,
+    /// The ID that names the old directory, and the old log's high watermark.
+    to_replace: BTreeMap<Key, (Uuid, Offset)>,
+    replaced: BTreeMap<PathBuf, ReplacedLog>,
+}
+
+/// What the marker of a replaced log says.
+#[derive(Clone, Copy)]
+struct ReplacedLog {
+    key: Key,
+    committed_end: Offset,
 }
 
 impl LogDirs {
@@ -42,16 +58,86 @@ impl LogDirs {
     }
 
     /// Has the metadata applier open an empty log in the place of a closed one. `unique_id` names the old directory.
-    pub fn request_replacement(&self, key: Key, unique_id: Uuid) {
-        self.faulty_logs().to_replace.insert(key, unique_id);
+    pub fn request_replacement(&self, key: Key, unique_id: Uuid, high_watermark: Offset) {
+        self.faulty_logs().to_replace.insert(key, (unique_id, high_watermark));
         self.reopen(key.0, key.1);
     }
 
-    /// Ends a request, and returns the old directory if the log was replaced.
-    pub fn end_replacement(&self, key: Key) -> Option<PendingDeletion> {
+    /// Ends a request, and returns whether an old log of this partition awaits its copy.
+    pub fn end_replacement(&self, key: Key) -> bool {
         let mut logs = self.faulty_logs();
         logs.to_replace.remove(&key);
-        logs.replaced.remove(&key)
+        logs.replaced.values().any(|replaced| replaced.key == key)
+    }
+
+    /// Returns whether any old log awaits its copy.
+    pub fn has_replaced(&self) -> bool {
+        !self.faulty_logs().replaced.is_empty()
+    }
+
+    /// Deletes what the old logs are no longer needed for. This blocks.
+    pub fn release_replaced(&self, topics: &TopicIndex) {
+        let replaced = self.faulty_logs().replaced.clone();
+        for (path, log) in replaced {
+            let has_ended = match self.release(&path, log, topics) {
+                Ok(has_ended) => has_ended,
+                Err(_) if self.disk.exists(&path).is_ok_and(|exists| !exists) => true,
+                Err(error) => {
+                    self.record_error(&error);
+                    false
+                }
+            };
+            if has_ended {
+                self.faulty_logs().replaced.remove(&path);
+            }
+        }
+    }
+
+    /// Returns whether the old log has been deleted, or is reported from now on.
+    fn release(
+        &self,
+        path: &Path,
+        ReplacedLog { key, committed_end }: ReplacedLog,
+        topics: &TopicIndex,
+    ) -> Result<bool, LogError> {
+        let topic = topics.by_id(key.0);
+        let replica = topic.and_then(|topic| topic.partitions.load().get(key.1.0 as usize).cloned());
+        match topic.zip(replica) {
+            Some((_, LocalReplica::Unopened)) => return Ok(false),
+            Some((topic, LocalReplica::Open(partition))) => {
+                let limits = partition.view.limits();
+                let has_caught_up =
+                    partition.is_in_isr() && limits.flushed.offset >= limits.high_watermark.offset;
+                if partition.may_be_damaged() || !partition.view.release_copied(path, committed_end)? {
+                    if partition.may_be_damaged() || !has_caught_up {
+                        return Ok(false);
+                    }
+                    let config = topic.config.load();
+                    if !config.unclean_leader_election_enable && config.mirror_link.is_none() {
+                        tracing::error!(kept = %path.display(), "the leader lacks committed records of a replaced log, so the partition has lost them");
+                        mark_as_lost(&*self.disk, path)?;
+                        self.load_stray(path.to_owned());
+                        return Ok(true);
+                    }
+                }
+            }
+            _ => {}
+        }
+        self.disk.remove_dir_all(path).map(|()| true).map_err(io_error("remove", path))
+    }
+
+    /// Remembers a stray directory if it is a replaced log.
+    pub(super) fn load_replaced(&self, path: PathBuf) {
+        let bytes = self.disk.read_file(&path.join(MARKER), MARKER_BYTES_MAX).unwrap_or_default();
+        let parse = |text: &str| {
+            let mut fields = text.split_whitespace();
+            let topic = TopicId(Uuid(u128::from_str_radix(fields.next()?, 16).ok()?));
+            let index = PartitionIndex(fields.next()?.parse().ok()?);
+            Some(ReplacedLog { key: (topic, index), committed_end: Offset(fields.next()?.parse().ok()?) })
+        };
+        if let Some(replaced) = parse(&String::from_utf8_lossy(&bytes)) {
+            self.faulty_logs().replaced.insert(path, replaced);
+        }
     }
 
     pub(super) fn replace_if_requested(
@@ -60,7 +146,9 @@ impl LogDirs {
         spec: &PartitionSpec,
     ) -> Result<(), LogError> {
         let key = (spec.topic_id, spec.index);
-        let Some(unique_id) = self.faulty_logs().to_replace.remove(&key) else { return Ok(()) };
+        let Some((unique_id, high_watermark)) = self.faulty_logs().to_replace.remove(&key) else {
+            return Ok(());
+        };
         if spec.role.leader.0 < 0 || spec.role.assignment.isr.contains(&spec.role.node) {
             return Ok(());
         }
@@ -68,10 +156,18 @@ impl LogDirs {
         self.cancel_move(&(spec.topic.clone(), spec.index));
         let _guard = self.renaming.lock().unpoisoned();
         let dir = &self.dirs[dir_index];
-        let name = PartitionDirectory::marked_name(&spec.topic, spec.index, DirectoryKind::Delete, unique_id);
+        let name = PartitionDirectory::marked_name(&spec.topic, spec.index, DirectoryKind::Stray, unique_id);
+        let committed_end = high_watermark.max(dir.checkpointed_high_watermark(&spec.topic, spec.index));
         dir.rename(&PartitionDirectory::live_name(&spec.topic, spec.index), &name)?;
         dir.remove_offsets(&spec.topic, spec.index);
-        self.faulty_logs().replaced.insert(key, PendingDeletion { dir_index, name });
+
+        // Without its marker, the directory is an ordinary stray after a restart, which keeps everything.
+        let path = dir.state.path.join(name);
+        let text = format!("{:x} {} {committed_end}\n", spec.topic_id.0.0, spec.index);
+        if let Err(error) = self.disk.write_file_atomically(&path.join(MARKER), text.as_bytes()) {
+            self.record_error(&io_error("create a marker in", &path)(error));
+        }
+        self.faulty_logs().replaced.insert(path, ReplacedLog { key, committed_end });
         Ok(())
     }
 

@@ -18,6 +18,8 @@ const MARKER_PREFIX: &str = ".klamm-shortened-";
 #[derive(Default)]
 pub(super) struct ShortenedLogs {
     keys: BTreeSet<Key>,
+    /// Whether a partition that is not new had no directory, and no checkpoint said how long its log was.
+    has_missing: bool,
     is_reported: bool,
 }
 
@@ -29,9 +31,18 @@ impl LogDirs {
         keys
     }
 
+    /// Returns whether a replica may have lost everything, which only the others can show.
+    pub fn has_missing_logs(&self) -> bool {
+        self.faulty_logs().shortened.has_missing
+    }
+
+    pub(super) fn record_missing(&self) {
+        self.faulty_logs().shortened.has_missing = true;
+    }
+
     /// Records that the losses have been reported. This blocks.
     pub fn forget_shortened(&self) {
-        self.faulty_logs().shortened = ShortenedLogs { keys: BTreeSet::new(), is_reported: true };
+        self.faulty_logs().shortened = ShortenedLogs { is_reported: true, ..ShortenedLogs::default() };
         for (_, path) in self.markers() {
             let removed = self
                 .disk

@@ -191,6 +191,11 @@ impl LogDirs {
     /// and finds the partitions. `topic_id_for` returns the topic ID that the metadata has for a topic name.
     pub fn begin(&self, topic_id_for: impl Fn(&str) -> Option<TopicId>) -> Result<(), LogDirsError> {
         self.write_properties()?;
+        self.load_losses(&self.metadata.path);
+        self.states()
+            .filter(|dir| dir.path != self.metadata.path)
+            .for_each(|dir| self.load_losses(&dir.path));
+
         let mut scan = DirScan::default();
         for (dir_index, dir) in self.dirs.iter().enumerate() {
             let journal_loaded = dir.load_journal(&*self.disk).map_err(LogDirsError::from);
@@ -264,6 +269,10 @@ impl LogDirs {
                 DirectoryKind::Delete => {
                     let topic_id = topic_id_for(&entry.topic);
                     let has_topic = topic_id.is_some() && self.topic_in(dir, &entry.name)? == topic_id;
+                    // A crash may have left the deleted topic's offsets, which a new topic of that name must not miss.
+                    if !has_topic && !scan.locations.contains_key(&key) {
+                        dir.remove_offsets(&entry.topic, entry.partition);
+                    }
                     let marked = PendingDeletion { dir_index, name: entry.name };
                     if has_topic { scan.move_sources.push((key, marked)) } else { scan.marked.push(marked) }
                 }
@@ -274,7 +283,7 @@ impl LogDirs {
                         scan.futures.insert(key, dir_index);
                     }
                 }
-                DirectoryKind::Stray => self.record_if_rescued(dir.state.path.join(&entry.name)),
+                DirectoryKind::Stray => {}
             }
         }
 
@@ -471,7 +480,10 @@ fn check_metadata_exists<'a>(
     mut dirs: impl Iterator<Item = &'a LogDirectory>,
 ) -> Result<(), LogDirsError> {
     let metadata = metadata_path.join(METADATA_DIRECTORY);
-    if disk.exists(&metadata).map_err(io_error("read", &metadata))? {
+    // A node that sets its metadata log aside may crash before it has created the new one.
+    let names = disk.list_dir(metadata_path).map_err(io_error("read", metadata_path))?;
+    let is_set_aside = |name: &str| name.starts_with(METADATA_DIRECTORY) && name.ends_with("-stray");
+    if names.iter().any(|entry| entry.name == METADATA_DIRECTORY || is_set_aside(&entry.name)) {
         return Ok(());
     }
     dirs.try_for_each(|dir| {

@@ -12,7 +12,7 @@ use klamm_util::ordered::CollectOrdered;
 use klamm_util::sync::Poison;
 
 use super::locations::Location;
-use super::{Dir, LogDirs, io_error};
+use super::{Dir, LogDirs, io_error, mark_as_lost};
 use crate::partition::registry::Topic;
 
 /// If a disk has less free space than this, deleted partitions are removed without delay.
@@ -76,8 +76,16 @@ impl LogDirs {
             id = Uuid(id.0.wrapping_add(1));
         };
         tracing::warn!(path = %path.display(), %marked, "no topic in the metadata owns this partition; renaming it as a stray");
+        // The topic may have been forgotten instead of deleted.
+        let is_lost = self.has_lost_metadata();
+        if is_lost {
+            mark_as_lost(&*self.disk, &path)?;
+        }
         dir.rename(&live, &marked)?;
         dir.remove_offsets(topic, index);
+        if is_lost {
+            self.load_stray(dir.directory.path().join(&marked));
+        }
         Ok(())
     }
 

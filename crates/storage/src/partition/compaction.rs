@@ -5,6 +5,9 @@
 //!
 //! A new replica could still copy a value from one leader, and continue with another one that removed the value and its
 //! tombstone earlier. Its first copy therefore starts again if the leader changes.
+//!
+//! A replica can also return from an old snapshot of its disk. Each replica therefore stores the offset below which it may have
+//! removed tombstones, so that a follower that is behind it can tell.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -22,7 +25,9 @@ use super::Partition;
 
 /// A file in the partition's directory with the leader epoch and the end offset of an unfinished first copy.
 const FIRST_COPY_FILE: &str = "klamm-first-copy";
-const FIRST_COPY_BYTES_MAX: u64 = 64;
+/// A file in the partition's directory with the offset below which tombstones may have been removed.
+const TOMBSTONE_END_FILE: &str = "klamm-tombstone-end";
+const FILE_BYTES_MAX: u64 = 64;
 
 #[derive(Default)]
 pub(super) struct CompactionState {
@@ -31,6 +36,7 @@ pub(super) struct CompactionState {
     /// The end of the batches that compaction has kept for other replicas, and since when it has kept any.
     held: Option<(Offset, MonoMs)>,
     first_copy: Option<FirstCopy>,
+    tombstone_end: Offset,
 }
 
 impl Partition {
@@ -96,9 +102,39 @@ impl Partition {
         stored.await.unwrap_or(Ok(())).inspect_err(|error| self.report_error(error))
     }
 
-    /// Reads the state of the first copy from the partition's directory.
-    pub(crate) fn load_first_copy(&self, disk: &dyn Disk, dir: &Path) {
-        let text = match disk.read_file(&dir.join(FIRST_COPY_FILE), FIRST_COPY_BYTES_MAX) {
+    /// Returns the offset below which this log may lack tombstones and markers.
+    pub fn tombstone_end(&self) -> Offset {
+        self.compaction().tombstone_end
+    }
+
+    /// Durably raises that offset, before the log is cleaned or copies a cleaned one. Call this with the log's lock.
+    ///
+    /// # Errors
+    /// Fails if the disk does.
+    pub fn raise_tombstone_end(&self, disk: &dyn Disk, dir: &Path, end: Offset) -> Result<(), LogError> {
+        if end > self.tombstone_end() {
+            self.dir().reserve.with_space(LogError::is_full, || store_tombstone_end(disk, dir, end))?;
+            self.compaction().tombstone_end = end;
+        }
+        Ok(())
+    }
+
+    /// Writes this module's files to the directory that the partition moves to.
+    pub(crate) fn store_compaction_state(&self, disk: &dyn Disk, dir: &Path) -> Result<(), LogError> {
+        store_first_copy(disk, dir, self.first_copy())?;
+        if self.tombstone_end() > Offset(0) {
+            store_tombstone_end(disk, dir, self.tombstone_end())
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Reads this module's files from the partition's directory.
+    pub(crate) fn load_compaction_state(&self, disk: &dyn Disk, dir: &Path) {
+        let bytes = disk.read_file(&dir.join(TOMBSTONE_END_FILE), FILE_BYTES_MAX).unwrap_or_default();
+        self.compaction().tombstone_end = Offset(String::from_utf8_lossy(&bytes).trim().parse().unwrap_or(0));
+
+        let text = match disk.read_file(&dir.join(FIRST_COPY_FILE), FILE_BYTES_MAX) {
             Err(error) if error.kind() == ErrorKind::NotFound => return,
             read => String::from_utf8(read.unwrap_or_default()).unwrap_or_default(),
         };
@@ -114,7 +150,13 @@ impl Partition {
     }
 }
 
-pub(crate) fn store_first_copy(disk: &dyn Disk, dir: &Path, copy: Option<FirstCopy>) -> Result<(), LogError> {
+fn store_tombstone_end(disk: &dyn Disk, dir: &Path, end: Offset) -> Result<(), LogError> {
+    let path = dir.join(TOMBSTONE_END_FILE);
+    let stored = disk.write_file_atomically(&path, format!("{end}\n").as_bytes());
+    stored.map_err(|source| LogError::Io { action: "write", path, source })
+}
+
+fn store_first_copy(disk: &dyn Disk, dir: &Path, copy: Option<FirstCopy>) -> Result<(), LogError> {
     let path = dir.join(FIRST_COPY_FILE);
     let stored = match copy {
         Some(copy) => {

@@ -3,12 +3,12 @@
 //! Holes and ranges that fail their checksum are kept by the log. This adds the files that are only suspected or cannot be read.
 
 use std::collections::BTreeSet;
-use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::MutexGuard;
 
-use klamm_log::{Corruption, LogError, ReadError};
+use klamm_log::{Corruption, Log, LogError, ReadError};
 use klamm_protocol::ids::{LeaderEpoch, Offset};
+use klamm_protocol::time::WallMs;
 use klamm_util::sync::Poison;
 
 use super::Partition;
@@ -19,8 +19,10 @@ pub(super) struct Damage {
     suspects: BTreeSet<PathBuf>,
     /// Why one of them cannot be read.
     read_error: Option<String>,
-    /// The last offsets in the middle of the log that no replica has had.
-    lost: Option<Range<Offset>>,
+    /// Whether this follower has missed tombstones that its leader has removed.
+    is_outdated: bool,
+    /// Whether a segment file may have been deleted.
+    may_lack_files: bool,
     unarchived: Option<Offset>,
     has_repair_failed: bool,
     has_resigned: bool,
@@ -71,6 +73,8 @@ impl Partition {
     pub fn may_be_damaged(&self) -> bool {
         let damage = self.damage();
         !damage.suspects.is_empty()
+            || damage.is_outdated
+            || damage.may_lack_files
             || damage.unarchived.is_some()
             || !self.view.corruptions().is_empty()
             || !self.view.holes().is_empty()
@@ -97,22 +101,41 @@ impl Partition {
         let hole = self.view.holes().into_iter().next().map(|hole| ReadError::Hole(hole).to_string());
         hole.or_else(|| self.view.corruptions().first().map(describe))
             .or_else(|| self.damage().read_error.clone())
+            .or_else(|| {
+                self.damage()
+                    .is_outdated
+                    .then(|| "its files are older than tombstones that its leader has removed".to_owned())
+            })
+            .or_else(|| self.damage().may_lack_files.then(|| "segment files have been deleted".to_owned()))
     }
 
-    /// Reports that readers skip a hole from now on, because no replica has its records.
-    pub fn record_lost(&self, hole: &Range<Offset>) {
-        let Self { topic, index, .. } = self;
-        if hole.start <= self.view.limits().log_start {
-            tracing::warn!(%topic, partition = %index, from = %hole.start, readable_from = %hole.end, "no replica has the first segments any more");
-        } else {
-            tracing::error!(%topic, partition = %index, from = %hole.start, readable_from = %hole.end, "segment files are missing or incomplete, and no replica has their records");
+    /// Reports that this follower has missed tombstones, and stops its fetches until its log is replaced.
+    pub fn report_outdated(&self) {
+        self.damage().is_outdated = true;
+        self.report_corruption();
+    }
+
+    /// Reports that a segment file may have been deleted.
+    pub fn report_vanished(&self) {
+        self.damage().may_lack_files = true;
+        self.report_corruption();
+    }
+
+    /// Turns the segments whose files were deleted into holes, if a file is suspected. This blocks.
+    pub fn drop_vanished(&self, log: &mut Log, now: WallMs) {
+        if !self.damage().may_lack_files && self.damage().suspects.is_empty() {
+            return;
         }
-        self.damage().lost = Some(hole.clone());
-    }
-
-    /// Returns offsets whose records this process has found to be lost, unless the log now starts after them.
-    pub fn lost_offsets(&self) -> Option<Range<Offset>> {
-        self.damage().lost.clone().filter(|lost| lost.end > self.view.limits().log_start)
+        let Self { topic, index, .. } = self;
+        let dropped = log.drop_vanished(self.topic_id, now);
+        self.damage().may_lack_files = dropped.is_err();
+        match dropped {
+            Ok(true) => {
+                tracing::error!(%topic, partition = %index, "segment files were deleted while the node was running")
+            }
+            Ok(false) => {}
+            Err(error) => self.dir().record_error(&error),
+        }
     }
 
     /// Returns whether another replica will probably supply the corrupt records soon.
@@ -129,7 +152,8 @@ impl Partition {
 
     /// Returns whether the replica must not fetch. Call this after reading the leader epoch for the fetch.
     pub fn has_resigned(&self) -> bool {
-        self.damage().has_resigned
+        let damage = self.damage();
+        damage.has_resigned || damage.is_outdated
     }
 
     /// Records the end of an attempt to repair the replica, and lets it fetch again.

@@ -623,9 +623,8 @@ fn report(partition: &Partition, error: &ReadError, isolation: Isolation) -> Err
     partition.report_read_error(error);
     match error {
         // Consumers retry this error, so they do not notice a repair.
-        ReadError::Quarantined { .. } | ReadError::Hole(_)
-            if isolation != Isolation::LogEnd && partition.expects_repair() =>
-        {
+        ReadError::Hole(_) if isolation != Isolation::LogEnd => ErrorCode::KafkaStorageError,
+        ReadError::Quarantined { .. } if isolation != Isolation::LogEnd && partition.expects_repair() => {
             ErrorCode::KafkaStorageError
         }
         ReadError::OffsetOutOfRange { .. } => ErrorCode::OffsetOutOfRange,

@@ -33,6 +33,7 @@ const SIMULATIONS: &[&str] = &[
     "broker simulation::cluster::histories::cluster_keeps_its_guarantees",
     "broker simulation::cluster::histories::one_sick_node",
     "broker simulation::cluster::histories::what_one_node_loses",
+    "broker simulation::cluster::repairs::no_repair_or_election",
     "broker simulation::cluster::schedule_histories::scheduled_records_on",
     "broker simulation::cluster::share_histories::share_group_on",
     "broker simulation::cluster::tiered::no_record_is_lost",

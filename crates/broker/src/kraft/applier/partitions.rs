@@ -193,6 +193,7 @@ impl Applier {
             role: self.role(state),
             directory: state.directory_of(self.node),
             is_new,
+            is_starting,
             may_have_archive: !is_new || is_starting || config.remote_restore_from.is_some(),
             config: self.log_config(config),
             flush_policy: FlushPolicy::from(config),
@@ -235,6 +236,14 @@ impl Applier {
             );
         }
         self.delete(removed).await;
+
+        if self.dirs.has_losses() {
+            let dirs = self.dirs.clone();
+            let ids = Vec::from_iter(topics.iter().map(|topic| topic.id));
+            self.host
+                .offload(Pool::Flush, move || ids.into_iter().for_each(|id| dirs.accept_losses_of(id)))
+                .await;
+        }
     }
 
     /// Closes replicas that are no longer published, and marks their files for deletion. Role changes wait for this, so it

@@ -28,12 +28,8 @@ struct TestController {
 
 impl TestController {
     fn new() -> Self {
-        let settings = ControllerSettings {
-            node: NODE,
-            partition_count_default: 1,
-            replication_factor_default: 1,
-            static_config: Arc::default(),
-        };
+        let settings =
+            ControllerSettings { node: NODE, partition_count_default: 1, static_config: Arc::default() };
         let mut this = Self { controller: Controller::new(settings, Replay::default()), random: 0 };
         this.execute(ControllerCommand::Bootstrap(None));
 

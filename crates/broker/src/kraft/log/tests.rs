@@ -22,12 +22,8 @@ type ReplyReceiver = oneshot::Receiver<Result<CommandOutcome, ControllerCallErro
 const START_OFFSET: Offset = Offset(3);
 
 fn host(host: &SimHost, log: &MetadataLog) -> ControllerHost {
-    let settings = ControllerSettings {
-        node: NodeId(1),
-        partition_count_default: 1,
-        replication_factor_default: 1,
-        static_config: Arc::default(),
-    };
+    let settings =
+        ControllerSettings { node: NodeId(1), partition_count_default: 1, static_config: Arc::default() };
     let mut controller = Controller::new(settings, Replay::default());
     controller.advance_to(START_OFFSET);
     ControllerHost::new(host.to_host(), log.clone(), controller, Default::default())

@@ -246,7 +246,8 @@ impl MemberTask {
         if self.logged_problems.set_disk_full(false) {
             tracing::warn!("disk space is available again; resuming metadata changes");
         }
-        if self.controller.is_some() { self.replica.flush() } else { Ok(()) }
+        // An observer could fetch the records again, but it may be the only node that can tell that the quorum has lost them.
+        self.replica.flush()
     }
 
     fn with_snapshot(

@@ -10,7 +10,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use klamm_cluster::config::{Durability, TopicConfig};
-use klamm_cluster::controller::{ApiError, BrokerIdentity, DirectoryAssignment, RegisterBroker, requests};
+use klamm_cluster::controller::{
+    ApiError, BrokerIdentity, DirectoryAssignment, REPLICAS_DEFAULT_MAX, RegisterBroker, requests,
+};
 use klamm_cluster::features::{KLAMM_BROKER, KLAMM_FLUSHED};
 use klamm_cluster::image::MetadataImage;
 use klamm_config::{BrokerConfig, ControllerQuorum};
@@ -50,7 +52,7 @@ use klamm_storage::log_dirs::LogDirs;
 const REGISTER_RETRY_MS: u64 = 500;
 /// The time that another broker with this node's ID has to accept a probe.
 const PROBE_TIMEOUT_MS: u64 = 2_000;
-/// How long the broker waits for its own controller to become a voter.
+/// How long the broker waits for its own controller to become a voter, and for the other nodes of a new cluster.
 const VOTER_WAIT_MS: u64 = 10_000;
 const NO_LEADER_ADVICE: &str = ". A new cluster needs all of its controllers to be running. If a majority of them have lost their \
      disks, see `klamm quorum recover --help`";
@@ -64,7 +66,7 @@ pub(super) async fn join(
     bound: &[(String, SocketAddr)],
     progress: &StartupProgress,
 ) -> Result<BootedNode, StartError> {
-    let deadline = host.mono().plus_ms(quorum.registration_timeout_ms);
+    let mut deadline = host.mono().plus_ms(quorum.registration_timeout_ms);
     let caller = &security.outbound_identity(config.controller_listener_name.as_deref());
     let (dirs, member, mut observed, auto_join) = match &quorum.voter {
         Some(voter) => {
@@ -87,14 +89,26 @@ pub(super) async fn join(
     let has_caught_up = |observed: &ObservedCluster| {
         if let Some(reason) = observed.not_ready_reason() {
             let advice = match observed.leader {
-                Some(_) => "",
-                None => lone_controller_advice(quorum).unwrap_or(NO_LEADER_ADVICE),
+                None if observed.recovery_until.is_none() => {
+                    lone_controller_advice(quorum).unwrap_or(NO_LEADER_ADVICE)
+                }
+                _ => "",
             };
             progress.set(format!("{reason}; contacting {}{advice}", format_servers(&quorum.servers)));
         }
         observed.has_caught_up
     };
-    let image = wait_for_image(host, quorum, &mut observed, deadline, has_caught_up).await?;
+    let image = loop {
+        let image = wait_for_image(host, quorum, &mut observed, deadline, has_caught_up).await;
+        // The wait for other voters does not count against the timeout.
+        let extended =
+            observed.borrow().recovery_until.map(|until| until.plus_ms(quorum.registration_timeout_ms));
+        match extended.filter(|extended| image.is_err() && *extended > deadline) {
+            Some(extended) => deadline = extended,
+            None => break image?,
+        }
+    };
+    let deadline = deadline.max(host.mono().plus_ms(quorum.registration_timeout_ms));
     if let Some(reason) = unsupported_reason(&image, config) {
         return Err(StartError::UnsupportedCluster { cluster_id: dirs.cluster_id().to_owned(), reason });
     }
@@ -144,6 +158,10 @@ pub(super) async fn join(
     let has_registration =
         |observed: &ObservedCluster| is_registered(&observed.image, identity, &lost, &dirs);
     let image = wait_for_image(host, quorum, &mut observed, deadline, has_registration).await?;
+
+    if quorum.voter.is_some() && image.topics().is_empty() {
+        wait_for_other_brokers(host, quorum, &mut observed, progress).await;
+    }
 
     progress.set("opening the partitions");
     let (published, coordinators, applier) = open_partitions(host, config, security, &dirs, &image).await;
@@ -215,7 +233,7 @@ fn is_registered(
 }
 
 /// Reports the replicas whose logs were shortened as lost, and only then forgets that they were. Returns whether there
-/// were any.
+/// were any, or logs that are missing altogether.
 async fn report_shortened(
     host: &Host,
     quorum: &ControllerQuorum,
@@ -227,7 +245,7 @@ async fn report_shortened(
 ) -> Result<bool, StartError> {
     let listed = dirs.clone();
     let shortened = host.offload(Pool::Flush, move || listed.shortened()).await;
-    let has_any = !shortened.is_empty();
+    let has_any = !shortened.is_empty() || dirs.has_missing_logs();
     let shortened =
         shortened_replicas(&published.image.load(), identity.node, shortened, &published.topics.load());
 
@@ -350,6 +368,24 @@ async fn wait_until_voter(
     };
     tokio::select! { biased;
         _ = observed.wait_for(is_settled) => {}
+        () = host.sleep_until(host.mono().plus_ms(VOTER_WAIT_MS)) => {}
+    }
+}
+
+/// Waits, for a limited time, until the nodes of a new cluster have registered. The first topic would otherwise get fewer
+/// replicas by default.
+async fn wait_for_other_brokers(
+    host: &Host,
+    quorum: &ControllerQuorum,
+    observed: &mut watch::Receiver<ObservedCluster>,
+    progress: &StartupProgress,
+) {
+    progress.set("waiting for the other brokers to register");
+    let listed_count = quorum.voter.as_ref().map_or(0, |voter| voter.voters.len()).max(quorum.servers.len());
+    let is_complete =
+        |observed: &ObservedCluster| observed.image.brokers().len() >= listed_count.min(REPLICAS_DEFAULT_MAX);
+    tokio::select! { biased;
+        _ = observed.wait_for(is_complete) => {}
         () = host.sleep_until(host.mono().plus_ms(VOTER_WAIT_MS)) => {}
     }
 }

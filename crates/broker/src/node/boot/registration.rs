@@ -74,6 +74,7 @@ pub(super) fn registration(
     features.extend([KLAMM_DELAYED_DELIVERY, KLAMM_MIRROR_LINKS].map(feature_marker));
     features.extend(dirs.ignores_case().then(|| feature_marker(KLAMM_IGNORES_CASE)));
     features.extend(config.remote.is_some().then(|| feature_marker(KLAMM_STORE_OWNERSHIP)));
+    features.extend(klamm_cluster::controller::registration_entries(&config.layers.static_config));
     NodeRegistration { node: config.node_id, incarnation_id: random_uuid(host), endpoints, features }
 }
 
@@ -82,7 +83,6 @@ pub(super) fn controller_settings(config: &BrokerConfig) -> ControllerSettings {
     ControllerSettings {
         node: config.node_id,
         partition_count_default: config.num_partitions,
-        replication_factor_default: i16::try_from(config.default_replication_factor).unwrap_or(1),
         static_config: config.layers.static_config.clone(),
     }
 }

@@ -110,13 +110,15 @@ pub(super) async fn start_controller(
     let own_voter = startup.own_voter(dirs.metadata_directory_id(), &own_address);
     startup.bootstrap_if_needed(&dirs, &own_voter, progress).await?;
 
+    let has_crashed = dirs.previous_epoch().is_none();
+    let wait = config.recovery_wait();
     let settings = MemberSettings {
         endpoints: own_voter.endpoints.clone(),
         observer: observer_settings(config, quorum, &startup.position.others, &dirs),
         election_timeout_ms: voter.election_timeout_ms,
         election_backoff_ms_max: voter.election_backoff_ms_max,
-        recovery_wait_ms: config.recovery_wait().all_ms,
-        has_crashed: dirs.previous_epoch().is_none(),
+        recovery_wait_ms: if has_crashed { wait.second_ms } else { wait.all_ms },
+        has_crashed,
     };
     let options = ControllerOptions {
         voters,

@@ -17,12 +17,10 @@ use super::rescue::tail_truncation;
 use super::response::{ReplicationError, copy};
 use super::{FetchState, Fetcher, Round};
 use crate::peers::connection::PeerError;
-use crate::replication::replica_reads::EARLIEST;
+use crate::replication::replica_reads::{EARLIEST, LATEST};
 
 /// The oldest version that a follower may send to a leader that runs Kafka 4.0.
 const LIST_OFFSETS_VERSION_MIN: i16 = 4;
-/// The special timestamp that requests the log end offset.
-const LATEST: i64 = -1;
 /// How often partitions in a full directory request their leader's log start offset.
 const START_CHECK_INTERVAL_MS: u64 = 2_000;
 /// The delay before an empty log's start offset is compared with the leader's again.

@@ -1,5 +1,6 @@
 //! Decides whether a follower's truncation would drop committed records, which it must then keep elsewhere.
 
+use klamm_cluster::epoch_skips::SkippedEpochs;
 use klamm_host::Pool;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::Offset;
@@ -23,9 +24,9 @@ pub(super) async fn tail_truncation(
     // A leader that has copied a compacted log may not know the epochs whose records were all superseded.
     let lacked_from = if config.cleanup_policy.compact { leader_end } else { offset };
     // A mirrored topic is rewound on request, and copies from its source again.
-    if !has_committed_from(partition, lacked_from)
+    if !may_have_committed_from(broker, partition, lacked_from)
         || config.mirror_link.is_some()
-        || leader_has_committed(broker, partition).await?
+        || has_committed_from(partition, lacked_from) && leader_has_committed(broker, partition).await?
     {
         return Ok(Truncation::To(offset));
     }
@@ -40,7 +41,26 @@ pub(super) async fn tail_truncation(
     Ok(Truncation::Rescue(offset))
 }
 
-pub(super) fn has_committed_from(partition: &Partition, offset: Offset) -> bool {
+/// A replica learns only later that a record is committed. Its last records therefore count too, if the leader may have forgotten
+/// them: it was elected without a comparison, or by controllers that lack metadata which this node had when it crashed.
+pub(super) fn may_have_committed_from(broker: &Broker, partition: &Partition, offset: Offset) -> bool {
+    let end = partition.view.limits().end.offset;
+    let last_epoch = partition
+        .view
+        .epoch_for_offset(end.plus(-1))
+        .filter(|_| offset.max(partition.view.local_start()) < end);
+    let has_crashed_ahead = || {
+        broker.dirs.previous_epoch().is_none()
+            && broker.controller.remote().is_some_and(|remote| remote.observed().borrow().was_ahead)
+    };
+    let is_in_doubt = last_epoch.is_some_and(|last| {
+        let skipped = SkippedEpochs::between(last, partition.leader_epoch());
+        skipped.for_election || skipped.for_quorum && has_crashed_ahead()
+    });
+    is_in_doubt || has_committed_from(partition, offset)
+}
+
+fn has_committed_from(partition: &Partition, offset: Offset) -> bool {
     offset.max(partition.view.local_start()) < partition.view.limits().high_watermark.offset
 }
 

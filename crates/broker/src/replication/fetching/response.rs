@@ -15,7 +15,7 @@ use klamm_storage::partition::{AppendFailure, Partition};
 use klamm_storage::retention::delete_delay_ms;
 use klamm_storage::shared::{Key, Partitions};
 
-use super::rescue::{has_committed_from, tail_truncation};
+use super::rescue::{may_have_committed_from, tail_truncation};
 use super::{FetchState, Fetcher, Round};
 use crate::broker::Broker;
 use crate::broker::throttles::Side;
@@ -80,7 +80,7 @@ impl Fetcher {
         let received = results.iter().map(|(key, partition, ..)| (*key, partition.clone())).collect();
 
         let diverged = results.iter().filter_map(|(_, partition, fetch_state, response)| {
-            Some((partition.clone(), truncation_offset(partition, *fetch_state, response)?))
+            Some((partition.clone(), truncation_offset(&self.broker, partition, *fetch_state, response)?))
         });
         let truncating = match Vec::from_iter(diverged) {
             diverged if diverged.len() < 2 => Vec::new(),
@@ -220,6 +220,18 @@ async fn apply_response(
                 .is_some_and(|topic| topic.config.load().cleanup_policy.compact)
         };
         let copy = partition.first_copy();
+        // An in-sync follower is never below the high watermark, so this costs it nothing.
+        if let Step::Append(batches) = appending
+            && local_log.end < response.high_watermark
+            && is_compacted()
+            && follower::has_gap(local_log.end, batches)
+        {
+            let is_first_copy = is_empty || copy.is_some();
+            match Box::pin(check_tombstones(broker, partition, is_first_copy)).await {
+                Ok(true) => {}
+                checked => return PartitionOutcome::Pause(checked.err()),
+            }
+        }
         match follower::first_copy_step(
             copy,
             fetch_state.position,
@@ -274,8 +286,34 @@ async fn apply_response(
     }
 }
 
+/// Returns false if the leader may have removed tombstones that this follower has missed. It does that only after every replica has
+/// had them, so this one has returned to an earlier state, and must copy the whole log again.
+async fn check_tombstones(
+    broker: &Broker,
+    partition: &Arc<Partition>,
+    is_first_copy: bool,
+) -> Result<bool, ReplicationError> {
+    let key = (partition.topic_id, partition.index);
+    let Some(leader) = broker.image.load().partition(key.0, key.1).map(|state| state.leader) else {
+        return Ok(false);
+    };
+    let end = replica_reads::tombstone_end(broker, leader, key).await.map_err(ReplicationError::Leader)?;
+    if !is_first_copy && partition.view.limits().end.offset < end {
+        partition.report_outdated();
+        return Ok(false);
+    }
+
+    let disk = broker.host.disk();
+    let replica = partition.clone();
+    let raised = partition
+        .with_log_blocking(&broker.host, move |log| replica.raise_tombstone_end(&*disk, log.dir(), end))
+        .await;
+    Ok(raised.transpose()?.is_some())
+}
+
 /// Returns the offset to which a partition must be truncated, if the response says that its uncommitted records have diverged.
 fn truncation_offset(
+    broker: &Broker,
     partition: &Partition,
     fetch_state: FetchState,
     response: &LeaderResponse,
@@ -286,7 +324,7 @@ fn truncation_offset(
         follower_log(&epoch_starts(partition), fetch_state),
         response,
     ) {
-        Ok(Step::Truncate(to)) if !has_committed_from(partition, to) => Some(to),
+        Ok(Step::Truncate(to)) if !may_have_committed_from(broker, partition, to) => Some(to),
         _ => None,
     }
 }

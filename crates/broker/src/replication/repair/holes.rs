@@ -1,78 +1,113 @@
-//! Decides what becomes of a *hole*: offsets whose files a replica has lost, or that only its leader has kept when tiering
-//! ended.
+//! Repairs a *hole*: offsets whose files a replica has lost, or that only its leader has kept when tiering ended.
 //!
-//! A follower copies its leader's log again if that has the records. A leader asks every other replica, and gives up only what
-//! none of them has. It keeps the hole for as long as one of them is down.
+//! [`klamm_replication::holes`] decides from the other replicas' reports, and [`Refill`] writes the segments. The replica keeps
+//! its role, its place in the ISR and all its other records meanwhile.
 
 use std::ops::Range;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use klamm_cluster::controller::WithdrawalCause;
 use klamm_cluster::image::PartitionImage;
 use klamm_host::Pool;
+use klamm_log::{Log, LogError, Refill};
 use klamm_protocol::error_code::ErrorCode;
-use klamm_protocol::ids::{NodeId, Offset};
+use klamm_protocol::ids::{LeaderEpoch, NodeId, Offset};
+use klamm_replication::copying::complete_batches;
+use klamm_replication::holes::{self, PeerLog, Replica, Report, Verdict};
 use klamm_storage::partition::Partition;
 
-use super::{Outcome, POLL_MS, Repair, RepairError, withdraw};
-use crate::replication::replica_reads::{self, EARLIEST, EARLIEST_LOCAL};
+use super::{Outcome, POLL_MS, READ_ATTEMPTS_MAX, Repair, RepairError, withdraw};
+use crate::replication::replica_reads::{self, EARLIEST_LOCAL};
 
-/// The time between two followers' attempts.
-const TURN_MS: u64 = 1_000;
+/// Where the new segments get their batches from.
+enum Source<'a> {
+    /// The hole is copied from another replica, at most a segment at a time.
+    Piece(NodeId, &'a PeerLog),
+    /// All closed segments are copied.
+    Whole(NodeId, &'a PeerLog),
+    /// No replica has the records.
+    Lost,
+}
 
 impl Repair {
     pub(super) async fn examine_hole(&self, partition: &Arc<Partition>) -> Result<Outcome, RepairError> {
-        // The followers take turns, so that they do not all leave the ISR at once.
         let state = self.state().ok_or(RepairError::Changed)?;
-        let mut followers = state.replicas.iter().filter(|node| **node != state.leader);
-        let turn = followers.position(|node| *node == self.identity.node);
-        self.sleep(turn.map_or(POLL_MS, |turn| TURN_MS * (1 + turn as u64))).await;
-
-        let state = self.state().ok_or(RepairError::Changed)?;
-        let is_ready = state.has_leader() && self.broker.image.load().is_active(self.identity.node);
-        let Some(hole) = partition.view.holes().into_iter().next().filter(|_| is_ready) else {
-            return Ok(Outcome::LookAgain);
+        let is_active = self.broker.image.load().is_active(self.identity.node);
+        let Some(hole) = partition.view.holes().into_iter().next().filter(|_| is_active) else {
+            return self.look_again_later().await;
         };
-
-        // The next fetch brings the leader's log start offset, which may end the hole.
-        let is_leader = state.leader == self.identity.node;
-        if !is_leader
-            && replica_reads::offset(&self.broker, state.leader, self.key, EARLIEST)
-                .await
-                .is_ok_and(|start| start > hole.start)
-        {
-            return Ok(Outcome::LookAgain);
-        }
 
         // Other damage need not wait for the hole.
         let _ = self.patch_all(partition).await;
 
-        let (found, failure) = self.search_replicas(&state, &hole).await;
-        let is_head = hole.start == partition.view.limits().log_start;
-        if found == hole.start {
-            let may_leave = is_leader || !partition.is_in_isr() || self.can_spare_replica(partition, &state);
-            // A replica at its cap would evict the records again.
-            let has_space = is_leader || !is_head || partition.has_spare_space();
-            return if may_leave && has_space {
-                Ok(Outcome::NeedsReplacement)
-            } else {
-                Ok(Outcome::LookAgain)
-            };
-        }
-        if let Some(error) = failure {
-            return Err(error);
-        }
+        let _permit = self.permits.acquire().await;
+        let reports = self.collect_reports(&state).await;
+        let is_leader = state.leader == self.identity.node && partition.is_leader();
+        let replica = Replica {
+            hole: hole.clone(),
+            log_start: partition.view.limits().log_start,
+            other_leader: (!is_leader).then_some(state.leader),
+            is_compacted: self.is_compacted(),
+            is_tiered: partition.view.is_tiered(),
+            is_head_expendable: self.lacks_only_remote_records(partition),
+        };
+        let log_of = |peer| {
+            let log = reports.iter().find_map(|(node, report)| match report {
+                Report::Log(log) if *node == peer => Some(log),
+                _ => None,
+            });
+            log.expect("a verdict names a replica that has responded")
+        };
 
-        // Only the leader moves the log start offset.
-        if is_leader || !is_head {
-            let lost = hole.start..found;
-            partition.record_lost(&lost);
-            partition.with_log_blocking(&self.broker.host, move |log| log.give_up(&lost)).await;
-            let dirs = self.broker.dirs.clone();
-            let moved = [partition.clone()];
-            self.broker.host.offload(Pool::Flush, move || dirs.checkpoint_log_starts(&moved)).await;
+        // A follower at its cap would evict the records again.
+        let has_space = is_leader || hole.start > replica.log_start || partition.has_spare_space();
+        match holes::decide(&replica, &reports) {
+            Verdict::Copy(peer, end) if has_space => {
+                if replica.is_compacted
+                    && log_of(peer).tombstone_end.max(partition.tombstone_end()) > hole.start
+                {
+                    self.report_loss(
+                        partition,
+                        "had a hole in every replica, and may have deleted keys again",
+                    )
+                    .await?;
+                }
+                self.refill(partition, hole.start..end, Source::Piece(peer, log_of(peer))).await?;
+            }
+            Verdict::CopyAll(peer) if has_space => {
+                let end = self.close_committed(partition).await?;
+                self.refill(partition, replica.log_start..end, Source::Whole(peer, log_of(peer))).await?;
+            }
+            Verdict::Replace if !partition.is_in_isr() || self.can_spare_replica(partition, &state) => {
+                return Ok(Outcome::NeedsReplacement);
+            }
+            Verdict::Expire(start) => {
+                let end = start.min(partition.view.limits().high_watermark.offset);
+                let removal = self.on_log(partition, move |log| log.advance_log_start(end)).await?;
+                self.broker.removals.push(partition.clone(), removal, 0);
+                partition.dir().has_watermark_moved.set();
+                return self.look_again_later().await;
+            }
+            Verdict::GiveUp(end)
+                if self.state().is_some_and(|now| now.leader_epoch == state.leader_epoch) =>
+            {
+                let what = format!(
+                    "has lost offsets {} to {}, whose files no replica has",
+                    hole.start,
+                    end.plus(-1)
+                );
+                self.report_loss(partition, &what).await?;
+                self.refill(partition, hole.start..end, Source::Lost).await?;
+                return Ok(Outcome::LookAgain);
+            }
+            Verdict::WaitForSilent(peer) => return Err(RepairError::Unasked(peer)),
+            _ => {
+                drop(_permit);
+                return self.look_again_later().await;
+            }
         }
-        Ok(Outcome::LookAgain)
+        Ok(if partition.view.holes().is_empty() { Outcome::Repaired } else { Outcome::LookAgain })
     }
 
     /// Hands a tiered partition over if another replica still has an offset that neither this one nor remote storage has. The
@@ -92,65 +127,183 @@ impl Repair {
         }
     }
 
-    /// Returns the first offset in `hole` that another replica has, or its end, and why a replica could not tell.
-    async fn search_replicas(
-        &self,
-        state: &PartitionImage,
-        hole: &Range<Offset>,
-    ) -> (Offset, Option<RepairError>) {
-        let mut found = hole.end;
-        let mut failure = None;
+    async fn collect_reports(&self, state: &PartitionImage) -> Vec<(NodeId, Report)> {
+        let mut reports = Vec::new();
         for peer in state.replicas.iter().copied().filter(|node| *node != self.identity.node) {
-            match self.search(peer, hole).await {
-                Ok(first) => found = found.min(first),
-                Err(_) => failure = Some(RepairError::Unasked(peer)),
-            }
+            let report = if self.is_live_peer(peer) {
+                replica_reads::describe(&self.broker, peer, self.key)
+                    .await
+                    .map_or(Report::Silent, Report::Log)
+            } else if state.removing_replicas.contains(&peer)
+                || self.broker.image.load().broker(peer).is_none()
+            {
+                Report::Gone
+            } else {
+                Report::Silent
+            };
+            reports.push((peer, report));
         }
-        (found, failure)
+        reports
     }
 
-    async fn search(&self, peer: NodeId, hole: &Range<Offset>) -> Result<Offset, ErrorCode> {
-        if !self.is_live_peer(peer) {
-            return Err(ErrorCode::BrokerNotAvailable);
-        }
-        let _permit = self.permits.acquire().await;
-        let list_start = || replica_reads::offset(&self.broker, peer, self.key, EARLIEST_LOCAL);
-        let local_start = list_start().await?;
-        let mut candidates = hole.start.max(local_start)..hole.end;
-
-        // A tiered replica evicts only what remote storage has, and a new copy would continue from there.
-        if local_start > hole.start && self.open().is_some_and(|partition| partition.view.is_tiered()) {
-            return Ok(hole.start);
-        }
-
-        // The other replica may have a hole that ends earlier. Its end is found by bisection.
-        let is_head = self.open().is_none_or(|partition| hole.start <= partition.view.limits().log_start);
-        let mut next = candidates.start;
-        let mut found = hole.end;
-        while !candidates.is_empty() {
-            match replica_reads::read(&self.broker, peer, self.key, next).await {
-                Ok(read) if read.batches.is_empty() => candidates.end = next,
-                Err(ErrorCode::OffsetOutOfRange) if list_start().await? == local_start => {
-                    candidates.end = next
-                }
-                Ok(read) => {
-                    // Even if compaction has left nothing there, this replica may have lost tombstones that it needs.
-                    let gap = read.gaps.first().filter(|gap| gap.start == next && !self.is_compacted());
-                    found = found.min(gap.map_or(next, |gap| gap.end));
-                    candidates.end = next;
-                }
-                // Giving up a head deletes it everywhere, and bisection could miss records between two damaged ranges.
-                Err(ErrorCode::CorruptMessage) if is_head => return Ok(next),
-                Err(ErrorCode::CorruptMessage) => candidates.start = next.plus(1),
-                Err(error) => return Err(error),
+    /// Closes the active segment, and returns its end once all of it is committed.
+    async fn close_committed(&self, partition: &Arc<Partition>) -> Result<Offset, RepairError> {
+        let now = self.broker.host.wall();
+        let end = self
+            .on_log(partition, move |log| log.roll_now(now).map(|()| log.view().limits().end.offset))
+            .await?;
+        for _ in 0..READ_ATTEMPTS_MAX {
+            if partition.view.limits().high_watermark.offset >= end {
+                return Ok(end);
             }
-            next = Offset(candidates.start.0.midpoint(candidates.end.0));
+            self.sleep(POLL_MS).await;
         }
-        Ok(found)
+        Err(RepairError::Uncommitted)
+    }
+
+    /// Gives the log new segments for `offsets`, or for their first part.
+    async fn refill(
+        &self,
+        partition: &Arc<Partition>,
+        offsets: Range<Offset>,
+        source: Source<'_>,
+    ) -> Result<(), RepairError> {
+        let host = &self.broker.host;
+        let start = offsets.start;
+        let now = host.wall();
+        let mut slot = Some(self.on_log(partition, move |log| Ok(log.begin_refill(start, now))).await?);
+
+        let result = async {
+            let (end, tombstone_end) = match source {
+                Source::Lost => {
+                    self.on_refill(&mut slot, move |refill| refill.append_loss(offsets.end)).await?;
+                    (offsets.end, Offset(0))
+                }
+                Source::Piece(peer, log) | Source::Whole(peer, log) => {
+                    let is_piece = matches!(source, Source::Piece(..));
+                    (
+                        self.copy(partition, &mut slot, (peer, log), offsets.end, is_piece).await?,
+                        log.tombstone_end,
+                    )
+                }
+            };
+            self.on_refill(&mut slot, Refill::flush).await?;
+
+            let dirs = self.broker.dirs.clone();
+            let disk = host.disk();
+            let replica = partition.clone();
+            let refill = slot.take().expect("the refill was put back");
+            let finish = move |log: &mut Log| {
+                let finished = dirs
+                    .forget_cleaning(&replica)
+                    .and_then(|()| replica.raise_tombstone_end(&*disk, log.dir(), tombstone_end))
+                    .and_then(|()| log.finish_refill(&refill, end));
+                replica.dir().cap.record_written(refill.size_bytes());
+                refill.discard().and(finished)
+            };
+            self.on_log(partition, finish).await?.then_some(()).ok_or(RepairError::Changed)
+        };
+        let result = result.await;
+
+        if let Some(refill) = slot {
+            let _ = host.offload(Pool::Flush, move || refill.discard()).await;
+        }
+        partition.waiters.changed();
+        result
+    }
+
+    /// Appends a replica's batches below `end`. Returns the offset that they reach, which is lower for a full piece.
+    async fn copy(
+        &self,
+        partition: &Partition,
+        slot: &mut Option<Refill>,
+        (peer, log): (NodeId, &PeerLog),
+        end: Offset,
+        is_piece: bool,
+    ) -> Result<Offset, RepairError> {
+        let bytes_max = self
+            .config()
+            .filter(|_| is_piece)
+            .map_or(u64::MAX, |config| config.segment_bytes.unsigned_abs().into());
+        let mut next = slot.as_ref().map_or(end, Refill::next_offset);
+        let mut size_bytes = 0;
+        while next < end && size_bytes < bytes_max {
+            if partition.dir().is_full() {
+                return Err(RepairError::NoSpace);
+            }
+            let read = replica_reads::read(&self.broker, peer, self.key, next)
+                .await
+                .map_err(RepairError::Unreadable)?;
+            if read.next_offset <= next {
+                // A gap cannot be told from a log that ends early.
+                return Err(RepairError::Incomplete(next));
+            }
+            if !log.is_in_sync && !is_same_history(partition, &read.batches, end, read.high_watermark) {
+                return Err(RepairError::Unreadable(ErrorCode::FencedLeaderEpoch));
+            }
+
+            size_bytes += read.batches.len() as u64;
+            next = read.next_offset;
+            self.on_refill(slot, move |refill| refill.append(&read.batches, end).map(drop)).await?;
+        }
+        Ok(next.min(end))
+    }
+
+    async fn report_loss(&self, partition: &Arc<Partition>, what: &str) -> Result<(), RepairError> {
+        let description = format!("{}-{} {what}", partition.topic, partition.index);
+        let dirs = self.broker.dirs.clone();
+        let partition = partition.clone();
+        let key = self.key;
+        Ok(self
+            .broker
+            .host
+            .offload(Pool::Flush, move || dirs.report_loss(&partition.dir(), key, &description))
+            .await?)
+    }
+
+    async fn on_log<T: Send + 'static>(
+        &self,
+        partition: &Arc<Partition>,
+        job: impl FnOnce(&mut Log) -> Result<T, LogError> + Send + 'static,
+    ) -> Result<T, RepairError> {
+        let result = partition.with_log_blocking(&self.broker.host, job).await.ok_or(RepairError::Changed)?;
+        Ok(result.inspect_err(|error| partition.report_error(error))?)
+    }
+
+    async fn on_refill(
+        &self,
+        slot: &mut Option<Refill>,
+        job: impl FnOnce(&mut Refill) -> Result<(), LogError> + Send + 'static,
+    ) -> Result<(), RepairError> {
+        let mut refill = slot.take().expect("the refill was put back");
+        let (result, refill) =
+            self.broker.host.offload(Pool::Flush, move || (job(&mut refill), refill)).await;
+        *slot = Some(refill);
+        if let (Err(LogError::Corrupt { path, .. }), Some(partition)) = (&result, self.open()) {
+            partition.suspect(path);
+        }
+        Ok(result?)
+    }
+
+    async fn look_again_later(&self) -> Result<Outcome, RepairError> {
+        self.sleep(POLL_MS).await;
+        Ok(Outcome::LookAgain)
     }
 
     fn can_spare_replica(&self, partition: &Partition, state: &PartitionImage) -> bool {
         let min_isr = self.broker.image.load().min_insync_replicas(&partition.topic);
         self.in_sync_peers().len() >= min_isr.min(state.replicas.len() - 1)
     }
+}
+
+/// Returns whether the `batches` below `end` belong to this log, although their replica is out of sync and may have diverged.
+fn is_same_history(partition: &Partition, batches: &Bytes, end: Offset, high_watermark: Offset) -> bool {
+    let mut is_same = true;
+    let _ = complete_batches(batches, LeaderEpoch(i32::MAX), |header| {
+        let own_epoch = partition.view.epoch_for_offset(header.last_offset());
+        is_same &= header.base_offset >= end
+            || own_epoch.map_or(header.next_offset() <= high_watermark, |epoch| epoch == header.leader_epoch);
+        Ok(())
+    });
+    is_same
 }

@@ -82,6 +82,11 @@ impl Cluster {
         Ok(batches)
     }
 
+    /// Returns the files and directories that an operator deletes to accept a loss.
+    pub(super) fn loss_reports(&mut self, node: i32) -> Vec<PathBuf> {
+        self.broker(node).dirs.losses().into_keys().collect()
+    }
+
     pub(super) fn reports(&mut self, node: i32, kind: ConditionKind) -> bool {
         self.broker(node).conditions().iter().any(|condition| condition.kind == kind)
     }

@@ -109,9 +109,7 @@ fn a_replica_that_returns_too_late_keeps_and_reports_its_committed_records() {
             assert!(cluster.reports(2, ConditionKind::LostRecords));
         }
 
-        let [dir] = &cluster.broker(2).dirs.rescued()[..] else {
-            panic!("one directory should have the records")
-        };
+        let [dir] = &cluster.loss_reports(2)[..] else { panic!("one directory should have the records") };
         let mut kept = cluster.read_replica(2, TOPIC, 0).await.unwrap();
         let disk = cluster.machine(2).disk.clone();
         kept.extend(

@@ -1,0 +1,50 @@
+//! The batches that take the place of records that no replica has any more.
+//!
+//! They are ordinary abort markers, so clients, coordinators, compaction and Kafka all skip the lost offsets without knowing
+//! about the loss. A transaction that may have ended there is aborted, because its real marker may have been an abort too.
+//!
+//! **Invariant:** there is a marker at the first and at the last lost offset. Every reader therefore finds a next batch, and the
+//! segments around them continue each other.
+
+use std::ops::Range;
+
+use klamm_protocol::ids::{LeaderEpoch, Offset, ProducerEpoch, ProducerId};
+use klamm_protocol::records::BatchBuilder;
+
+use crate::producer::ProducerEntry;
+
+/// The producer of a marker that ends no transaction. No cluster assigns this ID.
+const NOBODY: ProducerId = ProducerId(i64::MAX);
+
+/// Returns the markers for `lost`, which abort the transactions of the `ended` producers.
+pub(crate) fn build<'a>(
+    lost: &Range<Offset>,
+    ended: impl Iterator<Item = (ProducerId, &'a ProducerEntry)>,
+    epoch_at: impl Fn(Offset) -> LeaderEpoch,
+    timestamp: i64,
+) -> Vec<Vec<u8>> {
+    let marker = |offset: Offset, (id, epoch, coordinator_epoch)| {
+        let mut bytes = BatchBuilder::end_transaction_marker(false, coordinator_epoch, id, epoch, timestamp)
+            .build()
+            .to_vec();
+        // The checksum covers neither field.
+        bytes[..8].copy_from_slice(&offset.0.to_be_bytes());
+        bytes[12..16].copy_from_slice(&epoch_at(offset).0.to_be_bytes());
+        bytes
+    };
+    let nobody = (NOBODY, ProducerEpoch(0), 0);
+
+    let mut producers =
+        Vec::from_iter(ended.map(|(id, entry)| (id, entry.producer_epoch, entry.coordinator_epoch.max(0))));
+    producers.sort_unstable();
+    if producers.is_empty() {
+        producers.push(nobody);
+    }
+    let offsets = (lost.start.0..lost.end.0).map(Offset);
+    let mut markers =
+        Vec::from_iter(offsets.zip(producers).map(|(offset, producer)| marker(offset, producer)));
+    if lost.start.plus(markers.len() as i64) < lost.end {
+        markers.push(marker(lost.end.plus(-1), nobody));
+    }
+    markers
+}

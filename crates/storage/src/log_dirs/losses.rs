@@ -1,0 +1,192 @@
+//! Reports that acknowledged records are gone, until an operator has seen that.
+//!
+//! Each report is a file, so it survives restarts, and deleting the file ends it. Records that this node still has are in a
+//! `-stray` directory, which neither Klamm nor Kafka deletes, and a marker in it is the report. Offsets that no replica has are
+//! described by a file in the log directory.
+//!
+//! **Invariant:** a report is durable before the log forgets what it is about.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use klamm_cluster::metadata_log::METADATA_DIRECTORY;
+use klamm_log::directory::{DirectoryKind, PartitionDirectory};
+use klamm_log::disk::{Disk, OpenMode};
+use klamm_log::{Log, LogError};
+use klamm_protocol::ids::{Offset, PartitionIndex, TopicId, Uuid};
+
+use super::{LogDirs, io_error};
+use crate::log_dir::DirState;
+use crate::partition::Partition;
+
+/// Marks a stray directory whose records the cluster has lost.
+const MARKER: &str = "klamm-committed-records";
+/// The name of a file about lost offsets continues with the topic ID in hexadecimal, a hyphen and the partition.
+const FILE_PREFIX: &str = "klamm-lost-records-";
+/// Further losses of one partition are only logged.
+const FILE_BYTES_MAX: u64 = 2_048;
+
+/// Has the stray directory `path` reported as a loss, by this process's next scan or by a later process.
+///
+/// # Errors
+/// Fails if the disk does.
+pub fn mark_as_lost(disk: &dyn Disk, path: &Path) -> Result<(), LogError> {
+    let created = disk.open(&path.join(MARKER), OpenMode::Create).and_then(|_| disk.sync_dir(path));
+    created.map_err(io_error("create a marker in", path))
+}
+
+impl LogDirs {
+    /// Returns what an operator must delete to accept each loss, and the message about it.
+    pub fn losses(&self) -> BTreeMap<PathBuf, String> {
+        self.faulty_logs().losses.clone()
+    }
+
+    /// Returns whether any loss is reported.
+    pub fn has_losses(&self) -> bool {
+        !self.faulty_logs().losses.is_empty()
+    }
+
+    /// Forgets the losses that an operator has accepted. This blocks.
+    pub fn check_losses(&self) {
+        for path in self.losses().into_keys() {
+            let report = if is_offset_report(&path) { path.clone() } else { path.join(MARKER) };
+            if self.disk.exists(&report).is_ok_and(|exists| !exists) {
+                self.faulty_logs().losses.remove(&path);
+            }
+        }
+    }
+
+    /// Deletes the reports about the offsets of a topic that an operator has deleted. This blocks.
+    pub fn accept_losses_of(&self, topic: TopicId) {
+        let prefix = file_prefix(topic);
+        for path in self.losses().into_keys().filter(|path| file_name(path).starts_with(&prefix)) {
+            if self.disk.remove_file(&path).is_ok() {
+                self.faulty_logs().losses.remove(&path);
+            }
+        }
+    }
+
+    /// Durably reports that a partition has lost something that no directory keeps. This blocks.
+    ///
+    /// # Errors
+    /// Fails if the disk does.
+    pub fn report_loss(
+        &self,
+        dir: &DirState,
+        key: (TopicId, PartitionIndex),
+        description: &str,
+    ) -> Result<(), LogError> {
+        tracing::error!("{description}");
+        let path = report_path(dir, key);
+        let mut text =
+            String::from_utf8_lossy(&self.disk.read_file(&path, u64::MAX).unwrap_or_default()).into_owned();
+        if !text.lines().any(|line| line == description) && (text.len() as u64) < FILE_BYTES_MAX {
+            text = format!("{text}{description}\n");
+            let write =
+                || self.disk.write_file_atomically(&path, text.as_bytes()).map_err(io_error("write", &path));
+            dir.reserve.with_space(LogError::is_full, write)?;
+        }
+        self.load_offset_report(path);
+        Ok(())
+    }
+
+    pub(super) fn has_reported_loss(&self, dir: &DirState, key: (TopicId, PartitionIndex)) -> bool {
+        self.faulty_logs().losses.contains_key(&report_path(dir, key))
+    }
+
+    /// Returns whether this node had metadata that the controllers have forgotten.
+    pub(super) fn has_lost_metadata(&self) -> bool {
+        self.faulty_logs().losses.keys().any(|path| is_metadata(path))
+    }
+
+    /// Finds the reports that earlier processes have left in a directory. This blocks.
+    pub fn load_losses(&self, dir: &Path) {
+        for entry in self.disk.list_dir(dir).unwrap_or_default() {
+            let path = dir.join(&entry.name);
+            if !entry.is_dir && is_offset_report(&path) {
+                self.load_offset_report(path);
+            } else if entry.name.ends_with("-stray") {
+                self.load_stray(path);
+            }
+        }
+    }
+
+    fn load_offset_report(&self, path: PathBuf) {
+        let bytes = self.disk.read_file(&path, 2 * FILE_BYTES_MAX).unwrap_or_default();
+        let lines = Vec::from_iter(String::from_utf8_lossy(&bytes).lines().map(str::to_owned));
+        let message = format!("{}; delete {} to accept that", lines.join("; "), path.display());
+        self.faulty_logs().losses.insert(path, message);
+    }
+
+    pub(super) fn load_stray(&self, path: PathBuf) {
+        if !self.disk.exists(&path.join(MARKER)).unwrap_or(false) {
+            return self.load_replaced(path);
+        }
+        let advice = if is_metadata(&path) {
+            "has metadata that the controllers lack after a crash; find the changes with `klamm debug dump`, repeat those that you need"
+        } else {
+            "has committed records that the cluster has lost; read them with `klamm debug dump`"
+        };
+        let message = format!("{} {advice}, and then delete the directory", path.display());
+        self.faulty_logs().losses.insert(path, message);
+    }
+
+    /// Moves the records from `offset` on to a new directory. The caller must then truncate the log there.
+    pub(super) fn rescue(
+        &self,
+        partition: &Partition,
+        log: &mut Log,
+        offset: Offset,
+        unique_id: Uuid,
+    ) -> Result<(), LogError> {
+        let dir = partition.dir();
+        let name = PartitionDirectory::marked_name(
+            &partition.topic,
+            partition.index,
+            DirectoryKind::Stray,
+            unique_id,
+        );
+        let path = dir.path.join(name);
+
+        let create = || {
+            self.disk.create_dir_all(&path)?;
+            self.disk.open(&path.join(MARKER), OpenMode::Create)?;
+            self.disk.sync_dir(&dir.path)
+        };
+        let moved = create().map_err(io_error("create", &path)).and_then(|()| log.move_tail(offset, &path));
+        if moved.is_err() && !log.is_poisoned() {
+            // The log still has everything, and each retry would leave another directory.
+            let _ = self.disk.remove_dir_all(&path);
+            return moved;
+        }
+
+        tracing::error!(
+            topic = %partition.topic, partition = %partition.index, from = %offset,
+            committed_end = %partition.view.limits().high_watermark.offset, kept = %path.display(),
+            "the leader lacks committed records, so the partition has lost them; this replica keeps its copy in another directory"
+        );
+        self.load_stray(path);
+        moved
+    }
+}
+
+fn file_prefix(topic: TopicId) -> String {
+    format!("{FILE_PREFIX}{:x}-", topic.0.0)
+}
+
+fn report_path(dir: &DirState, (topic, index): (TopicId, PartitionIndex)) -> PathBuf {
+    dir.path.join(format!("{}{index}", file_prefix(topic)))
+}
+
+fn file_name(path: &Path) -> &str {
+    path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
+}
+
+fn is_offset_report(path: &Path) -> bool {
+    let rest = file_name(path).strip_prefix(FILE_PREFIX).and_then(|rest| rest.split_once('-'));
+    rest.is_some_and(|(id, index)| u128::from_str_radix(id, 16).is_ok() && index.parse::<u32>().is_ok())
+}
+
+fn is_metadata(path: &Path) -> bool {
+    file_name(path).starts_with(METADATA_DIRECTORY)
+}
