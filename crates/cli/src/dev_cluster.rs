@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, bail};
 use clap::ValueEnum as _;
-use klamm_broker::config::{BrokerConfig, HostPort, RawSetting, env_var_to_key};
+use klamm_broker::config::{BrokerConfig, HostPort, RawSetting};
 use klamm_broker::host::Host;
 use rustix::process::Signal;
 
@@ -265,14 +265,8 @@ async fn serve(nodes: &[Node], options: &Options, cluster_id: &str) -> anyhow::R
 fn start(node: &Node, nodes: &[Node], options: &Options, cluster_id: &str) -> anyhow::Result<Process> {
     let own = node.settings(nodes, "PLAINTEXT", 1);
     let key_of = |property: &str| property.split('=').next().unwrap_or_default().trim().to_owned();
-    let in_environment = std::env::vars_os().filter_map(|(name, _)| env_var_to_key(name.to_str()?));
-    let chosen = Vec::from_iter(options.set.iter().map(|property| key_of(property)).chain(in_environment));
-
-    // With these defaults, auto-created topics also survive the loss of a node.
     let mut settings =
-        Vec::from(["default.replication.factor=3", "min.insync.replicas=2"].map(str::to_owned));
-    settings.retain(|property| !chosen.contains(&key_of(property)));
-    settings.extend(options.set.iter().filter(|property| !own.contains_key(&key_of(property))).cloned());
+        Vec::from_iter(options.set.iter().filter(|property| !own.contains_key(&key_of(property))).cloned());
     settings.extend(own.iter().map(|(key, value)| format!("{key}={value}")));
 
     let mut command = supervisor::serve_command(cluster_id, &settings)?;

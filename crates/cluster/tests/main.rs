@@ -16,5 +16,6 @@ mod invariants;
 mod outages;
 mod principals;
 mod reassignment;
+mod replica_defaults;
 mod schedules;
 mod transcripts;

@@ -24,6 +24,7 @@ pub fn cluster() -> World {
     }
     let mut topic = new_topic("a", -1);
     topic.assignments = vec![(0, nodes(&[1, 2, 3]))];
+    topic.configs = vec![("min.insync.replicas".to_owned(), Some("1".to_owned()))];
     world
         .execute(ControllerCommand::CreateTopics(CreateTopics { topics: vec![topic], validate_only: false }));
     world

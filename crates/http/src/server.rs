@@ -228,6 +228,7 @@ async fn serve_http(stream: impl AsyncRead + AsyncWrite + Unpin, client: Client)
     let mut http = http1::Builder::new();
     // Without `writev`, hyper would copy a response into a buffer that is not counted.
     http.max_buf_size(client.limits.head_bytes_max)
+        .max_header_size(client.limits.head_bytes_max)
         .writev(true)
         .timer(TokioTimer::new())
         .header_read_timeout(Duration::from_secs(REQUEST_SECONDS_MAX));

@@ -2,11 +2,14 @@
 
 use std::ops::Range;
 
-use klamm_log::disk::{Disk, MemoryDisk};
-use klamm_log::{Log, LogConfig, OpenLogOptions, ReadError};
-use klamm_protocol::ids::Offset;
+use klamm_log::disk::{Disk, DiskOperation, MemoryDisk};
+use klamm_log::{Log, LogConfig, LogError, OpenLogOptions, ReadError, trusted_batch};
+use klamm_protocol::ids::{Offset, ProducerEpoch, ProducerId};
+use klamm_protocol::records::BatchBuilder;
 use proptest::prelude::*;
 
+use crate::support::cleaning::{committed_view, read_all};
+use crate::support::transactions::{Marker, write_marker};
 use crate::support::*;
 
 const END: i64 = 12;
@@ -113,4 +116,100 @@ fn a_head_that_was_deleted_with_all_other_old_files_stays_a_hole() {
         assert_eq!(unreadable(&log), [0, 1]);
         append(&mut log, &[plain_batch(&[1])]);
     }
+}
+
+/// Fills the first hole with those of `batches` that belong there, or gives it up if there are none.
+fn refill(log: &mut Log, batches: Option<&[u8]>) -> Result<(), LogError> {
+    let hole = log.view().holes().remove(0);
+    let mut refill = log.begin_refill(hole.start, NOW);
+    match batches {
+        Some(batches) => drop(refill.append(&batches.to_vec().into(), hole.end)?),
+        None => refill.append_loss(hole.end)?,
+    }
+    refill.flush()?;
+    assert!(log.finish_refill(&refill, hole.end)?);
+    refill.discard()
+}
+
+#[test]
+fn a_power_cut_during_a_refill_leaves_the_hole_or_its_records() {
+    for (lost, steps) in
+        [0..4, 4..8].into_iter().flat_map(|lost| (0..100).map(move |steps| (lost.clone(), steps)))
+    {
+        let disk = MemoryDisk::new();
+        let whole = read_all(&filled(&disk));
+        let paths = Vec::from_iter(lost.clone().step_by(2).map(|base| segment_path(base, ".log")));
+        let batches = Vec::from_iter(paths.iter().flat_map(|path| disk.read_file(path, u64::MAX).unwrap()));
+        paths.iter().for_each(|path| disk.remove_file(path).unwrap());
+        let mut log = open_replica(&disk, END);
+        dir().ancestors().for_each(|dir| disk.sync_dir(dir).unwrap());
+        assert_eq!(log.view().holes(), [Offset(lost.start)..Offset(lost.end)]);
+
+        disk.cut_power_after(steps);
+        let is_done = refill(&mut log, Some(&batches)).is_ok();
+        assert!(is_done || steps < 99);
+        for seed in 0..3 {
+            let mut log = open_replica(&disk.after_power_cut(seed), END);
+            if !log.view().holes().is_empty() {
+                assert!(!is_done && unreadable(&log) == Vec::from_iter(lost.clone()), "step {steps}");
+                refill(&mut log, Some(&batches)).unwrap();
+            }
+            assert_eq!(read_all(&log), whole, "step {steps}");
+        }
+    }
+}
+
+#[test]
+fn a_transaction_is_aborted_if_and_only_if_it_may_have_ended_in_the_lost_offsets() {
+    let disk = MemoryDisk::new();
+    let mut log = create(&disk, config());
+    let write = |log: &mut Log, id: u8, sequence| {
+        let mut batch =
+            BatchBuilder::new().producer(ProducerId(id.into()), ProducerEpoch(0), sequence).transactional();
+        batch.push(1, Some(&[id, sequence as u8]), Some(b"value"), &[]);
+        append(log, &[trusted_batch(batch.build()).unwrap()]).remove(0).unwrap();
+    };
+    let end = |log: &mut Log, id, is_commit| {
+        write_marker(log, Marker { id, epoch: 0, coordinator_epoch: 0, version: 1, is_commit }).unwrap();
+    };
+    write(&mut log, 1, 0);
+    write(&mut log, 2, 0);
+    log.roll_now(NOW).unwrap();
+    end(&mut log, 1, false);
+    write(&mut log, 2, 1);
+    log.roll_now(NOW).unwrap();
+    write(&mut log, 1, 1);
+    end(&mut log, 1, true);
+    end(&mut log, 2, true);
+    log.close().unwrap();
+    for suffix in [".log", ".txnindex"] {
+        disk.remove_file(&segment_path(2, suffix)).unwrap();
+    }
+
+    let mut log = open_replica(&disk, 7);
+    refill(&mut log, None).unwrap();
+    for log in [log, open_replica(&disk, 7)] {
+        assert_eq!(Vec::from_iter(committed_view(&log).into_keys()), [[1, 1], [2, 0]]);
+    }
+}
+
+#[test]
+fn a_roll_writes_no_more_in_a_long_log_than_in_a_short_one() {
+    let disk = MemoryDisk::new();
+    let mut log = create(&disk, config());
+    let mut written_by = |roll_count| {
+        let _ = disk.take_journal();
+        for _ in 0..roll_count {
+            append(&mut log, &[plain_batch(&[1])]);
+            log.roll_now(NOW).unwrap();
+            log.flush().unwrap();
+        }
+        let sizes = disk.take_journal().into_iter().map(|operation| match operation {
+            DiskOperation::Write { len_bytes, .. } => len_bytes,
+            _ => 0,
+        });
+        sizes.sum::<u64>() / roll_count
+    };
+    let (short, long) = (written_by(100), written_by(900));
+    assert!(long <= short * 11 / 10, "{short} bytes, then {long}");
 }

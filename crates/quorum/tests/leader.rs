@@ -16,7 +16,8 @@ use klamm_quorum::observer::{FollowerRequest, LeaderHint};
 use crate::member::{initial_state, key, log};
 use crate::member_simulation::settings;
 
-const EPOCH: LeaderEpoch = LeaderEpoch(6);
+/// The node has just started, and one voter does not respond, so it begins a new era.
+const EPOCH: LeaderEpoch = LeaderEpoch(10_000);
 
 /// Controller 0 of three, with a log whose writes are durable immediately.
 struct Node {

@@ -339,7 +339,7 @@ fn epoch_after_unsupported_pre_vote(log: &LogSummary) -> LeaderEpoch {
 
 #[test]
 fn voters_without_pre_votes_allow_an_election_unless_the_log_is_empty() {
-    assert_eq!(epoch_after_unsupported_pre_vote(&log()), LeaderEpoch(6));
+    assert_eq!(epoch_after_unsupported_pre_vote(&log()), LeaderEpoch(10_000));
     let empty = LogSummary { voters: Voters { end: None, ..log().voters }, ..LogSummary::default() };
     assert_eq!(epoch_after_unsupported_pre_vote(&empty), LeaderEpoch(5));
 }

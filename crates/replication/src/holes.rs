@@ -19,6 +19,8 @@ pub struct Replica {
     pub is_compacted: bool,
     /// Whether replicas evict what remote storage has.
     pub is_tiered: bool,
+    /// The end of what remote storage has, if that is known.
+    pub archived_end: Option<Offset>,
     /// Whether the topic's settings let the records at the start of the log go, as the end of tiering does.
     pub is_head_expendable: bool,
 }
@@ -64,7 +66,7 @@ pub enum Verdict {
     GiveUp(Offset),
     /// Wait for a replica that is down.
     WaitForSilent(NodeId),
-    /// Wait for a running replica to catch up, or for the leader to decide.
+    /// Wait for a running replica to catch up, for the leader to decide, or for remote storage to take the place of the hole.
     Wait,
 }
 
@@ -122,7 +124,8 @@ pub fn decide(replica: &Replica, reports: &[(NodeId, Report)]) -> Verdict {
     if replica.is_tiered && logs().any(|(_, log)| (log.log_start..log.local.start).contains(&hole.start)) {
         return Verdict::Replace;
     }
-    if silent.is_some() || other_leader.is_some() {
+    let may_be_archived = replica.is_tiered && replica.archived_end.is_none_or(|end| end >= hole.end);
+    if silent.is_some() || other_leader.is_some() || may_be_archived {
         return silent.unwrap_or(Verdict::Wait);
     }
 
@@ -169,7 +172,7 @@ mod tests {
         ) {
             let reports = Vec::from_iter((1..).map(NodeId).zip(reports));
             let other_leader = (!is_leader).then_some(NodeId(1));
-            let replica = Replica { hole: hole.clone(), log_start: Offset(0), other_leader, is_compacted, is_tiered: false, is_head_expendable };
+            let replica = Replica { hole: hole.clone(), log_start: Offset(0), other_leader, is_compacted, is_tiered: false, archived_end: None, is_head_expendable };
             let has = |report: &Report, offset: i64| {
                 matches!(report, Report::Log(log) if log.local.contains(&Offset(offset)) && !log.unreadable.iter().any(|range| range.contains(&Offset(offset))))
             };

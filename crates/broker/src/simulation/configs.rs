@@ -128,11 +128,12 @@ fn override_warnings(seed: u64, disk: &Arc<MemoryDisk>, setting: &str) -> Vec<St
 }
 
 #[test]
-fn raising_min_insync_replicas_in_the_file_names_the_command_that_takes_effect() {
+fn a_higher_min_insync_replicas_in_the_file_beats_the_stored_default() {
     let disk = Arc::default();
     assert!(override_warnings(1, &disk, "min.insync.replicas=1").is_empty());
+    assert!(override_warnings(2, &disk, "min.insync.replicas=2").is_empty());
 
-    let warnings = override_warnings(2, &disk, "min.insync.replicas=2");
+    let warnings = override_warnings(3, &disk, "min.insync.replicas=1");
     assert_eq!(warnings.len(), 1, "{warnings:?}");
     assert!(
         warnings[0].contains("`klamm config set broker default min.insync.replicas=VALUE`"),

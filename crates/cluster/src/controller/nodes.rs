@@ -39,7 +39,7 @@ impl Controller {
     /// first time.
     pub(super) fn bootstrap(&self, formatted: Option<Vec<MetadataRecord>>) -> Decision {
         if self.image().features().contains_key(METADATA_VERSION) {
-            return Decision::write(self.raise_min_insync(), ControllerReply::Done(Ok(())));
+            return Decision::read(ControllerReply::Done(Ok(())));
         }
         let mut records = bootstrap_records_with_users(formatted, &[]);
         let image = image_from_records(Offset(0), &records);

@@ -5,7 +5,7 @@
 //!
 //! A value counts as chosen if the file of this controller or of any broker has it, or if an operator has stored it. Brokers report
 //! theirs as features of their registration, which every controller keeps. The cluster default that a first start stores for the
-//! ELR (KIP-966) is nobody's choice.
+//! ELR (KIP-966) is nobody's choice, and follows a file that is changed to a higher value.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,8 @@ use crate::record::MetadataRecord;
 
 /// The number of replicas that a topic gets by default if there are enough brokers.
 pub const REPLICAS_DEFAULT_MAX: usize = 3;
-const MIN_INSYNC_DEFAULT: &str = "2";
+const MIN_INSYNC_DEFAULT: i16 = 2;
+const UNSET: i16 = 0;
 const REPLICATION_FACTOR: &str = "default.replication.factor";
 /// Stored once an operator has set the cluster's `min.insync.replicas`.
 const CHOSEN_KEY: &str = "klamm.min.insync.replicas.chosen";
@@ -26,9 +27,10 @@ const CHOSEN_KEY: &str = "klamm.min.insync.replicas.chosen";
 #[must_use]
 pub fn registration_entries(static_config: &BTreeMap<String, String>) -> Vec<(String, FeatureRange)> {
     let entry = |key| {
-        Some((feature_name(key), FeatureRange { level_min: 0, level_max: static_value(static_config, key)? }))
+        let level_max = static_value(static_config, key).unwrap_or(UNSET);
+        (feature_name(key), FeatureRange { level_min: 0, level_max })
     };
-    [REPLICATION_FACTOR, MIN_INSYNC_REPLICAS].into_iter().filter_map(entry).collect()
+    [REPLICATION_FACTOR, MIN_INSYNC_REPLICAS].map(entry).into()
 }
 
 /// Returns the record that marks the cluster's `min.insync.replicas` as an operator's choice.
@@ -45,47 +47,67 @@ impl Controller {
             .unwrap_or(broker_count.clamp(1, REPLICAS_DEFAULT_MAX) as i16)
     }
 
-    /// Adds `min.insync.replicas` to the settings of a new topic, unless it has too few replicas or someone has chosen a value.
+    /// Adds `min.insync.replicas` to the settings of a new topic if the cluster's stored default is too low for it.
     pub(super) fn add_default_min_insync(
         &self,
         configs: &mut BTreeMap<String, String>,
         replica_count: usize,
     ) {
-        if replica_count >= REPLICAS_DEFAULT_MAX && !self.is_min_insync_chosen() {
-            configs.entry(MIN_INSYNC_REPLICAS.to_owned()).or_insert_with(|| MIN_INSYNC_DEFAULT.to_owned());
+        let is_wanted = replica_count >= REPLICAS_DEFAULT_MAX || self.min_insync_of_files().is_some();
+        if let Some(value) = self.min_insync_of_new_topics().filter(|_| is_wanted) {
+            configs.entry(MIN_INSYNC_REPLICAS.to_owned()).or_insert_with(|| value.to_string());
         }
     }
 
     /// Returns whether a setting is what [`Self::add_default_min_insync`] adds.
     pub(super) fn is_default_min_insync(&self, name: &str, value: &str) -> bool {
-        name == MIN_INSYNC_REPLICAS && value == MIN_INSYNC_DEFAULT && !self.is_min_insync_chosen()
+        name == MIN_INSYNC_REPLICAS
+            && self.min_insync_of_new_topics().is_some_and(|default| value.parse() == Ok(default))
     }
 
-    /// Returns the records that raise the stored cluster default to the value in a file, unless an operator has set it.
-    pub(super) fn raise_min_insync(&self) -> Vec<MetadataRecord> {
+    /// Returns the records that raise the stored cluster default, because a broker's file has a higher value than any had `before`.
+    /// An upgrade changes nothing, because the brokers of Kafka and of earlier releases do not tell their values.
+    pub(super) fn raise_min_insync(&self, before: &Self) -> Vec<MetadataRecord> {
+        let name = feature_name(MIN_INSYNC_REPLICAS);
+        let were_known =
+            before.image().brokers().values().all(|broker| broker.features.contains_key(name.as_str()));
+        let wanted = self.value_of_brokers(MIN_INSYNC_REPLICAS);
+        let is_raised = were_known
+            && wanted > before.value_of_brokers(MIN_INSYNC_REPLICAS).max(self.automatic_min_insync());
+        if !is_raised || self.automatic_min_insync().is_none() {
+            return Vec::new();
+        }
+        let values = [(MIN_INSYNC_REPLICAS.to_owned(), wanted.map(|wanted| wanted.to_string()))];
+        self.config_records(&ConfigResource::broker_default(), &values.into())
+    }
+
+    fn min_insync_of_new_topics(&self) -> Option<i16> {
         let image = self.image();
-        let cluster = ConfigResource::broker_default();
-        let stored =
-            image.config_value(&cluster, MIN_INSYNC_REPLICAS).and_then(|value| value.trim().parse().ok());
-        let is_automatic = image.has_eligible_leader_replicas() && config_value(image, CHOSEN_KEY).is_none();
-        match self.min_insync_of_files() {
-            Some(wanted) if is_automatic && stored.is_some_and(|stored: i16| stored < wanted) => self
-                .config_records(
-                    &cluster,
-                    &[(MIN_INSYNC_REPLICAS.to_owned(), Some(wanted.to_string()))].into(),
-                ),
-            _ => Vec::new(),
+        let of_files = self.min_insync_of_files();
+        let is_stored =
+            |resource: ConfigResource| image.config_value(&resource, MIN_INSYNC_REPLICAS).is_some();
+        if image.has_eligible_leader_replicas() {
+            Some(of_files.unwrap_or(MIN_INSYNC_DEFAULT))
+                .filter(|wanted| self.automatic_min_insync().is_some_and(|stored| stored < *wanted))
+        } else {
+            let mut resources = image
+                .brokers()
+                .keys()
+                .map(|node| ConfigResource::broker(*node))
+                .chain([ConfigResource::broker_default()]);
+            (of_files.is_none() && !resources.any(is_stored)).then_some(MIN_INSYNC_DEFAULT)
         }
     }
 
-    fn is_min_insync_chosen(&self) -> bool {
+    /// Returns the stored cluster default, unless an operator has set it.
+    fn automatic_min_insync(&self) -> Option<i16> {
         let image = self.image();
-        let stored = |resource: &ConfigResource| image.config_value(resource, MIN_INSYNC_REPLICAS);
-        let is_automatic = |value: &str| value.trim() == "1" && image.has_eligible_leader_replicas();
-        self.min_insync_of_files().is_some()
-            || config_value(image, CHOSEN_KEY).is_some()
-            || stored(&ConfigResource::broker_default()).is_some_and(|value| !is_automatic(value))
-            || image.brokers().keys().any(|node| stored(&ConfigResource::broker(*node)).is_some())
+        let stored = image.config_value(&ConfigResource::broker_default(), MIN_INSYNC_REPLICAS)?;
+        stored
+            .trim()
+            .parse()
+            .ok()
+            .filter(|_| image.has_eligible_leader_replicas() && config_value(image, CHOSEN_KEY).is_none())
     }
 
     fn min_insync_of_files(&self) -> Option<i16> {
@@ -100,6 +122,7 @@ impl Controller {
             .brokers()
             .values()
             .filter_map(|broker| Some(broker.features.get(name.as_str())?.level_max))
+            .filter(|value| *value != UNSET)
             .max()
     }
 }

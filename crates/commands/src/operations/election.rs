@@ -1,7 +1,7 @@
 //! `klamm cluster elect --unclean`.
 //!
-//! **Invariant:** the command elects the replica that its plan shows, or none. It reports success only for a leader that
-//! it has seen in the metadata.
+//! **Invariant:** the command elects the replica that its plan shows, or none, unless the controller finds an in-sync one on a
+//! broker that is starting. It reports success only for a leader that it has seen in the metadata.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -319,7 +319,14 @@ async fn confirm_leaders(admin: &Admin, elections: &Elections, outcomes: &mut Ou
         pause(POLL_INTERVAL, "the elections have been held").await?;
         let topics = admin.list_topics().await?.into_values();
         for (name, partition) in topics.flat_map(|topic| topic.topic_partitions().zip(topic.partitions)) {
-            if awaited.get(&name) == partition.leader.as_ref() {
+            let Some((&winner, leader)) = awaited.get(&name).zip(partition.leader) else { continue };
+            let was_offline = elections[&name].logs.iter().all(|log| log.broker != leader);
+            if leader != winner && was_offline {
+                tracing::warn!(
+                    "broker {leader} was starting, and leads {name} instead, because it was in sync"
+                );
+            }
+            if leader == winner || was_offline {
                 awaited.remove(&name);
             }
         }

@@ -230,7 +230,11 @@ impl Planner<'_> {
         for (key, setting) in
             existing.iter().filter(|(key, setting)| setting.own.is_some() && !wanted.contains_key(*key))
         {
-            let is_required = is_brokers && key == REQUIRED_BROKER_KEY;
+            // The controller gives this to new topics, so a file that has created one need not have it.
+            let is_default = setting.own.as_deref() == Some("2")
+                && setting.inherited.as_deref().is_none_or(|inherited| inherited == "1")
+                && self.state.topics.get(&resource.name).is_some_and(|topic| topic.replication_factor >= 3);
+            let is_required = key == REQUIRED_BROKER_KEY && (is_brokers || is_default);
             if self.options.prunes && !is_required && !is_operation_state(key) && !is_secret(key) {
                 self.change_setting(resource, key, setting, None);
             }

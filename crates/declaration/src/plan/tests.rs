@@ -156,6 +156,18 @@ fn fewer_copies_and_a_removed_denial_are_risks() {
 }
 
 #[test]
+fn pruning_keeps_the_minimum_that_the_controller_gives_a_new_topic() {
+    for (replication_factor, own, change_count) in [(3, "2", 0), (3, "3", 1), (2, "2", 1)] {
+        let mut state = cluster();
+        state.topics.retain(|name, _| name == "a_b");
+        state.topics.get_mut("a_b").unwrap().replication_factor = replication_factor;
+        let setting = Setting { own: Some(own.to_owned()), inherited: Some("1".to_owned()) };
+        state.settings.insert(topic_resource("a_b"), [(REQUIRED_BROKER_KEY.to_owned(), setting)].into());
+        assert_eq!(Plan::new(&"[topics.a_b]".parse().unwrap(), &state, PRUNE).changes.len(), change_count);
+    }
+}
+
+#[test]
 fn a_retention_that_a_restore_has_lifted_must_be_declared() {
     for (is_restored, text, expected) in
         [(true, "[topics.a_b]", true), (true, CLUSTER, false), (false, "[topics.a_b]", false)]

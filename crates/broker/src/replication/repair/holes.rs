@@ -50,6 +50,7 @@ impl Repair {
             other_leader: (!is_leader).then_some(state.leader),
             is_compacted: self.is_compacted(),
             is_tiered: partition.view.is_tiered(),
+            archived_end: partition.tiered.archived_end(),
             is_head_expendable: self.lacks_only_remote_records(partition),
         };
         let log_of = |peer| {
@@ -60,10 +61,19 @@ impl Repair {
             log.expect("a verdict names a replica that has responded")
         };
 
-        // A follower at its cap would evict the records again.
-        let has_space = is_leader || hole.start > replica.log_start || partition.has_spare_space();
+        // A replica at its cap would evict the records again, and a leader's eviction applies to all replicas.
+        let has_space = hole.start > replica.log_start || partition.has_spare_space();
         match holes::decide(&replica, &reports) {
-            Verdict::Copy(peer, end) if has_space => {
+            Verdict::Copy(peer, _) | Verdict::CopyAll(peer)
+                if is_leader
+                    && !has_space
+                    && log_of(peer).is_in_sync
+                    && self.can_spare_replica(partition, &state) =>
+            {
+                withdraw(&self.broker, self.identity, WithdrawalCause::Corrupt, vec![self.key]).await?;
+                return self.look_again_later().await;
+            }
+            Verdict::Copy(peer, end) if has_space || is_leader => {
                 if replica.is_compacted
                     && log_of(peer).tombstone_end.max(partition.tombstone_end()) > hole.start
                 {
@@ -75,7 +85,7 @@ impl Repair {
                 }
                 self.refill(partition, hole.start..end, Source::Piece(peer, log_of(peer))).await?;
             }
-            Verdict::CopyAll(peer) if has_space => {
+            Verdict::CopyAll(peer) if has_space || is_leader => {
                 let end = self.close_committed(partition).await?;
                 self.refill(partition, replica.log_start..end, Source::Whole(peer, log_of(peer))).await?;
             }

@@ -6,6 +6,7 @@ use std::path::Path;
 use klamm_log::disk::{Disk, Fault};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::Uuid;
+use klamm_protocol::records::{BATCH_HEADER_BYTES, RecordIter, ScannedEntry, scan_batches};
 
 use super::client::{TOPIC, create_topic_request, fetch_by_id_request};
 use super::{Cluster, NODES, STATIC_QUORUM, run};
@@ -25,7 +26,26 @@ fn with_segments(replicas: &[i32], settings: &[&str], scenario: impl AsyncFnOnce
     });
 }
 
+/// Returns the offset after `batches`, and the values in those that are not markers.
+fn data_values(batches: &[u8]) -> (usize, Vec<String>) {
+    let (mut next, mut values) = (0, Vec::new());
+    for scanned in scan_batches(batches) {
+        let Ok(ScannedEntry::Batch(batch)) = scanned else { panic!("expected a complete batch") };
+        next = batch.header.next_offset().0 as usize;
+        let records = RecordIter::new(&batch.header, &batch.bytes[BATCH_HEADER_BYTES..]).flatten();
+        let data =
+            records.filter_map(|record| record.value).filter(|_| !batch.header.attributes.is_control());
+        values.extend(data.map(|value| String::from_utf8_lossy(value).into_owned()));
+    }
+    assert!(next > 0, "there should be a batch");
+    (next, values)
+}
+
 impl Cluster {
+    async fn stored_values(&mut self, node: i32) -> Vec<String> {
+        data_values(&self.read_replica(node, TOPIC, 0).await.unwrap()).1
+    }
+
     async fn write_all(&mut self, topic: Uuid, values: &[&str]) {
         for value in values {
             self.write(1, topic, value, Some(value)).await;
@@ -168,34 +188,101 @@ fn a_lost_head_or_middle_is_copied_again_and_no_consumer_skips_it() {
 #[test]
 fn a_lost_head_waits_for_the_last_replica_and_costs_only_what_none_has() {
     with_segments(&NODES, &[], async |cluster, topic| {
-        let whole = cluster.read_replica(1, TOPIC, 0).await.unwrap();
         cluster.kill_all();
         NODES.into_iter().for_each(|node| cluster.delete_segments(node, 0..5 - node as usize));
 
         [4, 1, 2].into_iter().for_each(|node| cluster.start(node));
         cluster.sleep(20_000).await;
         assert!(cluster.reports(1, ConditionKind::CorruptReplica));
-        assert_eq!(cluster.fetch_error(1, topic, 0).await, ErrorCode::CorruptMessage);
+        assert_eq!(cluster.fetch_error(1, topic, 0).await, ErrorCode::KafkaStorageError);
 
         cluster.start(3);
-        cluster.wait_for_replicas_to_hold(&NODES, &whole[whole.len() / 5 * 2..]).await;
-        assert!(NODES.iter().all(|node| !cluster.reports(*node, ConditionKind::LostRecords)));
+        cluster.sleep(20_000).await;
+        for node in NODES {
+            assert_eq!(cluster.stored_values(node).await, VALUES[2..]);
+        }
+        assert!(NODES.iter().any(|node| cluster.reports(*node, ConditionKind::LostRecords)));
     });
 }
 
 #[test]
-fn a_segment_that_no_replica_has_is_reported_and_skipped() {
-    for replicas in [&[1][..], &[1, 2]] {
+fn a_segment_that_no_replica_has_is_skipped_and_reported_until_an_operator_acts() {
+    for (replicas, lost) in [(&[1][..], 0), (&[1], 2), (&[1, 2], 2)] {
         with_segments(replicas, &[], async |cluster, topic| {
             cluster.kill_all();
-            replicas.iter().for_each(|node| cluster.delete_segments(*node, 2..3));
-            cluster.start_all();
-            cluster.sleep(15_000).await;
+            replicas.iter().for_each(|node| cluster.delete_segments(*node, lost..lost + 1));
+            for _ in 0..2 {
+                cluster.kill_all();
+                cluster.start_all();
+                cluster.sleep(15_000).await;
+                assert!(cluster.reports(1, ConditionKind::LostRecords));
+            }
+            assert_eq!(cluster.fetch_error(1, topic, lost).await, ErrorCode::None);
+            assert_eq!(cluster.stored_values(1).await, [&VALUES[..lost], &VALUES[lost + 1..]].concat());
 
-            assert!(replicas.iter().all(|node| cluster.reports(*node, ConditionKind::LostRecords)));
-            assert_eq!(cluster.fetch_error(1, topic, 2).await, ErrorCode::None);
+            let [report] = &cluster.loss_reports(1)[..] else { panic!("one file should report the loss") };
+            cluster.machine(1).disk.remove_file(report).unwrap();
+            cluster.sleep(6_000).await;
+            assert!(!cluster.reports(1, ConditionKind::LostRecords));
         });
     }
+}
+
+#[test]
+fn an_only_replica_uses_no_offset_again_after_a_loss() {
+    for damage in ["tail", "directory", "disk"] {
+        with_segments(&[1], &[], async |cluster, topic| {
+            cluster.stop_and_wait(1).await;
+            match damage {
+                "tail" => cluster.delete_segments(1, 3..5),
+                "directory" => cluster.machine(1).disk.remove_dir_all(Path::new("/data/t-0")).unwrap(),
+                _ => cluster.lose_disk(1),
+            }
+            cluster.start(1);
+            cluster.sleep(60_000).await;
+            assert!(cluster.reports(1, ConditionKind::LostRecords), "{damage}");
+
+            // A group that has read four records gets the new one next.
+            cluster.write(1, topic, "new", Some("new")).await;
+            let mut position = 4;
+            let first = loop {
+                let response = cluster.send_request(1, &fetch_by_id_request(topic, position)).await.unwrap();
+                let partition = &response.responses[0].partitions[0];
+                assert_eq!(partition.error_code, 0, "{damage}");
+                let (next, values) = data_values(partition.records.as_ref().unwrap().as_inline().unwrap());
+                position = next;
+                if let Some(first) = values.into_iter().next() {
+                    break first;
+                }
+            };
+            assert_eq!(first, "new", "{damage}");
+        });
+    }
+}
+
+#[test]
+fn a_replica_from_before_a_removed_tombstone_revives_no_key() {
+    with_segments(&NODES, &["log.cleaner.backoff.ms=500"], async |cluster, topic| {
+        for (key, value) in [
+            ("cleanup.policy", "compact"),
+            ("delete.retention.ms", "1000"),
+            ("min.cleanable.dirty.ratio", "0"),
+        ] {
+            cluster.set_config(Some(TOPIC), key, Some(value)).await;
+        }
+        cluster.sleep(2_000).await;
+        let snapshot = cluster.machine(3).disk.fork();
+        cluster.write(1, topic, "b", None).await;
+        for _ in 0..5 {
+            cluster.write_all(topic, &["z"]).await;
+        }
+
+        cluster.kill(3);
+        cluster.machine(3).disk = snapshot.into();
+        cluster.start_and_sync().await;
+        cluster.sleep(10_000).await;
+        assert_eq!(cluster.stored_values(3).await[..4], ["a", "c", "d", "e"]);
+    });
 }
 
 #[test]

@@ -175,6 +175,7 @@ fn an_unclean_election_chooses_the_longest_log() {
         cluster.use_dedicated_controller();
         cluster.start_and_sync().await;
         let topic = cluster.create_topic(TOPIC, &[&NODES]).await;
+        cluster.set_config(Some(TOPIC), "min.insync.replicas", Some("1")).await;
         for stopped in [2, 3, 1] {
             cluster.fill(1, topic, 0, 2, 1).await;
             cluster.terminate(stopped);

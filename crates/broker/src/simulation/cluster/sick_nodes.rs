@@ -489,6 +489,7 @@ fn a_panic_in_a_vital_task_ends_the_process() {
 #[test]
 fn a_setting_that_a_stored_value_overrides_is_reported() {
     with_records(async |cluster, _| {
+        cluster.set_config(None, "min.insync.replicas", Some("2")).await;
         cluster.kill(1);
         cluster.start_with(1, &["min.insync.replicas=3"]);
         cluster.start_and_sync().await;

@@ -216,6 +216,7 @@ impl Run<'_> {
 
     async fn outlive_a_node(&mut self, [first, second, dead]: [i32; 3]) -> bool {
         self.cluster.lose_disk(dead);
+        self.witness.record_fault(self.cluster);
         self.until_out_of_sync(first, dead).await;
         let positions = self.any_closed_segments(first);
         for node in [first, second] {

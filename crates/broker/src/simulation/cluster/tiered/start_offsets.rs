@@ -133,3 +133,24 @@ fn an_election_just_after_the_end_of_tiering_loses_no_local_record() {
         assert_eq!(starts, [0; 2]);
     });
 }
+
+#[test]
+fn a_segment_that_every_replica_has_lost_is_read_from_remote_storage() {
+    with_topic(async |run| {
+        run.configure("internal.segment.bytes", "300").await;
+        run.configure("remote.storage.enable", "true").await;
+        run.produce(20).await;
+        run.cluster.sleep(5_000).await;
+        for node in NODES {
+            run.cluster.kill(node);
+            let segments = run.cluster.segments(node, TOPIC, 0);
+            run.cluster.machine(node).disk.remove_file(&segments[segments.len() - 2]).unwrap();
+        }
+
+        run.cluster.start_all();
+        run.cluster.sleep(60_000).await;
+        let leader = run.leader();
+        run.check_records(leader).await;
+        assert!(NODES.iter().all(|node| run.cluster.loss_reports(*node).is_empty()));
+    });
+}
