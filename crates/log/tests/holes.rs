@@ -162,7 +162,7 @@ fn a_power_cut_during_a_refill_leaves_the_hole_or_its_records() {
 #[test]
 fn a_transaction_is_aborted_if_and_only_if_it_may_have_ended_in_the_lost_offsets() {
     let disk = MemoryDisk::new();
-    let mut log = create(&disk, config());
+    let mut log = create(&disk, LogConfig { verifies_transactions: false, ..config() });
     let write = |log: &mut Log, id: u8, sequence| {
         let mut batch =
             BatchBuilder::new().producer(ProducerId(id.into()), ProducerEpoch(0), sequence).transactional();
