@@ -120,6 +120,16 @@ pub(crate) fn era_records(image: &MetadataImage, skips: &[EpochSkip]) -> Vec<Met
     records
 }
 
+/// Returns whether `record` only raises a partition's epochs or lists the skips, which no operator has asked for.
+#[must_use]
+pub fn is_skip_record(record: &MetadataRecord) -> bool {
+    match record {
+        MetadataRecord::Partition(partition) => partition.partition_epoch >= ELECTION_MARGIN,
+        MetadataRecord::Config(config) => *config.name == *KEY,
+        _ => false,
+    }
+}
+
 /// Returns the record that marks a partition's last election as one without a comparison.
 pub(crate) fn election_record(
     topic: TopicId,

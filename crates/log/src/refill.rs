@@ -49,6 +49,7 @@ pub struct Refill {
     producers: ProducerState,
     epochs: LeaderEpochs,
     size_bytes: u64,
+    record_count: u64,
 }
 
 impl Log {
@@ -72,6 +73,7 @@ impl Log {
             producers: ProducerState::default(),
             epochs: LeaderEpochs::default(),
             size_bytes: 0,
+            record_count: 0,
         }
     }
 
@@ -213,6 +215,12 @@ impl Refill {
         self.size_bytes
     }
 
+    /// Returns the number of records in those batches.
+    #[must_use]
+    pub fn record_count(&self) -> u64 {
+        self.record_count
+    }
+
     /// Adds those of the intact `batches` that end at or below `end`. Returns false if there were others.
     ///
     /// # Errors
@@ -252,6 +260,7 @@ impl Refill {
             self.epochs.assign(header.leader_epoch, header.base_offset);
             self.offsets.end = header.next_offset();
             self.size_bytes += batch.bytes.len() as u64;
+            self.record_count += u64::from(header.record_count.unsigned_abs());
         }
         Ok(true)
     }

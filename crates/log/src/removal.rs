@@ -25,6 +25,7 @@ use klamm_util::sync::Poison;
 use crate::disk::{Disk, DiskMutex, OpenMode, with_suffix};
 use crate::error::LogError;
 use crate::files::{self, DELETED, INDEX, LOG, SNAPSHOT, TIME_INDEX, TXN_INDEX, remove_if_exists};
+use crate::read::PartitionView;
 
 /// The log file comes first, because an index without a log file is deleted at the next startup.
 const SUFFIXES: [&str; 5] = [LOG, INDEX, TIME_INDEX, TXN_INDEX, SNAPSHOT];
@@ -37,6 +38,7 @@ pub struct Removal {
     kept_snapshot: Option<Offset>,
     size_bytes: u64,
     is_tiered: bool,
+    has_holes: bool,
 }
 
 /// The segments of one log that have been removed from the view but whose files have not been renamed yet.
@@ -56,10 +58,17 @@ impl Removal {
         bases: Vec<Offset>,
         kept_snapshot: Option<Offset>,
         size_bytes: u64,
-        is_tiered: bool,
+        view: &PartitionView,
     ) -> Self {
         pending_removals.waiting().extend(&bases);
-        Self { pending_removals, bases, kept_snapshot, size_bytes, is_tiered }
+        Self {
+            pending_removals,
+            bases,
+            kept_snapshot,
+            size_bytes,
+            is_tiered: view.is_tiered(),
+            has_holes: !view.holes().is_empty(),
+        }
     }
 
     /// Returns whether no segment is removed.
@@ -117,8 +126,9 @@ impl Removal {
                 synced => synced.map_err(LogError::io("sync", dir))?,
             }
         }
-        if !is_start_durable && !bases.is_empty() {
-            // After a crash, the list would make these segments look lost. The next roll writes it again.
+        if !is_start_durable && !bases.is_empty() && !self.has_holes {
+            // After a crash, the list would make these segments look lost. The next roll writes it again. A hole has no other
+            // record, and missing it is worse.
             let PendingRemovals { disk, dir, .. } = &*self.pending_removals;
             remove_if_exists(&**disk, &dir.join(files::SEGMENT_LIST))?;
         }

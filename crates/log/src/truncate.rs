@@ -294,13 +294,7 @@ impl Log {
         let size_bytes = removed.iter().map(|segment| u64::from(segment.size_bytes())).sum();
         let kept_snapshot =
             (!removed.is_empty() && !self.producers.is_empty()).then(|| kept[0].base_offset());
-        Removal::new(
-            Arc::clone(&self.pending_removals),
-            bases,
-            kept_snapshot,
-            size_bytes,
-            self.config.is_tiered,
-        )
+        Removal::new(Arc::clone(&self.pending_removals), bases, kept_snapshot, size_bytes, &self.view)
     }
 
     fn lower_limits(&mut self, end: LogPosition, log_start: Offset) {

@@ -118,6 +118,18 @@ fn a_head_that_was_deleted_with_all_other_old_files_stays_a_hole() {
     }
 }
 
+#[test]
+fn retention_on_a_full_disk_keeps_the_record_of_a_hole() {
+    let disk = MemoryDisk::new();
+    drop(filled(&disk));
+    disk.remove_file(&segment_path(6, ".log")).unwrap();
+    let mut log = open_replica(&disk, END);
+    log.advance_log_start(Offset(2)).unwrap().mark_deleted(false).unwrap();
+    drop(log);
+
+    assert!(unreadable(&open_replica(&disk, END)).ends_with(&[6, 7]));
+}
+
 /// Fills the first hole with those of `batches` that belong there, or gives it up if there are none.
 fn refill(log: &mut Log, batches: Option<&[u8]>) -> Result<(), LogError> {
     let hole = log.view().holes().remove(0);

@@ -19,10 +19,21 @@ pub struct Replica {
     pub is_compacted: bool,
     /// Whether replicas evict what remote storage has.
     pub is_tiered: bool,
-    /// The end of what remote storage has, if that is known.
-    pub archived_end: Option<Offset>,
+    /// What remote storage has of the hole.
+    pub archive: Archive,
     /// Whether the topic's settings let the records at the start of the log go, as the end of tiering does.
     pub is_head_expendable: bool,
+}
+
+/// What remote storage has of a hole.
+#[derive(Clone, Debug)]
+pub enum Archive {
+    /// Nothing, or the topic is not tiered.
+    Nothing,
+    /// These offsets are the first that it has.
+    Has(Range<Offset>),
+    /// Its metadata cannot be read at present.
+    Unknown,
 }
 
 /// What is known about another replica.
@@ -58,7 +69,9 @@ pub enum Verdict {
     Copy(NodeId, Offset),
     /// Copy all closed segments from that replica.
     CopyAll(NodeId),
-    /// Start again with an empty log, because remote storage has the records.
+    /// Copy the hole up to this offset from remote storage.
+    Download(Offset),
+    /// Start again with an empty log, because another replica has evicted the records.
     Replace,
     /// Raise the log start offset to here, because the records were due for deletion.
     Expire(Offset),
@@ -66,7 +79,7 @@ pub enum Verdict {
     GiveUp(Offset),
     /// Wait for a replica that is down.
     WaitForSilent(NodeId),
-    /// Wait for a running replica to catch up, for the leader to decide, or for remote storage to take the place of the hole.
+    /// Wait for a running replica to catch up, for the leader to decide, or for the metadata of remote storage.
     Wait,
 }
 
@@ -121,15 +134,20 @@ pub fn decide(replica: &Replica, reports: &[(NodeId, Report)]) -> Verdict {
         return Verdict::Copy(node, run.end);
     }
 
+    let archived_start = match &replica.archive {
+        Archive::Has(run) if run.start == hole.start => return Verdict::Download(run.end),
+        Archive::Has(run) => run.start,
+        Archive::Nothing => hole.end,
+        Archive::Unknown => return Verdict::Wait,
+    };
     if replica.is_tiered && logs().any(|(_, log)| (log.log_start..log.local.start).contains(&hole.start)) {
         return Verdict::Replace;
     }
-    let may_be_archived = replica.is_tiered && replica.archived_end.is_none_or(|end| end >= hole.end);
-    if silent.is_some() || other_leader.is_some() || may_be_archived {
+    if silent.is_some() || other_leader.is_some() {
         return silent.unwrap_or(Verdict::Wait);
     }
 
-    let found = runs().map(|(.., run)| run.start).fold(hole.end, Offset::min);
+    let found = runs().map(|(.., run)| run.start).fold(archived_start, Offset::min);
     let expired_end =
         logs().map(|(_, log)| log.log_start).chain(replica.is_head_expendable.then_some(found)).max();
     match expired_end.filter(|end| hole.start == *log_start && *end > hole.start) {
@@ -168,11 +186,14 @@ mod tests {
         fn nothing_is_given_up_that_a_replica_may_have(
             hole in offsets(),
             reports in prop::collection::vec(report(), 0..3),
+            archived in prop::option::of(offsets()),
             [is_leader, is_compacted, is_head_expendable]: [bool; 3],
         ) {
+            let archived = archived.map(|run| run.start.max(hole.start)..run.end.min(hole.end)).filter(|run| !run.is_empty());
+            let archive = archived.clone().map_or(Archive::Nothing, Archive::Has);
             let reports = Vec::from_iter((1..).map(NodeId).zip(reports));
             let other_leader = (!is_leader).then_some(NodeId(1));
-            let replica = Replica { hole: hole.clone(), log_start: Offset(0), other_leader, is_compacted, is_tiered: false, archived_end: None, is_head_expendable };
+            let replica = Replica { hole: hole.clone(), log_start: Offset(0), other_leader, is_compacted, is_tiered: false, archive, is_head_expendable };
             let has = |report: &Report, offset: i64| {
                 matches!(report, Report::Log(log) if log.local.contains(&Offset(offset)) && !log.unreadable.iter().any(|range| range.contains(&Offset(offset))))
             };
@@ -180,7 +201,7 @@ mod tests {
 
             match decide(&replica, &reports) {
                 Verdict::GiveUp(end) | Verdict::Expire(end) => {
-                    prop_assert!(is_leader && !is_any_silent && hole.start < end && end <= hole.end);
+                    prop_assert!(is_leader && !is_any_silent && hole.start < end && end <= archived.map_or(hole.end, |run| run.start));
                     prop_assert!((hole.start.0..end.0).all(|offset| reports.iter().all(|(_, report)| !has(report, offset))));
                 }
                 Verdict::Copy(node, end) => {
@@ -188,6 +209,7 @@ mod tests {
                     prop_assert!((hole.start.0..end.0).all(|offset| has(&reports[node.0 as usize - 1].1, offset)));
                 }
                 Verdict::CopyAll(node) => prop_assert!((0..hole.end.0).all(|offset| has(&reports[node.0 as usize - 1].1, offset))),
+                Verdict::Download(end) => prop_assert_eq!(archived, Some(hole.start..end)),
                 Verdict::WaitForSilent(_) => prop_assert!(is_any_silent),
                 Verdict::Wait => prop_assert!(!is_leader || is_compacted),
                 Verdict::Replace => prop_assert!(false, "no replica is tiered"),

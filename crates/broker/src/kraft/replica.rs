@@ -17,7 +17,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use klamm_cluster::epoch_skips::EpochSkip;
+use klamm_cluster::epoch_skips::{EpochSkip, is_skip_record};
 use klamm_cluster::history::HistoryId;
 use klamm_cluster::image::MetadataImage;
 use klamm_cluster::metadata_log::METADATA_TOPIC_ID;
@@ -322,7 +322,7 @@ impl MetadataReplica {
                     | BeginTransaction(_)
                     | EndTransaction(_)
                     | AbortTransaction(_)
-            )
+            ) || is_skip_record(record)
         };
         self.uncommitted.iter().filter(|batch| skip.lacks(batch.epoch, batch.end_offset)).any(|batch| {
             match &batch.content {

@@ -1,4 +1,4 @@
-//! Reads the records of one partition that are only in remote storage.
+//! Reads the records of one partition that it has evicted or lost from remote storage.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -55,6 +55,16 @@ impl Remote {
         })
     }
 
+    /// Returns the first of `offsets` that one remote segment has.
+    pub(crate) async fn first_archived(
+        &self,
+        partition: &Partition,
+        offsets: Range<Offset>,
+    ) -> Result<Option<Range<Offset>>, RemoteError> {
+        let catalog = self.recent_catalog(&partition_id(partition), 0).await?;
+        Ok(self.lineage(partition, catalog).extents(offsets).next().map(|extent| extent.offsets))
+    }
+
     /// Reports a reader's error, and returns the code for the client. All codes but `CORRUPT_MESSAGE` are retried.
     pub(super) async fn error_code(&self, partition: &Partition, error: RemoteError) -> ErrorCode {
         let id = partition_id(partition);
@@ -107,7 +117,9 @@ impl Remote {
 
         // A segment can end with a gap, in which case the records are in the next one.
         while pieces.is_empty() && !offsets.is_empty() {
-            if offsets.start >= lineage.local_start {
+            if offsets.start >= lineage.local_start
+                && !partition.view.holes().iter().any(|hole| hole.contains(&from))
+            {
                 pieces.extend(self.first_local_batch(partition, offsets.clone()).await?);
                 has_transactions = true;
                 offsets.start = offsets.end;

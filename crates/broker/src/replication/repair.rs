@@ -67,6 +67,14 @@ pub(super) enum RepairError {
     Uncommitted,
     #[error("the log directory is full; free some disk space")]
     NoSpace,
+    #[error("the partition's directory cannot be written; check the disk and its free space")]
+    Unwritable,
+    #[error("remote storage has the records, but cannot be read: {}", .0.name())]
+    Archive(ErrorCode),
+    #[error(
+        "the other replica was compacted during a copy that outlasted delete.retention.ms; raise that setting"
+    )]
+    Compacted,
     #[error("the partition changed during the repair")]
     Changed,
     #[error(transparent)]
@@ -123,6 +131,7 @@ impl Repair {
                 open.as_ref().is_some_and(|partition| self.lacks_only_remote_records(partition));
 
             let examined = match &open {
+                Some(partition) if partition.lacks_files() => Err(RepairError::Unwritable),
                 Some(partition) if partition.view.holes().is_empty() => self.patch_all(partition).await,
                 Some(partition) => self.examine_hole(partition).await,
                 None => Ok(Outcome::NeedsReplacement),

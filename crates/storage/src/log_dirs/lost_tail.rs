@@ -57,7 +57,9 @@ impl LogDirs {
     ) -> Result<(), LogError> {
         let key = (spec.topic_id, spec.index);
         let end = log.view().limits().end.offset;
-        let is_recreated = end == Offset(0) && self.has_reported_loss(&dir.state, key);
+        // An interrupted attempt may have written the first marker.
+        let is_recreated =
+            end <= Offset(1) && flushed_end == Offset(0) && self.has_reported_loss(&dir.state, key);
         if !spec.is_only_copy() || end >= flushed_end && !is_recreated {
             return Ok(());
         }
@@ -71,9 +73,15 @@ impl LogDirs {
             spec.topic, spec.index
         );
         self.report_loss(&dir.state, key, &description)?;
-        log.skip_lost_tail(next, now)?;
 
-        // Recovery would take the gap for a torn write.
+        // Recovery would take the gap for a torn write, and the first marker for the end of a complete log. A recreated log
+        // is recognised without this entry, so one write at the end of startup serves all partitions of a new disk.
+        let has_entry = dir.checkpointed_offsets(&spec.topic, spec.index).0 > Offset(0);
+        if has_entry {
+            dir.raise_recovery_point(&spec.topic, spec.index, next);
+            dir.write_lowered_offsets()?;
+        }
+        log.skip_lost_tail(next, now)?;
         dir.raise_recovery_point(&spec.topic, spec.index, next);
         Ok(())
     }

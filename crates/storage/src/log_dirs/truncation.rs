@@ -144,7 +144,7 @@ impl LogDirs {
         let result = match truncation {
             Truncation::To(offset) => {
                 _truncating = self.forget_tail(host, partition, log.end_after_truncation(offset)?)?;
-                log.truncate_to(offset, now)
+                log.truncate_to(offset, now).inspect(|()| partition.lower_tombstone_end(&*self.disk, log))
             }
             Truncation::Rescue(offset) => {
                 self.rescue(partition, log, offset, Uuid(host.random()))?;

@@ -14,8 +14,8 @@ use std::path::Path;
 use std::sync::{Arc, MutexGuard};
 
 use klamm_host::Host;
-use klamm_log::LogError;
 use klamm_log::disk::Disk;
+use klamm_log::{Log, LogError};
 use klamm_protocol::ids::{LeaderEpoch, Offset};
 use klamm_protocol::time::MonoMs;
 use klamm_replication::follower::FirstCopy;
@@ -117,6 +117,16 @@ impl Partition {
             self.compaction().tombstone_end = end;
         }
         Ok(())
+    }
+
+    /// Lowers that offset to the end of a truncated log, whose new records have all their tombstones.
+    pub(crate) fn lower_tombstone_end(&self, disk: &dyn Disk, log: &Log) {
+        let end = log.view().limits().end.offset;
+        if end < self.tombstone_end() {
+            // A value that is too high only costs a follower a new copy.
+            let _ = store_tombstone_end(disk, log.dir(), end);
+            self.compaction().tombstone_end = end;
+        }
     }
 
     /// Writes this module's files to the directory that the partition moves to.

@@ -23,6 +23,8 @@ pub(super) struct Damage {
     is_outdated: bool,
     /// Whether a segment file may have been deleted.
     may_lack_files: bool,
+    /// Whether one has been, and the log could not turn it into a hole yet.
+    lacks_files: bool,
     unarchived: Option<Offset>,
     has_repair_failed: bool,
     has_resigned: bool,
@@ -106,7 +108,7 @@ impl Partition {
                     .is_outdated
                     .then(|| "its files are older than tombstones that its leader has removed".to_owned())
             })
-            .or_else(|| self.damage().may_lack_files.then(|| "segment files have been deleted".to_owned()))
+            .or_else(|| self.lacks_files().then(|| "segment files have been deleted".to_owned()))
     }
 
     /// Reports that this follower has missed tombstones, and stops its fetches until its log is replaced.
@@ -128,7 +130,15 @@ impl Partition {
         }
         let Self { topic, index, .. } = self;
         let dropped = log.drop_vanished(self.topic_id, now);
-        self.damage().may_lack_files = dropped.is_err();
+
+        // A failure to list the directory proves nothing.
+        let lacks_files =
+            dropped.is_err() && self.view.vanished_segments().is_ok_and(|gone| !gone.is_empty());
+        let mut damage = self.damage();
+        damage.may_lack_files = lacks_files;
+        damage.lacks_files = lacks_files;
+        drop(damage);
+
         match dropped {
             Ok(true) => {
                 tracing::error!(%topic, partition = %index, "segment files were deleted while the node was running")
@@ -136,6 +146,11 @@ impl Partition {
             Ok(false) => {}
             Err(error) => self.dir().record_error(&error),
         }
+    }
+
+    /// Returns whether segment files are gone that are not holes yet, for example because the disk is full.
+    pub fn lacks_files(&self) -> bool {
+        self.damage().lacks_files
     }
 
     /// Returns whether another replica will probably supply the corrupt records soon.

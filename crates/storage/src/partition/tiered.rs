@@ -36,7 +36,6 @@ pub struct TieredState {
     doubt: AtomicU8,
     eviction_end: AtomicI64,
     copier: Mutex<Copier>,
-    archived_end: Mutex<Option<Offset>>,
     /// The epoch and the log start offset in the leader's last response.
     leader_start: Mutex<Option<(LeaderEpoch, Offset)>>,
 }
@@ -66,16 +65,6 @@ impl TieredState {
     /// Reports what the cap can expect of its requests.
     pub fn set_copier(&self, copier: Copier) {
         *lock(&self.copier) = copier;
-    }
-
-    /// Reports the end of the records in remote storage.
-    pub fn set_archived_end(&self, end: Offset) {
-        *lock(&self.archived_end) = Some(end);
-    }
-
-    /// Returns that end, once it has been reported.
-    pub fn archived_end(&self) -> Option<Offset> {
-        *lock(&self.archived_end)
     }
 
     pub(crate) fn copier(&self) -> Copier {

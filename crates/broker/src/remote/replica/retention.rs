@@ -64,11 +64,7 @@ impl Replica<'_> {
             expiry.next_roll_at = self.remote.now().plus_ms(self.remote.interval_ms());
             self.roll().await?;
         }
-
-        // Readers get the records of a hole from remote storage once the segments before it are gone.
-        let view = &self.partition.view;
-        let hole_ends = view.holes().into_iter().map(|hole| hole.end).filter(|end| *end <= view.copied_end());
-        self.evict(hole_ends.fold(decision.log_start, Offset::max), confirmed_end).await
+        self.evict(decision.log_start, confirmed_end).await
     }
 
     /// Applies the deletions of earlier leaders, or of the copy of the cluster that owns the store.

@@ -78,9 +78,6 @@ impl Replica<'_> {
 
         let confirmed_end = self.partition.view.copied_end();
         if has_metadata {
-            self.lineage()
-                .iter()
-                .for_each(|lineage| self.partition.tiered.set_archived_end(lineage.copied_end()));
             steps.push(("confirm the remote copy of a segment", self.confirm_copies(copying).await));
         }
         // Retention can work with the last view of the metadata.

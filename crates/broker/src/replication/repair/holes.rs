@@ -14,18 +14,27 @@ use klamm_log::{Log, LogError, Refill};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{LeaderEpoch, NodeId, Offset};
 use klamm_replication::copying::complete_batches;
-use klamm_replication::holes::{self, PeerLog, Replica, Report, Verdict};
+use klamm_replication::holes::{self, Archive, PeerLog, Replica, Report, Verdict};
 use klamm_storage::partition::Partition;
+use klamm_storage::read::plan::Isolation;
 
 use super::{Outcome, POLL_MS, READ_ATTEMPTS_MAX, Repair, RepairError, withdraw};
+use crate::remote::{ReadOptions, Remote};
 use crate::replication::replica_reads::{self, EARLIEST_LOCAL};
+
+/// How long one request to remote storage or for its metadata may take.
+const ARCHIVE_WAIT_MS: u64 = 30_000;
+/// Copying this much costs several times as much as one segment adds to the installation of a piece.
+const PIECE_BYTES_PER_SEGMENT: u64 = 64 << 10;
 
 /// Where the new segments get their batches from.
 enum Source<'a> {
-    /// The hole is copied from another replica, at most a segment at a time.
+    /// The hole is copied from another replica, a piece at a time.
     Piece(NodeId, &'a PeerLog),
     /// All closed segments are copied.
     Whole(NodeId, &'a PeerLog),
+    /// The hole is copied from remote storage.
+    Archive,
     /// No replica has the records.
     Lost,
 }
@@ -43,6 +52,7 @@ impl Repair {
 
         let _permit = self.permits.acquire().await;
         let reports = self.collect_reports(&state).await;
+        let archive = Box::pin(self.search_archive(partition, hole.clone())).await;
         let is_leader = state.leader == self.identity.node && partition.is_leader();
         let replica = Replica {
             hole: hole.clone(),
@@ -50,7 +60,7 @@ impl Repair {
             other_leader: (!is_leader).then_some(state.leader),
             is_compacted: self.is_compacted(),
             is_tiered: partition.view.is_tiered(),
-            archived_end: partition.tiered.archived_end(),
+            archive,
             is_head_expendable: self.lacks_only_remote_records(partition),
         };
         let log_of = |peer| {
@@ -62,18 +72,16 @@ impl Repair {
         };
 
         // A replica at its cap would evict the records again, and a leader's eviction applies to all replicas.
+        // Such a leader hands over, and rejoins the ISR at once with its other records.
         let has_space = hole.start > replica.log_start || partition.has_spare_space();
         match holes::decide(&replica, &reports) {
             Verdict::Copy(peer, _) | Verdict::CopyAll(peer)
-                if is_leader
-                    && !has_space
-                    && log_of(peer).is_in_sync
-                    && self.can_spare_replica(partition, &state) =>
+                if is_leader && !has_space && log_of(peer).is_in_sync =>
             {
                 withdraw(&self.broker, self.identity, WithdrawalCause::Corrupt, vec![self.key]).await?;
                 return self.look_again_later().await;
             }
-            Verdict::Copy(peer, end) if has_space || is_leader => {
+            Verdict::Copy(peer, end) if has_space => {
                 if replica.is_compacted
                     && log_of(peer).tombstone_end.max(partition.tombstone_end()) > hole.start
                 {
@@ -85,10 +93,12 @@ impl Repair {
                 }
                 self.refill(partition, hole.start..end, Source::Piece(peer, log_of(peer))).await?;
             }
-            Verdict::CopyAll(peer) if has_space || is_leader => {
+            Verdict::CopyAll(peer) if has_space => {
                 let end = self.close_committed(partition).await?;
                 self.refill(partition, replica.log_start..end, Source::Whole(peer, log_of(peer))).await?;
             }
+            Verdict::Copy(..) | Verdict::CopyAll(_) if is_leader => return Err(RepairError::NoSpace),
+            Verdict::Download(end) => self.refill(partition, hole.start..end, Source::Archive).await?,
             Verdict::Replace if !partition.is_in_isr() || self.can_spare_replica(partition, &state) => {
                 return Ok(Outcome::NeedsReplacement);
             }
@@ -156,6 +166,18 @@ impl Repair {
         reports
     }
 
+    async fn search_archive(&self, partition: &Partition, hole: Range<Offset>) -> Archive {
+        let Some(remote) = Remote::of(&self.broker).filter(|_| partition.view.is_tiered()) else {
+            return Archive::Nothing;
+        };
+        tokio::select! { biased;
+            found = remote.first_archived(partition, hole) => {
+                found.map_or(Archive::Unknown, |run| run.map_or(Archive::Nothing, Archive::Has))
+            }
+            () = self.sleep(ARCHIVE_WAIT_MS) => Archive::Unknown,
+        }
+    }
+
     /// Closes the active segment, and returns its end once all of it is committed.
     async fn close_committed(&self, partition: &Arc<Partition>) -> Result<Offset, RepairError> {
         let now = self.broker.host.wall();
@@ -189,12 +211,20 @@ impl Repair {
                     self.on_refill(&mut slot, move |refill| refill.append_loss(offsets.end)).await?;
                     (offsets.end, Offset(0))
                 }
-                Source::Piece(peer, log) | Source::Whole(peer, log) => {
-                    let is_piece = matches!(source, Source::Piece(..));
+                Source::Archive => (Box::pin(self.download(partition, &mut slot, offsets)).await?, Offset(0)),
+                Source::Piece(peer, log) => {
+                    let bytes_max = self.piece_bytes(partition);
                     (
-                        self.copy(partition, &mut slot, (peer, log), offsets.end, is_piece).await?,
+                        self.copy(partition, &mut slot, (peer, log), offsets.end, bytes_max).await?,
                         log.tombstone_end,
                     )
+                }
+                Source::Whole(peer, log) => {
+                    let started = host.mono();
+                    let end = self.copy(partition, &mut slot, (peer, log), offsets.end, u64::MAX).await?;
+                    let record_count = slot.as_ref().map_or(0, Refill::record_count);
+                    self.check_tombstones(peer, offsets, record_count, host.mono().since_ms(started)).await?;
+                    (end, log.tombstone_end)
                 }
             };
             self.on_refill(&mut slot, Refill::flush).await?;
@@ -229,12 +259,8 @@ impl Repair {
         slot: &mut Option<Refill>,
         (peer, log): (NodeId, &PeerLog),
         end: Offset,
-        is_piece: bool,
+        bytes_max: u64,
     ) -> Result<Offset, RepairError> {
-        let bytes_max = self
-            .config()
-            .filter(|_| is_piece)
-            .map_or(u64::MAX, |config| config.segment_bytes.unsigned_abs().into());
         let mut next = slot.as_ref().map_or(end, Refill::next_offset);
         let mut size_bytes = 0;
         while next < end && size_bytes < bytes_max {
@@ -257,6 +283,72 @@ impl Repair {
             self.on_refill(slot, move |refill| refill.append(&read.batches, end).map(drop)).await?;
         }
         Ok(next.min(end))
+    }
+
+    /// Returns the size at which a piece is installed. That touches every segment, so a longer log gets larger pieces.
+    fn piece_bytes(&self, partition: &Partition) -> u64 {
+        let segment_bytes = self.config().map_or(0, |config| config.segment_bytes.unsigned_abs());
+        u64::from(segment_bytes).max(partition.view.load().1.len() as u64 * PIECE_BYTES_PER_SEGMENT)
+    }
+
+    /// Fails if a copy that took `duration_ms` may have a value whose tombstone the peer removed before the copy reached it. The
+    /// peer has removed that value too, so it now has fewer records.
+    async fn check_tombstones(
+        &self,
+        peer: NodeId,
+        mut offsets: Range<Offset>,
+        copied_count: u64,
+        duration_ms: u64,
+    ) -> Result<(), RepairError> {
+        if self.config().is_some_and(|config| duration_ms < config.delete_retention_ms.unsigned_abs()) {
+            return Ok(());
+        }
+
+        let mut record_count = 0;
+        while !offsets.is_empty() {
+            let read = replica_reads::read(&self.broker, peer, self.key, offsets.start)
+                .await
+                .map_err(RepairError::Unreadable)?;
+            if read.next_offset <= offsets.start {
+                return Err(RepairError::Incomplete(offsets.start));
+            }
+            let _ = complete_batches(&read.batches, LeaderEpoch(i32::MAX), |header| {
+                if header.base_offset < offsets.end {
+                    record_count += u64::from(header.record_count.unsigned_abs());
+                }
+                Ok(())
+            });
+            offsets.start = read.next_offset;
+        }
+        (record_count == copied_count).then_some(()).ok_or(RepairError::Compacted)
+    }
+
+    /// Appends the batches that remote storage has at `offsets`, and returns their end.
+    async fn download(
+        &self,
+        partition: &Arc<Partition>,
+        slot: &mut Option<Refill>,
+        mut offsets: Range<Offset>,
+    ) -> Result<Offset, RepairError> {
+        let remote = Remote::of(&self.broker).ok_or(RepairError::Changed)?;
+        let options = ReadOptions { bytes_max: 1 << 20, isolation: Isolation::LogEnd, reads_ahead: true };
+        let end = offsets.end;
+        while !offsets.is_empty() {
+            if partition.dir().is_full() {
+                return Err(RepairError::NoSpace);
+            }
+            let read = tokio::select! { biased;
+                read = remote.read(partition, offsets.clone(), options) => read,
+                () = self.sleep(ARCHIVE_WAIT_MS) => Err(ErrorCode::RequestTimedOut),
+            };
+            let read = read.map_err(RepairError::Archive)?;
+            if read.offset_count == 0 {
+                return Err(RepairError::Changed);
+            }
+            offsets.start = offsets.start.plus(read.offset_count as i64);
+            self.on_refill(slot, move |refill| refill.append(&read.bytes, end).map(drop)).await?;
+        }
+        Ok(end)
     }
 
     async fn report_loss(&self, partition: &Arc<Partition>, what: &str) -> Result<(), RepairError> {

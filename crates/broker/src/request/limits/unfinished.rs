@@ -33,8 +33,8 @@ struct Registry {
     next_id: u64,
     by_id: BTreeMap<u64, RequestProgress>,
     by_owner: BTreeMap<Arc<str>, Owner>,
-    /// The bytes that all of these requests hold.
-    held_bytes: usize,
+    /// The bytes held by the requests that wait for more.
+    starved_bytes: usize,
     /// The request that may grow without limit.
     overdraft: Option<u64>,
 }
@@ -62,7 +62,7 @@ impl Registry {
         let owner = self.by_owner.get_mut(&progress.owner).expect("every request has an owner");
         owner.request_count -= 1;
         owner.held_bytes -= progress.held_bytes;
-        self.held_bytes -= progress.held_bytes;
+        self.starved_bytes -= progress.starved_bytes();
         self.overdraft.take_if(|holder| *holder == id);
         if owner.request_count == 0 {
             self.by_owner.remove(&progress.owner);
@@ -91,6 +91,10 @@ struct RequestProgress {
 }
 
 impl RequestProgress {
+    fn starved_bytes(&self) -> usize {
+        self.starved_since.map_or(0, |_| self.held_bytes)
+    }
+
     fn readable_ms(&self, now: MonoMs) -> u64 {
         let starving_ms = self.starved_since.map_or(0, |since| now.since_ms(since));
         now.since_ms(self.started_at).saturating_sub(self.starved_ms + starving_ms)
@@ -173,7 +177,8 @@ impl UnfinishedRequest {
         let Some(progress) = registry.by_id.get_mut(&self.id) else { return };
         let owner = registry.by_owner.get_mut(&progress.owner).expect("every request has an owner");
         owner.held_bytes = owner.held_bytes - progress.held_bytes + held_bytes;
-        registry.held_bytes = registry.held_bytes - progress.held_bytes + held_bytes;
+        registry.starved_bytes =
+            registry.starved_bytes - progress.starved_bytes() + if is_starved { held_bytes } else { 0 };
         progress.held_bytes = held_bytes;
         progress.bytes = bytes;
         match progress.starved_since {
@@ -197,13 +202,13 @@ impl UnfinishedRequest {
             return Allowance::FairShare;
         }
 
-        // Complete requests release their memory without help. Overdrafts would otherwise pile up behind a slow disk.
-        let complete_bytes = used_bytes.saturating_sub(registry.held_bytes);
+        // The other requests release their memory without help. Overdrafts would otherwise pile up behind a slow disk or reader.
+        let unstarved_bytes = used_bytes.saturating_sub(registry.starved_bytes);
         let is_in_line = |request: &RequestProgress| {
             request.starved_since.is_some() && !registry.is_within_share(request, bytes_max)
         };
         if registry.overdraft.is_some()
-            || complete_bytes > bytes_max
+            || unstarved_bytes > bytes_max
             || registry.by_id.range(..self.id).any(|(_, older)| is_in_line(older))
         {
             return Allowance::None;

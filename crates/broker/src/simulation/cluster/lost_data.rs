@@ -261,6 +261,35 @@ fn an_only_replica_uses_no_offset_again_after_a_loss() {
 }
 
 #[test]
+fn a_directory_that_cannot_be_listed_or_written_costs_no_log() {
+    for is_deleted in [false, true] {
+        with_segments(&NODES, &[], async |cluster, topic| {
+            let whole = cluster.read_replica(1, TOPIC, 0).await.unwrap();
+            let state = cluster.partition_states(1, TOPIC);
+            let disk = cluster.machine(1).disk.clone();
+            if is_deleted {
+                cluster.delete_segments(1, 4..5);
+                cluster.delete_segments(1, 1..2);
+                disk.set_dir_capacity_bytes(Path::new("/data/t-0"), Some(0));
+            } else {
+                disk.deny_descriptors(true);
+                let topics = cluster.broker(1).topics.load_full();
+                let partitions = topics.by_id(klamm_protocol::ids::TopicId(topic)).unwrap().partitions.load();
+                partitions.iter().flatten().for_each(|partition| partition.report_vanished());
+            }
+            cluster.sleep(8_000).await;
+            assert_eq!(cluster.reports(1, ConditionKind::CorruptReplica), is_deleted);
+
+            disk.deny_descriptors(false);
+            disk.set_dir_capacity_bytes(Path::new("/data/t-0"), None);
+            cluster.sleep(12_000).await;
+            cluster.wait_for_replicas_to_hold(&NODES, &whole).await;
+            assert_eq!(cluster.partition_states(1, TOPIC), state);
+        });
+    }
+}
+
+#[test]
 fn a_replica_from_before_a_removed_tombstone_revives_no_key() {
     with_segments(&NODES, &["log.cleaner.backoff.ms=500"], async |cluster, topic| {
         for (key, value) in [

@@ -4,6 +4,7 @@ use super::*;
 use crate::simulation::disk_cap::{NO_MIN_RETENTION, RECORDS_TO_FILL, add_ballast, value};
 
 fn with_topic(scenario: impl AsyncFnOnce(&mut Run<'_>)) {
+    crate::simulation::print_logs_of_a_single_seed();
     let settings = [CAP, NO_MIN_RETENTION, "rlmm.config.remote.log.metadata.topic.replication.factor=2"];
     run(1, &[&BROKER_SETTINGS[..], &settings].concat(), async |cluster| {
         let store = FaultyStore::new(&cluster.world.start("store", Arc::default()));
@@ -135,12 +136,13 @@ fn an_election_just_after_the_end_of_tiering_loses_no_local_record() {
 }
 
 #[test]
-fn a_segment_that_every_replica_has_lost_is_read_from_remote_storage() {
+fn a_segment_that_every_replica_has_lost_is_copied_from_remote_storage() {
     with_topic(async |run| {
         run.configure("internal.segment.bytes", "300").await;
         run.configure("remote.storage.enable", "true").await;
         run.produce(20).await;
         run.cluster.sleep(5_000).await;
+        let whole = run.cluster.read_replica(1, TOPIC, 0).await.unwrap();
         for node in NODES {
             run.cluster.kill(node);
             let segments = run.cluster.segments(node, TOPIC, 0);
@@ -149,8 +151,45 @@ fn a_segment_that_every_replica_has_lost_is_read_from_remote_storage() {
 
         run.cluster.start_all();
         run.cluster.sleep(60_000).await;
-        let leader = run.leader();
-        run.check_records(leader).await;
+        run.cluster.wait_for_replicas_to_hold(&NODES, &whole).await;
         assert!(NODES.iter().all(|node| run.cluster.loss_reports(*node).is_empty()));
+    });
+}
+
+#[test]
+fn a_hole_costs_only_the_part_that_remote_storage_lacks() {
+    with_topic(async |run| {
+        run.configure("internal.segment.bytes", "300").await;
+        run.configure("remote.storage.enable", "true").await;
+        run.produce(20).await;
+        run.cluster.sleep(5_000).await;
+        let leader = run.leader();
+        let archived = run.cluster.segments(leader, TOPIC, 0).len() - 1;
+        run.configure("remote.log.copy.disable", "true").await;
+        run.produce(20).await;
+        run.cluster.sleep(2_000).await;
+
+        let segments = run.cluster.segments(leader, TOPIC, 0);
+        let base =
+            |index: usize| segments[index].file_stem().unwrap().to_str().unwrap().parse::<i64>().unwrap();
+        for node in NODES {
+            run.cluster.kill(node);
+            for segment in &segments[archived - 1..=archived] {
+                run.cluster.machine(node).disk.remove_file(segment).unwrap();
+            }
+        }
+
+        run.cluster.start_all();
+        run.cluster.sleep(60_000).await;
+        let leader = run.leader();
+        let [report] = &run.cluster.loss_reports(leader)[..] else {
+            panic!("one file should report the loss")
+        };
+        let text =
+            String::from_utf8(run.cluster.machine(leader).disk.read_file(report, 1_000).unwrap()).unwrap();
+        assert!(
+            text.contains(&format!("offsets {} to {},", base(archived), base(archived + 1) - 1)),
+            "{text}"
+        );
     });
 }
