@@ -18,7 +18,7 @@ use klamm_protocol::records::{ScannedEntry, scan_batches};
 use klamm_protocol::time::WallMs;
 
 use crate::cleaner::{CleanedGroup, Outputs, RewriteContext};
-use crate::error::LogError;
+use crate::error::{AppendError, LogError};
 use crate::files::COPIED;
 use crate::leader_epochs::LeaderEpochs;
 use crate::limits::{LogLimits, LogPosition};
@@ -132,7 +132,7 @@ impl Log {
                 let plan = self.plan(&context, &batches);
                 self.write(plan).into_iter().try_for_each(|result| result.map(drop))
             });
-            let source = |error: crate::AppendError| {
+            let source = |error: AppendError| {
                 std::io::Error::new(
                     if error.is_full() { std::io::ErrorKind::StorageFull } else { std::io::ErrorKind::Other },
                     error,

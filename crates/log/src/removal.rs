@@ -25,7 +25,6 @@ use klamm_util::sync::Poison;
 use crate::disk::{Disk, DiskMutex, OpenMode, with_suffix};
 use crate::error::LogError;
 use crate::files::{self, DELETED, INDEX, LOG, SNAPSHOT, TIME_INDEX, TXN_INDEX, remove_if_exists};
-use crate::read::PartitionView;
 
 /// The log file comes first, because an index without a log file is deleted at the next startup.
 const SUFFIXES: [&str; 5] = [LOG, INDEX, TIME_INDEX, TXN_INDEX, SNAPSHOT];
@@ -58,17 +57,11 @@ impl Removal {
         bases: Vec<Offset>,
         kept_snapshot: Option<Offset>,
         size_bytes: u64,
-        view: &PartitionView,
+        is_tiered: bool,
+        has_holes: bool,
     ) -> Self {
         pending_removals.waiting().extend(&bases);
-        Self {
-            pending_removals,
-            bases,
-            kept_snapshot,
-            size_bytes,
-            is_tiered: view.is_tiered(),
-            has_holes: !view.holes().is_empty(),
-        }
+        Self { pending_removals, bases, kept_snapshot, size_bytes, is_tiered, has_holes }
     }
 
     /// Returns whether no segment is removed.

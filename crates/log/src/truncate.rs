@@ -294,7 +294,15 @@ impl Log {
         let size_bytes = removed.iter().map(|segment| u64::from(segment.size_bytes())).sum();
         let kept_snapshot =
             (!removed.is_empty() && !self.producers.is_empty()).then(|| kept[0].base_offset());
-        Removal::new(Arc::clone(&self.pending_removals), bases, kept_snapshot, size_bytes, &self.view)
+        let has_holes = !self.view.holes().is_empty();
+        Removal::new(
+            self.pending_removals.clone(),
+            bases,
+            kept_snapshot,
+            size_bytes,
+            self.view.is_tiered(),
+            has_holes,
+        )
     }
 
     fn lower_limits(&mut self, end: LogPosition, log_start: Offset) {
