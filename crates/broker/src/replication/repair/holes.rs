@@ -71,12 +71,13 @@ impl Repair {
             log.expect("a verdict names a replica that has responded")
         };
 
-        // A replica at its cap would evict the records again, and a leader's eviction applies to all replicas.
-        // Such a leader hands over, and rejoins the ISR at once with its other records.
-        let has_space = hole.start > replica.log_start || partition.has_spare_space();
+        // A cap evicts a copied head again if it does not fit, and a leader's eviction applies to all replicas. The size of a hole
+        // is unknown, so a capped leader hands over. It rejoins the ISR at once with its other records.
+        let may_evict = hole.start == replica.log_start && partition.dir().cap.usage().is_some();
+        let has_space = !may_evict || partition.has_spare_space();
         match holes::decide(&replica, &reports) {
             Verdict::Copy(peer, _) | Verdict::CopyAll(peer)
-                if is_leader && !has_space && log_of(peer).is_in_sync =>
+                if is_leader && may_evict && log_of(peer).is_in_sync =>
             {
                 withdraw(&self.broker, self.identity, WithdrawalCause::Corrupt, vec![self.key]).await?;
                 return self.look_again_later().await;
