@@ -3,10 +3,12 @@
 
 use klamm_cluster::controller::{AclFilter, ControllerCommand, ControllerReply, ScramChange, TokenChange};
 use klamm_cluster::image::{AclEntry, DelegationToken, ScramCredential, Secret};
+use klamm_cluster::record::MetadataRecord;
 use klamm_protocol::error_code::ErrorCode::*;
 use klamm_protocol::time::WallMs;
 
 use crate::reassignment::cluster;
+use crate::world::World;
 
 #[test]
 fn only_valid_acls_are_stored_and_duplicates_are_stored_once() {
@@ -98,7 +100,7 @@ fn only_valid_scram_credentials_are_stored() {
 #[test]
 fn a_requester_is_limited_to_ten_thousand_tokens() {
     let mut world = cluster();
-    let mut create = |id: i32, requester: &str| {
+    let create = |world: &mut World, id: i32, requester: &str| {
         let token = DelegationToken {
             owner: "User:a".into(),
             requester: requester.into(),
@@ -112,6 +114,16 @@ fn a_requester_is_limited_to_ten_thousand_tokens() {
         let reply = world.execute(ControllerCommand::ChangeToken { id, change, now: WallMs(0) });
         matches!(reply, ControllerReply::ChangeToken(Ok(_)))
     };
-    assert!((0..10_000).all(|id| create(id, "User:a")));
-    assert_eq!([create(-1, "User:a"), create(-2, "User:b")], [false, true]);
+    assert!(create(&mut world, 0, "User:a"));
+    let Some((_, MetadataRecord::DelegationToken(mut record))) = world.log.pop() else {
+        panic!("expected a token")
+    };
+    for id in 1..9_999 {
+        record.token_id = id.to_string().into();
+        world.controller.apply(world.image().next_offset(), &record.clone().into());
+    }
+
+    let created = [(-1, "User:a"), (-2, "User:a"), (-3, "User:b")]
+        .map(|(id, requester)| create(&mut world, id, requester));
+    assert_eq!(created, [true, false, true]);
 }

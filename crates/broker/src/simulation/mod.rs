@@ -26,6 +26,7 @@ mod full_disk;
 mod group_versions;
 mod groups;
 mod histories;
+mod lost_tail;
 mod markers;
 mod metrics;
 mod moves;

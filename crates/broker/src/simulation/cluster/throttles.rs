@@ -122,12 +122,12 @@ fn in_sync_traffic_uses_the_budget_but_is_never_delayed() {
 /// The follower's other partition is idle, so its in-sync fetcher is always in the middle of a long wait.
 #[test]
 fn producers_do_not_wait_for_a_replica_that_catches_up_and_joins() {
-    for seed in 0..6 {
+    for seed in klamm_long_runs::seeds(0..3) {
         run(seed, &[STATIC_QUORUM], async |cluster| {
             cluster.start_and_sync().await;
             cluster.create_topic("idle", &[&[1, 3]]).await;
             let topic = cluster.create_topic(TOPIC, &[&[1, 2]]).await;
-            cluster.fill(1, topic, 0, 50 + seed as usize, 4_000).await;
+            cluster.fill(1, topic, 0, 50 + seed as usize % 6, 4_000).await;
             cluster.throttle("leader", "*", RATE).await;
             cluster.throttle("follower", "*", RATE).await;
             cluster.reassign(TOPIC, 0, &[1, 2, 3]).await;
