@@ -17,7 +17,9 @@ pub(crate) fn covers(bytes: &[u8], offsets: Range<i64>) -> bool {
     let mut end = offsets.start;
     let mut length = 0;
     for batch in batches(bytes) {
-        if batch.header.base_offset.0 != end || batch.header.last_offset_delta < 0 || !check_crc(batch.bytes)
+        if batch.header.previous_end().0 != end
+            || batch.header.last_offset_delta < 0
+            || !check_crc(batch.bytes)
         {
             return false;
         }

@@ -11,9 +11,10 @@ use klamm_client::{Admin, Error};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::mirror_link::{MIRROR_SETTINGS, MirrorLink};
 use klamm_protocol::predecessor::Provenance;
+use klamm_protocol::topics::MIN_INSYNC_CHOSEN_SETTING;
 use klamm_util::ordered::CollectOrdered;
 
-use crate::model::{Declaration, Topic, User, all_brokers, topic_resource};
+use crate::model::{Declaration, REQUIRED_BROKER_KEY, Topic, User, all_brokers, topic_resource};
 
 /// How many resources one request describes. Each takes about 10 KB of memory.
 pub(crate) const DESCRIBED_MAX: usize = 500;
@@ -63,6 +64,13 @@ impl State {
         if prunes && !wanted.topics.is_empty() || wanted.settings.contains_key(&all_brokers()) {
             inherit_broker_defaults(admin, &mut state.settings).await?;
         }
+        if wanted
+            .settings
+            .get(&all_brokers())
+            .is_some_and(|settings| settings.contains_key(REQUIRED_BROKER_KEY))
+        {
+            state.disown_automatic_minimum(admin).await?;
+        }
         let grows = |(name, topic): (&String, &Topic)| {
             state.topics.get(name).is_some_and(|existing| topic.partitions > Some(existing.partitions))
         };
@@ -98,6 +106,21 @@ impl State {
                 let settings = settings_of(entries, resource.own_source());
                 self.settings.insert(resource, settings);
             }
+        }
+        Ok(())
+    }
+
+    /// The minimum that a cluster has stored by itself does not apply to new topics until someone sets it.
+    async fn disown_automatic_minimum(&mut self, admin: &Admin) -> Result<(), Error> {
+        let entries =
+            admin.describe_config_keys(vec![all_brokers()], &[MIN_INSYNC_CHOSEN_SETTING]).await?.one()?;
+        let is_automatic = entries
+            .get(MIN_INSYNC_CHOSEN_SETTING)
+            .is_some_and(|entry| entry.value.as_deref() == Some("false"));
+        let stored =
+            self.settings.get_mut(&all_brokers()).and_then(|settings| settings.get_mut(REQUIRED_BROKER_KEY));
+        if let Some(setting) = stored.filter(|setting| is_automatic && setting.own.is_some()) {
+            setting.inherited = setting.own.take();
         }
         Ok(())
     }

@@ -4,10 +4,11 @@
 //! about the loss. A transaction that may have ended there is aborted, because its real marker may have been an abort too.
 //!
 //! **Invariant:** there is a marker at the first and at the last lost offset. Every reader therefore finds a next batch, and the
-//! segments around them continue each other.
+//! segments around them continue each other. All are [gap markers](klamm_protocol::records::BatchHeader::gap_start).
 
 use std::ops::Range;
 
+use bytes::Bytes;
 use klamm_protocol::ids::{LeaderEpoch, Offset, ProducerEpoch, ProducerId};
 use klamm_protocol::records::BatchBuilder;
 
@@ -17,20 +18,15 @@ use crate::producer::ProducerEntry;
 const NOBODY: ProducerId = ProducerId(i64::MAX);
 
 /// Returns the markers for `lost`, which abort the transactions of the `ended` producers.
-pub(crate) fn build<'a>(
+pub(crate) fn build(
     lost: &Range<Offset>,
-    ended: impl Iterator<Item = (ProducerId, &'a ProducerEntry)>,
+    ended: impl Iterator<Item = (ProducerId, ProducerEntry)>,
     epoch_at: impl Fn(Offset) -> LeaderEpoch,
     timestamp: i64,
-) -> Vec<Vec<u8>> {
-    let marker = |offset: Offset, (id, epoch, coordinator_epoch)| {
-        let mut bytes = BatchBuilder::end_transaction_marker(false, coordinator_epoch, id, epoch, timestamp)
-            .build()
-            .to_vec();
-        // The checksum covers neither field.
-        bytes[..8].copy_from_slice(&offset.0.to_be_bytes());
-        bytes[12..16].copy_from_slice(&epoch_at(offset).0.to_be_bytes());
-        bytes
+) -> Vec<Bytes> {
+    let marker = |start: Offset, offset: Offset, (id, epoch, coordinator_epoch)| {
+        let builder = BatchBuilder::new().gap_start(start).base_offset(offset).leader_epoch(epoch_at(offset));
+        builder.end_transaction(false, coordinator_epoch, id, epoch, timestamp).build()
     };
     let nobody = (NOBODY, ProducerEpoch(0), 0);
 
@@ -42,9 +38,10 @@ pub(crate) fn build<'a>(
     }
     let offsets = (lost.start.0..lost.end.0).map(Offset);
     let mut markers =
-        Vec::from_iter(offsets.zip(producers).map(|(offset, producer)| marker(offset, producer)));
-    if lost.start.plus(markers.len() as i64) < lost.end {
-        markers.push(marker(lost.end.plus(-1), nobody));
+        Vec::from_iter(offsets.zip(producers).map(|(offset, producer)| marker(offset, offset, producer)));
+    let rest = lost.start.plus(markers.len() as i64);
+    if rest < lost.end {
+        markers.push(marker(rest, lost.end.plus(-1), nobody));
     }
     markers
 }

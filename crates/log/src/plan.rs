@@ -250,7 +250,7 @@ impl Log {
             // Compaction may have left a gap in the leader's log.
             AppendOrigin::Replication => header.base_offset >= next_offset,
             AppendOrigin::Mirror { start } => {
-                start == self.view.limits().end.offset && header.base_offset == next_offset
+                start == self.view.limits().end.offset && header.previous_end() == next_offset
             }
             _ => true,
         };
@@ -262,8 +262,10 @@ impl Log {
             });
         }
 
-        if context.origin != AppendOrigin::Replication {
+        if !matches!(context.origin, AppendOrigin::Replication | AppendOrigin::Mirror { .. }) {
             header.base_offset = next_offset;
+        }
+        if context.origin != AppendOrigin::Replication {
             header.leader_epoch = context.leader_epoch;
         }
 

@@ -13,7 +13,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use klamm_protocol::ids::{LeaderEpoch, Offset};
+use klamm_protocol::ids::{LeaderEpoch, Offset, ProducerEpoch};
 use klamm_protocol::records::{ScannedEntry, scan_batches};
 use klamm_protocol::time::WallMs;
 
@@ -119,15 +119,22 @@ impl Log {
         swapped.map(|()| true).inspect_err(|error| self.interrupt(error))
     }
 
-    /// Continues the log at `end`, because the offsets up to there were used, and their records are gone. The log must have no
-    /// other replicas.
+    /// Continues the log at `end`, because the offsets up to there were used, and their records are gone. No other replica may
+    /// be the leader.
+    ///
+    /// Open transactions are aborted. A producer that still continues one is fenced, so it cannot commit the rest.
     pub fn skip_lost_tail(&mut self, end: Offset, now: WallMs) -> Result<(), LogError> {
         let lost = self.view.limits().end.offset..end;
         let leader_epoch = self.view.latest_epoch().unwrap_or(LeaderEpoch(0));
         let open = self.producers.iter().filter(|(_, entry)| entry.current_txn_first_offset.is_some());
-        for marker in loss_markers::build(&lost, open, |_| leader_epoch, now.0) {
+        let fenced = open.map(|(id, entry)| {
+            let mut entry = *entry;
+            entry.producer_epoch = ProducerEpoch(entry.producer_epoch.0.saturating_add(1));
+            (id, entry)
+        });
+        for marker in loss_markers::build(&lost, fenced, |_| leader_epoch, now.0) {
             let context = AppendContext { now, leader_epoch, origin: AppendOrigin::Replication };
-            let written = trusted_batch(marker.into()).and_then(|batch| {
+            let written = trusted_batch(marker).and_then(|batch| {
                 let batches = [batch];
                 let plan = self.plan(&context, &batches);
                 self.write(plan).into_iter().try_for_each(|result| result.map(drop))
@@ -140,9 +147,12 @@ impl Log {
             };
             written.map_err(|error| LogError::io("mark the lost offsets in", &self.dir)(source(error)))?;
         }
-        self.flush()?;
-        self.view.raise_high_watermark_to_end();
-        Ok(())
+        self.flush()
+    }
+
+    /// Returns the first offset of the oldest open transaction.
+    pub fn first_open_transaction(&self) -> Option<Offset> {
+        self.producers.iter().filter_map(|(_, entry)| entry.current_txn_first_offset).min()
     }
 
     /// Corrects the epochs below `end` if they contradict those of the `copied` batches. They may have been lost too.
@@ -289,7 +299,7 @@ impl Refill {
         let epoch_at = |offset| epochs.epoch_for_offset(offset).unwrap_or(first_epoch);
         let markers = loss_markers::build(
             &(self.offsets.end..end),
-            self.producers.iter().filter(has_ended),
+            self.producers.iter().filter(has_ended).map(|(id, entry)| (id, *entry)),
             epoch_at,
             timestamp,
         );

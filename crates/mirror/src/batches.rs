@@ -76,7 +76,16 @@ pub(crate) fn rebased(
 /// Returns a commit marker that takes up `count` offsets. Its record is at the last of them, so that every client gets past all of them
 /// at once. It is not marked as transactional, because Kafka's cleaner fails on that without a producer.
 pub(crate) fn marker(base: i64, count: i32, timestamp: i64, stamp: i32) -> Bytes {
-    let mut builder = stamped(base, stamp).control();
+    commit(stamped(base, stamp), count, timestamp)
+}
+
+/// Returns such a marker at the last of `offsets`, which may be any number, and leaves the others without a batch.
+pub(crate) fn gap_marker(offsets: std::ops::Range<i64>, timestamp: i64, stamp: i32) -> Bytes {
+    commit(stamped(offsets.end - 1, stamp).gap_start(Offset(offsets.start)), 1, timestamp)
+}
+
+fn commit(builder: BatchBuilder, count: i32, timestamp: i64) -> Bytes {
+    let mut builder = builder.control();
     builder.push_at(count - 1, timestamp, Some(&[0, 0, 0, 1]), Some(&[0; 6]), &[]);
     builder.build()
 }

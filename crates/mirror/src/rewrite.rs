@@ -16,10 +16,12 @@ use klamm_protocol::records::{
     BatchHeader, BatchSlice, NO_TIMESTAMP, ScanError, ScannedEntry, Scratch, check_crc, scan_batches,
 };
 
-use crate::batches::{marker, rebased, write_stamped};
+use crate::batches::{gap_marker, marker, rebased, write_stamped};
 
 /// The most unused offsets that one batch takes up. The offsets within a batch must fit 31 bits.
 const GAP_OFFSETS_MAX: i64 = 1 << 30;
+/// Every second such batch needs a segment, so a wider gap stays a gap. Only a target after release 0.3.0 accepts that.
+const FILLED_OFFSETS_MAX: i64 = 64 * GAP_OFFSETS_MAX;
 
 /// How far a partition has been copied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -158,8 +160,15 @@ impl<'a> Rewriter<'a> {
             let (batch, count) = match self.own_markers.range(base..end).next() {
                 Some((offset, own)) if *offset == base => (own.clone(), 1),
                 own => {
-                    let count = (own.map_or(end, |(offset, _)| *offset) - base).min(GAP_OFFSETS_MAX);
-                    (marker(base, count as i32, out.timestamp.unwrap_or(NO_TIMESTAMP), self.stamp), count)
+                    let count = own.map_or(end, |(offset, _)| *offset) - base;
+                    let timestamp = out.timestamp.unwrap_or(NO_TIMESTAMP);
+                    // An empty log first gets an ordinary marker, at which it then starts.
+                    if count > FILLED_OFFSETS_MAX && base > 0 {
+                        (gap_marker(base..base + count, timestamp, self.stamp), count)
+                    } else {
+                        let count = count.min(GAP_OFFSETS_MAX);
+                        (marker(base, count as i32, timestamp, self.stamp), count)
+                    }
                 }
             };
             out.bytes.extend_from_slice(&batch);
@@ -325,7 +334,7 @@ mod tests {
                 match step {
                     0..3 => source.write(producer),
                     3 | 4 => source.finish(producer, step == 3),
-                    _ => source.end += [3, 1, 5 << 30][producer as usize],
+                    _ => source.end += [3 - 2 * (source.end % 2), 5 << 30, 1 << 40][producer as usize],
                 }
             }
             source.write(0);
@@ -336,12 +345,14 @@ mod tests {
 
             let mut copied = BTreeSet::new();
             let mut restored = Vec::new();
+            let mut batch_count = 0;
             let mut position = Position { end: start, next: start };
             while position.end < source.end {
                 let rewritten = rewrite(&source.fetch(position.next, bytes_max), position, batches_max, &own);
                 prop_assert!(rewritten.batch_count <= batches_max && rewritten.position != position);
                 for (header, body) in batches(&rewritten) {
-                    prop_assert!(header.base_offset.0 == position.end && header.record_count > 0);
+                    prop_assert!(header.previous_end().0 == position.end && header.record_count > 0);
+                    batch_count += 1;
                     restored.extend(header.has_producer_id().then_some(position.end));
                     for record in RecordIter::new(&header, &body).map(Result::unwrap) {
                         if header.attributes.is_control() {
@@ -359,6 +370,7 @@ mod tests {
             }
 
             prop_assert_eq!((copied, position.end), (source.visible.split_off(&start), source.end));
+            prop_assert!(batch_count < 500, "a gap's cost should not depend on its width");
             prop_assert_eq!(restored, Vec::from_iter(own.into_keys()));
         }
     }

@@ -130,12 +130,12 @@ impl<'a> Appender<'a> {
             batches(&bytes).skip_while(|batch| batch.header.next_offset().0 <= first_needed).peekable();
 
         while let Some(first) = remaining.next_if(|batch| self.is_in_time(&batch.header)) {
-            if first.header.base_offset.0 < self.end.get() {
+            if first.header.previous_end().0 < self.end.get() {
                 self.append_rest_of(bytes.slice(first.range), first.header.next_offset().0).await?;
                 continue;
             }
 
-            self.fill_to(first.header.base_offset.0).await?;
+            self.fill_to(first.header.previous_end().0).await?;
             let start = first.range.start;
             let following = std::iter::from_fn(|| {
                 remaining.next_if(|batch| {

@@ -181,9 +181,11 @@ impl Broker {
                     } else {
                         "no other replica could repair it"
                     };
+                    let cause =
+                        partition.repair_failure().map_or_else(String::new, |cause| format!("; {cause}"));
                     conditions.push(
                         ConditionKind::CorruptReplica
-                            .with(format!("{name}-{index} is damaged, and {advice}: {damage}")),
+                            .with(format!("{name}-{index} is damaged, and {advice}: {damage}{cause}")),
                     );
                 }
                 if partition.held_back_since().is_some_and(|since| now.since_ms(since) >= HELD_BACK_MS_MIN) {

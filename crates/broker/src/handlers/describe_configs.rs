@@ -15,6 +15,7 @@ use klamm_cluster::config::{
     ConfigEntry, ConfigLayers, ConfigScope, ConfigSource, describe_broker, describe_broker_defaults,
     describe_client_metrics, describe_group, describe_topic,
 };
+use klamm_cluster::controller::is_min_insync_chosen;
 use klamm_cluster::image::{ConfigResource, ConfigResourceType, MetadataImage};
 use klamm_config::BrokerConfig;
 use klamm_protocol::cost::ITEM_COST_BYTES;
@@ -25,7 +26,7 @@ use klamm_protocol::messages::describe_configs::{
     DescribeConfigsResult, DescribeConfigsSynonym,
 };
 use klamm_protocol::mirror_link::MIRROR_SETTINGS;
-use klamm_protocol::topics::check_topic_name;
+use klamm_protocol::topics::{MIN_INSYNC_CHOSEN_SETTING, check_topic_name};
 use klamm_util::ordered::CollectOrdered;
 
 use super::context::RequestContext;
@@ -103,7 +104,9 @@ fn requested_entries(
         .into_iter()
         .filter(|entry| match requested_keys {
             Some(keys) => keys.iter().any(|key| **key == *entry.name),
-            None => !MIRROR_SETTINGS.contains(&entry.name.as_str()),
+            None => {
+                !MIRROR_SETTINGS.contains(&entry.name.as_str()) && entry.name != MIN_INSYNC_CHOSEN_SETTING
+            }
         })
         .map(|entry| to_response(entry, request.include_synonyms, scope))
         .collect()
@@ -127,7 +130,18 @@ fn describe(
             }
             Ok(describe_topic(&dynamic_configs(image, &ConfigResource::topic(name)), layers))
         }
-        ConfigResourceType::Broker if name.is_empty() => Ok(describe_broker_defaults(layers)),
+        ConfigResourceType::Broker if name.is_empty() => {
+            let chosen = ConfigEntry {
+                name: MIN_INSYNC_CHOSEN_SETTING.to_owned(),
+                value: Some(is_min_insync_chosen(image).to_string()),
+                source: ConfigSource::Cluster,
+                config_type: None,
+                read_only: true,
+                sensitive: false,
+                synonyms: Vec::new(),
+            };
+            Ok([describe_broker_defaults(layers), vec![chosen]].concat())
+        }
         ConfigResourceType::Broker => match name.parse::<i32>() {
             Ok(id) if id == node.0 => Ok(describe_broker(layers)),
             Ok(id) => Err((

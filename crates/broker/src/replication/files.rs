@@ -44,15 +44,17 @@ pub(crate) async fn run(broker: Arc<Broker>, mut stop: watch::Receiver<bool>) {
                 swept.extend(partition);
             }
         }
-        let has_work = broker.dirs.has_losses() || broker.dirs.has_replaced();
+        let has_work = broker.dirs.has_losses() || broker.dirs.has_replaced() || broker.dirs.has_lost_tails();
         if broker.dirs.node.is_stalled() || swept.is_empty() && !has_work {
             continue;
         }
 
         let dirs = broker.dirs.clone();
-        let topics = broker.topics.load_full();
+        let (node, image, topics) =
+            (broker.config.node_id, broker.image.load_full(), broker.topics.load_full());
         let check = move || {
-            dirs.check_losses();
+            dirs.check_lost_tails(node, &image, &topics);
+            dirs.check_losses(&image);
             dirs.release_replaced(&topics);
             for partition in swept {
                 if partition.view.vanished_segments().is_ok_and(|vanished| !vanished.is_empty()) {

@@ -60,7 +60,7 @@ pub(super) enum RepairError {
     )]
     Incomplete(Offset),
     #[error(
-        "broker {0} may have the records; start it, or run `klamm cluster decommission {0}` if it is gone for good"
+        "broker {0} may have the records; start it, or run `klamm cluster unregister {0}` if it is gone for good"
     )]
     Unasked(NodeId),
     #[error("the partition commits no records; start its other replicas")]
@@ -123,7 +123,7 @@ impl Repair {
             let Some(damage) = self.examine(open.as_ref()).await else {
                 if let Some(partition) = open {
                     self.hand_over_unarchived(&partition).await;
-                    partition.end_repair(false);
+                    partition.end_repair(None);
                 }
                 return;
             };
@@ -150,7 +150,11 @@ impl Repair {
                 examined => examined,
             };
             if let Some(partition) = open {
-                partition.end_repair(!matches!(result, Ok(Outcome::Repaired | Outcome::LookAgain)));
+                partition.end_repair(match &result {
+                    Ok(Outcome::Repaired | Outcome::LookAgain) => None,
+                    Ok(Outcome::NeedsReplacement) => Some("its log will be copied again later".to_owned()),
+                    Err(error) => Some(error.to_string()),
+                });
             }
 
             match result {

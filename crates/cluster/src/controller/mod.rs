@@ -61,7 +61,7 @@ pub use decision::{Decision, DecisionContext};
 pub use names::{collision_key, is_internal};
 pub use nodes::bootstrap_records_with_users;
 pub use placement::check_assignment;
-pub use replica_defaults::{REPLICAS_DEFAULT_MAX, registration_entries};
+pub use replica_defaults::{REPLICAS_DEFAULT_MAX, is_min_insync_chosen, registration_entries};
 pub use returning::{LogEnd, LogEnds, RecoveryWait, ReturningBroker, UnfenceBrokers};
 pub use scram::SCRAM_ITERATIONS;
 

@@ -9,10 +9,12 @@
 
 use std::collections::BTreeMap;
 
+use klamm_protocol::topics::MIN_INSYNC_CHOSEN_SETTING;
+
 use super::Controller;
 use super::configs::MIN_INSYNC_REPLICAS;
 use crate::history::{config_record, config_value};
-use crate::image::{ConfigResource, FeatureRange};
+use crate::image::{ConfigResource, FeatureRange, MetadataImage};
 use crate::record::MetadataRecord;
 
 /// The number of replicas that a topic gets by default if there are enough brokers.
@@ -20,8 +22,6 @@ pub const REPLICAS_DEFAULT_MAX: usize = 3;
 const MIN_INSYNC_DEFAULT: i16 = 2;
 const UNSET: i16 = 0;
 const REPLICATION_FACTOR: &str = "default.replication.factor";
-/// Stored once an operator has set the cluster's `min.insync.replicas`.
-const CHOSEN_KEY: &str = "klamm.min.insync.replicas.chosen";
 
 /// Returns the entries of a broker's registration that report these settings from its file.
 #[must_use]
@@ -33,9 +33,15 @@ pub fn registration_entries(static_config: &BTreeMap<String, String>) -> Vec<(St
     [REPLICATION_FACTOR, MIN_INSYNC_REPLICAS].map(entry).into()
 }
 
+/// Returns whether an operator has set the cluster's `min.insync.replicas`.
+#[must_use]
+pub fn is_min_insync_chosen(image: &MetadataImage) -> bool {
+    config_value(image, MIN_INSYNC_CHOSEN_SETTING).is_some()
+}
+
 /// Returns the record that marks the cluster's `min.insync.replicas` as an operator's choice.
 pub(super) fn chosen_record() -> MetadataRecord {
-    config_record(CHOSEN_KEY, "true".to_owned())
+    config_record(MIN_INSYNC_CHOSEN_SETTING, "true".to_owned())
 }
 
 impl Controller {
@@ -107,7 +113,7 @@ impl Controller {
             .trim()
             .parse()
             .ok()
-            .filter(|_| image.has_eligible_leader_replicas() && config_value(image, CHOSEN_KEY).is_none())
+            .filter(|_| image.has_eligible_leader_replicas() && !is_min_insync_chosen(image))
     }
 
     fn min_insync_of_files(&self) -> Option<i16> {

@@ -12,7 +12,7 @@
 //! Data after the recovery point is first written again (see [`super::renew`]). During the scan, batches that
 //! the segments have lost are restored from the commit journal (see [`crate::journal`]).
 //!
-//! **Invariants:** nothing below the recovery point is truncated. Corruption there is skipped and reported,
+//! **Invariants:** no complete batch below the recovery point is truncated. Corruption there is skipped and reported,
 //! and reading it returns an error (see [`crate::read`]). The CRC does not cover the base offset, but a wrong
 //! base offset is still attributed to its own batch and not to the valid batch after it (see
 //! `log/tests/wrong_offsets.rs`). Data that was set aside is never removed (see `log/tests/quarantine.rs` and
@@ -159,17 +159,17 @@ impl<'a> Recovery<'a> {
             let mut scan = self.scan_as_needed(base, next, expected)?;
             expected = scan.next_offset;
 
+            let is_continued = next.map_or(Ok(false), |next| self.continues(scan.next_offset, next))?;
             let mut is_torn = false;
             if let Some(error) = scan.error.take() {
                 let has_later_data = later.iter().any(|(_, size)| *size > 0);
                 let was_prefill = self.truncate_invalid_tail(&scan, &error, has_later_data)?;
                 // A roll trims the prefilled space, but the next segment can become durable before the trim
                 // does.
-                let is_continued = next == Some(scan.next_offset);
                 is_torn = !(was_prefill && is_continued);
             }
 
-            if is_torn || next.is_none_or(|next| self.is_gap(scan.next_offset, next)) {
+            if is_torn || !is_continued && next.is_none_or(|next| self.is_gap(scan.next_offset, next)) {
                 for (later, _) in later {
                     let reason = "segment is not contiguous with the previous segment".to_owned();
                     set_segment_aside(self.options, *later, reason, self.report)?;
@@ -286,7 +286,13 @@ impl<'a> Recovery<'a> {
         let base = scan.active.shape.base_offset;
         let tail = match tail {
             tail::Kind::Zeros => Tail::Zeros,
-            tail::Kind::NothingValid if !self.options.was_clean && !has_later_data => Tail::Torn(reason),
+            tail::Kind::NothingValid
+                if !self.options.was_clean
+                    && !has_later_data
+                    && scan.next_offset >= self.options.recovery_point =>
+            {
+                Tail::Torn(reason)
+            }
             // A clean shutdown leaves no torn writes.
             tail::Kind::NothingValid | tail::Kind::ValidBatchFollows => {
                 let saved_path = files::saved_tail_path(&**disk, dir, base, position)?;

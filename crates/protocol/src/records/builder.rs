@@ -146,6 +146,15 @@ impl BatchBuilder {
         self
     }
 
+    /// Makes a control batch a [gap marker](BatchHeader::gap_start). This must be called before its record is added.
+    #[must_use]
+    pub fn gap_start(mut self, start: Offset) -> Self {
+        assert!(self.is_empty(), "the gap must be set before the record is added");
+        self.header.base_timestamp = super::header::GAP_TIMESTAMP - start.0;
+        self.has_base_timestamp = true;
+        self
+    }
+
     /// Makes the batch cover the offsets up to `base offset + delta`, whether or not they have records. The
     /// log cleaner needs this.
     #[must_use]
@@ -250,7 +259,20 @@ impl BatchBuilder {
         epoch: ProducerEpoch,
         timestamp: i64,
     ) -> Self {
-        let mut builder = Self::new().producer(id, epoch, NO_SEQUENCE).transactional().control();
+        Self::new().end_transaction(is_commit, coordinator_epoch, id, epoch, timestamp)
+    }
+
+    /// Makes an empty batch such a marker.
+    #[must_use]
+    pub fn end_transaction(
+        self,
+        is_commit: bool,
+        coordinator_epoch: i32,
+        id: ProducerId,
+        epoch: ProducerEpoch,
+        timestamp: i64,
+    ) -> Self {
+        let mut builder = self.producer(id, epoch, NO_SEQUENCE).transactional().control();
         // The key is version 0 and the marker type (0 for abort, 1 for commit). The value is version 0 and
         // the coordinator epoch.
         let key = [0, 0, 0, u8::from(is_commit)];

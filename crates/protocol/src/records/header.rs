@@ -19,6 +19,9 @@ pub const NO_TIMESTAMP: i64 = -1;
 /// The base sequence of a batch that has no sequence numbers.
 pub const NO_SEQUENCE: i32 = -1;
 
+/// The base timestamp of a [gap marker](BatchHeader::gap_start) is this, minus the offset at which its gap starts.
+pub(super) const GAP_TIMESTAMP: i64 = -2;
+
 /// The CRC covers all bytes from this position to the end of the batch.
 const CRC_START: usize = 21;
 /// The number of bytes needed to read a batch's base offset, length and magic.
@@ -146,6 +149,20 @@ impl BatchHeader {
     #[inline]
     pub fn next_offset(&self) -> Offset {
         Offset(self.last_offset().0.saturating_add(1))
+    }
+
+    /// If this is a *gap marker*, returns the first of the offsets that it stands for. Those below its own have no batch, and
+    /// this tells them from a lost write. To Kafka and to clients, it is an ordinary transaction marker.
+    #[must_use]
+    pub fn gap_start(&self) -> Option<Offset> {
+        let start = Offset(GAP_TIMESTAMP.saturating_sub(self.base_timestamp));
+        (self.attributes.is_control() && (Offset(0)..=self.base_offset).contains(&start)).then_some(start)
+    }
+
+    /// Returns the offset at which the previous batch ends, unless compaction has removed some.
+    #[must_use]
+    pub fn previous_end(&self) -> Offset {
+        self.gap_start().unwrap_or(self.base_offset)
     }
 
     /// Returns the sequence number of the last record, or -1 if the batch has none. Sequence numbers wrap to

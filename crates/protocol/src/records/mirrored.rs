@@ -39,7 +39,7 @@ pub fn validate_mirrored(
         if batches.len() == batches_max {
             return Err(invalid(&format!("must not be more than {MIRRORED_BATCHES_MAX} in one request")));
         }
-        if batches.last().is_some_and(|last| last.header.next_offset() != batch.header.base_offset) {
+        if batches.last().is_some_and(|last| last.header.next_offset() != batch.header.previous_end()) {
             return Err(invalid("must each begin where the previous one ends"));
         }
         check_batch(&batch, rules, scratch)?;

@@ -444,14 +444,6 @@ impl Dir {
         self.checkpoints().lower(&(topic.to_owned(), index), end);
     }
 
-    /// Records that a log that is being opened has been flushed up to `end`. Call [`Dir::write_lowered_offsets`] before the first
-    /// append.
-    pub(super) fn raise_recovery_point(&self, topic: &str, index: PartitionIndex, end: Offset) {
-        let mut checkpoints = self.checkpoints();
-        checkpoints.recovery_points.set((topic.to_owned(), index), end);
-        checkpoints.has_unwritten_truncation = true;
-    }
-
     /// Has a log cleaned again from its start. Call [`Dir::write_lowered_offsets`] before its segments are replaced.
     pub(super) fn forget_cleaning(&self, topic: &str, index: PartitionIndex) {
         let mut checkpoints = self.checkpoints();

@@ -9,13 +9,15 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use klamm_cluster::image::MetadataImage;
 use klamm_cluster::metadata_log::METADATA_DIRECTORY;
 use klamm_log::directory::{DirectoryKind, PartitionDirectory};
 use klamm_log::disk::{Disk, OpenMode};
 use klamm_log::{Log, LogError};
 use klamm_protocol::ids::{Offset, PartitionIndex, TopicId, Uuid};
+use klamm_protocol::topics::TRANSACTION_TOPIC;
 
-use super::{LogDirs, io_error};
+use super::{LogDirs, io_error, lost_tail};
 use crate::log_dir::DirState;
 use crate::partition::Partition;
 
@@ -25,6 +27,8 @@ const MARKER: &str = "klamm-committed-records";
 const FILE_PREFIX: &str = "klamm-lost-records-";
 /// Further losses of one partition are only logged.
 const FILE_BYTES_MAX: u64 = 2_048;
+const HANGING_ADVICE: &str =
+    ", so transactions may stay open; abort those that `klamm transaction hanging --older-than 1s` lists";
 
 /// Has the stray directory `path` reported as a loss, by this process's next scan or by a later process.
 ///
@@ -46,21 +50,15 @@ impl LogDirs {
         !self.faulty_logs().losses.is_empty()
     }
 
-    /// Forgets the losses that an operator has accepted. This blocks.
-    pub fn check_losses(&self) {
+    /// Forgets the losses that an operator has accepted, by deleting the report or its topic. This blocks.
+    pub fn check_losses(&self, image: &MetadataImage) {
         for path in self.losses().into_keys() {
-            let report = if is_offset_report(&path) { path.clone() } else { path.join(MARKER) };
-            if self.disk.exists(&report).is_ok_and(|exists| !exists) {
-                self.faulty_logs().losses.remove(&path);
+            let topic = reported_topic(&path);
+            if topic.is_some_and(|topic| image.topic(topic).is_none()) {
+                let _ = self.disk.remove_file(&path);
             }
-        }
-    }
-
-    /// Deletes the reports about the offsets of a topic that an operator has deleted. This blocks.
-    pub fn accept_losses_of(&self, topic: TopicId) {
-        let prefix = file_prefix(topic);
-        for path in self.losses().into_keys().filter(|path| file_name(path).starts_with(&prefix)) {
-            if self.disk.remove_file(&path).is_ok() {
+            let report = if topic.is_some() { path.clone() } else { path.join(MARKER) };
+            if self.disk.exists(&report).is_ok_and(|exists| !exists) {
                 self.faulty_logs().losses.remove(&path);
             }
         }
@@ -73,9 +71,11 @@ impl LogDirs {
     pub fn report_loss(
         &self,
         dir: &DirState,
-        key: (TopicId, PartitionIndex),
-        description: &str,
+        (topic, key): (&str, (TopicId, PartitionIndex)),
+        what: &str,
     ) -> Result<(), LogError> {
+        let advice = if topic == TRANSACTION_TOPIC { HANGING_ADVICE } else { "" };
+        let description = format!("{topic}-{} {what}{advice}", key.1);
         tracing::error!("{description}");
         let path = report_path(dir, key);
         let mut text =
@@ -103,8 +103,10 @@ impl LogDirs {
     pub fn load_losses(&self, dir: &Path) {
         for entry in self.disk.list_dir(dir).unwrap_or_default() {
             let path = dir.join(&entry.name);
-            if !entry.is_dir && is_offset_report(&path) {
+            if !entry.is_dir && reported_topic(&path).is_some() {
                 self.load_offset_report(path);
+            } else if let Some(name) = entry.name.strip_prefix(lost_tail::FILE_PREFIX) {
+                self.load_lost_tail(&path, name);
             } else if entry.name.ends_with("-stray") {
                 self.load_stray(path);
             }
@@ -170,21 +172,18 @@ impl LogDirs {
     }
 }
 
-fn file_prefix(topic: TopicId) -> String {
-    format!("{FILE_PREFIX}{:x}-", topic.0.0)
-}
-
 fn report_path(dir: &DirState, (topic, index): (TopicId, PartitionIndex)) -> PathBuf {
-    dir.path.join(format!("{}{index}", file_prefix(topic)))
+    dir.path.join(format!("{FILE_PREFIX}{:x}-{index}", topic.0.0))
 }
 
 fn file_name(path: &Path) -> &str {
     path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
 }
 
-fn is_offset_report(path: &Path) -> bool {
-    let rest = file_name(path).strip_prefix(FILE_PREFIX).and_then(|rest| rest.split_once('-'));
-    rest.is_some_and(|(id, index)| u128::from_str_radix(id, 16).is_ok() && index.parse::<u32>().is_ok())
+/// Returns the topic, if `path` is a report about offsets.
+fn reported_topic(path: &Path) -> Option<TopicId> {
+    let (id, index) = file_name(path).strip_prefix(FILE_PREFIX)?.split_once('-')?;
+    index.parse::<u32>().ok().and(u128::from_str_radix(id, 16).ok()).map(|id| TopicId(Uuid(id)))
 }
 
 fn is_metadata(path: &Path) -> bool {

@@ -114,7 +114,13 @@ impl LogDirs {
             .state
             .remove_copies(host, spec.topic_id, spec.index)
             .and_then(|()| self.replace_if_requested(dir_index, spec))
-            .and_then(|()| self.open_log(dir, spec, now));
+            .and_then(|()| self.open_log(dir, spec, now))
+            .and_then(|(mut log, report)| {
+                if spec.role.is_sole_replica() || spec.role.is_leader() {
+                    self.skip_lost_tail(&dir.state, (&spec.topic, key), &mut log, &spec.role, now)?;
+                }
+                Ok((log, report))
+            });
         dir.record_open_attempt(&*self.disk, spec.topic_id, spec.index, opened.is_ok());
 
         let (mut log, report) = match opened {
@@ -218,7 +224,7 @@ impl LogDirs {
             if has_dir {
                 self.set_aside(dir, &spec.topic, spec.index)?;
             } else {
-                self.report_missing_log(dir, spec, flushed_end)?;
+                self.find_lost_tail(dir, spec, None, now)?;
             }
             dir.remove_offsets_durably(&spec.topic, spec.index)?;
         }
@@ -256,9 +262,6 @@ impl LogDirs {
             if spec.config.is_tiered && spec.may_have_archive {
                 log.set_mark(Mark::Recreated)?;
             }
-            if self.has_reported_loss(&dir.state, (spec.topic_id, spec.index)) {
-                self.skip_lost_tail(dir, spec, &mut log, flushed_end, now)?;
-            }
             return Ok((log, RecoveryReport::default()));
         }
 
@@ -270,8 +273,8 @@ impl LogDirs {
         if end < recovery_point {
             self.record_shortened(dir, spec, end, recovery_point);
         }
-        self.skip_lost_tail(dir, spec, &mut log, recovery_point, now)?;
-        dir.lower_offsets(&spec.topic, spec.index, log.view().limits().end.offset);
+        self.find_lost_tail(dir, spec, Some(end), now)?;
+        dir.lower_offsets(&spec.topic, spec.index, end);
         Ok((log, report))
     }
 }

@@ -11,10 +11,11 @@ use std::path::{Path, PathBuf};
 use std::sync::MutexGuard;
 
 use klamm_log::LogError;
-use klamm_log::directory::{DirectoryKind, PartitionDirectory};
+use klamm_log::directory::{DirectoryKind, PartitionDirectory, partition_metadata};
 use klamm_protocol::ids::{Offset, PartitionIndex, TopicId, Uuid};
 use klamm_util::sync::Poison;
 
+use super::lost_tail::LostTail;
 use super::shortened::ShortenedLogs;
 use super::{LogDirs, PartitionSpec, io_error, mark_as_lost};
 use crate::partition::registry::{LocalReplica, TopicIndex};
@@ -38,9 +39,12 @@ pub struct OpenFailure {
 pub(super) struct FaultyLogs {
     pub(super) failures: BTreeMap<Key, OpenFailure>,
     pub(super) shortened: ShortenedLogs,
+    pub(super) lost_tails: BTreeMap<Key, LostTail>,
     pub(super) losses: BTreeMap<PathBuf, String>,
     /// The ID that names the old directory, and the old log's high watermark.
     to_replace: BTreeMap<Key, (Uuid, Offset)>,
+    /// The ID that names the old directories, if all followers' logs are replaced at this start.
+    all_to_replace: Option<Uuid>,
     replaced: BTreeMap<PathBuf, ReplacedLog>,
 }
 
@@ -61,6 +65,11 @@ impl LogDirs {
     pub fn request_replacement(&self, key: Key, unique_id: Uuid, high_watermark: Offset) {
         self.faulty_logs().to_replace.insert(key, (unique_id, high_watermark));
         self.reopen(key.0, key.1);
+    }
+
+    /// Has this start replace the log of every partition that has another leader.
+    pub fn request_replacement_of_all(&self, unique_id: Uuid) {
+        self.faulty_logs().all_to_replace = Some(unique_id);
     }
 
     /// Ends a request, and returns whether an old log of this partition awaits its copy.
@@ -146,7 +155,16 @@ impl LogDirs {
         spec: &PartitionSpec,
     ) -> Result<(), LogError> {
         let key = (spec.topic_id, spec.index);
-        let Some((unique_id, high_watermark)) = self.faulty_logs().to_replace.remove(&key) else {
+        let dir = &self.dirs[dir_index];
+        let has_log = |_: &Uuid| {
+            let path = dir.directory.partition_path(&spec.topic, spec.index);
+            spec.is_starting
+                && partition_metadata::read_intact(&*self.disk, &path)
+                    .is_ok_and(|found| found == Some(spec.topic_id))
+        };
+        let for_all = self.faulty_logs().all_to_replace;
+        let for_all = for_all.filter(has_log).map(|unique_id| (unique_id, Offset(0)));
+        let Some((unique_id, high_watermark)) = self.faulty_logs().to_replace.remove(&key).or(for_all) else {
             return Ok(());
         };
         if spec.role.leader.0 < 0 || spec.role.assignment.isr.contains(&spec.role.node) {
@@ -155,7 +173,6 @@ impl LogDirs {
 
         self.cancel_move(&(spec.topic.clone(), spec.index));
         let _guard = self.renaming.lock().unpoisoned();
-        let dir = &self.dirs[dir_index];
         let name = PartitionDirectory::marked_name(&spec.topic, spec.index, DirectoryKind::Stray, unique_id);
         let committed_end = high_watermark.max(dir.checkpointed_high_watermark(&spec.topic, spec.index));
         dir.rename(&PartitionDirectory::live_name(&spec.topic, spec.index), &name)?;

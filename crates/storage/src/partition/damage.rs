@@ -26,7 +26,8 @@ pub(super) struct Damage {
     /// Whether one has been, and the log could not turn it into a hole yet.
     lacks_files: bool,
     unarchived: Option<Offset>,
-    has_repair_failed: bool,
+    /// Why the last attempt to repair the replica has failed.
+    repair_failure: Option<String>,
     has_resigned: bool,
     is_discarded: bool,
 }
@@ -155,7 +156,12 @@ impl Partition {
 
     /// Returns whether another replica will probably supply the corrupt records soon.
     pub fn expects_repair(&self) -> bool {
-        !self.is_sole_replica() && !self.damage().has_repair_failed
+        !self.is_sole_replica() && self.damage().repair_failure.is_none()
+    }
+
+    /// Returns why the last attempt to repair the replica has failed.
+    pub fn repair_failure(&self) -> Option<String> {
+        self.damage().repair_failure.clone()
     }
 
     /// Stops this replica's fetches, so that it can leave the ISR for good. Returns the last epoch that it may have fetched in.
@@ -172,10 +178,10 @@ impl Partition {
     }
 
     /// Records the end of an attempt to repair the replica, and lets it fetch again.
-    pub fn end_repair(&self, has_failed: bool) {
+    pub fn end_repair(&self, failure: Option<String>) {
         let mut damage = self.damage();
         damage.has_resigned = false;
-        damage.has_repair_failed = has_failed;
+        damage.repair_failure = failure;
     }
 
     /// Records that a new log will take this closed one's place, and with it its entries in the checkpoints.

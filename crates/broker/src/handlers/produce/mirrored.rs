@@ -71,7 +71,7 @@ pub(super) fn pending_batches(
     }
 
     let Some(first) = batches.first() else { return Ok(Vec::new()) };
-    let origin = AppendOrigin::Mirror { start: first.header.base_offset };
+    let origin = AppendOrigin::Mirror { start: first.header.previous_end() };
     Ok(batches
         .into_iter()
         .map(|batch| PendingBatch { partition: partition.clone(), batch, origin, ticket })

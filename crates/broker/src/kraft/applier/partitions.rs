@@ -7,6 +7,7 @@ use arc_swap::ArcSwap;
 use klamm_cluster::config::TopicConfig;
 use klamm_cluster::controller::is_internal;
 use klamm_cluster::image::{MetadataImage, PartitionImage, RecoveryState, TopicImage};
+use klamm_log::Log;
 use klamm_protocol::ids::{LeaderEpoch, PartitionIndex, TopicId, Uuid};
 use klamm_replication::leader::{Assignment, UnjoinedReplicas};
 
@@ -14,7 +15,7 @@ use super::Applier;
 use klamm_host::Pool;
 use klamm_storage::log_dirs::{DeletedReplica, PartitionSpec};
 use klamm_storage::partition::registry::{LocalReplica, Topic, TopicIndex};
-use klamm_storage::partition::{FlushPolicy, ReplicationRole, Role};
+use klamm_storage::partition::{FlushPolicy, Partition, ReplicationRole, Role};
 
 type OpenedReplicas = BTreeMap<(TopicId, PartitionIndex), LocalReplica>;
 
@@ -80,12 +81,30 @@ impl Applier {
             return;
         }
 
+        for (partition, state) in updates.iter().filter(|(_, state)| state.leader == self.node) {
+            if self.dirs.has_lost_tail((partition.topic_id, partition.index)) {
+                Box::pin(self.skip_lost_tail(partition, self.role(state))).await;
+            }
+        }
+
         let change = self.published.replicated_partitions.begin_change();
         for (partition, state) in updates {
             let role = self.role(state);
             let replication_role = role.replication_role();
             partition.update_role(&self.host, role).await;
             change.set(&partition, replication_role);
+        }
+    }
+
+    async fn skip_lost_tail(&self, partition: &Arc<Partition>, role: Role) {
+        let (dirs, replica, now) = (self.dirs.clone(), partition.clone(), self.host.wall());
+        let skip = move |log: &mut Log| {
+            let name = (&*replica.topic, (replica.topic_id, replica.index));
+            dirs.skip_lost_tail(&replica.dir(), name, log, &role, now)
+        };
+        if let Some(Err(error)) = partition.with_log_blocking(&self.host, skip).await {
+            tracing::error!(topic = %partition.topic, partition = %partition.index, %error, "cannot skip the offsets of lost records");
+            partition.report_error(&error);
         }
     }
 
@@ -236,14 +255,6 @@ impl Applier {
             );
         }
         self.delete(removed).await;
-
-        if self.dirs.has_losses() {
-            let dirs = self.dirs.clone();
-            let ids = Vec::from_iter(topics.iter().map(|topic| topic.id));
-            self.host
-                .offload(Pool::Flush, move || ids.into_iter().for_each(|id| dirs.accept_losses_of(id)))
-                .await;
-        }
     }
 
     /// Closes replicas that are no longer published, and marks their files for deletion. Role changes wait for this, so it

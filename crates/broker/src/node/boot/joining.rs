@@ -142,6 +142,10 @@ pub(super) async fn join(
 
     let has_crashed =
         image.broker(config.node_id).is_some_and(|previous| dirs.previous_epoch() != Some(previous.epoch));
+    // The leaders have not asked an unregistered broker before they gave records up, and nothing else would show the difference.
+    if image.broker(config.node_id).is_none() {
+        dirs.request_replacement_of_all(klamm_protocol::ids::Uuid(host.random()));
+    }
     let register = broker_registration(host, config, bound, &dirs);
     let client = ControllerClient::Remote(controller.clone());
     let epoch = register_broker(host, &client, register.clone(), &image, &dirs, deadline, progress).await?;

@@ -353,14 +353,14 @@ impl Repair {
     }
 
     async fn report_loss(&self, partition: &Arc<Partition>, what: &str) -> Result<(), RepairError> {
-        let description = format!("{}-{} {what}", partition.topic, partition.index);
+        let what = what.to_owned();
         let dirs = self.broker.dirs.clone();
         let partition = partition.clone();
         let key = self.key;
         Ok(self
             .broker
             .host
-            .offload(Pool::Flush, move || dirs.report_loss(&partition.dir(), key, &description))
+            .offload(Pool::Flush, move || dirs.report_loss(&partition.dir(), (&partition.topic, key), &what))
             .await?)
     }
 

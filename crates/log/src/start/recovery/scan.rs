@@ -60,7 +60,7 @@ enum Skipped {
     ToNextBatch,
     /// No valid batch follows in this segment.
     ToEnd,
-    /// The bytes are only prefilled space, which can be truncated.
+    /// The bytes are only prefilled space or a part of a batch, which can be truncated.
     Nothing,
 }
 
@@ -193,7 +193,9 @@ impl Recovery<'_> {
                 Err(error) if next_offset < *recovery_point => {
                     let location = CorruptLocation::from_walk_error(path, &error);
                     let context = BatchContext { base, next, expected: next_offset };
-                    match self.skip_corruption(scan, &mut batches, location, &context)? {
+                    let is_cut_off =
+                        config.detects_holes && next.is_none() && matches!(error, WalkError::Torn { .. });
+                    match self.skip_corruption(scan, &mut batches, location, &context, is_cut_off)? {
                         Skipped::ToNextBatch => {}
                         Skipped::ToEnd => return Ok(None),
                         Skipped::Nothing => return Ok(Some(error)),
@@ -204,13 +206,15 @@ impl Recovery<'_> {
         }
     }
 
-    /// Moves past corrupt bytes below the recovery point and reports them. Durable bytes are never truncated.
+    /// Moves past corrupt bytes below the recovery point and reports them. A log that `is_cut_off` within a batch has lost its
+    /// tail instead.
     fn skip_corruption(
         &mut self,
         scan: &mut SegmentScan,
         batches: &mut Walk<'_>,
         location: CorruptLocation,
         context: &BatchContext,
+        is_cut_off: bool,
     ) -> Result<Skipped, LogError> {
         let CorruptLocation { path, position, .. } = &location;
         let next_valid = tail::next_valid(batches.file(), *position, scan.len, scan.next_offset);
@@ -221,8 +225,10 @@ impl Recovery<'_> {
             batches.jump_to(next_valid.position);
             scan.active.keep_up_to(next_valid.position);
             Skipped::ToNextBatch
-        } else if self.may_be_prefilled
-            && tail::is_prefill(batches.file(), *position, scan.len).map_err(LogError::io("read", path))?
+        } else if is_cut_off
+            || self.may_be_prefilled
+                && tail::is_prefill(batches.file(), *position, scan.len)
+                    .map_err(LogError::io("read", path))?
         {
             return Ok(Skipped::Nothing);
         } else {
@@ -301,8 +307,14 @@ impl Recovery<'_> {
 
         // The recovery point is on a batch boundary, unless compaction has since moved past it.
         let point = self.options.recovery_point;
+        let is_marked_gap = entry.header.is_some_and(|header| header.gap_start() == Some(expected));
         let is_compacted = self.options.config.is_compacted;
-        if !is_compacted && entry.position > 0 && expected < point && point <= entry.base_offset {
+        if !is_compacted
+            && !is_marked_gap
+            && entry.position > 0
+            && expected < point
+            && point <= entry.base_offset
+        {
             return Err(InvalidBatch::Gap { expected, found: entry.base_offset });
         }
 
@@ -311,6 +323,7 @@ impl Recovery<'_> {
         }
 
         let is_past_recovery_point = entry.base_offset >= self.options.recovery_point;
+        let may_skip = may_skip || is_marked_gap;
         if is_past_recovery_point && !may_skip && entry.header.is_some() && entry.base_offset != expected {
             return Err(InvalidBatch::Gap { expected, found: entry.base_offset });
         }
@@ -326,6 +339,20 @@ impl Recovery<'_> {
         }
 
         if walk.is_intact(entry)? { Ok(()) } else { Err(InvalidBatch::WrongCrc) }
+    }
+
+    /// Returns whether the segment at `next` continues a log that ends at `end`.
+    pub(super) fn continues(&self, end: Offset, next: Offset) -> Result<bool, LogError> {
+        if next <= end {
+            return Ok(next == end);
+        }
+        let path = files::segment_file(&self.options.dir, next, LOG);
+        let read = || {
+            let file = self.options.disk.open(&path, OpenMode::Read)?;
+            Ok(entry_at(&*file, 0, file.len()?).and_then(|entry| entry.header))
+        };
+        let header = read().map_err(LogError::io("read", &path))?;
+        Ok(header.is_some_and(|header| header.gap_start() == Some(end)))
     }
 
     /// Returns whether `epoch` may be one that a torn checkpoint has lost.
