@@ -13,7 +13,7 @@ use klamm_util::ordered::{CollectOrdered, singleton};
 use klamm_util::sort::SharedSort;
 
 use crate::change::{Action, Change};
-use crate::model::Subject;
+use crate::model::{REQUIRED_BROKER_KEY, Subject};
 use crate::passwords::Passwords;
 
 /// The controller refuses a request that needs more than 10,000 metadata records. This leaves room for default partitions.
@@ -26,12 +26,14 @@ pub(crate) type Refusals = Vec<(Subject, Error)>;
 /// Changes that one API can make together.
 pub(crate) struct Request<'a> {
     kind: Kind,
-    actions: Vec<&'a Action>,
+    pub(crate) actions: Vec<&'a Action>,
 }
 
 /// The kinds of request, in the order in which they are sent.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Kind {
+    /// New topics get their own `min.insync.replicas` until someone has set the cluster's.
+    FirstMinimum,
     Topics,
     Partitions,
     /// A topic gets its own retention before the default is shortened.
@@ -83,7 +85,7 @@ impl<'a> Request<'a> {
             Kind::Partitions => {
                 refusals(admin.create_partitions(self.partitions()).await?, |name| Subject::topic(&name))
             }
-            Kind::Settings | Kind::BrokerSettings => {
+            Kind::FirstMinimum | Kind::Settings | Kind::BrokerSettings => {
                 refusals(admin.alter_configs(self.settings()).await?, Subject::Resource)
             }
             Kind::Quotas => refusals(admin.alter_quotas(self.quotas()).await?, Subject::Quota),
@@ -97,7 +99,7 @@ impl<'a> Request<'a> {
             Kind::Partitions => {
                 refusals(admin.create_partitions(self.partitions()).await?, |name| Subject::topic(&name))
             }
-            Kind::Settings | Kind::BrokerSettings => {
+            Kind::FirstMinimum | Kind::Settings | Kind::BrokerSettings => {
                 refusals(admin.alter_configs(self.settings()).await?, Subject::Resource)
             }
             Kind::Passwords => self.send_passwords(admin, passwords).await?,
@@ -183,6 +185,11 @@ impl Kind {
         match action {
             Action::CreateTopic { .. } => Self::Topics,
             Action::AddPartitions { .. } => Self::Partitions,
+            Action::Setting { resource, key, from: None, .. }
+                if resource.kind == ConfigKind::Broker && key == REQUIRED_BROKER_KEY =>
+            {
+                Self::FirstMinimum
+            }
             Action::Setting { resource, .. } if resource.kind == ConfigKind::Broker => Self::BrokerSettings,
             Action::Setting { .. } => Self::Settings,
             Action::SetPassword { .. } | Action::RemovePassword { .. } => Self::Passwords,

@@ -9,7 +9,7 @@ use klamm_protocol::records::BatchBuilder;
 use proptest::prelude::*;
 
 use crate::support::cleaning::{committed_view, read_all};
-use crate::support::transactions::{Marker, write_marker};
+use crate::support::transactions::{Marker, append_one, data_batch, error_kind, write_marker};
 use crate::support::*;
 
 const END: i64 = 12;
@@ -203,6 +203,32 @@ fn a_transaction_is_aborted_if_and_only_if_it_may_have_ended_in_the_lost_offsets
     for log in [log, open_replica(&disk, 7)] {
         assert_eq!(Vec::from_iter(committed_view(&log).into_keys()), [[1, 1], [2, 0]]);
     }
+}
+
+#[test]
+fn a_skipped_tail_is_no_lost_write_and_fences_an_open_transaction() {
+    for end in [10, 1 << 40] {
+        let disk = MemoryDisk::new();
+        let mut log = create(&disk, LogConfig { verifies_transactions: false, ..config() });
+        append_one(&mut log, data_batch(1, 0, 0, true)).unwrap();
+        log.skip_lost_tail(Offset(end), NOW).unwrap();
+        assert_eq!(error_kind(&append_one(&mut log, data_batch(1, 0, 1, true)).unwrap_err()), "epoch");
+        append_one(&mut log, plain_batch(&[1])).unwrap();
+        log.flush().unwrap();
+
+        let (log, report) = reopen_unclean(&disk.after_power_cut(1), config(), Offset(0));
+        assert_eq!((log.view().limits().end.offset, report.truncations.len()), (Offset(end + 1), 0));
+    }
+}
+
+#[test]
+fn a_log_that_is_cut_within_a_batch_ends_before_it() {
+    let disk = MemoryDisk::new();
+    let mut log = create(&disk, config());
+    append(&mut log, &[plain_batch(&[1]), plain_batch(&[1]), plain_batch(&[1])]);
+    log.close().unwrap();
+    disk.tamper(&segment_path(0, ".log"), |bytes| bytes.truncate(bytes.len() / 2)).unwrap();
+    assert_eq!(open_replica(&disk, 3).view().limits().end.offset, Offset(1));
 }
 
 #[test]

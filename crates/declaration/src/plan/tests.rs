@@ -156,6 +156,17 @@ fn fewer_copies_and_a_removed_denial_are_risks() {
 }
 
 #[test]
+fn an_automatic_minimum_is_set_before_topics_are_created() {
+    let mut state = cluster();
+    let automatic = Setting { own: None, inherited: Some("1".to_owned()) };
+    state.settings.insert(all_brokers(), [(REQUIRED_BROKER_KEY.to_owned(), automatic)].into());
+    let plan =
+        Plan::new(&"brokers.config.min.insync.replicas = 1\n[topics.new]".parse().unwrap(), &state, KEEP);
+    let requests = crate::requests::Request::group(&plan.changes);
+    assert!(matches!(requests[0].actions[..], [Action::Setting { .. }]) && requests.len() == 2);
+}
+
+#[test]
 fn pruning_keeps_the_minimum_that_the_controller_gives_a_new_topic() {
     for (replication_factor, own, change_count) in [(3, "2", 0), (3, "3", 1), (2, "2", 1)] {
         let mut state = cluster();

@@ -11,6 +11,7 @@ use klamm_protocol::records::{BATCH_HEADER_BYTES, RecordIter, ScannedEntry, scan
 use super::client::{TOPIC, create_topic_request, fetch_by_id_request};
 use super::{Cluster, NODES, STATIC_QUORUM, run};
 use crate::broker::conditions::ConditionKind;
+use crate::simulation::share::message;
 
 const VALUES: [&str; 5] = ["a", "b", "c", "d", "e"];
 
@@ -258,6 +259,67 @@ fn an_only_replica_uses_no_offset_again_after_a_loss() {
             assert_eq!(first, "new", "{damage}");
         });
     }
+}
+
+#[test]
+fn a_last_in_sync_replica_that_has_lost_its_tail_reports_that_and_uses_no_offset_again() {
+    with_segments(&[1, 2], &[], async |cluster, topic| {
+        cluster.set_config(Some(TOPIC), "min.insync.replicas", Some("1")).await;
+        cluster.stop_and_wait(2).await;
+        cluster.write_all(topic, &["f", "g"]).await;
+        cluster.stop_and_wait(1).await;
+        cluster.delete_segments(1, 5..7);
+
+        cluster.start_and_sync().await;
+        cluster.write(1, topic, "new", Some("new")).await;
+        assert_eq!(data_values(&cluster.read_replica(1, TOPIC, 0).await.unwrap()).0, 8);
+        assert!(cluster.reports(1, ConditionKind::LostRecords));
+    });
+}
+
+#[test]
+fn a_shortened_replica_reports_what_its_successor_lacks_until_the_topic_is_deleted() {
+    with_segments(&[1, 2], &[], async |cluster, topic| {
+        cluster.set_config(Some(TOPIC), "min.insync.replicas", Some("1")).await;
+        cluster.stop_and_wait(2).await;
+        cluster.write_all(topic, &["f"]).await;
+        cluster.stop_and_wait(1).await;
+        cluster.delete_segments(1, 3..6);
+
+        cluster.start_and_sync().await;
+        cluster.sleep(1_000).await;
+        assert_eq!(cluster.stored_values(1).await, VALUES);
+        assert!(cluster.reports(1, ConditionKind::LostRecords));
+
+        cluster.stop_and_wait(1).await;
+        let request =
+            message!(delete_topics::DeleteTopicsRequest { timeout_ms = 1_000, topics [topic_id = topic] });
+        cluster.send_request(2, &request).await;
+        cluster.start(1);
+        cluster.sleep(3_000).await;
+        assert!(!cluster.reports(1, ConditionKind::LostRecords));
+    });
+}
+
+#[test]
+fn an_unregistered_broker_returns_to_the_leaders_log_and_keeps_what_was_given_up() {
+    with_segments(&[1, 2], &[], async |cluster, _| {
+        cluster.stop_and_wait(2).await;
+        cluster.delete_segments(1, 2..3);
+        cluster
+            .send_request(1, &message!(unregister_broker::UnregisterBrokerRequest { broker_id = 2 }))
+            .await;
+        cluster
+            .wait_until("the hole is given up", async |cluster| {
+                cluster.reports(1, ConditionKind::LostRecords)
+            })
+            .await;
+
+        cluster.start_and_sync().await;
+        cluster.sleep(2_000).await;
+        assert_eq!(cluster.stored_values(2).await, ["a", "b", "d", "e"]);
+        assert!(cluster.reports(2, ConditionKind::LostRecords));
+    });
 }
 
 #[test]
