@@ -50,6 +50,7 @@ pub struct Refill {
     epochs: LeaderEpochs,
     size_bytes: u64,
     record_count: u64,
+    lost: Option<Range<Offset>>,
 }
 
 impl Log {
@@ -74,6 +75,7 @@ impl Log {
             epochs: LeaderEpochs::default(),
             size_bytes: 0,
             record_count: 0,
+            lost: None,
         }
     }
 
@@ -107,8 +109,11 @@ impl Log {
         self.flush()?;
         self.adopt_epochs(&refill.epochs, end)?;
         self.unlist_all_but_holes(base..if is_in_hole { start } else { end })?;
-        let group =
-            CleanedGroup { sources: segments[first..following].to_vec(), outputs: refill.durable.clone() };
+        let group = CleanedGroup {
+            sources: segments[first..following].to_vec(),
+            outputs: refill.durable.clone(),
+            tombstone_end: Offset(0),
+        };
         let swapped = self.swap_staged(first, &group, COPIED).and_then(|replaced| {
             let remaining = holes.iter().map(|hole| hole.start.max(end)..hole.end);
             self.view.publish_holes(remaining.filter(|hole| !hole.is_empty()).collect());
@@ -231,6 +236,12 @@ impl Refill {
         self.record_count
     }
 
+    /// Returns the offsets from the first to the last [marker of a loss](crate::loss_markers) among those batches.
+    #[must_use]
+    pub fn lost(&self) -> Option<Range<Offset>> {
+        self.lost.clone()
+    }
+
     /// Adds those of the intact `batches` that end at or below `end`. Returns false if there were others.
     ///
     /// # Errors
@@ -266,6 +277,9 @@ impl Refill {
                 .then(|| self.producers.apply(&header, first, marker.as_ref(), self.context.now));
             if let Some(completed) = completed.flatten().filter(|completed| completed.is_aborted) {
                 outputs.add_aborted(AbortedTransaction::from(completed));
+            }
+            if let Some(start) = header.gap_start().filter(|_| header.has_producer_id()) {
+                self.lost.get_or_insert(start..start).end = header.next_offset();
             }
             self.epochs.assign(header.leader_epoch, header.base_offset);
             self.offsets.end = header.next_offset();

@@ -88,6 +88,13 @@ pub(super) fn producer_last_records(
 }
 
 impl Filter<'_> {
+    /// Returns whether a batch's tombstones or its marker may be removed.
+    pub(super) fn has_expired(&self, header: &BatchHeader) -> bool {
+        header.attributes.has_delete_horizon()
+            && header.base_timestamp <= self.now_ms
+            && header.next_offset() <= self.replicated_end
+    }
+
     /// Filters one batch. If the batch is rewritten, the new bytes are appended to `out`.
     pub(super) fn filter(
         &self,
@@ -99,9 +106,8 @@ impl Filter<'_> {
     ) -> Result<FilterResult, StoredBatchError> {
         let is_control = header.attributes.is_control();
         let horizon = header.attributes.has_delete_horizon().then_some(header.base_timestamp);
-        let mut has_expired = horizon.is_some_and(|horizon| horizon <= self.now_ms);
-        if has_expired && header.next_offset() > self.replicated_end {
-            has_expired = false;
+        let has_expired = self.has_expired(header);
+        if !has_expired && horizon.is_some_and(|horizon| horizon <= self.now_ms) {
             self.held_end.set(Some(header.next_offset()));
         }
 

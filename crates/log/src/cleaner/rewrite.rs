@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use klamm_protocol::ids::Offset;
 use klamm_protocol::records::BatchRewriter;
 
 use super::filter::{BatchOutcome, Filter};
@@ -21,6 +22,7 @@ pub(super) struct Rewrite {
     position: u32,
     outputs: Outputs,
     is_changed: bool,
+    tombstone_end: Offset,
 }
 
 /// The work done by one step.
@@ -42,7 +44,7 @@ impl Rewrite {
     pub(super) fn begin(context: RewriteContext, sources: Vec<Arc<Segment>>) -> Result<Self, LogError> {
         let outputs = Outputs::create(context, sources[0].base_offset())?;
         let is_changed = sources.len() > 1;
-        Ok(Self { sources, source_index: 0, position: 0, outputs, is_changed })
+        Ok(Self { sources, source_index: 0, position: 0, outputs, is_changed, tombstone_end: Offset(0) })
     }
 
     /// Returns whether every source segment has been read.
@@ -89,6 +91,9 @@ impl Rewrite {
                 progress.read_records += u64::try_from(header.record_count).unwrap_or(0);
                 progress.kept_records += u64::from(filtered.kept_count);
                 progress.written_bytes += (pending.len() - start) as u64;
+                if filter.has_expired(header) {
+                    self.tombstone_end = header.next_offset();
+                }
                 self.is_changed |= filtered.outcome != BatchOutcome::Unchanged;
 
                 if filtered.outcome != BatchOutcome::Removed {
@@ -125,7 +130,11 @@ impl Rewrite {
         let is_checked = |source: &Arc<Segment>| source.transactions.has_checked(&(0..source.size_bytes()));
         let are_checked = self.sources.iter().all(is_checked);
         let outputs = self.outputs.finish(are_checked)?;
-        Ok(Some(CleanedGroup { sources: std::mem::take(&mut self.sources), outputs }))
+        Ok(Some(CleanedGroup {
+            sources: std::mem::take(&mut self.sources),
+            outputs,
+            tombstone_end: self.tombstone_end,
+        }))
     }
 
     /// Deletes the output files.

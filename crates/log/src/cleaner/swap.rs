@@ -42,6 +42,8 @@ const SUFFIXES: [&str; 4] = [LOG, INDEX, TIME_INDEX, TXN_INDEX];
 pub struct CleanedGroup {
     pub(crate) sources: Vec<Arc<Segment>>,
     pub(crate) outputs: Vec<Arc<Segment>>,
+    /// The end of the last batch whose tombstones or marker may have been removed, or zero.
+    pub tombstone_end: Offset,
 }
 
 /// The files of the segments that a swap replaced, which are ready to be deleted.

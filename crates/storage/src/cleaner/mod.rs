@@ -298,8 +298,7 @@ async fn swap_in(
         {
             return log.discard_cleaned(&group).map(|()| None);
         }
-        let tombstone_end = replicated_end.min(log.view().limits().end.segment_base);
-        job_partition.raise_tombstone_end(&*disk, log.dir(), tombstone_end)?;
+        job_partition.raise_tombstone_end(&*disk, log.dir(), group.tombstone_end)?;
         log.replace_segments(&group)
     };
     let replaced = match partition.with_log_blocking(host, swap).await {

@@ -88,7 +88,7 @@ impl Repair {
                 {
                     self.report_loss(
                         partition,
-                        "had a hole in every replica, and may have deleted keys again",
+                        "had a hole in every replica, so deleted keys may have come back",
                     )
                     .await?;
                 }
@@ -113,12 +113,6 @@ impl Repair {
             Verdict::GiveUp(end)
                 if self.state().is_some_and(|now| now.leader_epoch == state.leader_epoch) =>
             {
-                let what = format!(
-                    "has lost offsets {} to {}, whose files no replica has",
-                    hole.start,
-                    end.plus(-1)
-                );
-                self.report_loss(partition, &what).await?;
                 self.refill(partition, hole.start..end, Source::Lost).await?;
                 return Ok(Outcome::LookAgain);
             }
@@ -229,6 +223,16 @@ impl Repair {
                 }
             };
             self.on_refill(&mut slot, Refill::flush).await?;
+
+            // A follower reports it too, because the leader's report dies with its disk.
+            if let Some(lost) = slot.as_ref().and_then(Refill::lost) {
+                let what = format!(
+                    "has lost offsets {} to {}, whose files no replica has",
+                    lost.start,
+                    lost.end.plus(-1)
+                );
+                self.report_loss(partition, &what).await?;
+            }
 
             let dirs = self.broker.dirs.clone();
             let disk = host.disk();

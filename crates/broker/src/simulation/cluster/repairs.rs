@@ -31,6 +31,7 @@ struct Run<'a> {
     topic: Uuid,
     witness: Witness,
     write_count: u64,
+    has_accepted_loss: bool,
     /// Whether the operator sends commands at random moments.
     is_operator_active: bool,
 }
@@ -148,11 +149,14 @@ impl Run<'_> {
             may_lose || gone.is_subset(&self.witness.destroyed),
             "{gone:?} are gone, although a replica had them in time"
         );
+        // The other topics have one replica, and the markers of an earlier loss can be lost too.
+        let may_report = may_lose || self.has_accepted_loss || !self.witness.created_topics.is_empty();
         assert!(
-            may_lose || !gone.is_empty() || !is_reported(self.cluster),
+            may_report || !gone.is_empty() || !is_reported(self.cluster),
             "a loss is reported, but there is none"
         );
         if !gone.is_empty() {
+            self.has_accepted_loss = true;
             // The witness fails as soon as the cluster looks healthy.
             for node in NODES {
                 self.cluster.stop_and_wait(node).await;
@@ -231,6 +235,7 @@ fn no_repair_or_election_makes_a_loss_worse() {
                 topic,
                 witness: Witness::default(),
                 write_count: 0,
+                has_accepted_loss: false,
                 is_operator_active: false,
             };
             let possible = Incident::ALL

@@ -1,6 +1,6 @@
 //! The incidents of a run. Each starts from a healthy cluster, draws its details at random, and ends with a healthy one.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use klamm_log::disk::Disk;
 use klamm_protocol::messages::unregister_broker::UnregisterBrokerRequest;
@@ -219,10 +219,13 @@ impl Run<'_> {
         self.witness.record_fault(self.cluster);
         self.until_out_of_sync(first, dead).await;
         let positions = self.any_closed_segments(first);
+        let mut deleted = Vec::new();
         for node in [first, second] {
             self.cluster.stop_and_wait(node).await;
-            self.delete_segments(node, positions.clone());
+            deleted.push(self.delete_segments(node, positions.clone()));
         }
+        // Compaction and earlier repairs may have given the replicas different segments.
+        let is_hole_shared = deleted[0].iter().any(|segment| deleted[1].contains(segment));
         [first, second, CONTROLLER].into_iter().for_each(|node| self.cluster.start(node));
 
         let is_damaged = |cluster: &mut Cluster| {
@@ -230,7 +233,10 @@ impl Run<'_> {
                 || [first, second].iter().any(|node| cluster.reports(*node, ConditionKind::CorruptReplica))
         };
         self.pass(2 * DETECTION_MS).await;
-        assert!(is_damaged(self.cluster), "records were given up although a replica may have them");
+        assert!(
+            !is_hole_shared || is_damaged(self.cluster),
+            "records were given up although a replica may have them"
+        );
         self.cluster.send_request(first, &UnregisterBrokerRequest { broker_id: dead }).await;
         self.until("the hole is given up", |cluster| !is_damaged(cluster)).await;
         false
@@ -258,13 +264,14 @@ impl Run<'_> {
         start as usize..self.rng.between(start + 1..=count) as usize
     }
 
-    /// Deletes all files of the closed segments at these positions.
-    fn delete_segments(&mut self, node: i32, positions: std::ops::Range<usize>) {
+    /// Deletes all files of the closed segments at these positions, and returns those segments.
+    fn delete_segments(&mut self, node: i32, positions: std::ops::Range<usize>) -> Vec<PathBuf> {
         self.witness.check(self.cluster);
         let disk = self.cluster.machine(node).disk.clone();
         let mut segments = self.cluster.segments(node, TOPIC, 0);
         segments.pop();
-        for segment in segments.iter().take(positions.end).skip(positions.start) {
+        let deleted = Vec::from_iter(segments.into_iter().take(positions.end).skip(positions.start));
+        for segment in &deleted {
             tracing::warn!(node, ?segment, "deleting a segment");
             for suffix in ["log", "index", "timeindex", "txnindex", "snapshot"] {
                 let _ = disk.remove_file(&segment.with_extension(suffix));
@@ -272,5 +279,6 @@ impl Run<'_> {
             disk.sync_dir(segment.parent().unwrap()).unwrap();
         }
         self.witness.record_fault(self.cluster);
+        deleted
     }
 }
