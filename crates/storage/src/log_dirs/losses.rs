@@ -23,6 +23,8 @@ use crate::partition::Partition;
 
 /// Marks a stray directory whose records the cluster has lost.
 const MARKER: &str = "klamm-committed-records";
+/// The marker's content if this replica does not know whether its records were committed.
+const IN_DOUBT: &[u8] = b"in doubt\n";
 /// The name of a file about lost offsets continues with the topic ID in hexadecimal, a hyphen and the partition.
 const FILE_PREFIX: &str = "klamm-lost-records-";
 /// Further losses of one partition are only logged.
@@ -120,12 +122,19 @@ impl LogDirs {
         self.faulty_logs().losses.insert(path, message);
     }
 
+    /// Returns whether it is unknown if the records in a reported directory were ever committed. This blocks.
+    pub fn is_in_doubt(&self, stray: &Path) -> bool {
+        self.disk.read_file(&stray.join(MARKER), FILE_BYTES_MAX).is_ok_and(|content| content == IN_DOUBT)
+    }
+
     pub(super) fn load_stray(&self, path: PathBuf) {
         if !self.disk.exists(&path.join(MARKER)).unwrap_or(false) {
             return self.load_replaced(path);
         }
         let advice = if is_metadata(&path) {
             "has metadata that the controllers lack after a crash; find the changes with `klamm debug dump`, repeat those that you need"
+        } else if self.is_in_doubt(&path) {
+            "has records that the cluster lacks, and that may have been acknowledged before a crash; read them with `klamm debug dump`"
         } else {
             "has committed records that the cluster has lost; read them with `klamm debug dump`"
         };
@@ -150,9 +159,13 @@ impl LogDirs {
         );
         let path = dir.path.join(name);
 
+        let committed_end = partition.view.limits().high_watermark.offset;
         let create = || {
             self.disk.create_dir_all(&path)?;
-            self.disk.open(&path.join(MARKER), OpenMode::Create)?;
+            self.disk.write_file_atomically(
+                &path.join(MARKER),
+                if offset < committed_end { b"" } else { IN_DOUBT },
+            )?;
             self.disk.sync_dir(&dir.path)
         };
         let moved = create().map_err(io_error("create", &path)).and_then(|()| log.move_tail(offset, &path));
@@ -164,8 +177,8 @@ impl LogDirs {
 
         tracing::error!(
             topic = %partition.topic, partition = %partition.index, from = %offset,
-            committed_end = %partition.view.limits().high_watermark.offset, kept = %path.display(),
-            "the leader lacks committed records, so the partition has lost them; this replica keeps its copy in another directory"
+            %committed_end, kept = %path.display(),
+            "the leader lacks records that may have been committed; this replica keeps its copy in another directory"
         );
         self.load_stray(path);
         moved

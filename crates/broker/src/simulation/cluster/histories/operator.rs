@@ -11,7 +11,6 @@ use super::incidents::Incident;
 use super::loads::{COMPACTED_TOPIC, Load, PLAIN_TOPIC};
 use super::plan::{LOG_DIRS, Plan, Topology};
 use super::transactions::TRANSACTIONAL_TOPIC;
-use crate::broker::conditions::ConditionKind;
 use crate::simulation::cluster::{Cluster, NODES, Phase, RECOVERY_MS_MAX};
 use crate::simulation::share::message;
 
@@ -295,11 +294,7 @@ impl<'a> Operator<'a> {
     fn expect_no_false_alarm(&mut self, node: i32) {
         let Some(broker) = self.cluster.machine(node).status.broker.borrow().upgrade() else { return };
         let may_lose = self.plan.incidents.contains(&Incident::UncleanElection);
-        assert!(
-            may_lose || !self.cluster.reports(node, ConditionKind::LostRecords),
-            "{:?}",
-            broker.conditions()
-        );
+        assert!(may_lose || !self.cluster.reports_certain_loss(node), "{:?}", broker.conditions());
         assert!(
             self.plan.sickness.is_some() || broker.metrics.replica_repairs.get() == 0,
             "node {node} has repaired an intact replica"
