@@ -92,7 +92,7 @@ fn with_aborts(dir: &std::path::Path, count: i32) -> Log {
         disk: Arc::new(RealDisk),
         dir: dir.join("bench-0"),
         topic_id: TopicId(Uuid(1000)),
-        config: LogConfig::default(),
+        config: LogConfig { verifies_transactions: false, ..LogConfig::default() },
         recovery_point: Offset(0),
         log_start: Offset(0),
         high_watermark: None,
