@@ -4,8 +4,8 @@
 //! dropped or compacted become part of the next batch, which then looks as if compaction had removed its first records. Only batches with
 //! unused offsets are decompressed.
 //!
-//! **Invariants:** each batch begins where the previous one ends, so that the broker can tell a lost write from a gap. No batch is empty,
-//! because several clients cannot pass those. Both logs end at the same offset.
+//! **Invariants:** each batch begins where the previous one ends, or is a gap marker that names that offset. The broker can
+//! therefore tell a lost write from a gap. No batch is empty, because several clients cannot pass those. Both logs end at the same offset.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
