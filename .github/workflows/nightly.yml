@@ -14,8 +14,8 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 300
     steps:
-      - uses: actions/checkout@v4
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: actions/checkout@v5
+      - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
       - name: Allow user namespaces, in which the tests run their networks and containers
@@ -31,10 +31,10 @@ jobs:
     timeout-minutes: 240
     steps:
       # The system starts on a build of the previous release.
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
         with:
           fetch-depth: 0
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
       - name: Allow user namespaces, in which the nodes run
@@ -42,7 +42,7 @@ jobs:
       - run: .ci/install compiler && .ci/install tools
       - name: Continue with the inputs that earlier nights have found
         if: matrix.stage == 'fuzzing'
-        uses: actions/cache@v4
+        uses: actions/cache@v5
         with:
           path: fuzz/corpus
           key: corpus-${{ github.run_id }}
@@ -54,7 +54,7 @@ jobs:
         run: |
           trap 'sudo chown -R "$USER" target' EXIT
           sudo env "PATH=$PATH" "HOME=$HOME" cargo xtask qualify --stage power-cuts --seed "$GITHUB_RUN_NUMBER"
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v6
         if: always()
         with:
           name: ${{ matrix.stage }}

@@ -21,10 +21,10 @@ jobs:
     timeout-minutes: 90
     steps:
       # The history chooses the interop tests.
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
         with:
           fetch-depth: 0
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
       - name: Allow user namespaces, in which the tests run their networks and containers
@@ -39,7 +39,7 @@ jobs:
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
       - run: cargo clippy --workspace --all-targets --locked -- -D warnings
       - run: cargo xtask test --slow
 
@@ -47,7 +47,7 @@ jobs:
     runs-on: windows-2025
     timeout-minutes: 30
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
       - run: cargo test --locked --package klamm-client --all-features --lib
       - name: Link a program that uses klamm-streams, whose tests need a broker
         run: cargo build --locked --package klamm-examples --examples
@@ -58,7 +58,7 @@ jobs:
     env:
       RUSTFLAGS: --cfg klamm_streams_minimal
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
       - run: cargo check --locked --package klamm-streams
       - run: cargo check --locked --package klamm-streams --features schema-registry
 
@@ -66,5 +66,5 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
       - run: .ci/package-libraries

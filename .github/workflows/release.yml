@@ -15,11 +15,11 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 300
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
       - name: Check that the tag matches the version
         if: github.event_name == 'push'
         run: grep -qxF "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
       - name: Allow user namespaces, in which the tests run their networks and containers
@@ -38,15 +38,24 @@ jobs:
     env:
       ARCH: ${{ matrix.arch }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
       - run: sudo apt-get update && sudo apt-get install -y build-essential bash-static busybox-static libgssapi-krb5-2 maven
       # Without Maven, the jar would be skipped. It needs at least this version of Java.
-      - uses: actions/setup-java@v4
+      - uses: actions/setup-java@v5
         with:
           distribution: temurin
           java-version: 17
       - run: cargo xtask package
       - run: cargo xtask package --kerberos
+      # A dynamically linked binary needs at least the glibc that it was built with. The images bring their own.
+      - name: Build the archive for Kerberos again, with the glibc of RHEL 9
+        run: |
+          docker run --rm --volume "$PWD:/source" --volume ~/.cargo:/root/.cargo --volume ~/.rustup:/root/.rustup almalinux:9 sh -ec '
+            dnf install --assumeyes gcc gcc-c++ git make
+            git config --global safe.directory "*"
+            git clone /source /build && cd /build
+            PATH=/root/.cargo/bin:$PATH cargo xtask package --kerberos
+            cp target/package/*-kerberos.tar.gz /source/target/package/'
       - name: Start the images, and wait for their health checks
         run: |
           for archive in target/package/*-oci.tar; do
@@ -57,7 +66,7 @@ jobs:
             docker rm --force "$container"
             mv "$archive" "${archive%-oci.tar}-$ARCH-oci.tar"
           done
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v6
         with:
           name: packages-${{ matrix.arch }}
           path: target/package/
@@ -74,8 +83,8 @@ jobs:
     env:
       GH_TOKEN: ${{ github.token }}
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/download-artifact@v4
+      - uses: actions/checkout@v5
+      - uses: actions/download-artifact@v7
         with:
           path: packages
           merge-multiple: true

@@ -127,7 +127,8 @@ async function startCluster(options = {}) {
     pause: (node) => supervisor.request("pause", node),
     resume: (node) => supervisor.request("resume", node),
     close,
-    [Symbol.asyncDispose]: close,
+    // Jest's sandbox lacks the symbol's name.
+    [Symbol.asyncDispose ?? Symbol.for("nodejs.asyncDispose")]: close,
   };
 }
 

@@ -30,7 +30,7 @@ pub fn run(args: &ConnectArgs) -> Result<ExitCode> {
     let error = Command::new(&program).args(&args.arguments).exec();
     if error.kind() == ErrorKind::NotFound {
         bail!(
-            "{PROGRAM} is not installed beside klamm or on the PATH. Every package includes it. In a checkout of the \
+            "{PROGRAM} is not installed beside klamm or on the PATH. The archives, the Debian package and the images include it. In a checkout of the \
              source, build it with: cargo build --release -p {PROGRAM}"
         );
     }

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Iterator
+from typing import Any
 
 import pytest
 
@@ -16,6 +18,11 @@ def pytest_configure(config: pytest.Config) -> None:
 @pytest.fixture
 def klamm_cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
     """A new cluster for this test. Configure it with a mark, as in `@pytest.mark.klamm(nodes=3)`."""
-    mark = request.node.get_closest_marker("klamm")
-    with Cluster(*mark.args, **mark.kwargs) if mark else Cluster() as cluster:
+    options: dict[str, Any] = {}
+    settings: dict[str, object] = {}
+    # The mark of a test adds to those of its class and its module.
+    for mark in reversed(list(request.node.iter_markers("klamm"))):
+        options.update(inspect.signature(Cluster).bind(*mark.args, **mark.kwargs).arguments)
+        settings.update(options.pop("settings", None) or {})
+    with Cluster(**options, settings=settings) as cluster:
         yield cluster

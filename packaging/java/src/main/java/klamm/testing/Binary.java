@@ -58,13 +58,21 @@ final class Binary {
         Path cache = chosen.isEmpty() ? Path.of(home, ".cache") : Path.of(chosen);
         Path folder = cache.resolve("klamm").resolve(digest);
         try {
-            if (folder.isAbsolute() && Files.isWritable(Files.createDirectories(folder, PRIVATE))) {
+            if (folder.isAbsolute() && canHoldPrograms(Files.createDirectories(folder, PRIVATE))) {
                 return folder;
             }
         } catch (IOException readOnly) {
             // A container's user often has no home, so the fallback follows.
         }
         return Files.createDirectories(temporaryCache().resolve(digest), PRIVATE);
+    }
+
+    /** No file is executable on a noexec mount. */
+    private static boolean canHoldPrograms(Path folder) throws IOException {
+        Path probe = Files.createTempFile(folder, "probe-", "", PRIVATE);
+        boolean isExecutable = Files.isExecutable(probe);
+        Files.delete(probe);
+        return isExecutable;
     }
 
     /** Anybody can create this name, so it counts only if it belongs to the owner of a new file. */
