@@ -2,7 +2,7 @@
 
 use std::str::FromStr;
 
-use klamm_client::admin::{Operation, ResourceType};
+use klamm_client::admin::{Acl, Operation, PatternType, ResourceType};
 
 /// A kind of client, which stands for the operations that it needs.
 #[derive(Clone, Copy, Debug)]
@@ -69,5 +69,22 @@ pub fn check_principal(principal: &str) -> Result<(), MisspelledPrincipal> {
             Err(MisspelledPrincipal { kind: kind.to_owned(), name: name.to_owned() })
         }
         _ => Ok(()),
+    }
+}
+
+/// Returns why an ACL would never apply.
+#[must_use]
+pub fn mistake_in(acl: &Acl) -> Option<String> {
+    let address = acl.host.split('/').next().unwrap_or_default();
+    if let Err(error) = check_principal(&acl.principal) {
+        Some(error.to_string())
+    } else if acl.name.ends_with('*') && (acl.name != "*" || acl.pattern_type == PatternType::Prefixed) {
+        Some(format!("the * in {} is no wildcard; use * alone, or a prefixed name without it", acl.name))
+    } else if acl.resource_type == ResourceType::Topic && acl.name.contains([',', ' ']) {
+        Some(format!("no topic can be named {:?}; give each name separately", acl.name))
+    } else if address != "*" && address.parse::<core::net::IpAddr>().is_err() {
+        Some(format!("the host {} would match no client; use an IP address", acl.host))
+    } else {
+        None
     }
 }

@@ -6,7 +6,6 @@ pub mod csv;
 mod error;
 mod json;
 mod read;
-mod text;
 
 use std::borrow::Cow;
 use std::io::Write;
@@ -15,9 +14,9 @@ use std::sync::Once;
 
 use base64::prelude::{BASE64_STANDARD as BASE64, Engine as _};
 use klamm_client::ConsumedRecord;
+use klamm_util::text::for_terminal;
 
 pub use self::error::{InvalidFormat, ReadError};
-pub use self::text::{TextDecoder, TextEncoding};
 use crate::records::{NumberType, RecordPart};
 
 /// A nullable byte string: a key, a value or a header value.
@@ -45,8 +44,8 @@ pub struct Format {
     pub null: Option<Vec<u8>>,
     /// Whether JSON lines show the timestamp as text instead of milliseconds.
     pub is_readable: bool,
-    /// Whether a field that begins with a quote is read as a spreadsheet's cell.
-    pub has_quoted_cells: bool,
+    /// Whether control characters in the fields are escaped.
+    pub is_for_terminal: bool,
     /// Words in braces that follow a specifier like a modifier, but are none. They count as text.
     pub unknown_modifiers: Vec<String>,
     /// Whether a line that lacks the key separator is read as a record without a key, as kcat does.
@@ -124,7 +123,9 @@ pub fn unescape(text: &str) -> Vec<u8> {
     let mut out = Vec::new();
     while let [first, ..] = rest {
         let (byte, count) = match rest {
-            [b'\\', b'x', high, low, ..] => unhex(&[*high, *low]).map_or((*first, 1), |byte| (byte, 4)),
+            [b'\\', b'x', high, low, ..] => {
+                hex::decode([*high, *low]).map_or((*first, 1), |byte| (byte[0], 4))
+            }
             [b'\\', b'n', ..] => (b'\n', 2),
             [b'\\', b't', ..] => (b'\t', 2),
             [b'\\', b'r', ..] => (b'\r', 2),
@@ -164,11 +165,6 @@ fn local_time(timestamp_ms: i64) -> Option<String> {
 fn parse_time(text: &str) -> Result<i64, ReadError> {
     let time = text.trim().parse().map(jiff::Timestamp::as_millisecond);
     time.map_err(|_| ReadError::InvalidTime { text: text.to_owned() })
-}
-
-pub(crate) fn unhex(pair: &[u8]) -> Option<u8> {
-    let digit = |index: usize| char::from(*pair.get(index)?).to_digit(16);
-    Some((digit(0)? * 16 + digit(1)?) as u8)
 }
 
 impl<'a> RecordFields<'a> {
@@ -239,6 +235,16 @@ impl Format {
         self.specifiers.get(1).map(|_| &*self.specifiers[0].suffix)
     }
 
+    /// Returns the separator of the table whose rows the format describes, if it describes one.
+    #[must_use]
+    pub fn cell_separator(&self) -> Option<u8> {
+        let (_, others) = self.specifiers.split_last().filter(|_| self.line_end() == Some(b"\n"))?;
+        // Text has no zero byte, so a single column keeps its commas.
+        let &[separator] = self.separator().unwrap_or(b"\0") else { return None };
+        let is_uniform = self.prefix.is_empty() && others.iter().all(|other| other.suffix == [separator]);
+        (is_uniform && !b"\"\r\n".contains(&separator)).then_some(separator)
+    }
+
     /// Returns the letter of each field, such as `k` for the key.
     pub fn letters(&self) -> impl Iterator<Item = char> {
         self.specifiers.iter().map(|specifier| specifier.letter.into())
@@ -262,6 +268,7 @@ impl Format {
         out.extend_from_slice(&self.prefix);
         for Specifier { letter, encoding, suffix } in &self.specifiers {
             let size = |field: &Field<'_>| field.as_ref().map_or(-1, |bytes| bytes.len() as i64);
+            let start = out.len();
             match (*letter, encoding) {
                 (b't', _) => self.encode(Some(record.topic.as_bytes()), *encoding, out),
                 (b'k', _) => self.encode(record.key.as_deref(), *encoding, out),
@@ -307,6 +314,10 @@ impl Format {
                 }
                 _ => json::write(record, self.is_readable, out),
             }
+            if self.is_for_terminal {
+                let field = out.split_off(start);
+                out.extend(for_terminal(&field).bytes());
+            }
             out.extend_from_slice(suffix);
         }
     }
@@ -316,11 +327,7 @@ impl Format {
             (_, Encoding::Json) => json::write_field(field, out),
             (None, _) => out.extend(self.null.iter().flatten()),
             (Some(bytes), Encoding::Plain | Encoding::Iso | Encoding::Local) => out.extend_from_slice(bytes),
-            (Some(bytes), Encoding::Hex) => {
-                for byte in bytes {
-                    let _ = write!(out, "{byte:02x}");
-                }
-            }
+            (Some(bytes), Encoding::Hex) => out.extend(hex::encode(bytes).bytes()),
             (Some(bytes), Encoding::Number(number_type)) => match number_type.decode(bytes) {
                 Some(text) => out.extend(text.bytes()),
                 None => {
@@ -412,27 +419,12 @@ mod tests {
     }
 
     #[test]
-    fn quoted_cells_may_have_separators_quotes_and_line_breaks() {
-        let format = Format { has_quoted_cells: true, ..Format::lines(Some(","), false) };
-        for (row, key, value) in [
-            ("\"a,b\",\"{\"\"c\"\":\n1}\"\n", Some("a,b"), "{\"c\":\n1}"),
-            ("a,5\" disk\n", Some("a"), "5\" disk"),
-            ("a,b,,\n", Some("a"), "b"),
-            ("a,\"b\",,\n", Some("a"), "b"),
-        ] {
-            let (record, count) = format.read(row.as_bytes(), false).unwrap().unwrap();
-            assert_eq!((record.key.as_deref(), count), (key.map(str::as_bytes), row.len()), "{row}");
-            assert_eq!(record.value.unwrap(), value.as_bytes());
-            assert!(
-                (0..row.len()).all(|end| format.read(&row.as_bytes()[..end], false) == Ok(None)),
-                "{row}"
-            );
-        }
-        assert!(
-            ["a,\"b\n", "a,\"b\",c\n", "a,b,c\n", "a;b\n"]
-                .iter()
-                .all(|row| format.read(row.as_bytes(), true).is_err())
-        );
+    fn only_the_fields_are_escaped_for_a_terminal() {
+        let format = Format { is_for_terminal: true, ..r"\x1b[1m%s %s{hex}".parse().unwrap() };
+        let mut text = Vec::new();
+        format
+            .write(&RecordFields { value: Some(b"\x1b\x9b\n".into()), ..RecordFields::default() }, &mut text);
+        assert_eq!(text, b"\x1b[1m\\u001b\\x9b\n 1b9b0a");
     }
 
     #[test]

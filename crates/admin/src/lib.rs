@@ -6,6 +6,7 @@
 pub mod acls;
 pub mod collections;
 pub mod connect;
+pub mod deletions;
 pub mod format;
 pub mod groups;
 pub mod offsets;

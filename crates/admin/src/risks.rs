@@ -75,7 +75,6 @@ pub fn of_deletion(roles: &Roles, topic: &str) -> Option<String> {
 }
 
 /// Compares changes with the current settings of a resource. A value that cannot be read counts as the safest one.
-#[allow(clippy::disallowed_methods, reason = "the front ends are not simulated")]
 pub async fn of_settings(
     admin: &Admin,
     resource: &ConfigResource,
@@ -85,6 +84,37 @@ pub async fn of_settings(
         return Vec::new();
     }
 
+    let subject = if resource.name.is_empty() { "all brokers".to_owned() } else { resource.to_string() };
+    let mut concerns = Vec::new();
+    for Transition { key, from, to } in transitions(admin, resource, changes).await {
+        let Some(risk) = Risk::of_setting(key, from.as_deref(), to.as_deref()) else { continue };
+        let describe = |value: Option<String>| {
+            value.map_or("its default".to_owned(), |value| describe_value(key, &value))
+        };
+        let change = format!("changing {key} of {subject} from {} to {}", describe(from), describe(to));
+        concerns.push(Concern { risk, change, consequence: None });
+    }
+
+    if resource.kind == ConfigKind::Topic && !concerns.is_empty() {
+        let loss = Roles::fetch(admin).await.of(&resource.name).map(Role::loss);
+        concerns.iter_mut().for_each(|concern| concern.consequence = loss);
+    }
+    concerns
+}
+
+/// The values of a setting before and after a change, where they are known.
+pub(crate) struct Transition<'a> {
+    pub(crate) key: &'a str,
+    pub(crate) from: Option<String>,
+    pub(crate) to: Option<String>,
+}
+
+#[allow(clippy::disallowed_methods, reason = "the front ends are not simulated")]
+pub(crate) async fn transitions<'a>(
+    admin: &Admin,
+    resource: &ConfigResource,
+    changes: &'a BTreeMap<String, ConfigChange>,
+) -> Vec<Transition<'a>> {
     let entries = admin.describe_configs([resource.clone()]).await.and_then(AdminResults::one);
     let mut settings: BTreeMap<_, _> =
         singleton((resource.clone(), settings_of(entries.unwrap_or_default(), resource.own_source())));
@@ -94,30 +124,17 @@ pub async fn of_settings(
         let _ = tokio::time::timeout(DEFAULTS_TIME_MAX, inherit_broker_defaults(admin, &mut settings)).await;
     }
 
-    let subject = if resource.name.is_empty() { "all brokers".to_owned() } else { resource.to_string() };
-    let mut concerns = Vec::new();
-    for (key, change) in changes {
+    let transitions = changes.iter().filter_map(|(key, change)| {
         let setting = settings[resource].get(key).cloned().unwrap_or_default();
-        let from = setting.value();
-        let to = setting.value_after(change);
         // The removal of a setting that is not set changes nothing, even if its value is unknown.
         let is_effective = setting.own.is_some() || !matches!(change, ConfigChange::Delete);
-        let Some(risk) = Risk::of_setting(key, from, to.as_deref()).filter(|_| is_effective) else {
-            continue;
-        };
-
-        let describe =
-            |value: Option<&str>| value.map_or("its default".to_owned(), |value| describe_value(key, value));
-        let change =
-            format!("changing {key} of {subject} from {} to {}", describe(from), describe(to.as_deref()));
-        concerns.push(Concern { risk, change, consequence: None });
-    }
-
-    if resource.kind == ConfigKind::Topic && !concerns.is_empty() {
-        let loss = Roles::fetch(admin).await.of(&resource.name).map(Role::loss);
-        concerns.iter_mut().for_each(|concern| concern.consequence = loss);
-    }
-    concerns
+        is_effective.then(|| Transition {
+            key,
+            from: setting.value().map(str::to_owned),
+            to: setting.value_after(change),
+        })
+    });
+    transitions.collect()
 }
 
 impl fmt::Display for Risk {

@@ -6,6 +6,8 @@ use klamm_client::admin::{ConfigChange, ConfigEntry, ConfigKind, ConfigResource,
 use klamm_client::{Admin, Error};
 use klamm_util::ordered::CollectOrdered;
 
+/// How many resources are described at once. The full description of thousands takes hundreds of MiB, here and in the broker.
+pub const DESCRIBED_MAX: usize = 500;
 const DEFAULT_RETENTION: &str = "log.retention.ms";
 
 /// The settings of one resource, by key.

@@ -86,7 +86,7 @@ impl Role {
         matches!(self, Self::Groups | Self::Transactions | Self::Queues | Self::RemoteSegments)
     }
 
-    /// Returns whether the topic is deleted only by its name, and never gets more partitions.
+    /// Returns whether the topic never gets more partitions.
     #[must_use]
     pub fn is_protected(self) -> bool {
         self.is_internal() || self == Self::Schemas

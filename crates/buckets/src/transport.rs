@@ -14,10 +14,10 @@ use klamm_client::Properties;
 use klamm_client::runtime::{Runtime, SocketBuffers, TokioRuntime};
 use klamm_client::wire::{HttpClient, Proxies};
 use klamm_util::sync::Poison;
-use object_store::ClientOptions;
 use object_store::client::{
     self, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
 };
+use object_store::{ClientConfigKey, ClientOptions};
 
 use crate::connection::Monitor;
 
@@ -38,6 +38,9 @@ pub(crate) struct Transport {
     ssl: Properties,
     network: Arc<dyn Runtime>,
     proxies: Arc<Proxies>,
+    /// `object_store` restricts both for the services that issue tokens.
+    allows_http: bool,
+    connect_time_max: Duration,
     idle: Arc<Mutex<BTreeMap<String, Vec<Arc<MonitoredClient>>>>>,
 }
 
@@ -60,6 +63,8 @@ enum RequestError {
     Silent(Duration),
     #[error("the request did not finish within {REQUEST_TIME_MAX:?}")]
     Endless,
+    #[error("this request has a token, so its URL must begin with https://")]
+    Unencrypted,
 }
 
 impl Transport {
@@ -71,8 +76,15 @@ impl Transport {
             ssl: ca_file.map_or_else(Properties::new, trusting),
             network,
             proxies: Arc::new(proxies),
+            allows_http: true,
+            connect_time_max: SILENCE_MAX,
             idle: Arc::default(),
         }
+    }
+
+    /// Returns the options for a store's own endpoint, whose scheme the user has chosen.
+    pub(crate) fn options() -> ClientOptions {
+        ClientOptions::new().with_allow_http(true).with_connect_timeout_disabled()
     }
 
     /// Validates a URL and the certificate authorities for it, without connecting.
@@ -97,13 +109,14 @@ impl Transport {
     /// Returns a runtime whose connections report to `monitor`.
     fn connector(&self, monitor: Monitor) -> TokioRuntime {
         let route = Arc::new((self.network.clone(), monitor));
+        let time_max = self.connect_time_max;
         TokioRuntime::current().with_connector(move |host, port| {
             let route = route.clone();
             let host = host.to_owned();
             async move {
                 let (network, monitor) = &*route;
                 let connecting = network.connect(&host, port, SocketBuffers::default());
-                Ok(monitor.attach(tokio::time::timeout(SILENCE_MAX, connecting).await??))
+                Ok(monitor.attach(tokio::time::timeout(time_max, connecting).await??))
             }
         })
     }
@@ -160,8 +173,16 @@ impl Drop for Lease<'_> {
 }
 
 impl HttpConnector for Transport {
-    fn connect(&self, _: &ClientOptions) -> object_store::Result<client::HttpClient> {
-        Ok(client::HttpClient::new(self.clone()))
+    fn connect(&self, options: &ClientOptions) -> object_store::Result<client::HttpClient> {
+        let timeout = options.get_config_value(&ClientConfigKey::ConnectTimeout);
+        let seconds = timeout.and_then(|text| text.strip_suffix('s')?.parse().ok());
+        Ok(client::HttpClient::new(Self {
+            allows_http: options
+                .get_config_value(&ClientConfigKey::AllowHttp)
+                .is_some_and(|value| value == "true"),
+            connect_time_max: seconds.map_or(SILENCE_MAX, Duration::from_secs),
+            ..self.clone()
+        }))
     }
 }
 
@@ -170,6 +191,11 @@ impl HttpService for Transport {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let url = request.uri();
         let authority = url.authority().map_or("", |authority| authority.as_str());
+        let is_local = matches!(url.host(), Some("localhost" | "127.0.0.1" | "[::1]"));
+        if !self.allows_http && !is_local && url.scheme_str() != Some("https") {
+            return Err(HttpError::new(HttpErrorKind::InvalidRequest, RequestError::Unencrypted));
+        }
+
         let lease = self.lease(format!("{}://{authority}", url.scheme_str().unwrap_or_default()));
         let mut lease = lease.map_err(|error| HttpError::new(HttpErrorKind::InvalidRequest, error))?;
         let silence_max = if is_completion(&request) { COMPLETION_SILENCE_MAX } else { SILENCE_MAX };

@@ -41,7 +41,7 @@ pub fn run(command: ConfigCommand) -> anyhow::Result<ExitCode> {
         ConfigCommand::Variables => return print_variables(),
         ConfigCommand::Check { file, set } => (file, set),
     };
-    let LoadedConfig { config, warnings } = load(&sources(Some(&file), &set)?)?;
+    let LoadedConfig { config, warnings, .. } = load(&sources(Some(&file), &set)?)?;
     let warn = |warning| eprintln!("warning: {warning}");
     warnings.into_iter().for_each(warn);
     check_files(&config)?.into_iter().for_each(warn);
@@ -60,7 +60,7 @@ fn print_variables() -> anyhow::Result<ExitCode> {
 /// Opens the key stores and the other files that `config` names, as startup would. Returns the warnings.
 pub fn check_files(config: &BrokerConfig) -> anyhow::Result<Vec<String>> {
     let mut warnings = klamm_broker::check_security(config)?;
-    warnings.extend(crate::exporter::check(config));
+    warnings.extend(crate::exporter::check(config)?);
     crate::console::PreparedConsole::from_config(config)?;
     crate::http_auth::HttpAuth::from_config(config)?;
     if let Some(remote) = config.remote.as_ref().filter(|_| config.is_broker) {
@@ -74,10 +74,7 @@ pub fn open_store(
     file: Option<&Path>,
     set: &[String],
 ) -> anyhow::Result<(StoreConfig, Arc<dyn ObjectStore>)> {
-    let LoadedConfig { config, warnings } = load(&sources(file, set)?)?;
-    let reason = warnings.into_iter().find(|warning| warning.starts_with("remote storage"));
-    let remote =
-        config.remote.context(reason.unwrap_or_else(|| "klamm.remote.storage.url is not set".to_owned()))?;
+    let remote = load(&sources(file, set)?)?.config.remote.context("klamm.remote.storage.url is not set")?;
     let store = crate::store::open(&remote.store)?;
     Ok((remote.store, store))
 }
@@ -88,34 +85,39 @@ pub fn open_backup_store(
     set: &[String],
 ) -> anyhow::Result<(StoreConfig, Arc<dyn ObjectStore>)> {
     let mut sources = sources(None, set)?;
-    sources.file = file
-        .map(|path| anyhow::Ok((path.display().to_string(), read("--store-config", path)?)))
-        .transpose()?;
+    sources.file = file.map(|path| read_properties("--store-config", path)).transpose()?;
     sources.environment.retain(|(name, _)| !name.starts_with("KAFKA_") && !name.starts_with("KLAMM_IMAGE"));
 
     // With a mistyped setting, the records could go to another server, or stay unencrypted.
-    let LoadedConfig { config, warnings } = load(&sources)?;
-    for warning in warnings {
-        anyhow::ensure!(!warning.contains("klamm.remote.storage."), "{warning}");
-        tracing::warn!("{warning}");
+    let LoadedConfig { config, warnings, mistakes } = load(&sources)?;
+    if let Some(mistake) = mistakes.iter().find(|mistake| mistake.key.starts_with("klamm.remote.storage.")) {
+        anyhow::bail!("{}", mistake.warning);
     }
+    warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
 
     let config = config.remote.context("klamm.remote.storage.url is not set")?.store;
     let store = crate::store::open(&config)?;
     Ok((config, store))
 }
 
-/// Reads the file given with `option` and decodes it, whichever text encoding it was saved in.
+/// Reads the text file given with `option`.
 pub fn read(option: &str, path: &Path) -> anyhow::Result<String> {
-    Ok(config::decode_text(
-        &std::fs::read(path).with_context(|| format!("cannot read {option} {}", path.display()))?,
+    let text = std::fs::read(path).and_then(|bytes| Ok(config::decode_text(&bytes)?));
+    text.with_context(|| format!("cannot read {option} {}", path.display()))
+}
+
+/// Returns the name and the text of the properties file given with `option`.
+fn read_properties(option: &str, path: &Path) -> anyhow::Result<(String, String)> {
+    let text = std::fs::read(path).and_then(|bytes| Ok(config::decode_properties(&bytes)?));
+    Ok((
+        path.display().to_string(),
+        text.with_context(|| format!("cannot read {option} {}", path.display()))?,
     ))
 }
 
 /// Collects the configuration sources: `file`, this process's environment and the `--set` overrides.
 pub fn sources(file: Option<&Path>, set: &[String]) -> anyhow::Result<Sources> {
-    let file =
-        file.map(|path| anyhow::Ok((path.display().to_string(), read("--config", path)?))).transpose()?;
+    let file = file.map(|path| read_properties("--config", path)).transpose()?;
     let environment = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .collect();

@@ -87,7 +87,7 @@ fn write_bundle(args: BundleArgs) -> Result<ExitCode> {
     };
 
     if args.output == Path::new("-") {
-        std::io::stdout().write_all(text.as_bytes())?;
+        klamm_commands::print_stdout(text)?;
         return Ok(ExitCode::SUCCESS);
     }
 

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, bail};
 use clap::ValueEnum as _;
-use klamm_broker::config::{BrokerConfig, HostPort, RawSetting};
+use klamm_broker::config::{BrokerConfig, HostPort, RawSetting, parse_properties};
 use klamm_broker::host::Host;
 use rustix::process::Signal;
 
@@ -62,12 +62,7 @@ enum FirstPort {
 pub fn check(settings: &BTreeMap<String, RawSetting>) -> anyhow::Result<()> {
     for (key, RawSetting { value, origin }) in settings {
         let advice = "remove it, or start the nodes individually as described in docs/operate/cluster.md";
-        let is_redundant = matches!(
-            (key.as_str(), value.replace(' ', "").as_str()),
-            ("process.roles", "broker,controller" | "controller,broker")
-                | ("controller.listener.names", "CONTROLLER")
-        );
-        if PER_NODE_KEYS.contains(&key.as_str()) && !is_redundant {
+        if PER_NODE_KEYS.contains(&key.as_str()) {
             bail!("{origin}: {key}: --dev-cluster sets this for each node; {advice}");
         }
         if ["log.dirs", "log.dir"].contains(&key.as_str()) && value.contains(',') {
@@ -105,15 +100,11 @@ pub fn run(count: usize, config: &BrokerConfig, options: Options) -> anyhow::Res
 
     let data = &config.log_dirs[0];
     if stored_cluster_id(data).is_some() {
-        let problem = format!("{} holds the data of a single node", data.display());
-        // Earlier releases have allowed this, and such a cluster must still start.
-        anyhow::ensure!(
-            has_nodes(data),
-            "{problem}; give the cluster its own directory with --set log.dirs=klamm-cluster"
-        );
-        tracing::warn!(
-            "{problem} as well; move the node-* directories to a new one, and name that with --set log.dirs"
-        );
+        let advice = match has_nodes(data) {
+            true => "move the node-* directories to a new one, and name that with --set log.dirs",
+            false => "give the cluster its own directory with --set log.dirs=klamm-cluster",
+        };
+        bail!("{} holds the data of a single node; {advice}", data.display());
     }
 
     let configured_port = |key: &str, default: u16| match config.layers.static_config.get(key) {
@@ -161,18 +152,7 @@ fn plan(count: usize, data: &Path, first_ports: [FirstPort; 3]) -> anyhow::Resul
     }
 
     let last_client_port = ports[0][count - 1].address.port();
-    let [client_ports, mut http_ports, mut registry_ports] = ports.map(Vec::into_iter);
-    let node = |(number, port)| {
-        Ok(Node {
-            number,
-            port,
-            http_port: http_ports.next(),
-            registry_port: registry_ports.next(),
-            controller_port: ReservedPort::at_least(last_client_port)?,
-            data: data.join(format!("node-{number}")),
-        })
-    };
-    (1..).zip(client_ports).map(node).collect()
+    Node::all(data, ports, &|| ReservedPort::at_least(last_client_port))
 }
 
 /// Fails if a single node would take the directories of a dev cluster's nodes for stray partitions.
@@ -193,8 +173,8 @@ fn has_nodes(data: &Path) -> bool {
 
 /// Returns the cluster ID stored in a data directory, if there is one.
 fn stored_cluster_id(data: &Path) -> Option<String> {
-    let text = std::fs::read_to_string(data.join("meta.properties")).ok()?;
-    text.lines().find_map(|line| line.strip_prefix("cluster.id=")).map(|id| id.trim().to_owned())
+    let properties = parse_properties(&std::fs::read_to_string(data.join("meta.properties")).ok()?).ok()?;
+    properties.into_iter().find(|property| property.key == "cluster.id").map(|property| property.value)
 }
 
 async fn serve(nodes: &[Node], options: &Options, cluster_id: &str) -> anyhow::Result<ExitCode> {
@@ -363,13 +343,7 @@ mod tests {
             check(&sources.merge().unwrap().0)
         };
 
-        for property in [
-            "listeners=PLAINTEXT://localhost:1",
-            "klamm.http.listener=",
-            "num.partitions=3",
-            "process.roles=broker,controller",
-            "controller.listener.names=CONTROLLER",
-        ] {
+        for property in ["listeners=PLAINTEXT://localhost:1", "klamm.http.listener=", "num.partitions=3"] {
             assert!(check_property(property).is_ok(), "{property}");
         }
 
@@ -379,7 +353,7 @@ mod tests {
             "listeners=PLAINTEXT://127.0.0.1:1,SSL://127.0.0.1:2",
             "klamm.registry.listener=:1",
             "node.id=7",
-            "process.roles=broker",
+            "process.roles=broker,controller",
             "log.dirs=a,b",
         ] {
             assert!(check_property(property).is_err(), "{property}");

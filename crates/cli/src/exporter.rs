@@ -1,6 +1,4 @@
 //! The port on which a node stands in for the Prometheus JMX exporter.
-//!
-//! **Invariant:** no problem with this port or its file stops the node. The port stays closed instead, which Prometheus reports.
 #![allow(clippy::disallowed_methods, reason = "this code is never simulated and needs a real runtime")]
 
 use std::collections::BTreeMap;
@@ -13,7 +11,7 @@ use axum::Router;
 use axum::http::{HeaderMap, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use klamm_broker::config::{BrokerConfig, EXPORTER_RULES, EXPORTER_VERSION, decode_text};
+use klamm_broker::config::{BrokerConfig, EXPORTER_LISTENER, EXPORTER_RULES, EXPORTER_VERSION, decode_text};
 use klamm_broker::host::process;
 use klamm_broker::{KafkaMetrics, MBean, MBeanValue};
 use klamm_commands::format_error;
@@ -24,28 +22,25 @@ use tokio::sync::Mutex;
 
 const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// The bound port, if the configuration asks for one and it can be opened.
+/// The bound port, if the configuration asks for one.
 pub struct PreparedExporter(Option<(HttpPort, Setup)>);
 
 impl PreparedExporter {
     /// Reads the rules and binds the port.
-    pub async fn bind(config: &BrokerConfig) -> Self {
-        let Some(address) = &config.exporter_listener else { return Self(None) };
-        let bound = async {
-            let setup = Setup::read(config)?;
-            setup.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
-            let port = HttpPort::bind(&address.host, address.port, false, &setup.port_settings).await;
-            Ok((
-                port.map_err(|error| error.source).with_context(|| format!("cannot listen on {address}"))?,
-                setup,
-            ))
-        };
-        Self(bound.await.inspect_err(|error| tracing::error!("{}", closed(error))).ok())
+    pub async fn bind(config: &BrokerConfig) -> Result<Self> {
+        let Some(address) = &config.exporter_listener else { return Ok(Self(None)) };
+        let setup = Setup::read(config).map_err(with_advice)?;
+        setup.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+
+        let port = HttpPort::bind(&address.host, address.port, false, &setup.port_settings).await;
+        let port =
+            port.map_err(|error| with_advice(anyhow!("cannot listen on {address}: {}", error.source)))?;
+        Ok(Self(Some((port, setup))))
     }
 
     /// Serves `metrics` for the rest of the process's life. Returns a line for the banner, if the port is open.
-    pub async fn serve(self, metrics: KafkaMetrics) -> String {
-        let Some((mut port, Setup { rules, login, .. })) = self.0 else { return String::new() };
+    pub async fn serve(self, metrics: KafkaMetrics) -> Result<String> {
+        let Some((mut port, Setup { rules, login, .. })) = self.0 else { return Ok(String::new()) };
         let state = Arc::new(State {
             scraper: Arc::new(Mutex::new(Scraper { rules, metrics })),
             login,
@@ -55,29 +50,27 @@ impl PreparedExporter {
         // Before version 1, the exporter served the metrics under every path.
         let router = Router::new()
             .fallback(get(async move |uri: Uri, headers: HeaderMap| state.respond(&uri, &headers).await));
-        match port.serve(router).await {
-            Ok(_) => format!("  exporter   {}/metrics\n", port.port().url()),
-            Err(error) => {
-                tracing::error!(
-                    "{}",
-                    closed(&anyhow!("cannot listen on {}: {}", port.port().address, error.source))
-                );
-                String::new()
-            }
-        }
+        let served = port.serve(router).await.map(drop);
+        served.map_err(|error| {
+            with_advice(anyhow!("cannot listen on {}: {}", port.port().address, error.source))
+        })?;
+        Ok(format!("  exporter   {}/metrics\n", port.port().url()))
     }
 }
 
-/// Returns what startup would report about the exporter's file.
-pub fn check(config: &BrokerConfig) -> Vec<String> {
+/// Reads the exporter's file as startup would, and returns the warnings.
+pub fn check(config: &BrokerConfig) -> Result<Vec<String>> {
     match config.exporter_listener {
-        Some(_) => Setup::read(config).map_or_else(|error| vec![closed(&error)], |setup| setup.warnings),
-        None => Vec::new(),
+        Some(_) => Ok(Setup::read(config).map_err(with_advice)?.warnings),
+        None => Ok(Vec::new()),
     }
 }
 
-fn closed(error: &anyhow::Error) -> String {
-    format!("the JMX exporter's port stays closed: {}", format_error(error))
+fn with_advice(error: anyhow::Error) -> anyhow::Error {
+    anyhow!(
+        "cannot open the JMX exporter's port: {}; correct that, or turn the port off with an empty {EXPORTER_LISTENER}",
+        format_error(&error)
+    )
 }
 
 struct Setup {
@@ -133,7 +126,8 @@ fn read_file(path: &Path) -> Result<(Config, Vec<String>)> {
     ensure!(path.is_file() || !path.exists(), "{name} is not a regular file");
     let bytes = crate::files::read_limited(path).with_context(|| format!("cannot read {name}"))?;
 
-    let config = Config::parse(&decode_text(&bytes)).with_context(|| name.to_string())?;
+    let text = decode_text(&bytes).with_context(|| name.to_string())?;
+    let config = Config::parse(&text).with_context(|| name.to_string())?;
     let warnings = config.warnings.iter().map(|warning| format!("{name}: {warning}")).collect();
     Ok((config, warnings))
 }

@@ -43,12 +43,8 @@ async fn fetch_keys(
     let http = tokio::task::block_in_place(|| HttpClient::new(&url, &ssl));
     let response = async {
         http?
-            .call(
-                &TokioRuntime::current(),
-                &[("accept", JSON_MEDIA_TYPES), ("user-agent", "klamm")],
-                None,
-                bytes_max,
-            )
+            .with_tls_advice("; the key set takes ssl.* only as options in the listener's sasl.jaas.config")
+            .call(&TokioRuntime::current(), &[("accept", JSON_MEDIA_TYPES)], None, bytes_max)
             .await
     };
     response.await.map(|(status, body)| (status, body.into())).map_err(|error| error.to_string())

@@ -11,6 +11,7 @@ use klamm_broker::loggers;
 use klamm_util::sort::SharedSort;
 use klamm_util::sync::Poison;
 use tracing::level_filters::LevelFilter;
+use tracing_subscriber::field::MakeExt as _;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt::{self, MakeWriter};
 use tracing_subscriber::prelude::*;
@@ -54,6 +55,10 @@ pub fn init(format: LogFormat) -> anyhow::Result<()> {
 
     let stderr_layer = fmt::layer().with_ansi(is_colourful).with_writer(|| CopiedStderr);
     let stderr_layer = match format {
+        LogFormat::Text if io::stderr().is_terminal() => stderr_layer
+            .with_target(false)
+            .fmt_fields(fmt::format::debug_fn(write_escaped).delimited(" "))
+            .boxed(),
         LogFormat::Text => stderr_layer.with_target(false).boxed(),
         LogFormat::Json => stderr_layer.json().boxed(),
     };
@@ -69,6 +74,16 @@ pub fn init(format: LogFormat) -> anyhow::Result<()> {
         drop(handle.reload(EnvFilter::builder().parse_lossy(directives)))
     });
     Ok(())
+}
+
+/// Fields hold names that clients have chosen, which must not control the terminal.
+fn write_escaped(
+    out: &mut fmt::format::Writer<'_>,
+    field: &tracing::field::Field,
+    value: &dyn std::fmt::Debug,
+) -> std::fmt::Result {
+    let text = if field.name() == "message" { format!("{value:?}") } else { format!("{field}={value:?}") };
+    out.write_str(&klamm_util::text::for_terminal(text.as_bytes()))
 }
 
 /// Returns the buffered log lines, sorted by time.

@@ -19,6 +19,7 @@ mod identity_provider;
 mod logging;
 mod manual;
 mod memory;
+mod metrics_access;
 mod migrate;
 mod notify;
 mod probe;

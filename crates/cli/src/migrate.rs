@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use klamm_broker::config::{BrokerConfig, LoadedConfig};
+use klamm_broker::config::{BrokerConfig, LoadedConfig, Property, decode_properties, parse_properties};
 use klamm_broker::migration::{self, Findings};
 use klamm_commands::{Level, NodeChecks, Target, format_error};
 use rustix::fs::{Access, access};
@@ -32,7 +32,7 @@ impl NodeChecks for BrokerChecks {
     }
 
     fn local_node(&self, file: &Path, target: Target) -> anyhow::Result<Vec<(Level, String)>> {
-        let LoadedConfig { config, warnings } =
+        let LoadedConfig { config, warnings, .. } =
             match configuration::load(&configuration::sources(Some(file), &[])?) {
                 Ok(loaded) => loaded,
                 Err(error) => {
@@ -42,10 +42,14 @@ impl NodeChecks for BrokerChecks {
                         .collect());
                 }
             };
+        let mut findings = match target {
+            Target::Kafka => migration::check_start_of_kafka(&config),
+            _ => migration::check_start_of_klamm(&config),
+        };
+        findings.blockers.extend(read_differently(&std::fs::read(file)?)?);
         if target == Target::Kafka {
-            return Ok(with_levels(migration::check_start_of_kafka(&config)));
+            return Ok(with_levels(findings));
         }
-        let mut findings = migration::check_start_of_klamm(&config);
         findings.warnings.extend(warnings);
         findings.blockers.extend(read_only_directories(&config));
         match configuration::check_files(&config) {
@@ -54,6 +58,20 @@ impl NodeChecks for BrokerChecks {
         }
         Ok(with_levels(findings))
     }
+}
+
+/// Kafka reads every properties file as Latin-1, but Klamm prefers UTF-8.
+fn read_differently(file: &[u8]) -> anyhow::Result<Vec<String>> {
+    let for_kafka = parse_properties(&String::from_iter(file.iter().copied().map(char::from)))?;
+    let own = parse_properties(&decode_properties(file)?)?;
+    let differing = own.into_iter().filter(|property| !for_kafka.contains(property));
+    let describe = |Property { line, key, .. }| {
+        format!(
+            "line {line}: Kafka reads {key} as Latin-1, and so has another value than Klamm; save the file without a \
+             byte order mark, and write Kafka's value with escapes such as \\u00c3\\u00a9 for é in UTF-8"
+        )
+    };
+    Ok(differing.map(describe).collect())
 }
 
 fn read_only_directories(config: &BrokerConfig) -> impl Iterator<Item = String> {
@@ -67,4 +85,16 @@ fn read_only_directories(config: &BrokerConfig) -> impl Iterator<Item = String> 
 fn with_levels(Findings { blockers, warnings }: Findings) -> Vec<(Level, String)> {
     let blockers = blockers.into_iter().map(|text| (Level::Blocker, text));
     blockers.chain(warnings.into_iter().map(|text| (Level::Warning, text))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_value_that_kafka_reads_differently_is_found() {
+        let count = |file: &[u8]| super::read_differently(file).unwrap().len();
+        assert_eq!(
+            ["# Zürich\na=\\u00a7".as_bytes(), b"a=made\xa7up", "a=made§up\nb=1".as_bytes()].map(count),
+            [0, 0, 1]
+        );
+    }
 }

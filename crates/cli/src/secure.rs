@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use klamm_broker::config::{BrokerConfig, HostPort, SecurityProtocol, Sources, parse_properties};
+use klamm_broker::config::{BrokerConfig, HostPort, Listener, SecurityProtocol, Sources, parse_properties};
 use klamm_broker::host::Host;
 use klamm_security::jaas::SCRAM_MODULE;
 use klamm_security::stores::Store;
@@ -34,6 +34,8 @@ pub const JAVA_CLIENT_FILE: &str = "client.properties";
 pub const KCAT_FILE: &str = "kcat.conf";
 /// A marker file that exists from when a password is generated until the cluster metadata contains it.
 const PASSWORD_PENDING_FILE: &str = "password-is-new";
+/// A file in the data directory with the path of the generated files.
+const MARKER_FILE: &str = ".klamm-secure";
 /// How long before its expiry a certificate is renewed.
 const RENEWAL_MS: i64 = 30 * 86_400_000;
 
@@ -47,7 +49,7 @@ pub struct SecureSetup {
 }
 
 /// Sets the umask so that only the owner can access new files. The umask is left alone if the existing data
-/// is accessible to others, because a backup job may rely on that.
+/// is accessible to its group, because a backup job may rely on that.
 fn keep_new_data_private(config: &BrokerConfig) {
     let existing = fs::metadata(config.metadata_log_dir.join("meta.properties"));
     if !existing.is_ok_and(|file| file.permissions().mode() & 0o077 != 0) {
@@ -56,6 +58,35 @@ fn keep_new_data_private(config: &BrokerConfig) {
 }
 
 impl SecureSetup {
+    /// Returns the directory with which `--secure` has protected this data, unless the settings protect it themselves.
+    pub fn remembered(config: &BrokerConfig) -> anyhow::Result<Option<PathBuf>> {
+        let marker = config.metadata_log_dir.join(MARKER_FILE);
+        let dir = match fs::read_to_string(&marker) {
+            Ok(text) if !config.has_authorizer => PathBuf::from(text.trim_end_matches('\n')),
+            Err(error) if marker.exists() => return Err(error).context(marker.display().to_string()),
+            _ => return Ok(None),
+        };
+
+        let has_own_listeners = config.layers.static_config.contains_key("listeners");
+        let is_protected =
+            |listener: &Listener| config.protocols[&listener.name] == SecurityProtocol::SaslSsl;
+        ensure!(
+            dir.join(CA_FILE).exists() && (!has_own_listeners || config.listeners.iter().all(is_protected)),
+            "this data was protected by --secure={}; start with that option and SASL_SSL listeners, or delete {} to \
+             serve it without a login",
+            dir.display(),
+            marker.display()
+        );
+        Ok(Some(dir))
+    }
+
+    /// The marker comes before any data, so that no crash can leave data without it.
+    fn remember(&self, data_dir: &Path) -> anyhow::Result<()> {
+        fs::create_dir_all(data_dir).with_context(|| format!("cannot create {}", data_dir.display()))?;
+        Self { dir: data_dir.to_owned(), ..self.clone() }
+            .write(MARKER_FILE, &format!("{}\n", self.dir.display()))
+    }
+
     /// Adds the secure defaults for all keys that `sources` does not set. Writes no files.
     pub fn configure(dir: &Path, sources: &mut Sources) -> anyhow::Result<Self> {
         let dir = std::path::absolute(dir)?;
@@ -101,6 +132,7 @@ impl SecureSetup {
         let advertised_hosts =
             config.listeners.iter().filter_map(|listener| Some(listener.advertised.as_ref()?.host.clone()));
         self.create_secrets(advertised_hosts.chain(host_name::canonical()).collect())?;
+        self.remember(&config.metadata_log_dir)?;
 
         let admin = scram::Hash::Sha512.user_change(ADMIN, &self.password, Host::real().random());
         config.bootstrap_users.admin = Some((admin, self.read(PASSWORD_PENDING_FILE)?.is_some()));

@@ -2,7 +2,7 @@
 //! signals.
 #![allow(clippy::disallowed_methods, reason = "this code is never simulated and starts the real host")]
 
-use std::io::Write as _;
+use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use anyhow::Context as _;
 use clap::Args;
 use klamm_broker::config::{self, BrokerConfig, HostPort, Image, Listener, SecurityProtocol, Sources};
 use klamm_broker::host::Host;
-use klamm_broker::{BrokerServer, ControllerServer, StartupProgress, http};
+use klamm_broker::{BrokerServer, ControllerServer, StartError, StartupProgress, http};
 use klamm_declaration::DeclarationFile;
 use klamm_http::HttpPort;
 use klamm_security::scram;
@@ -25,7 +25,9 @@ use crate::probe::{self, ProbeSocket};
 use crate::process::{raise_open_files_limit, shutdown_signal};
 use crate::secure::SecureSetup;
 use crate::supervised::Duties;
-use crate::{configuration, console, debug, dev_cluster, exporter, notify, registry, server_log, setup};
+use crate::{
+    configuration, console, debug, dev_cluster, exporter, metrics_access, notify, registry, server_log, setup,
+};
 
 /// Options of `klamm serve`.
 #[derive(Args)]
@@ -113,6 +115,8 @@ pub fn run(args: ServeArgs) -> anyhow::Result<ExitCode> {
         tracing::warn!(%error, "cannot write server.log in LOG_DIR; logging only to standard error");
     }
 
+    crate::process::hide_new_files();
+
     let collect_sources =
         if is_kafka_script { configuration::script_sources } else { configuration::sources };
     let sources = collect_sources(args.config.as_deref(), &args.set)?;
@@ -162,10 +166,18 @@ pub fn run(args: ServeArgs) -> anyhow::Result<ExitCode> {
 
 /// The other images run as other users, some as root, so their volumes often have another owner.
 fn with_owner_advice(error: anyhow::Error) -> anyhow::Error {
-    let text = klamm_commands::format_error(&error);
-    if !text.contains("Permission denied") || text.contains("cannot listen") {
+    let is_denied = |cause: &(dyn std::error::Error + 'static)| {
+        cause
+            .downcast_ref::<std::io::Error>()
+            .is_some_and(|error| error.kind() == ErrorKind::PermissionDenied)
+    };
+    let is_about_port = error.is::<klamm_http::ListenError>()
+        || matches!(error.downcast_ref(), Some(StartError::Listen { .. }));
+    if is_about_port || !error.chain().any(is_denied) {
         return error;
     }
+
+    let text = klamm_commands::format_error(&error);
     let user = rustix::process::getuid().as_raw();
     anyhow::anyhow!(
         "{text}; give the volume to user {user} with chown, run the container as its owner, or set KAFKA_LOG_DIRS \
@@ -207,11 +219,13 @@ async fn serve(
 
     let probes = ProbeSocket::bind_in(surroundings.image, &config);
     let closing_lines = closing_lines(&config, surroundings);
-    let exporter = exporter::PreparedExporter::bind(&config).await;
+    let exporter = exporter::PreparedExporter::bind(&config).await?;
     let registry = registry::PreparedRegistry::from_config(&config, &http_auth.port_settings).await?;
     let log_dirs = config.log_dirs.iter().map(|dir| absolute(dir)).collect::<Vec<_>>();
     let is_plaintext = config.protocols[&config.listeners[0].name] == SecurityProtocol::Plaintext;
     let listeners = config.listeners.clone();
+    let is_secured =
+        config.has_authorizer || listeners.iter().all(|listener| config.protocols[&listener.name].has_sasl());
 
     let start = BrokerServer::start(Host::real(), config, &progress);
     let server = tokio::select! { biased;
@@ -256,10 +270,16 @@ async fn serve(
         schemas,
     )?;
     if let Some(port) = &mut http_port {
+        let status = metrics_access::guard(
+            server.status().router(),
+            port.port(),
+            http_auth.authenticator(&server),
+            is_secured,
+        );
         let router = console
             .router()
             .merge(debug::router(&server, port.port(), http_auth.authenticator(&server)))
-            .fallback_service(server.status().router());
+            .fallback_service(status);
         if let Err(error) = port.serve(router).await {
             server.stop().await;
             return Err(error.into());
@@ -281,7 +301,7 @@ async fn serve(
         durability: server.durability(),
         start_ms: started.elapsed().as_millis(),
     };
-    let exporter_line = exporter.serve(server.kafka_metrics()).await;
+    let exporter_line = exporter.serve(server.kafka_metrics()).await?;
     announce(&(banner.render() + &applied_line + &exporter_line + &closing_lines));
 
     wait_for_stop(&server, &probes, &mut signals).await?;
@@ -343,7 +363,7 @@ async fn serve_controller(
     started: Instant,
 ) -> anyhow::Result<ExitCode> {
     let probes = ProbeSocket::bind_in(surroundings.image, config);
-    let exporter = exporter::PreparedExporter::bind(config).await;
+    let exporter = exporter::PreparedExporter::bind(config).await?;
     let start = ControllerServer::start(config, progress);
     let server = tokio::select! { biased;
         server = probes.respond_during(start, || probe::starting(&progress.text())) => server?,
@@ -368,7 +388,7 @@ async fn serve_controller(
         started.elapsed().as_millis(),
         absolute(&config.metadata_log_dir),
     );
-    let exporter_line = exporter.serve(server.kafka_metrics()).await;
+    let exporter_line = exporter.serve(server.kafka_metrics()).await?;
     announce(&(text + &exporter_line + &closing_lines(config, surroundings)));
 
     tokio::select! {
@@ -406,8 +426,17 @@ fn load_config(
     args: &ServeArgs,
     mut sources: Sources,
 ) -> anyhow::Result<(BrokerConfig, Option<SecureSetup>)> {
-    let secure = args.secure.as_deref().map(|dir| SecureSetup::configure(dir, &mut sources)).transpose()?;
-    let config::LoadedConfig { mut config, warnings } = configuration::load(&sources)?;
+    let mut secure =
+        args.secure.as_deref().map(|dir| SecureSetup::configure(dir, &mut sources)).transpose()?;
+    let mut loaded = configuration::load(&sources)?;
+    if secure.is_none()
+        && let Some(dir) = SecureSetup::remembered(&loaded.config)?
+    {
+        secure = Some(SecureSetup::configure(&dir, &mut sources)?);
+        loaded = configuration::load(&sources)?;
+    }
+
+    let config::LoadedConfig { mut config, warnings, .. } = loaded;
     for warning in &warnings {
         tracing::warn!("{warning}");
     }

@@ -122,6 +122,7 @@ fn format(args: &FormatArgs) -> Result<()> {
         config.bootstrap_users.for_new_cluster.push(user);
     }
 
+    crate::process::hide_new_files();
     match klamm_broker::format_directories(&config, &args.cluster_id, &features)? {
         Formatting::Done => println!("Formatted the directories for cluster {}.", args.cluster_id),
         Formatting::AlreadyFormatted(path) if args.ignore_formatted => {

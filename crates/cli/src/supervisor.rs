@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::process::{ExitStatus, Stdio};
 use std::task::Poll;
@@ -55,6 +55,26 @@ pub struct Process {
 pub struct EarlyExit(pub usize);
 
 impl Node {
+    /// Returns one node below `data` for each client port. The nodes take the HTTP and registry ports while those last.
+    pub fn all(
+        data: &Path,
+        [ports, http_ports, registry_ports]: [Vec<ReservedPort>; 3],
+        reserve_controller_port: &dyn Fn() -> anyhow::Result<ReservedPort>,
+    ) -> anyhow::Result<Vec<Self>> {
+        let [mut http_ports, mut registry_ports] = [http_ports, registry_ports].map(Vec::into_iter);
+        let node = |(number, port)| {
+            Ok(Self {
+                number,
+                port,
+                http_port: http_ports.next(),
+                registry_port: registry_ports.next(),
+                controller_port: reserve_controller_port()?,
+                data: data.join(format!("node-{number}")),
+            })
+        };
+        (1..).zip(ports).map(node).collect()
+    }
+
     /// Returns the settings that make this node one of `all`. The node with the number 1 gets the ID `first_id`.
     pub fn settings(&self, all: &[Self], listener_name: &str, first_id: usize) -> BTreeMap<String, String> {
         let id = |node: &Self| node.number - 1 + first_id;

@@ -258,13 +258,6 @@ impl Error {
         }
     }
 
-    /// The former name of [`Error::root_cause`].
-    #[deprecated(note = "renamed to `root_cause`")]
-    #[must_use]
-    pub fn root(&self) -> &Self {
-        self.root_cause()
-    }
-
     /// Returns the Kafka error code if the [root cause](Self::root_cause) is an error response from a broker.
     ///
     /// # Examples

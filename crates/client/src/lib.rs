@@ -48,7 +48,3 @@ pub use crate::record::{EncodedRecord, Header, Record, RecordMetadata};
 pub use crate::records::{ConsumedRecord, Iter, OwnedRecord, Records};
 pub use crate::share::{ShareConsumer, ShareConsumerBuilder, ShareHandle};
 pub use crate::transaction::{CommitError, PendingCommit, Transaction, TransactionalProducer};
-
-/// The former name of [`PendingCommit`].
-#[deprecated(note = "renamed to `PendingCommit`")]
-pub type Undecided<'p> = PendingCommit<'p>;

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use klamm_protocol::messages::streams_group_heartbeat::StreamsGroupHeartbeatRequest;
+use klamm_protocol::offset_times::{EARLIEST, LATEST};
 
 use crate::bootstrap::Bootstrap;
 use crate::config::{ConfigValues, Properties, Role};
@@ -18,7 +19,6 @@ use crate::consumer::Consumer;
 use crate::consumer::task::Shared;
 pub use crate::core::consumer::custom_assignor::CustomAssignor;
 pub use crate::core::consumer::member::streams::{TaskAssignment, TaskOffsets, TaskSet};
-use crate::core::consumer::positions::{EARLIEST, LATEST};
 use crate::core::consumer::state::Event;
 pub use crate::core::producer::receipt::Refusal;
 use crate::core::producer::receipt::{Delivery, Outcome};

@@ -3,13 +3,13 @@
 use anyhow::Result;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
-use klamm_admin::acls::{Role, check_principal, principal};
+use klamm_admin::acls::{Role, mistake_in, principal};
 use klamm_client::admin::{Acl, AclFilter, AdminResults, Operation, PatternType, Permission, ResourceType};
 use klamm_util::ordered::CollectOrdered;
 
-use crate::exit::usage_error;
-use crate::report::row;
-use crate::session::{Consent, Session};
+use crate::support::exit::usage_error;
+use crate::support::report::row;
+use crate::support::session::{Consent, Session};
 
 #[derive(Subcommand)]
 pub enum AclCommand {
@@ -138,11 +138,6 @@ impl AclArgs {
     }
 
     fn acls(&self) -> Result<Vec<Acl>> {
-        // Filters accept any spelling, so that a misspelled ACL can be found and removed.
-        for principal in self.allow.iter().chain(&self.deny) {
-            check_principal(principal).map_err(usage_error)?;
-        }
-
         let to_acl = |filter: AclFilter| {
             Some(Acl {
                 resource_type: filter.resource_type?,
@@ -154,13 +149,15 @@ impl AclArgs {
                 permission: filter.permission?,
             })
         };
-        let acls: Option<_> = self.filters(PatternType::Literal)?.into_iter().map(to_acl).collect();
-        acls.ok_or_else(|| {
+        let acls: Option<Vec<_>> = self.filters(PatternType::Literal)?.into_iter().map(to_acl).collect();
+        let acls = acls.ok_or_else(|| {
             usage_error(
                 "specify a principal (--allow, --deny), an operation (--operation, --as) and a resource \
              (--topic, --group, --transactional-id, --cluster)",
             )
-        })
+        })?;
+        // Filters accept any spelling, so that a misspelled ACL can be found and removed.
+        acls.iter().find_map(mistake_in).map_or(Ok(acls), |mistake| Err(usage_error(mistake)))
     }
 }
 

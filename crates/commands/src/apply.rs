@@ -1,6 +1,5 @@
 //! `klamm apply` and `klamm export`.
 
-use std::io::Write as _;
 use std::path::PathBuf;
 
 use anyhow::{Result, anyhow, ensure};
@@ -11,11 +10,11 @@ use klamm_declaration::{
     Applier, ApplyError, Change, DeclarationFile, Export, Plan, PlanOptions, Problems, hides_topics,
 };
 
-use crate::exit::usage_error;
 use crate::inventory::Tool;
-use crate::name_filters::Topics;
-use crate::report::{counted, printable, row};
-use crate::session::{Consent, Options, Session};
+use crate::support::exit::usage_error;
+use crate::support::name_filters::Topics;
+use crate::support::report::{counted, printable, row};
+use crate::support::session::{Consent, Options, Session};
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -141,7 +140,7 @@ fn show(plan: &Plan, file: &DeclarationFile, session: &mut Session) {
 
 pub(crate) async fn export(args: ExportArgs, session: &mut Session) -> Result<()> {
     let admin = session.admin().await?;
-    let topics = args.topics.strict_filter()?;
+    let topics = args.topics.filter()?;
     let Export { declaration, mut omissions } = Export::read(&admin, &|name| topics.contains(name)).await?;
     if topics.selects_any_name() && hides_topics(&admin).await? {
         omissions.insert(
@@ -163,5 +162,5 @@ pub(crate) fn print_declaration(text: &str, session: &mut Session) -> Result<()>
         session.report.table("export", "toml", [row![text]]);
         return Ok(());
     }
-    Ok(std::io::stdout().write_all(text.as_bytes())?)
+    Ok(crate::support::terminal::print_stdout(text)?)
 }

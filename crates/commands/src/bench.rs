@@ -11,11 +11,11 @@ use futures_util::future::try_join_all;
 use klamm_client::{Consumer, Event, Partitions, Position, Producer, Properties, Record};
 use tokio::time::Instant;
 
-use crate::exit::interruption;
-use crate::load::{Latencies, Pacer, Values, parse_rate};
-use crate::progress::Progress;
-use crate::report::row;
-use crate::session::Session;
+use crate::support::exit::interruption;
+use crate::support::load::{Latencies, Pacer, Values, parse_rate};
+use crate::support::progress::Progress;
+use crate::support::report::row;
+use crate::support::session::Session;
 
 #[derive(Subcommand)]
 pub enum BenchCommand {
@@ -45,7 +45,7 @@ pub struct LoadArgs {
     #[command(flatten)]
     size: BenchArgs,
     /// The size of each value, such as 100 or 1.5KiB.
-    #[arg(long = "size", value_name = "BYTES", default_value_t = 100, value_parser = crate::load::parse_value_size)]
+    #[arg(long = "size", value_name = "BYTES", default_value_t = 100, value_parser = crate::support::load::parse_value_size)]
     value_bytes: u64,
     /// Records per second, summed over all clients [default: unlimited]
     #[arg(long, value_parser = parse_rate)]
@@ -126,7 +126,7 @@ pub(crate) async fn run(command: BenchCommand, session: &mut Session) -> Result<
 
 impl LoadArgs {
     async fn connect(&self, properties: &Properties) -> Result<Vec<Producer>> {
-        let properties = crate::session::with_flags(
+        let properties = crate::support::session::with_flags(
             properties.clone(),
             [("acks", self.acks.as_deref()), ("compression.type", self.compression.as_deref())],
         );

@@ -1,6 +1,7 @@
 //! `klamm cluster`.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU64;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -10,16 +11,16 @@ use klamm_client::admin::{AdminResults, Reassignment, Upgrade};
 use klamm_client::{Admin, ErrorCode, Partitions, TopicPartition};
 use klamm_util::ordered::CollectOrdered;
 
-use crate::exit::{Interrupted, interruption};
-use crate::moves::{self, DeleteRates};
 use crate::operations::controller::{self, ControllerCommand};
 use crate::operations::mover::MoveOptions;
-use crate::operations::throttle::parse_rate_or_zero;
+use crate::operations::throttle::parse_rate;
 use crate::operations::verify::Verify;
 use crate::operations::{election, health, nodes, placement};
-use crate::report::row;
-use crate::session::{Consent, Selection, Session, key_value, partitions_of, read_text};
-use crate::spec::{InvalidValue, now_ms};
+use crate::support::exit::{Interrupted, interruption};
+use crate::support::moves::{self, DeleteRates};
+use crate::support::report::row;
+use crate::support::session::{Consent, Selection, Session, key_value, partitions_of, read_text};
+use crate::support::spec::{InvalidValue, now_ms};
 
 #[derive(Subcommand)]
 pub enum ClusterCommand {
@@ -153,8 +154,8 @@ pub struct Reassign {
     topics: Vec<Selection>,
     /// Limit replication to this many bytes per second, such as 50MiB. Waits for the reassignment to finish and then
     /// removes the throttle.
-    #[arg(long, value_name = "RATE", value_parser = parse_rate_or_zero, requires = "how", conflicts_with = "cancel")]
-    throttle: Option<u64>,
+    #[arg(long, value_name = "RATE", value_parser = parse_rate, requires = "how", conflicts_with = "cancel")]
+    throttle: Option<NonZeroU64>,
     /// Wait until the reassignment has finished.
     #[arg(long, requires = "how")]
     wait: bool,
@@ -442,7 +443,9 @@ impl Reassign {
         session.report.table(
             "dirs",
             "broker new_path partitions",
-            dirs.iter().map(|((id, path), partitions)| row![id, path, crate::report::to_strings(partitions)]),
+            dirs.iter().map(|((id, path), partitions)| {
+                row![id, path, crate::support::report::to_strings(partitions)]
+            }),
         );
 
         if self.consent.dry_run {
@@ -487,7 +490,7 @@ impl Reassign {
         session: &mut Session,
     ) -> Result<()> {
         let replaced_rates = match self.throttle {
-            Some(rate) => Some(moves::throttle(admin, current, &plan, rate).await?),
+            Some(rate) => Some(moves::throttle(admin, current, &plan, rate.get()).await?),
             None => None,
         };
 

@@ -5,14 +5,14 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
-use klamm_admin::risks;
+use klamm_admin::deletions::count_endangered;
+use klamm_admin::risks::{self, Concern, Risk};
 use klamm_client::Admin;
 use klamm_client::admin::{ConfigChange, ConfigKind, ConfigResource};
-use klamm_protocol::schedule::{DELIVERY_LIMIT_SETTING, RETRY_BACKOFF_SETTING, unused_delays};
 use klamm_util::ordered::{CollectOrdered, singleton};
 
-use crate::report::row;
-use crate::session::{Consent, Options, Session, setting};
+use crate::support::report::{counted, row};
+use crate::support::session::{Consent, Options, Session, setting};
 
 /// The subcommands of `klamm config` that connect to a cluster.
 #[derive(Subcommand)]
@@ -74,7 +74,7 @@ struct ConfigTarget {
     /// Have the broker validate the change without applying it.
     #[arg(long)]
     dry_run: bool,
-    /// Do not ask before a change that can delete or lose records.
+    /// Make a change that deletes existing records without asking.
     #[arg(short, long, conflicts_with = "dry_run")]
     yes: bool,
 }
@@ -82,10 +82,11 @@ struct ConfigTarget {
 impl ConfigTarget {
     async fn change(self, changes: Changes, admin: &Admin, session: &mut Session) -> Result<()> {
         let resource = resource(self.kind, &self.name);
-        let concerns = risks::of_settings(admin, &resource, &changes).await;
         // A change that the broker would reject needs no question, and fails below.
+        let concerns = risks::of_settings(admin, &resource, &changes).await;
         if !concerns.is_empty() && validate(&resource, &changes, admin).await.is_ok() {
-            session.confirm_risks(&concerns, Consent { yes: self.yes, dry_run: self.dry_run })?;
+            let consent = Consent { yes: self.yes, dry_run: self.dry_run };
+            confirm(&resource, &changes, &concerns, consent, admin, session).await?;
         }
         apply(resource, changes, self.dry_run, admin, session).await
     }
@@ -160,6 +161,31 @@ async fn get(Get { kind, name, keys, all, .. }: Get, admin: &Admin, session: &mu
     Ok(())
 }
 
+/// Names the risks of a change. If it would delete existing records, this fails unless the user agrees.
+pub(crate) async fn confirm(
+    resource: &ConfigResource,
+    changes: &Changes,
+    concerns: &[Concern],
+    consent: Consent,
+    admin: &Admin,
+    session: &mut Session,
+) -> Result<()> {
+    concerns.iter().for_each(|concern| tracing::warn!("{concern}"));
+    if concerns.iter().all(|concern| concern.risk != Risk::DeletesRecords) {
+        return Ok(());
+    }
+
+    let records = match count_endangered(admin, resource, changes).await {
+        Ok(0) => return Ok(()),
+        Ok(count) => format!("up to {}", counted(count, "existing record")),
+        Err(error) => format!("an unknown number of existing records ({error})"),
+    };
+    if consent.yes || consent.dry_run {
+        tracing::warn!("this change deletes {records}");
+    }
+    session.confirm(consent, &format!("delete {records}")).map(drop)
+}
+
 pub(crate) async fn validate(resource: &ConfigResource, changes: &Changes, admin: &Admin) -> Result<()> {
     Ok(admin.dry_run().alter_configs(singleton((resource.clone(), changes.clone()))).await?.one()?)
 }
@@ -181,25 +207,10 @@ pub(crate) async fn apply(
     admin: &Admin,
     session: &mut Session,
 ) -> Result<()> {
-    let changes_retries =
-        [RETRY_BACKOFF_SETTING, DELIVERY_LIMIT_SETTING].iter().any(|key| changes.contains_key(*key));
-    let changes = singleton((resource.clone(), changes));
+    let changes = singleton((resource, changes));
     match is_dry_run {
         true => session.report.done("would change", admin.dry_run().alter_configs(changes).await?),
         false => session.report.done("changed", admin.alter_configs(changes).await?),
     }
-
-    if changes_retries
-        && !is_dry_run
-        && let Some(mistake) = retry_mistake(resource, admin).await
-    {
-        tracing::warn!("{mistake}");
-    }
     Ok(())
-}
-
-async fn retry_mistake(group: ConfigResource, admin: &Admin) -> Option<String> {
-    let entries = admin.describe_configs([group]).await.ok()?.one().ok()?;
-    let value = |key: &str| entries.get(key)?.value.as_deref();
-    unused_delays(value(RETRY_BACKOFF_SETTING)?, value(DELIVERY_LIMIT_SETTING)?.parse().ok()?)
 }

@@ -7,9 +7,9 @@ use clap::Subcommand;
 use klamm_client::{Bootstrap, Properties};
 use serde_json::json;
 
-use crate::contexts::Contexts;
-use crate::report::{Report, row};
-use crate::session::{Output, setting};
+use crate::support::contexts::Contexts;
+use crate::support::report::{Report, row};
+use crate::support::session::{Output, setting};
 
 /// These keys name the Java classes of one application. They have nothing to do with connecting to a cluster.
 const APPLICATION_KEYS: [&str; 5] =
@@ -98,7 +98,9 @@ fn stored_form(properties: &Properties) -> Result<toml::Table> {
     let mut unknown = Bootstrap::from(without_classes).check()?;
     unknown.extend(classes.map(str::to_owned));
     for key in &unknown {
-        crate::exit::print_stderr(format_args!("klamm: ignored {key}, which this client does not support"));
+        crate::support::exit::print_stderr(format_args!(
+            "klamm: ignored {key}, which this client does not support"
+        ));
     }
 
     let mut table = toml::Table::new();

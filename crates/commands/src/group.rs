@@ -2,7 +2,6 @@
 //! share group, the start offset takes the place of the committed offset.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail};
@@ -13,13 +12,14 @@ use klamm_client::admin::{GroupDescription, GroupMember};
 use klamm_client::{Admin, Error, ErrorCode, Partitions, Position, TopicPartition};
 use klamm_util::ordered::CollectOrdered;
 
-use crate::exit::{format_error, usage_error};
 use crate::redrive::Redrive;
-use crate::report::{printable, row, to_strings};
-use crate::session::{Consent, Selection, Session, partitions_of, read_text};
-use crate::spec::{self, OffsetSpec};
-use crate::streams::application::warn_that_state_stays;
-use crate::{monitor, offsets_file, scheduled};
+use crate::scheduled;
+use crate::streams::application::check_has_no_state;
+use crate::support::exit::{format_error, usage_error};
+use crate::support::report::{printable, row, to_strings};
+use crate::support::session::{Consent, Selection, Session, partitions_of, read_text};
+use crate::support::spec::{self, OffsetSpec};
+use crate::support::{monitor, offsets_file};
 
 #[derive(Subcommand)]
 pub enum GroupCommand {
@@ -54,6 +54,9 @@ pub enum GroupCommand {
         /// Delete only the offsets of this topic.
         #[arg(long = "topic", value_name = "TOPIC[:0,1]")]
         topics: Vec<Selection>,
+        /// Go ahead even if the group is a streams application, whose state then counts records twice.
+        #[arg(long)]
+        keep_state: bool,
         #[command(flatten)]
         consent: Consent,
     },
@@ -103,6 +106,9 @@ pub struct Reset {
     /// The topics or partitions to reset [default: all that the group has offsets for]
     #[arg(long = "topic", value_name = "TOPIC[:0,1]")]
     topics: Vec<Selection>,
+    /// Go ahead even if the group is a streams application, whose state then counts records twice.
+    #[arg(long)]
+    keep_state: bool,
     #[command(flatten)]
     consent: Consent,
 }
@@ -129,6 +135,10 @@ struct Lag {
 
 pub(crate) async fn run(command: GroupCommand, session: &mut Session) -> Result<()> {
     let admin = session.admin().await?;
+    if let GroupCommand::Delete { groups, keep_state: false, .. } = &command {
+        check_has_no_state(&admin, groups).await?;
+    }
+
     match command {
         GroupCommand::List(filter) => show(&[], &filter, None, &admin, session).await,
         GroupCommand::Describe { groups, filter, members } => {
@@ -138,19 +148,18 @@ pub(crate) async fn run(command: GroupCommand, session: &mut Session) -> Result<
         GroupCommand::Export { group, topics } => export(&group, &topics, &admin, session).await,
         GroupCommand::Redrive(redrive) => Box::pin(redrive.run(&admin, session)).await,
         GroupCommand::Reset(reset) => reset.run(&admin, session).await,
-        GroupCommand::Delete { groups, topics, consent } if topics.is_empty() => {
+        GroupCommand::Delete { groups, topics, consent, .. } if topics.is_empty() => {
             session.report.table(
                 "plan",
                 "group",
                 groups.iter().filter(|_| !consent.yes).map(|group| row![group]),
             );
-            warn_that_state_stays(&admin, &groups).await;
             if session.confirm(consent, "delete these groups and their offsets")? {
                 session.report.done("deleted", admin.delete_groups(groups).await?);
             }
             Ok(())
         }
-        GroupCommand::Delete { groups, topics, consent } => {
+        GroupCommand::Delete { groups, topics, consent, .. } => {
             delete_offsets(groups, topics, consent, &admin, session).await
         }
     }
@@ -180,7 +189,6 @@ async fn delete_offsets(
         "group partitions",
         groups.iter().filter(|_| !consent.yes).map(|group| row![group, to_strings(&partitions)]),
     );
-    warn_that_state_stays(admin, &groups).await;
     if !session.confirm(consent, "delete these offsets")? {
         return Ok(());
     }
@@ -381,6 +389,9 @@ async fn lags(
     let mut lags: Lags = groups.iter().map(initial_lags).collect_ordered();
 
     let partitions: Partitions = lags.values().flat_map(BTreeMap::keys).cloned().collect_ordered();
+    let topics =
+        admin.describe_topics(lags.values().flat_map(BTreeMap::keys).map(|name| &*name.topic)).await?;
+    let partitions = session.without_leaderless(partitions, &topics.successes());
     let (starts, ends) = tokio::try_join!(
         admin.offsets(partitions.clone(), Position::Beginning),
         admin.offsets(partitions, Position::End)
@@ -479,7 +490,11 @@ impl Reset {
                 ]
             }),
         );
-        warn_that_state_stays(admin, std::slice::from_ref(group)).await;
+        let goes_back =
+            new_offsets.iter().any(|(partition, new)| current.get(partition).is_some_and(|old| new < old));
+        if goes_back && !self.keep_state {
+            check_has_no_state(admin, std::slice::from_ref(group)).await?;
+        }
 
         if session.confirm(self.consent, "set these offsets")? {
             session.report.done("reset", set_positions(admin, group, is_share, new_offsets).await?);
@@ -514,7 +529,7 @@ async fn export(group: &str, topics: &[Selection], admin: &Admin, session: &mut 
             format!("{},{},{offset}\n", topic_partition.topic, topic_partition.partition)
         })
         .collect();
-    Ok(std::io::stdout().write_all(lines.as_bytes())?)
+    Ok(crate::support::terminal::print_stdout(lines)?)
 }
 
 fn read_offsets(path: &Path, group: &str) -> Result<BTreeMap<TopicPartition, i64>> {

@@ -2,8 +2,8 @@
 //!
 //! The list is `inventory.txt`. The commands name what they leave out from it, and the manual's table is generated from it.
 
-use crate::report::row;
-use crate::session::Session;
+use crate::support::report::row;
+use crate::support::session::Session;
 
 const INVENTORY: &str = include_str!("inventory.txt");
 

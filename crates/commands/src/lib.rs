@@ -6,7 +6,6 @@
 //! authenticate, 4 for partial success, and 130 for an interruption.
 
 mod acl;
-mod advice;
 mod apply;
 mod backup;
 mod bench;
@@ -15,32 +14,19 @@ mod config;
 mod connector;
 mod consume;
 mod context;
-mod contexts;
-mod exit;
 mod group;
 mod inventory;
 pub mod kafka;
-mod load;
 mod mirror;
-mod monitor;
-mod moves;
-mod name_filters;
-mod numbers;
-mod offsets_file;
 mod operations;
 mod produce;
-mod progress;
 mod quota;
 mod redrive;
 mod remote;
-mod report;
 mod scheduled;
 mod schema;
-mod schemas;
-mod session;
-pub mod spec;
 mod streams;
-mod terminal;
+mod support;
 mod token;
 mod topic;
 mod transaction;
@@ -55,11 +41,14 @@ pub use klamm_admin::sizes::expand_size;
 pub use crate::apply::explain_apply_error;
 pub use crate::backup::BackupCommand;
 pub use crate::config::ConfigCommand;
-pub use crate::contexts::context_properties;
-pub use crate::exit::format_error;
 pub use crate::operations::migration::{Level, MigrateCommand, NodeChecks, Target};
 pub use crate::remote::RemoteCommand;
-use crate::session::{Options, Session};
+pub use crate::support::contexts::context_properties;
+use crate::support::exit;
+pub use crate::support::exit::format_error;
+use crate::support::session::{Options, Session};
+pub use crate::support::spec;
+pub use crate::support::terminal::print_stdout;
 
 /// A command that talks to a cluster.
 #[derive(Subcommand)]

@@ -6,10 +6,10 @@ use klamm_admin::sizes::expand_size;
 use klamm_client::admin::QuotaEntity;
 use klamm_util::ordered::{CollectOrdered, singleton};
 
-use crate::exit::usage_error;
-use crate::report::row;
-use crate::session::{Session, key_value};
-use crate::spec::InvalidValue;
+use crate::support::exit::usage_error;
+use crate::support::report::row;
+use crate::support::session::{Session, key_value};
+use crate::support::spec::InvalidValue;
 
 #[derive(Subcommand)]
 pub enum QuotaCommand {

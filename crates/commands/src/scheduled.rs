@@ -12,9 +12,9 @@ use klamm_client::{Admin, ErrorCode, Record, TopicPartition};
 use klamm_protocol::schedule::{ENABLE_SETTING, MARKER_SETTING, schedule_topic_of, target_of};
 
 pub(crate) use self::pending::ListPending;
-use crate::report::{counted, row};
-use crate::session::Session;
-use crate::spec;
+use crate::support::report::{counted, row};
+use crate::support::session::Session;
+use crate::support::spec;
 
 /// The flags of `klamm produce` that schedule its records.
 #[derive(Args)]
@@ -76,14 +76,7 @@ pub(crate) async fn show(topics: &[&str], admin: &Admin, session: &mut Session) 
 /// Says what becomes of the pending records when `topics` are deleted.
 pub(crate) async fn warn_before_deletion(topics: &[&str], admin: &Admin) {
     for (schedule, count) in totals(topics, admin).await {
-        let records = counted(count, "pending record");
-        if topics.contains(&&*schedule) {
-            tracing::warn!("this discards {records} in {schedule}");
-        } else {
-            tracing::warn!(
-                "{schedule} keeps {records} for the next topic of that name; to discard them, run `klamm topic delete {schedule}`"
-            );
-        }
+        tracing::warn!("this discards {} in {schedule}", counted(count, "pending record"));
     }
 }
 

@@ -1,6 +1,5 @@
 //! `klamm schema`, which manages the subjects of any registry that implements Confluent's API.
 
-use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
@@ -12,11 +11,11 @@ use klamm_http::lenient::{from_object, or_default};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::exit::usage_error;
-use crate::report::row;
-use crate::schemas::{SchemaKind, UNKNOWN_SUBJECT, connect_registry};
-use crate::session::{Consent, Options, Session, read_text};
-use crate::spec::InvalidValue;
+use crate::support::exit::usage_error;
+use crate::support::report::row;
+use crate::support::schemas::{SchemaKind, UNKNOWN_SUBJECT, connect_registry};
+use crate::support::session::{Consent, Options, Session, read_text};
+use crate::support::spec::InvalidValue;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -161,7 +160,7 @@ pub(crate) async fn run(command: SchemaCommand, session: &mut Session) -> Result
                 .schema
                 .context("the schema registry's response has no schema")?;
             let text = if session.report.is_json { &response.to_string() } else { text.trim_end() };
-            Ok(writeln!(std::io::stdout(), "{text}")?)
+            Ok(crate::support::terminal::print_stdout(format!("{text}\n"))?)
         }
         SchemaAction::Register(submission) => submission.register(&registry, session).await,
         SchemaAction::Check { submission, version } => submission.check(&registry, version, session).await,

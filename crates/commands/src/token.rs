@@ -9,9 +9,9 @@ use klamm_admin::format::iso_time;
 use klamm_client::Admin;
 use klamm_client::admin::DelegationToken;
 
-use crate::report::row;
-use crate::session::Session;
-use crate::spec;
+use crate::support::report::row;
+use crate::support::session::Session;
+use crate::support::spec;
 
 #[derive(Subcommand)]
 pub enum TokenCommand {

@@ -6,7 +6,8 @@ use std::num::NonZeroUsize;
 use anyhow::{Context as _, Result};
 use clap::{Args, Subcommand};
 use klamm_admin::risks;
-use klamm_admin::topics::{Role, Roles, is_internal};
+use klamm_admin::settings::DESCRIBED_MAX;
+use klamm_admin::topics::{Roles, is_internal};
 use klamm_client::admin::{
     AdminResults, ConfigEntry, ConfigKind, ConfigResource, ConfigSource, LogDir, NewPartitions,
     PartitionDescription, ReplicaSize, TopicDescription,
@@ -16,16 +17,19 @@ use klamm_util::ordered::CollectOrdered;
 use regex::Regex;
 
 use crate::config;
-use crate::exit::usage_error;
 use crate::operations::mover::MoveOptions;
 use crate::operations::placement::set_replication_factor;
-use crate::report::row;
 use crate::scheduled::{self, ListPending};
-use crate::session::{Consent, Selection, Session, anchored, partitions_of, setting};
-use crate::spec::OffsetSpec;
+use crate::support::exit::usage_error;
+use crate::support::report::row;
+use crate::support::session::{Consent, Selection, Session, anchored, partitions_of, setting};
+use crate::support::spec::OffsetSpec;
 
 /// The options of `alter` that cannot be combined with a change of the replication factor.
 const SETTINGS: [&str; 3] = ["partitions", "replica_assignment", "configs"];
+
+/// The inherited settings that the output depends on. Keeping all of them would take 25 KiB for each topic.
+const SHOWN_DEFAULTS: [&str; 2] = ["min.insync.replicas", "remote.storage.enable"];
 
 #[derive(Subcommand)]
 pub enum TopicCommand {
@@ -68,7 +72,7 @@ pub enum TopicCommand {
     Delete {
         #[arg(value_name = "TOPIC", required_unless_present = "matching")]
         topics: Vec<String>,
-        /// Delete all topics whose whole name matches REGEX, except internal topics and the schema registry's.
+        /// Delete all topics whose whole name matches REGEX, except internal topics and those of the schema registry and of Connect.
         #[arg(long = "match", value_name = "REGEX", value_parser = anchored, conflicts_with = "topics")]
         matching: Option<Regex>,
         /// Succeed even if a topic does not exist.
@@ -265,7 +269,7 @@ async fn delete(
 
     let roles = Roles::fetch(admin).await;
     selected.retain(|name, _| {
-        let is_skipped = selection.matching.is_some() && roles.of(name).is_some_and(Role::is_protected);
+        let is_skipped = selection.matching.is_some() && roles.of(name).is_some();
         if let Some(concern) = risks::of_deletion(&roles, name) {
             let note = if is_skipped { "; it is kept, unless you delete it by its name" } else { "" };
             tracing::warn!("{concern}{note}");
@@ -310,6 +314,16 @@ async fn trim(
     session: &mut Session,
 ) -> Result<()> {
     let partitions = partitions_of(admin, std::slice::from_ref(&selection)).await?;
+
+    let resource = ConfigResource::new(ConfigKind::Topic, &selection.topic);
+    let entries =
+        admin.describe_config_keys(vec![resource], &["cleanup.policy"]).await?.one().unwrap_or_default();
+    if entries.values().filter_map(|entry| entry.value.as_deref()).any(|policy| policy.trim() == "compact") {
+        anyhow::bail!(
+            "{} is compacted, so it cannot be trimmed; delete keys with tombstones, or first set cleanup.policy=compact,delete",
+            selection.topic
+        );
+    }
 
     // An offset beyond the end is probably a mistake, and must not be taken to mean all records.
     let before = match before {
@@ -404,7 +418,7 @@ impl TopicSettings {
             let concern = risks::of_more_partitions(&Roles::fetch(admin).await, &topic.name);
             concerns.push(concern.with_context(|| topic.name.clone())?);
         }
-        session.confirm_risks(&concerns, consent)?;
+        config::confirm(&resource, &changes, &concerns, consent, admin, session).await?;
 
         if let Some(count) = count {
             let new_partitions = [NewPartitions {
@@ -466,20 +480,24 @@ impl ListArgs {
     ) -> Result<Details> {
         let needs_min_isr = self.under_min_isr || self.at_min_isr;
         let names = topics.keys().filter(|_| view == View::Detailed || needs_min_isr);
-        let configs =
-            admin.describe_configs(names.map(|name| ConfigResource::new(ConfigKind::Topic, name))).await?;
-        // A user who may describe a topic but not its configuration still gets the rest of the output.
-        let configs =
-            if needs_min_isr { session.report.keep_successes(configs) } else { configs.successes() };
+        let resources = Vec::from_iter(names.map(|name| ConfigResource::new(ConfigKind::Topic, name)));
+        let mut configs = BTreeMap::new();
+        for chunk in resources.chunks(DESCRIBED_MAX) {
+            let described = admin.describe_configs(chunk.to_vec()).await?;
+            // A user who may describe a topic but not its configuration still gets the rest of the output.
+            let described =
+                if needs_min_isr { session.report.keep_successes(described) } else { described.successes() };
+            for (resource, mut entries) in described {
+                entries.retain(|key, entry| {
+                    entry.source == ConfigSource::Topic || SHOWN_DEFAULTS.contains(&&**key)
+                });
+                configs.insert(resource, entries);
+            }
+        }
 
-        let led = topics
-            .values()
-            .filter(|_| self.offsets)
-            .flat_map(|topic| topic.topic_partitions().zip(&topic.partitions))
-            .filter(|(_, partition)| partition.leader.is_some());
-        let offset_ranges =
-            offset_ranges(admin, led.map(|(topic_partition, _)| topic_partition).collect_ordered(), session)
-                .await?;
+        let wanted = topics.values().filter(|_| self.offsets).flat_map(TopicDescription::topic_partitions);
+        let led = session.without_leaderless(wanted.collect_ordered(), topics);
+        let offset_ranges = offset_ranges(admin, led, session).await?;
 
         let mut tiering =
             configs.values().filter_map(|config| config.get("remote.storage.enable")?.value.as_deref());
@@ -506,7 +524,7 @@ impl ListArgs {
             let isr_min = details.min_isr(name).unwrap_or(1);
 
             let rows_before = partition_rows.len();
-            let mut records = 0_i64;
+            let mut records = Some(0_i64);
             let mut size_bytes = 0_i64;
             for (topic_partition, partition) in topic
                 .topic_partitions()
@@ -527,7 +545,7 @@ impl ListArgs {
                     ]);
                 }
 
-                records += range.map_or(0, |(start, end)| end - start);
+                records = records.zip(range).map(|(sum, (start, end))| sum + end - start);
                 size_bytes += size.unwrap_or(0);
                 partition_rows.push(self.select_columns(
                     row![name, partition.partition, partition.leader, partition.replicas, partition.isr],

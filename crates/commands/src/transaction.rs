@@ -7,9 +7,9 @@ use clap::Subcommand;
 use klamm_client::{Admin, TopicPartition};
 use klamm_util::ordered::singleton;
 
-use crate::report::{row, to_strings};
-use crate::session::{Consent, Selection, Session, partitions_of};
-use crate::spec::{self, now_ms};
+use crate::support::report::{row, to_strings};
+use crate::support::session::{Consent, Selection, Session, partitions_of};
+use crate::support::spec::{self, now_ms};
 
 #[derive(Subcommand)]
 pub enum TransactionCommand {

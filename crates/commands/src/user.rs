@@ -1,15 +1,19 @@
 //! `klamm user`. Passwords are never taken as arguments, because other users can see a process's arguments.
 
 use std::collections::BTreeMap;
-use std::io::IsTerminal;
+use std::io::{IsTerminal, Read as _};
 
 use anyhow::{Result, ensure};
 use clap::Subcommand;
 use klamm_client::admin::{AdminResults, ScramChange, ScramMechanism};
 use klamm_util::ordered::{CollectOrdered, singleton};
+use klamm_util::text::decode_text;
 
-use crate::report::row;
-use crate::session::{Consent, Session};
+use crate::support::exit::usage_error;
+use crate::support::report::row;
+use crate::support::session::{Consent, Session};
+
+const PASSWORD_INPUT_BYTES_MAX: u64 = 64 << 10;
 
 #[derive(Subcommand)]
 pub enum UserCommand {
@@ -113,17 +117,15 @@ fn read_password(user: &str) -> Result<String> {
         ensure!(first == rpassword::prompt_password("repeat the password: ")?, "the passwords do not match");
         first
     } else {
-        std::io::stdin()
-            .lines()
-            .next()
-            .transpose()?
-            .unwrap_or_default()
-            .trim_start_matches('\u{feff}')
-            .to_owned()
+        let mut bytes = Vec::new();
+        std::io::stdin().take(PASSWORD_INPUT_BYTES_MAX).read_to_end(&mut bytes)?;
+        let text =
+            decode_text(&bytes).map_err(|error| usage_error(format!("cannot read the password: {error}")))?;
+        text.lines().next().unwrap_or_default().to_owned()
     };
     ensure!(
         !password.is_empty(),
-        crate::exit::UsageError(
+        crate::support::exit::UsageError(
             "the password is empty; type it at the prompt or pass it on stdin".to_owned()
         )
     );

@@ -196,15 +196,15 @@ impl BrokerConfig {
         self.response_bytes_max.saturating_mul(2)
     }
 
-    /// Builds the typed configuration from values that have each been validated individually. Also returns
-    /// any warnings.
+    /// Builds the typed configuration from values that have each been validated individually.
     pub(super) fn build(
         settings: &BTreeMap<String, RawSetting>,
         host_name: Option<&str>,
-    ) -> Result<(Self, Vec<String>), Problem> {
+        warnings: &mut Vec<String>,
+        mistakes: &mut Vec<crate::Mistake>,
+    ) -> Result<Self, Problem> {
         let mut values: BTreeMap<String, String> =
             settings.iter().map(|(key, setting)| (key.clone(), setting.value.clone())).collect_ordered();
-        let mut warnings = Vec::new();
         let node_id = node_id(&mut values)?;
         let mut layers = ConfigLayers::new(values);
         let role = node_role(&ConfigReader { layers: &layers })?;
@@ -215,16 +215,14 @@ impl BrokerConfig {
         let remote = RemoteConfig::read(
             &ConfigReader { layers: &layers },
             role != NodeRole::Controller,
-            &mut warnings,
+            warnings,
+            mistakes,
         )?;
-        // A dedicated controller only validates the settings of topics, and needs no store for that.
-        if remote.is_some() || role != NodeRole::Controller && layers.has_remote_storage() {
-            Arc::make_mut(&mut layers.static_config)
-                .insert(SYSTEM_ENABLE.to_owned(), remote.is_some().to_string());
+        if remote.is_some() {
+            Arc::make_mut(&mut layers.static_config).insert(SYSTEM_ENABLE.to_owned(), "true".to_owned());
         }
 
-        let config = Self::from_layers(&layers, node_id, role, remote, host_name, &mut warnings)?;
-        Ok((config, warnings))
+        Self::from_layers(&layers, node_id, role, remote, host_name, warnings)
     }
 
     /// Checks the settings against each other and reads them. `layers` already has the defaults for the `role`.

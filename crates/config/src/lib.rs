@@ -37,7 +37,8 @@ mod page;
 
 pub use balancer::{BalancerSettings, balancer_rate};
 pub use klamm_cluster::config::Durability;
-pub use klamm_util::properties::{MalformedEscape, Property, decode_text, parse_properties};
+pub use klamm_util::properties::{MalformedEscape, Property, decode_properties, parse_properties};
+pub use klamm_util::text::decode_text;
 pub use providers::has_intended_placeholder;
 pub use test_defaults::test_defaults;
 
@@ -47,7 +48,7 @@ pub use self::{
     image::variable_settings,
     java_agents::{EXPORTER_LISTENER, EXPORTER_RULES, EXPORTER_VERSION},
     listeners::{HostPort, Listener, SecurityProtocol},
-    load::{ConfigProblem, ConfigProblems, LoadedConfig, load},
+    load::{ConfigProblem, ConfigProblems, LoadedConfig, Mistake, load},
     metadata_log::MetadataLogLimits,
     quorum::{ControllerQuorum, VoterConfig},
     remote::{RemoteConfig, StoreClient},

@@ -21,6 +21,17 @@ pub struct LoadedConfig {
     pub config: BrokerConfig,
     /// Warnings for the operator, one line each.
     pub warnings: Vec<String>,
+    /// Those of the warnings that a careful caller may treat as errors.
+    pub mistakes: Vec<Mistake>,
+}
+
+/// A setting that has no effect, because it is misspelt or in the wrong place.
+#[derive(Clone, Debug)]
+pub struct Mistake {
+    /// The key that was probably meant.
+    pub key: String,
+    /// The line for the operator.
+    pub warning: String,
 }
 
 /// One configuration error. It is displayed as one line with the origin, the key, the problem and how to fix
@@ -78,10 +89,13 @@ pub fn load(sources: &Sources, host_name: Option<&str>) -> Result<LoadedConfig, 
     }
 
     // Providers may refer to any variable, including those that are not settings here.
-    let built = none_of(providers::resolve(&mut settings, sources))
-        .and_then(|()| build(&effective, replaced.as_ref(), host_name, &mut settings, &mut warnings));
+    let mut mistakes = Vec::new();
+    let built = none_of(providers::resolve(&mut settings, sources)).and_then(|()| {
+        build(&effective, replaced.as_ref(), host_name, &mut settings, &mut warnings, &mut mistakes)
+    });
+    warnings.extend(mistakes.iter().map(|mistake| mistake.warning.clone()));
     built
-        .map(|config| LoadedConfig { config, warnings })
+        .map(|config| LoadedConfig { config, warnings, mistakes })
         .map_err(|problems| with_origins(&settings, problems))
 }
 
@@ -94,6 +108,7 @@ fn build(
     host_name: Option<&str>,
     settings: &mut RawSettings,
     warnings: &mut Vec<String>,
+    mistakes: &mut Vec<Mistake>,
 ) -> Result<BrokerConfig, Problems> {
     let extras = match sources.image() {
         Some(_) => image::adapt(replaced, sources, settings, warnings).map_err(|problem| vec![problem])?,
@@ -107,10 +122,9 @@ fn build(
     legacy::translate_names(settings, warnings);
     java_agents::apply(sources, settings, warnings);
 
-    none_of(validate_keys(settings, sources.image().is_some(), warnings))?;
-    let (mut config, build_warnings) =
-        BrokerConfig::build(settings, host_name).map_err(|(key, problem)| vec![(key.to_owned(), problem)])?;
-    warnings.extend(build_warnings);
+    none_of(validate_keys(settings, sources.image().is_some(), warnings, mistakes))?;
+    let mut config = BrokerConfig::build(settings, host_name, warnings, mistakes)
+        .map_err(|(key, problem)| vec![(key.to_owned(), problem)])?;
     none_of(check_security_settings(&config, settings, warnings))?;
 
     config.java_properties = sources.java_properties();

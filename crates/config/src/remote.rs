@@ -8,6 +8,7 @@ use klamm_cluster::config::ConfigLayers;
 use klamm_objects::{ObjectStore, Service, StoreConfig};
 use klamm_tiering::CHUNK_BYTES_MAX;
 
+use super::load::Mistake;
 use super::problem::Problem;
 use super::reader::ConfigReader;
 
@@ -97,13 +98,11 @@ enum UnusableStore {
 
 impl RemoteConfig {
     /// Returns `None` if remote storage is disabled.
-    ///
-    /// Settings for Kafka that Klamm cannot use only disable it with a warning, because earlier releases started with
-    /// them. The node still refuses to start if the cluster has a tiered topic.
     pub(super) fn read(
         reader: &ConfigReader<'_>,
         is_broker: bool,
         warnings: &mut Vec<String>,
+        mistakes: &mut Vec<Mistake>,
     ) -> Result<Option<Self>, Problem> {
         let [mut storage, mut metadata] = PLUGIN_PREFIXES.map(|(key, _)| PluginSettings::new(reader, key));
         let mut config = None;
@@ -116,16 +115,21 @@ impl RemoteConfig {
             config = Some(built.map_err(|reason| (URL, format!("cannot be used, because {reason}")))?);
         } else if reader.flag(SYSTEM_ENABLE) && is_broker {
             let store = plugin_store(reader, &mut storage);
-            match store.and_then(|store| Self::with_store(store, reader, &mut storage, &mut metadata)) {
-                Ok(built) => config = Some(built),
-                Err(reason) => warnings.push(format!("remote storage is disabled, because {reason}")),
-            }
+            let built = store.and_then(|store| Self::with_store(store, reader, &mut storage, &mut metadata));
+            config = Some(built.map_err(|reason| {
+                (SYSTEM_ENABLE, format!("is true, but {reason}; set it to false if no topic is tiered"))
+            })?);
         }
 
+        let mut report = |key: &str, condition: &str| {
+            mistakes
+                .push(Mistake { key: key.to_owned(), warning: format!("{key} has no effect {condition}") })
+        };
         if config.as_ref().is_none_or(|config| config.store.service == Service::Directory) {
             let keys = reader.layers.static_config.keys();
-            let unused = keys.filter(|key| key.starts_with("klamm.remote.storage.") && *key != URL);
-            warnings.extend(unused.map(|key| format!("{key} has no effect unless {URL} names a bucket")));
+            for key in keys.filter(|key| key.starts_with("klamm.remote.storage.") && *key != URL) {
+                report(key, &format!("unless {URL} names a bucket"));
+            }
         }
 
         let unused: &[&str] = match config.as_ref().map(|config| config.store.service) {
@@ -134,7 +138,7 @@ impl RemoteConfig {
             _ => &[],
         };
         for key in unused.iter().filter(|key| reader.is_set(key)) {
-            warnings.push(format!("{key} has no effect with this kind of store"));
+            report(key, "with this kind of store");
         }
 
         for PluginSettings { prefix, unread } in [storage, metadata] {
@@ -407,12 +411,8 @@ mod tests {
             ("rsm.config.segment.format=iceberg", "iceberg"),
             ("remote.log.storage.manager.class.name=my.Plugin", "my.Plugin"),
         ] {
-            let LoadedConfig { config, warnings } = loaded(&format!("{AIVEN} {setting}")).unwrap();
-            assert!(config.remote.is_none() && !config.layers.has_remote_storage());
-            assert!(
-                warnings.iter().any(|warning| warning.contains("disabled") && warning.contains(expected)),
-                "{warnings:?}"
-            );
+            let problem = loaded(&format!("{AIVEN} {setting}")).unwrap_err().to_string();
+            assert!(problem.contains(super::SYSTEM_ENABLE) && problem.contains(expected), "{problem}");
         }
     }
 }

@@ -11,7 +11,7 @@ use klamm_protocol::ids::Uuid;
 use klamm_security::jaas;
 use klamm_util::sort::SharedSort;
 
-use klamm_util::properties::{MalformedEscape, decode_text, parse_properties};
+use klamm_util::properties::{MalformedEscape, decode_properties, parse_properties};
 
 /// The prefix of the environment variables from which Bitnami's image takes settings.
 pub(super) const BITNAMI_PREFIX: &str = "KAFKA_CFG_";
@@ -158,7 +158,7 @@ impl Sources {
 
     /// Returns the contents of a file, if it can be read.
     pub(super) fn read_text(&self, path: &Path) -> Option<String> {
-        self.read_file?(path).ok().map(|bytes| decode_text(&bytes))
+        decode_properties(&self.read_file?(path).ok()?).ok()
     }
 
     /// Returns the ID of the node whose data is in `dir`. Data from ZooKeeper mode has none.

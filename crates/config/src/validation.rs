@@ -9,12 +9,21 @@ use klamm_cluster::config::{
 
 use super::broker::BrokerConfig;
 use super::listeners::SecurityProtocol;
+use super::load::Mistake;
 use super::remote::PLUGIN_PREFIXES;
 use super::secrets::is_stray_continuation;
 use super::sources::{Origin, RawSetting, env_var_to_key, key_to_env_var};
 use super::{image, java_agents, legacy};
 
 const UNKNOWN_KEY_WARNING: &str = "is not a known key and has no effect";
+/// The settings whose defaults may delete records that the operator wants to keep, each with its other forms.
+const SAFEGUARDS: [&[&str]; 5] = [
+    &["log.retention.ms", "log.retention.minutes", "log.retention.hours"],
+    &["log.cleanup.policy"],
+    &["log.dirs", "log.dir"],
+    &["default.replication.factor"],
+    &["min.insync.replicas"],
+];
 
 /// The reason why a node cannot start with a setting. The message follows the setting's key.
 #[derive(Debug, thiserror::Error)]
@@ -38,6 +47,7 @@ pub(super) fn validate_keys(
     settings: &BTreeMap<String, RawSetting>,
     is_in_image: bool,
     warnings: &mut Vec<String>,
+    mistakes: &mut Vec<Mistake>,
 ) -> Vec<(String, String)> {
     let mut problems = Vec::new();
     let mut harmless = Vec::new();
@@ -64,15 +74,22 @@ pub(super) fn validate_keys(
         match validate_key(key, setting) {
             Ok(None) => {}
             Ok(Some(_)) if is_harmless_to_ignore(key) => harmless.push(key.as_str()),
-            Ok(Some(warning))
-                if warning == UNKNOWN_KEY_WARNING
+            Ok(Some(warning)) if broker_definition(key).is_none() && is_misspelt_safeguard(key, settings) => {
+                problems.push((key.clone(), warning));
+            }
+            Ok(Some(warning)) if broker_definition(key).is_none() => {
+                let nearest = nearest_key(key, broker_definitions().iter().map(|definition| definition.name));
+                let is_stray = nearest.is_none()
+                    && topic_definitions().get(key).is_none()
                     && matches!(origin, Origin::File { .. })
-                    && is_stray_continuation(key, &setting.value) =>
-            {
-                warnings.push(format!(
-                    "{origin}: this line has no known key and has no effect; does it belong to the \
-                     previous line?"
-                ));
+                    && is_stray_continuation(key, &setting.value);
+                let warning = match is_stray {
+                    true => format!(
+                        "{origin}: this line has no known key and has no effect; does it belong to the previous line?"
+                    ),
+                    false => format!("{origin}: {key} {warning}"),
+                };
+                mistakes.push(Mistake { key: nearest.unwrap_or(key).to_owned(), warning });
             }
             Ok(Some(warning)) => warnings.push(format!("{origin}: {key} {warning}")),
             Err(problem) => problems.push((key.clone(), problem.to_string())),
@@ -84,6 +101,20 @@ pub(super) fn validate_keys(
         warnings.push(format!("these settings have no effect in Klamm: {}", harmless.join(", ")));
     }
     problems
+}
+
+/// Returns whether an unknown key is meant as one of Klamm's own, or as a setting that keeps records and is not set.
+fn is_misspelt_safeguard(key: &str, settings: &BTreeMap<String, RawSetting>) -> bool {
+    let meant = match topic_definitions().get(key) {
+        Some(topic) => topic.synonyms.first().map(|synonym| synonym.name),
+        None => nearest_key(key, broker_definitions().iter().map(|definition| definition.name)),
+    };
+    let is_unset = |family: &&[&str]| !family.iter().any(|key| settings.contains_key(*key));
+    key.starts_with("klamm.")
+        || SAFEGUARDS
+            .into_iter()
+            .filter(is_unset)
+            .any(|family| meant.is_some_and(|meant| family.contains(&meant)))
 }
 
 /// Returns whether `key` only tunes Kafka, or belongs to a part of Kafka or Confluent Server that Klamm does not have.

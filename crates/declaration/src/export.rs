@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use klamm_admin::settings::DESCRIBED_MAX;
 use klamm_admin::topics::is_internal;
 use klamm_client::admin::{
     Acl, ConfigKind, ConfigResource, Operation, PatternType, Permission, QuotaEntity, ResourceType,
@@ -19,7 +20,7 @@ use crate::model::{
     all_brokers, topic_resource,
 };
 use crate::settings::own_settings;
-use crate::state::{DESCRIBED_MAX, TopicState, has_code, list_topics, read_acls};
+use crate::state::{TopicState, has_code, list_topics, read_acls};
 
 /// The topics, settings, users, quotas and ACLs of a cluster, without any secret.
 #[derive(Debug, Default)]

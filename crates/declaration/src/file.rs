@@ -3,7 +3,7 @@
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
-use klamm_util::properties::decode_text;
+use klamm_util::text::decode_text;
 
 use crate::model::Declaration;
 use crate::passwords::Passwords;
@@ -37,7 +37,7 @@ pub enum FileError {
 }
 
 impl DeclarationFile {
-    /// Reads a file in any usual encoding, or standard input for `-`.
+    /// Reads a file, or standard input for `-`.
     ///
     /// # Errors
     /// Fails if it cannot be read or is faulty.
@@ -52,10 +52,11 @@ impl DeclarationFile {
             std::fs::File::open(path).and_then(|mut file| read(&mut file))
         };
 
+        let unreadable = |source| FileError::Unreadable { name: name.clone(), source };
         match length {
-            Err(source) => Err(FileError::Unreadable { name, source }),
+            Err(source) => Err(unreadable(source)),
             Ok(length) if length as u64 > FILE_BYTES_MAX => Err(FileError::TooLarge { name }),
-            Ok(_) => match decode_text(&bytes).parse() {
+            Ok(_) => match decode_text(&bytes).map_err(|error| unreadable(error.into()))?.parse() {
                 // A failed export or template leaves an empty file, which every cluster would match.
                 Ok(declaration) if declaration == Declaration::default() => Err(FileError::Empty { name }),
                 Ok(declaration) => {

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::path::Path;
 
-use klamm_util::properties::decode_text;
+use klamm_util::text::decode_text;
 
 use crate::change::Action;
 use crate::model::{Declaration, PasswordSource};
@@ -65,7 +65,7 @@ fn read(source: &PasswordSource, directory: &Path) -> Result<String, PasswordErr
         }
     }
 
-    let text = decode_text(&bytes);
+    let text = decode_text(&bytes).map_err(std::io::Error::from)?;
     let password = text.trim_end_matches(['\r', '\n']);
     if password.is_empty() || password.contains('\n') || bytes.len() as u64 > FILE_BYTES_MAX {
         return Err(PasswordError::Malformed);

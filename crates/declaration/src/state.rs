@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use klamm_admin::settings::{Settings, inherit_broker_defaults, settings_of};
+use klamm_admin::settings::{DESCRIBED_MAX, Settings, inherit_broker_defaults, settings_of};
 use klamm_admin::topics::Roles;
 use klamm_client::admin::{
     Acl, AclFilter, ConfigKind, ConfigResource, QuotaEntity, ScramMechanism, TopicDescription,
@@ -16,8 +16,6 @@ use klamm_util::ordered::CollectOrdered;
 
 use crate::model::{Declaration, REQUIRED_BROKER_KEY, Topic, User, all_brokers, topic_resource};
 
-/// How many resources one request describes. Each takes about 10 KB of memory.
-pub(crate) const DESCRIBED_MAX: usize = 500;
 /// The level of `metadata.version` 4.4-IV1.
 const ADDRESS_RANGES_LEVEL: i16 = 32;
 /// A name that only an ACL for all topics covers.

@@ -32,6 +32,7 @@ mod holes;
 mod journal;
 mod log;
 mod loss_markers;
+mod marker;
 mod plan;
 mod refill;
 mod removal;
@@ -68,6 +69,7 @@ pub use journal::{
 pub use leader_epochs::{EpochEnd, EpochStart, LeaderEpochs};
 pub use limits::{LogLimits, LogPosition};
 pub use log::Log;
+pub use marker::Marker;
 pub use plan::{AppendContext, AppendPlan, BatchAppendInfo, trusted_batch};
 pub use producer::{
     AppendOrigin, BatchMetadata, EndMarker, ProducerEntry, ProducerState, TransactionClaim,

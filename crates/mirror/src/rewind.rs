@@ -13,6 +13,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use klamm_client::admin::ConfigChange;
 use klamm_client::{Admin, Error, Offsets, TopicPartition};
 use klamm_protocol::mirror_link::{LinkState, MirrorLink, NOTES_SETTING};
+use klamm_protocol::offset_times::{EARLIEST_LOCAL, LATEST_TIERED};
 use klamm_util::ordered::CollectOrdered;
 
 use crate::clusters::{Bounds, CONCURRENT_ITEMS_MAX, Clusters, Sides};
@@ -29,10 +30,6 @@ use crate::verify::{Extent, Usage, extents, find_divergence, is_copied, lacks_fi
 
 /// How many offsets before the common one are searched for aborted transactions.
 const ABORT_WINDOW_OFFSETS: i64 = 200;
-/// The time for which ListOffsets returns the first offset on the broker's disk (KIP-405).
-const EARLIEST_LOCAL: i64 = -4;
-/// The time for which it returns the last offset in remote storage (KIP-1005).
-const LATEST_TIERED: i64 = -5;
 
 /// The topics that a rewind concerns, besides those whose rewind was interrupted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -10,10 +10,12 @@ pub mod address;
 pub mod api_key;
 pub mod cost;
 pub mod error_code;
+mod fetches;
 pub mod ids;
 pub mod messages;
 pub mod mirror_link;
 pub mod murmur;
+pub mod offset_times;
 pub mod otlp;
 pub mod predecessor;
 pub mod records;
@@ -22,7 +24,3 @@ pub mod time;
 pub mod topics;
 pub mod varint;
 pub mod wire;
-
-// Released programs may import these modules from here.
-#[doc(hidden)]
-pub use klamm_util::{nearest, ordered, properties};

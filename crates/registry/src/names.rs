@@ -18,8 +18,7 @@ pub fn format_guid(guid: [u8; 16]) -> String {
 
 /// Parses a GUID. This is the inverse of [`format_guid`].
 pub fn parse_guid(text: &str) -> Option<[u8; 16]> {
-    let guid = u128::from_str_radix(&text.replace('-', ""), 16).ok()?.to_be_bytes();
-    format_guid(guid).eq_ignore_ascii_case(text).then_some(guid)
+    Some(text.parse::<uuid::fmt::Hyphenated>().ok()?.into_uuid().into_bytes())
 }
 
 /// Returns whether `subject` names a whole context. The empty name stands for the default context.

@@ -184,13 +184,11 @@ fn ticks(duration: SignedDuration, unit: Unit) -> Option<i64> {
 }
 
 pub(crate) fn print_uuid(bytes: [u8; 16]) -> String {
-    let hex = format!("{:032x}", u128::from_be_bytes(bytes));
-    [&hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..]].join("-")
+    uuid::Uuid::from_bytes(bytes).to_string()
 }
 
 pub(crate) fn parse_uuid(text: &str) -> Option<[u8; 16]> {
-    let bytes = u128::from_str_radix(&text.replace('-', ""), 16).ok()?.to_be_bytes();
-    print_uuid(bytes).eq_ignore_ascii_case(text).then_some(bytes)
+    Some(text.parse::<uuid::fmt::Hyphenated>().ok()?.into_uuid().into_bytes())
 }
 
 #[cfg(test)]

@@ -255,7 +255,7 @@ impl Schema {
             json.len(),
             message,
             form,
-            json.contains(avro::ESCAPED_POINT),
+            avro::has_escaped_number(json),
         )?)
     }
 
@@ -289,12 +289,6 @@ impl Schema {
             Language::Json(schema) => schema.encode(value, input_bytes),
             Language::Protobuf(protobuf) => protobuf.encode(value, input_bytes, message),
         }
-    }
-
-    /// Returns whether the two forms of JSON can interpret the same input differently. This is possible only
-    /// with Avro decimals.
-    pub fn has_ambiguous_input(&self) -> bool {
-        matches!(&self.language, Language::Avro(avro) if avro.has_decimals())
     }
 
     /// Returns the name that subject name strategies use: the full name of the Avro type or of the Protobuf

@@ -119,9 +119,7 @@ fn format_attribute(attribute: &AttributeTypeAndValue<'_>) -> String {
     // A value without a keyword or without text is written as its encoding, in hexadecimal.
     let Some(text) = attribute_text(attribute).filter(|_| keyword != id) else {
         formatted.push('#');
-        formatted.extend(
-            attribute.attr_value().to_der_vec().unwrap_or_default().iter().map(|byte| format!("{byte:02x}")),
-        );
+        formatted += &hex::encode(attribute.attr_value().to_der_vec().unwrap_or_default());
         return formatted;
     };
 

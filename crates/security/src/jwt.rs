@@ -144,7 +144,18 @@ impl Key {
         let curve = key["crv"].as_str().unwrap_or_default().to_owned();
         let public = match key["kty"].as_str().filter(|_| key["use"] != "enc")? {
             "RSA" => PublicKey::Rsa { n: number("n")?, e: number("e")? },
-            "EC" => PublicKey::EllipticCurve { curve, point: [vec![4], part("x")?, part("y")?].concat() },
+            "EC" => {
+                // Some providers leave out a coordinate's leading zeros.
+                let size = curve
+                    .trim_start_matches("P-")
+                    .parse::<u16>()
+                    .map_or(0, |bits| usize::from(bits).div_ceil(8));
+                let padded = |name| {
+                    number(name)
+                        .map(|bytes: Vec<u8>| [vec![0; size.saturating_sub(bytes.len())], bytes].concat())
+                };
+                PublicKey::EllipticCurve { point: [vec![4], padded("x")?, padded("y")?].concat(), curve }
+            }
             "OKP" => PublicKey::EllipticCurve { curve, point: part("x")? },
             _ => return None,
         };

@@ -6,6 +6,7 @@ use aws_lc_rs::digest::{SHA256, digest};
 use aws_lc_rs::hmac;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use klamm_protocol::time::WallMs;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, PercentEncode, utf8_percent_encode};
 use x509_parser::time::ASN1Time;
 
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";
@@ -67,7 +68,7 @@ pub fn token(keys: &AwsKeys, region: &str, now: WallMs) -> String {
     let pairs = parameters.into_iter().filter_map(|(name, value)| Some(format!("{name}={}", escape(value?))));
     let query = pairs.collect::<Vec<_>>().join("&");
 
-    let hash = |text: &str| hex(digest(&SHA256, text.as_bytes()).as_ref());
+    let hash = |text: &str| hex::encode(digest(&SHA256, text.as_bytes()).as_ref());
     let request = format!("GET\n/\n{query}\nhost:{host}\n\nhost\n{}", hash(""));
     let statement = format!("{ALGORITHM}\n{timestamp}\n{scope}\n{}", hash(&request));
     let mut signature = format!("AWS4{}", keys.secret).into_bytes();
@@ -76,19 +77,15 @@ pub fn token(keys: &AwsKeys, region: &str, now: WallMs) -> String {
             hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &signature), part.as_bytes()).as_ref().to_vec();
     }
 
-    BASE64_URL_SAFE_NO_PAD
-        .encode(format!("https://{host}/?{query}&X-Amz-Signature={}&User-Agent=klamm", hex(&signature)))
+    BASE64_URL_SAFE_NO_PAD.encode(format!(
+        "https://{host}/?{query}&X-Amz-Signature={}&User-Agent=klamm",
+        hex::encode(&signature)
+    ))
 }
 
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-fn escape(text: &str) -> String {
-    let is_unreserved = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte);
-    text.bytes()
-        .map(|byte| if is_unreserved(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") })
-        .collect()
+fn escape(text: &str) -> PercentEncode<'_> {
+    const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+    utf8_percent_encode(text, RESERVED)
 }
 
 #[cfg(test)]

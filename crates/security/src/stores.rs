@@ -53,7 +53,9 @@ impl Store {
                 Self::from_der(keys, archive.certs.iter().map(|bag| bag.cert.as_der().to_vec()).collect())
             }
             _ => {
-                let [keys, certificates] = parse_pem(&String::from_utf8_lossy(bytes), key_password)?;
+                // The blocks are ASCII, and comments between them may be in any encoding.
+                let text = klamm_util::text::WINDOWS_1252.decode(bytes).0;
+                let [keys, certificates] = parse_pem(&text, key_password)?;
                 Self::from_der(keys, certificates)
             }
         }

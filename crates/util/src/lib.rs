@@ -14,3 +14,4 @@ pub mod random;
 pub mod size;
 pub mod sort;
 pub mod sync;
+pub mod text;

@@ -1,7 +1,6 @@
 //! Writes Prometheus's text format.
 //!
-//! `prometheus-client` is no alternative for series that are built during a scrape. Their labels contain names that clients
-//! have chosen, and it does not escape label values.
+//! `prometheus-client` cannot write summaries, which the broker reports, or the older format of the JMX exporter.
 
 use std::fmt::{Display, Write as _};
 

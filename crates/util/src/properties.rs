@@ -4,8 +4,9 @@
 //! comments, backslash continuations and escapes, and `\uXXXX`. Trailing whitespace in a value is kept, as in
 //! Java.
 //!
-//! Files may use any encoding that editors commonly save. They are decoded as UTF-8, with Latin-1 as the
-//! fallback as in Java, or as UTF-16 if they start with its byte order mark.
+//! A file without a byte order mark that is not UTF-8 is Latin-1, as in Java.
+
+use crate::text::{Encoding, UnreadableText, decode_text};
 
 /// One entry of a properties file.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -16,6 +17,8 @@ pub struct Property {
     pub key: String,
     /// The value, unescaped.
     pub value: String,
+    /// The value with its backslashes, as librdkafka's tools read it.
+    pub raw_value: String,
 }
 
 /// The error for a `\u` that is not followed by four hexadecimal digits.
@@ -26,23 +29,27 @@ pub struct MalformedEscape {
     pub line: usize,
 }
 
-/// Decodes the contents of a text file. A byte order mark selects the encoding. Otherwise the bytes are
-/// decoded as UTF-8 or, if that fails, as Latin-1, which accepts any bytes.
+/// Decodes the contents of a properties file.
+///
+/// # Errors
+/// Fails if the file contradicts its byte order mark, or has a zero byte, as UTF-16 does.
+pub fn decode_properties(bytes: &[u8]) -> Result<String, UnreadableText> {
+    decode_text(bytes).or_else(|error| match Encoding::for_bom(bytes).is_none() && !bytes.contains(&0) {
+        true => Ok(encoding_rs::mem::decode_latin1(bytes).into_owned()),
+        false => Err(error),
+    })
+}
+
+/// Escapes a key or a value, so that it is parsed as the same text.
 #[must_use]
-pub fn decode_text(bytes: &[u8]) -> String {
-    let utf_16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
-        let units: Vec<u16> = bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]])).collect();
-        String::from_utf16_lossy(&units)
-    };
-    match bytes {
-        [0xff, 0xfe, rest @ ..] => utf_16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf_16(rest, u16::from_be_bytes),
-        _ => {
-            let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes);
-            let latin_1 = || bytes.iter().map(|byte| char::from(*byte)).collect();
-            std::str::from_utf8(bytes).map_or_else(|_| latin_1(), str::to_owned)
-        }
-    }
+pub fn escape(text: &str) -> String {
+    let escaped = text.chars().map(|character| match character {
+        '\n' => "\\n".to_owned(),
+        '\r' => "\\r".to_owned(),
+        '\\' | '=' | ':' | '#' | '!' | ' ' | '\t' | '\u{c}' => format!("\\{character}"),
+        _ => character.to_string(),
+    });
+    escaped.collect()
 }
 
 /// Parses the entries of a properties file, in order. A key may appear more than once.
@@ -72,7 +79,12 @@ pub fn parse_properties(text: &str) -> Result<Vec<Property>, MalformedEscape> {
 
         let (key, value) = split_key_value(&logical);
         let unescape = |text| unescape(text).ok_or(MalformedEscape { line });
-        properties.push(Property { line, key: unescape(key)?, value: unescape(value)? });
+        properties.push(Property {
+            line,
+            key: unescape(key)?,
+            value: unescape(value)?,
+            raw_value: value.to_owned(),
+        });
     }
     Ok(properties)
 }
@@ -183,7 +195,7 @@ mod tests {
             utf_16([0xff, 0xfe], u16::to_le_bytes),
             utf_16([0xfe, 0xff], u16::to_be_bytes),
         ] {
-            assert_eq!(decode_text(&bytes), text, "{bytes:?}");
+            assert_eq!(decode_properties(&bytes).unwrap(), text, "{bytes:?}");
         }
     }
 
@@ -198,21 +210,6 @@ mod tests {
         assert_eq!(pairs("\\\n\n"), []);
         assert_eq!(pairs("\\\n#a=1\nb=2"), [(3, "b".into(), "2".into())]);
         assert_eq!(parse_properties("x=1\ny=\\u12g4"), Err(MalformedEscape { line: 2 }));
-    }
-
-    /// Escapes every character that could have a special meaning, so that any text round-trips.
-    fn escape(text: &str) -> String {
-        let special = |c: char| !c.is_alphanumeric() && c.is_ascii() && !c.is_ascii_control();
-        text.chars()
-            .map(|c| match c {
-                '\n' => "\\n".to_owned(),
-                '\r' => "\\r".to_owned(),
-                '\t' => "\\t".to_owned(),
-                '\u{c}' => "\\f".to_owned(),
-                c if special(c) => format!("\\{c}"),
-                c => c.to_string(),
-            })
-            .collect()
     }
 
     proptest! {

@@ -8,7 +8,8 @@
 
 use std::path::Path;
 
-use crate::properties::{MalformedEscape, decode_text, parse_properties};
+use crate::properties::{MalformedEscape, decode_properties, parse_properties};
+use crate::text::{UnreadableText, decode_text};
 
 /// A reference to a provider within a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -96,6 +97,14 @@ pub enum LookupError {
     /// The variable with this name is not set.
     #[error("the environment variable {0} is not set")]
     MissingVariable(String),
+    /// A file is not text.
+    #[error("{path}: {cause}")]
+    Encoding {
+        /// The file.
+        path: String,
+        /// What is wrong with it.
+        cause: UnreadableText,
+    },
     /// A properties file lacks the key.
     #[error("{path} has no key {key}")]
     MissingKey {
@@ -187,7 +196,8 @@ impl Provider {
 }
 
 fn read_property(source: &dyn Source, path: &str, key: &str) -> Result<String, LookupError> {
-    let text = decode_text(&source.read(Path::new(path))?);
+    let text = decode_properties(&source.read(Path::new(path))?)
+        .map_err(|cause| LookupError::Encoding { path: path.to_owned(), cause })?;
     let entries = parse_properties(&text)
         .map_err(|escape| LookupError::MalformedFile { path: path.to_owned(), escape })?;
 
@@ -198,7 +208,8 @@ fn read_property(source: &dyn Source, path: &str, key: &str) -> Result<String, L
 }
 
 fn read_whole_file(source: &dyn Source, directory: &str, name: &str) -> Result<String, LookupError> {
-    let text = decode_text(&source.read(&Path::new(directory).join(name))?);
+    let text = decode_text(&source.read(&Path::new(directory).join(name))?)
+        .map_err(|cause| LookupError::Encoding { path: format!("{directory}/{name}"), cause })?;
     Ok(if source.keeps_final_line_break() { text } else { text.trim_end_matches(['\r', '\n']).to_owned() })
 }
 

@@ -2,8 +2,8 @@
 
 use std::hint::black_box;
 use std::sync::Arc;
+use std::time::Instant;
 
-use criterion::{BenchmarkId, Criterion, criterion_group, criterion_main};
 use klamm_cluster::controller::{
     AclFilter, Controller, ControllerCommand, ControllerSettings, DecisionContext,
 };
@@ -17,6 +17,15 @@ use klamm_protocol::ids::{LeaderEpoch, NodeId, Offset, ProducerEpoch, ProducerId
 use klamm_protocol::records::BatchBuilder;
 use klamm_protocol::time::WallMs;
 use klamm_util::random::Rng;
+
+const REPETITIONS: u32 = 1_000;
+
+#[allow(clippy::disallowed_methods, reason = "a benchmark needs the real clock")]
+fn measure(name: &str, size: impl std::fmt::Display, mut operation: impl FnMut()) {
+    let start = Instant::now();
+    (0..REPETITIONS).for_each(|_| operation());
+    println!("{name} among {size}: {:.1?}", start.elapsed() / REPETITIONS);
+}
 
 fn execute(controller: &mut Controller, rng: &mut Rng, command: ControllerCommand) {
     let next_offset = controller.image().next_offset();
@@ -40,7 +49,7 @@ fn acl(number: u64) -> AclEntry {
     }
 }
 
-fn acls(c: &mut Criterion) {
+fn acls() {
     for count in [10_000, 100_000] {
         let settings =
             ControllerSettings { node: NodeId(1), partition_count_default: 1, static_config: Arc::default() };
@@ -54,21 +63,19 @@ fn acls(c: &mut Criterion) {
             );
         }
 
-        c.bench_function(&format!("create and delete an ACL/{count}"), |b| {
-            b.iter(|| {
-                let new = acl(count + rng.below(count));
-                let filter = AclFilter {
-                    resource_type: 2,
-                    resource_name: Some(new.resource_name.to_string()),
-                    pattern_type: 3,
-                    principal: None,
-                    host: None,
-                    operation: 1,
-                    permission_type: 1,
-                };
-                execute(&mut controller, &mut rng, ControllerCommand::CreateAcls(vec![new]));
-                execute(&mut controller, &mut rng, ControllerCommand::DeleteAcls(vec![filter]));
-            });
+        measure("create and delete an ACL", count, || {
+            let new = acl(count + rng.below(count));
+            let filter = AclFilter {
+                resource_type: 2,
+                resource_name: Some(new.resource_name.to_string()),
+                pattern_type: 3,
+                principal: None,
+                host: None,
+                operation: 1,
+                permission_type: 1,
+            };
+            execute(&mut controller, &mut rng, ControllerCommand::CreateAcls(vec![new]));
+            execute(&mut controller, &mut rng, ControllerCommand::DeleteAcls(vec![filter]));
         });
     }
 }
@@ -105,32 +112,26 @@ fn with_aborts(dir: &std::path::Path, count: i32) -> Log {
     log
 }
 
-fn aborted_transactions(c: &mut Criterion) {
-    let mut group = c.benchmark_group("aborted transactions");
-    group.sample_size(10);
+fn aborted_transactions() {
     for count in [4_000, 40_000] {
         let dir = tempfile::tempdir().expect("a temporary directory");
-        let view = with_aborts(dir.path(), count).view();
+        let mut log = with_aborts(dir.path(), count);
+        let view = log.view();
         let end = view.limits().end;
-        group.bench_function(BenchmarkId::new("read_committed", count), |b| {
-            b.iter(|| {
-                let region = view.read(Offset(100), end, 1_000, true).ok().flatten().expect("a readable log");
-                black_box(view.aborted_transactions(Offset(100), &region, end).expect("a checked index"))
-            });
+        measure("read_committed", count, || {
+            let region = view.read(Offset(100), end, 1_000, true).ok().flatten().expect("a readable log");
+            black_box(view.aborted_transactions(Offset(100), &region, end).expect("a checked index"));
         });
 
-        // A new log for each sample keeps the size near `count`.
-        group.bench_function(BenchmarkId::new("1,000 aborts", count), |b| {
-            b.iter_custom(|iterations| {
-                let dir = tempfile::tempdir().expect("a temporary directory");
-                let mut log = with_aborts(dir.path(), count);
-                let start = std::time::Instant::now();
-                (count..count + 1_000).for_each(|sequence| abort(&mut log, sequence));
-                start.elapsed() * iterations as u32
-            });
+        let mut sequence = count;
+        measure("abort", count, || {
+            abort(&mut log, sequence);
+            sequence += 1;
         });
     }
 }
 
-criterion_group!(all, acls, aborted_transactions);
-criterion_main!(all);
+fn main() {
+    acls();
+    aborted_transactions();
+}

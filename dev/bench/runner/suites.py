@@ -179,5 +179,4 @@ SUITES = {
     "console-memory": Suite("the memory of the console's live view and exports", scenario("console_memory.py")),
     "registry": Suite("the cost of the schema registry", script("registry.sh", True)),
     "coordinator": Suite("groups and transactions on a running broker", program("coordinator_bench")),
-    "latency": Suite("latency on a running broker, with cold reads", program("latency_bench")),
 }

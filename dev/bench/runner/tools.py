@@ -57,7 +57,7 @@ def enter_environment() -> None:
 
 def build(package: str, binary: str) -> Path:
     """Build a program. The `dist` profile takes much longer, so only programs that are measured get it."""
-    profile = "release" if binary in ("coordinator_bench", "latency_bench") else "dist"
+    profile = "release" if binary == "coordinator_bench" else "dist"
     command = ["cargo", "build", "--profile", profile, "--package", package, "--bin", binary]
     subprocess.run(command, cwd=ROOT, check=True)
     return TARGET / profile / binary

@@ -1,12 +1,10 @@
-//! Checks the product against the snapshots of what every later release must keep.
+//! Checks the product against the snapshots of what users can depend on, so that no break is an accident.
 //!
 //! A snapshot is a file in `snapshots/` with one entry per line, such as a command line or the name of a metric. Each
 //! is checked by a test whose name contains `compatibility`, in the crate that can list its entries. This crate has no
 //! dependencies, so that any crate's tests can use it.
-//!
-//! **Invariant:** recording only adds entries, so it cannot make a test pass after something was removed.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 /// The entries of one snapshot file.
@@ -17,7 +15,7 @@ pub struct Snapshot {
     entries: Vec<String>,
 }
 
-/// Returns whether new entries are to be added to the snapshots.
+/// Returns whether the snapshots are to be updated.
 #[must_use]
 pub fn is_recording() -> bool {
     std::env::var_os("KLAMM_RECORD").is_some_and(|value| value == "1")
@@ -69,17 +67,23 @@ impl Snapshot {
         self.assert_contains(current);
     }
 
-    /// Passes each entry to `accept`, and panics if it rejects any.
+    /// Passes each entry to `accept`, and panics if it rejects any. With `KLAMM_RECORD=1`, removes those instead.
     pub fn assert_accepted<E: ToString>(&self, mut accept: impl FnMut(&str) -> Result<(), E>) {
-        let rejected: String = self
-            .entries()
-            .filter_map(|entry| Some(format!("  {entry}\n    {}\n", accept(entry).err()?.to_string().trim())))
-            .collect();
+        let rejected: BTreeMap<&str, String> =
+            self.entries().filter_map(|entry| Some((entry, accept(entry).err()?.to_string()))).collect();
+        if is_recording() && !rejected.is_empty() {
+            return self.write(self.entries().filter(|entry| !rejected.contains_key(entry)));
+        }
+
         assert!(
             rejected.is_empty(),
-            "these entries of {} have stopped working:\n{rejected}\
-             Users depend on them. Restore them, or keep the old names as aliases.",
-            self.path.display()
+            "these entries of {} have stopped working:\n{}\
+             Restore them, unless their users gain from the break. Then add the upgrade step to the changelog, and run \
+             `KLAMM_RECORD=1 cargo xtask test compatibility`.",
+            self.path.display(),
+            String::from_iter(
+                rejected.iter().map(|(entry, reason)| format!("  {entry}\n    {}\n", reason.trim()))
+            )
         );
     }
 
@@ -95,7 +99,7 @@ impl Snapshot {
         assert!(
             new.is_empty(),
             "{} lacks these entries:\n  {}\n\
-             Add them with `KLAMM_RECORD=1 cargo xtask test compatibility`. Every later release must keep them.",
+             Add them with `KLAMM_RECORD=1 cargo xtask test compatibility`.",
             self.path.display(),
             new.join("\n  ")
         );
@@ -110,8 +114,16 @@ impl Snapshot {
     }
 
     fn record(&self, current: &BTreeSet<String>) {
-        let entries: BTreeSet<&String> = self.entries.iter().chain(current).collect();
-        let text: String = self.comments.iter().chain(entries).map(|line| format!("{line}\n")).collect();
+        // The file is read again, because entries may have been removed from it.
+        let stored = Self::read(self.path.clone());
+        self.write(
+            BTreeSet::from_iter(stored.entries().chain(current.iter().map(String::as_str))).into_iter(),
+        );
+    }
+
+    fn write<'a>(&'a self, entries: impl Iterator<Item = &'a str>) {
+        let lines = self.comments.iter().map(String::as_str).chain(entries);
+        let text: String = lines.map(|line| format!("{line}\n")).collect();
         std::fs::write(&self.path, text)
             .unwrap_or_else(|error| panic!("cannot write {}: {error}", self.path.display()));
     }
@@ -134,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn recording_removes_nothing() {
+    fn recording_adds_entries_in_order() {
         let folder = tempfile::tempdir().unwrap();
         let snapshot = snapshot(&folder);
         snapshot.record(&["new".to_owned()].into());

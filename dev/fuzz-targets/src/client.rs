@@ -1,13 +1,14 @@
 //! Fuzzes the parsers of the client and its commands: properties, format strings and their input, offset ranges,
 //! the parallel consumer's commit metadata, a mirror's links and notes, text files, and searches.
 
-use klamm_admin::format::TextDecoder;
+use klamm_admin::format::csv::RowReader;
 use klamm_admin::records::{Decoded, Exact, parse_json};
 use klamm_client::{Bootstrap, CommittedOffset, Properties, wire};
 use klamm_commands::format::Format;
 use klamm_commands::spec::OffsetRange;
 use klamm_mirror::Note;
 use klamm_protocol::mirror_link::MirrorLink;
+use klamm_util::text::{TextDecoder, UTF_8, decode_text};
 
 /// Runs one input, and panics if it violates an invariant.
 pub fn run(data: &[u8]) {
@@ -18,9 +19,11 @@ pub fn run(data: &[u8]) {
         0 => drop(Properties::parse("fuzz", data).and_then(|properties| Bootstrap::from(properties).check())),
         1 => {
             let (format, input) = text.split_once('\n').unwrap_or((&text, ""));
-            let mut cells = Format::lines(Some(format), false);
-            cells.has_quoted_cells = true;
-            let formats = [Format::lines(Some(format), false), cells, Format::lines(None, true)];
+            if let Ok(Some((cells, count))) = RowReader::new(b',').read(input.as_bytes(), true) {
+                assert!((1..=input.len()).contains(&count));
+                drop(Format::lines(Some(","), false).read_cells(cells));
+            }
+            let formats = [Format::lines(Some(format), false), Format::lines(None, true)];
             for format in formats.into_iter().chain(format.parse()) {
                 for (record, count) in
                     [false, true].iter().filter_map(|is_all| format.read(input.as_bytes(), *is_all).ok()?)
@@ -37,10 +40,7 @@ pub fn run(data: &[u8]) {
             MirrorLink::parse(&text).is_none_or(|link| MirrorLink::parse(&link.to_string()) == Some(link))
         ),
         5 => assert!(Note::parse(&text).is_none_or(|note| Note::parse(&note.to_string()) == Some(note))),
-        6 => {
-            let [whole, in_pieces] = [data.len().max(1), 1].map(|size| decode_in_chunks(data, size));
-            assert!(str::from_utf8(&whole).is_ok() && str::from_utf8(&in_pieces).is_ok());
-        }
+        6 => assert_eq!(decode_bytewise(data), decode_text(data).ok()),
         7 => {
             drop(parse_json(&text));
             assert!(Exact::new(&text).matches(&Decoded::plain(text.as_bytes())));
@@ -59,12 +59,11 @@ pub fn run(data: &[u8]) {
     }
 }
 
-fn decode_in_chunks(data: &[u8], size: usize) -> Vec<u8> {
-    let mut decoder = TextDecoder::default();
-    let mut text = Vec::new();
-    data.chunks(size).for_each(|chunk| decoder.decode(chunk, false, &mut text));
-    decoder.decode(&[], true, &mut text);
-    text
+fn decode_bytewise(data: &[u8]) -> Option<String> {
+    let mut decoder = TextDecoder::new(UTF_8);
+    let mut text = String::new();
+    data.chunks(1).try_for_each(|chunk| decoder.decode(chunk, false, &mut text)).ok()?;
+    decoder.decode(&[], true, &mut text).ok().map(|()| text)
 }
 
 /// Returns valid inputs for each parser. The first byte selects the parser.

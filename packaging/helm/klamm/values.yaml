@@ -133,6 +133,9 @@ backup:
 monitoring:
   serviceMonitor: false
   alertRules: false
+  # With auth: a Secret with the keys username and password, for a user who may describe the cluster. Without it, Prometheus
+  # gets totals instead of the series of each topic, group and client. It needs tls.
+  loginSecretName: ""
   # The labels by which your Prometheus selects them.
   labels: {}
 

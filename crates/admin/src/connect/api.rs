@@ -133,14 +133,13 @@ impl ConnectApi {
 
     async fn call_once(&self, method: &str, path: &str, body: Option<&str>) -> Result<Value, ConnectError> {
         let url = format!("{}{path}", self.url);
-        let send = async |ssl: &Properties| {
-            klamm_http::send((method, &url), body, ssl, self.login.as_ref(), RESPONSE_BYTES_MAX).await
-        };
-        let mut response = send(&Properties::new()).await;
-        // A failed handshake has sent no request, so the request cannot take effect twice.
-        if url.starts_with("https:") && response.as_ref().is_err_and(is_trust_error) {
-            response = send(&self.cluster_properties).await;
-        }
+        // A worker that the system's authorities do not reach may share the cluster's. Only a GET is safe to try twice.
+        let own = Properties::new();
+        let needs_cluster_trust = url.starts_with("https:")
+            && klamm_http::get(&self.url, &own, None, RESPONSE_BYTES_MAX).await.is_err();
+        let ssl = if needs_cluster_trust { &self.cluster_properties } else { &own };
+        let response =
+            klamm_http::send((method, &url), body, ssl, self.login.as_ref(), RESPONSE_BYTES_MAX).await;
 
         let (status, text) = response.map_err(|error| ConnectError::Unreachable(error.to_string()))?;
         let json = if text.trim().is_empty() { Some(Value::Null) } else { serde_json::from_str(&text).ok() };
@@ -163,8 +162,4 @@ impl ConnectApi {
             format!("{} responded with status {status}, but not as a Kafka Connect worker", self.address());
         ConnectError::Refused { status, message }
     }
-}
-
-fn is_trust_error(error: &Error) -> bool {
-    matches!(error, Error::Config { .. }) || error.to_string().contains("certificate")
 }

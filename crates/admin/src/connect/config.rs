@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use klamm_util::ordered::CollectOrdered;
-use klamm_util::properties::{MalformedEscape, decode_text, parse_properties};
+use klamm_util::properties::{MalformedEscape, decode_properties, parse_properties};
+use klamm_util::text::{UnreadableText, decode_text};
 use serde_json::Value;
 
 /// What Klamm's worker shows in place of a secret. In a request, it stands for the stored value.
@@ -29,6 +30,8 @@ pub enum ConfigError {
     InvalidJson(serde_json::Error),
     #[error(transparent)]
     InvalidProperties(#[from] MalformedEscape),
+    #[error(transparent)]
+    Encoding(#[from] UnreadableText),
     #[error("The configuration must be a JSON object")]
     NotAnObject,
     #[error("The value of {key} must be a string; separate the items of a list with commas")]
@@ -73,14 +76,21 @@ impl ConfigFile {
     /// # Errors
     /// Fails if the file has none of these forms.
     pub fn parse(path: &Path, bytes: &[u8]) -> Result<Self, ConfigFileError> {
-        let text = decode_text(bytes);
-        let json = strict_json(&text);
-        let is_json = json.trim_start().starts_with(['{', '[']) || json.trim_start().starts_with("/*");
-        let parsed = if is_json { parse_json(&json) } else { parse_lines(&text) };
-        let config = parsed.map_err(|fault| ConfigFileError { path: path.to_owned(), fault })?;
+        let config = parse_any(bytes).map_err(|fault| ConfigFileError { path: path.to_owned(), fault })?;
         let stem = || path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
         Ok(Self { name: config.get("name").map_or_else(stem, |name| name.trim().to_owned()), config })
     }
+}
+
+fn parse_any(bytes: &[u8]) -> Result<ConnectorConfig, ConfigError> {
+    let text = decode_properties(bytes)?;
+    let json = strict_json(&text);
+    if !json.trim_start().starts_with(['{', '[']) && !json.trim_start().starts_with("/*") {
+        return parse_lines(&text);
+    }
+    // Only properties may be in Latin-1.
+    decode_text(bytes)?;
+    parse_json(&json)
 }
 
 /// Replaces comments (`//`, `#` and `/* */`), Markdown's fences and trailing commas with spaces, so that

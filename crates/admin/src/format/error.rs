@@ -33,8 +33,10 @@ pub enum ReadError {
     NumberOutOfType { text: String, type_name: &'static str },
     #[error("a cell begins with a quote, but has no closing one")]
     UnclosedQuote,
-    #[error("a quoted cell is not followed by \"{}\"; check the separator and the number of columns", literal.escape_ascii())]
-    TextAfterQuote { literal: Vec<u8> },
+    #[error("a quoted cell is followed by other text; check the separator and the quotes")]
+    TextAfterQuote,
+    #[error("the row has too few cells; check the separator, and leave out a title with --skip LINES")]
+    MissingCells,
     #[error(
         "the row has more cells than the format; quote a cell that contains the separator, or describe all columns with -f"
     )]

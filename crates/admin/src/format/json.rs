@@ -59,8 +59,7 @@ pub(super) fn write_field(field: Option<&[u8]>, out: &mut Vec<u8>) {
 }
 
 pub(super) fn parse(text: &[u8]) -> Result<Value, ReadError> {
-    serde_json::from_slice(text.strip_prefix(b"\xef\xbb\xbf").unwrap_or(text))
-        .map_err(|error| ReadError::InvalidJson { column: error.column() })
+    serde_json::from_slice(text).map_err(|error| ReadError::InvalidJson { column: error.column() })
 }
 
 pub(super) fn read(mut json: Value, record: &mut RecordFields<'_>) -> Result<(), ReadError> {

@@ -5,9 +5,7 @@ use std::str::FromStr;
 
 use base64::prelude::{BASE64_STANDARD as BASE64, Engine as _};
 
-use super::{
-    Encoding, Field, Format, JSON_RECORD, ReadError, RecordFields, Specifier, csv, json, parse_time, unhex,
-};
+use super::{Encoding, Field, Format, JSON_RECORD, ReadError, RecordFields, Specifier, json, parse_time};
 
 /// The sizes that `%K` and `%S` have given for the record that is being read. A negative size means null.
 #[derive(Default)]
@@ -19,7 +17,7 @@ struct Sizes {
 /// What the input has for one specifier.
 enum Found<'a> {
     /// The field, and the input after its suffix.
-    Field(Cow<'a, [u8]>, &'a [u8]),
+    Field(&'a [u8], &'a [u8]),
     /// The line has no key.
     Nothing,
     Incomplete,
@@ -53,23 +51,36 @@ impl Format {
                 (b's', Encoding::Plain) => sizes.value,
                 _ => None,
             };
-            let found = match rest.strip_prefix(b"\"").filter(|_| self.has_quoted_cells && size.is_none()) {
-                Some(cell) => self.find_quoted(cell, specifier, last, is_eof)?,
-                None => self.find_field(rest, size, specifier, last, is_eof)?,
-            };
-
-            match found {
+            match self.find_field(rest, size, specifier, last, is_eof)? {
                 Found::Incomplete => return Ok(None),
                 Found::Nothing => {}
                 Found::Field(field, after) => {
                     rest = after;
                     if size.is_none_or(|size| size >= 0) {
-                        self.parse_field(specifier, field, &mut record, &mut sizes)?;
+                        self.parse_field(specifier, field.into(), &mut record, &mut sizes)?;
                     }
                 }
             }
         }
         Ok(Some((record, input.len() - rest.len())))
+    }
+
+    /// Makes a record of a table's row, which has one cell for each field.
+    ///
+    /// # Errors
+    /// Fails if the row has too few cells, or further ones that are not empty.
+    pub fn read_cells(&self, cells: Vec<String>) -> Result<RecordFields<'static>, ReadError> {
+        // Excel ends each row with an empty cell for every column that has ever been used.
+        let further = cells.get(self.specifiers.len()..).ok_or(ReadError::MissingCells)?;
+        if further.iter().any(|cell| !cell.is_empty()) {
+            return Err(ReadError::FurtherCells);
+        }
+
+        let mut record = RecordFields::default();
+        for (specifier, cell) in self.specifiers.iter().zip(cells) {
+            self.parse_field(specifier, cell.into_bytes().into(), &mut record, &mut Sizes::default())?;
+        }
+        Ok(record)
     }
 
     fn find_field<'a>(
@@ -98,18 +109,10 @@ impl Format {
         let (mut field, after) = match end {
             Some(end) => rest.split_at(end),
             None if !is_eof && line_end.is_none_or(may_follow) => return Ok(Found::Incomplete),
-            None if self.is_key_optional && !self.has_quoted_cells => return Ok(Found::Nothing),
+            None if self.is_key_optional => return Ok(Found::Nothing),
             None => return Err(missing(suffix)),
         };
         let after = after.strip_prefix(suffix).or((is_last && after.is_empty()).then_some(after));
-
-        if let Some(separator) = self.cell_separator().filter(|_| is_last && size.is_none()) {
-            let (cell, further) = field.split_at(find(field, separator).unwrap_or(field.len()));
-            if !self.skip_empty_cells(further).is_empty() {
-                return Err(ReadError::FurtherCells);
-            }
-            field = cell;
-        }
 
         // A tombstone in a file from Windows must not become a value.
         if let Some(null) = field.strip_suffix(b"\r").filter(|text| self.null.as_deref() == Some(text))
@@ -118,43 +121,7 @@ impl Format {
         {
             field = null;
         }
-        Ok(Found::Field(field.into(), after.ok_or_else(|| missing(suffix))?))
-    }
-
-    /// `cell` begins after the opening quote.
-    fn find_quoted<'a>(
-        &self,
-        cell: &'a [u8],
-        specifier: &Specifier,
-        last: &Specifier,
-        is_eof: bool,
-    ) -> Result<Found<'a>, ReadError> {
-        let suffix = &*specifier.suffix;
-        let Some((field, after)) = csv::read_quoted(cell) else {
-            return if is_eof { Err(ReadError::UnclosedQuote) } else { Ok(Found::Incomplete) };
-        };
-
-        let is_last = std::ptr::eq(specifier, last);
-        let after = if is_last { self.skip_empty_cells(after) } else { after };
-
-        match after.strip_prefix(suffix) {
-            Some(after) => Ok(Found::Field(field.into(), after)),
-            None if !is_eof && !after.contains(&b'\n') => Ok(Found::Incomplete),
-            None if is_last && after.is_empty() => Ok(Found::Field(field.into(), after)),
-            None => Err(ReadError::TextAfterQuote { literal: suffix.to_vec() }),
-        }
-    }
-
-    fn cell_separator(&self) -> Option<&[u8]> {
-        self.separator().filter(|separator| self.has_quoted_cells && !separator.is_empty())
-    }
-
-    /// Excel ends each row with an empty cell for every column that has ever been used.
-    fn skip_empty_cells<'a>(&self, mut text: &'a [u8]) -> &'a [u8] {
-        while let Some(rest) = self.cell_separator().and_then(|separator| text.strip_prefix(separator)) {
-            text = rest;
-        }
-        text
+        Ok(Found::Field(field, after.ok_or_else(|| missing(suffix))?))
     }
 
     fn parse_field<'a>(
@@ -209,9 +176,7 @@ impl Format {
                     || ReadError::NumberOutOfType { text: text.to_string(), type_name: number_type.name() };
                 number_type.encode(&text).ok_or_else(invalid)?.into()
             }
-            Encoding::Hex => {
-                field.trim_ascii().chunks(2).map(unhex).collect::<Option<_>>().ok_or(ReadError::InvalidHex)?
-            }
+            Encoding::Hex => hex::decode(field.trim_ascii()).map_err(|_| ReadError::InvalidHex)?.into(),
             Encoding::Base64 => {
                 BASE64.decode(field.trim_ascii()).map_err(|_| ReadError::InvalidBase64)?.into()
             }

@@ -12,6 +12,7 @@ use klamm_util::size::format_bytes;
 
 use super::internal;
 use super::numbers::NumberType;
+use crate::connect::value_without_secrets;
 
 /// Larger keys and values are not parsed, because the parsed tree takes many times the memory of the text.
 pub const PARSED_BYTES_MAX: usize = 2 << 20;
@@ -93,6 +94,10 @@ impl Decoder<'_> {
     /// Returns `None` if the key or value is null.
     pub async fn decode<'a>(self, record: &ConsumedRecord<'a>, part: RecordPart) -> Option<Decoded<'a>> {
         let plain = Decoded::plain(part.bytes(record)?);
+        if let Some(text) = value_without_secrets(record).filter(|_| part == RecordPart::Value) {
+            let format = Some("a connector's settings, without their secrets".to_owned());
+            return Some(Decoded { text: Some(text.into()), format, ..Decoded::plain(&[]) });
+        }
         if let Some(text) = internal::decode_part(record, part, self.form) {
             let format = Some("Kafka's internal format".to_owned());
             return Some(Decoded { text: Some(text.into()), format, ..plain });

@@ -2,7 +2,7 @@
 //!
 //! Python escapes every character beyond ASCII in JSON, and Go escapes `<`, `>` and `&`. Numbers can be binary, in either byte order.
 
-use klamm_util::properties::decode_text;
+use klamm_util::text::WINDOWS_1252;
 use regex::bytes::Regex;
 use serde_json::Value;
 
@@ -84,7 +84,7 @@ impl Exact {
             || self.binary.contains(data)
             || data.any_text(&is_equal)
             || data.text.is_none()
-                && (hex.and_then(parse_hex).is_some_and(|bytes| bytes == data.bytes)
+                && (hex.and_then(|text| hex::decode(text).ok()).is_some_and(|bytes| bytes == data.bytes)
                     || legacy_text(data.bytes).is_some_and(|text| text == self.text))
     }
 
@@ -125,7 +125,7 @@ impl BinaryForms {
         }
 
         forms.extend(text.parse::<bool>().map(|value| vec![u8::from(value)]));
-        forms.extend(parse_hex(&text.replace('-', "")).filter(|bytes| bytes.len() == 16));
+        forms.extend(hex::decode(&text.replace('-', "")).ok().filter(|bytes| bytes.len() == 16));
         Self(forms)
     }
 
@@ -144,16 +144,12 @@ fn without_trailing_zeros(number: &str) -> &str {
     }
 }
 
-fn parse_hex(text: &str) -> Option<Vec<u8>> {
-    text.as_bytes().chunks(2).map(crate::format::unhex).collect()
-}
-
 /// Decodes UTF-16 with a byte order mark, and Latin-1.
 #[must_use]
 pub fn legacy_text(bytes: &[u8]) -> Option<String> {
     let is_text =
         matches!(bytes, [0xfe, 0xff, ..] | [0xff, 0xfe, ..]) || bytes.iter().all(|byte| *byte >= b'\t');
-    (is_text && bytes.len() <= PARSED_BYTES_MAX).then(|| decode_text(bytes))
+    (is_text && bytes.len() <= PARSED_BYTES_MAX).then(|| WINDOWS_1252.decode(bytes).0.into_owned())
 }
 
 fn any_unescaped(text: &str, is_match: &dyn Fn(&str) -> bool) -> bool {

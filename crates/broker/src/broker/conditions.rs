@@ -4,9 +4,7 @@
 
 use klamm_cluster::config::validate_cordons;
 use klamm_cluster::config::{ConfigLayers, broker_synonyms};
-use klamm_cluster::image::ConfigResourceType;
 use klamm_config::BrokerConfig;
-use klamm_coordinator::share_partition::ShareConfig;
 use klamm_host::JumpProbation;
 use klamm_protocol::ids::PartitionIndex;
 use klamm_storage::log_dirs::{DiskState, LogDirs};
@@ -124,7 +122,6 @@ impl Broker {
         let settings = overridden_settings(&self.config_layers.load(), &self.config)
             .into_iter()
             .chain(self.lone_bootstrap_server())
-            .chain(self.unused_retry_delays())
             .chain(self.config.zookeeper.as_ref().map(|_| ZOOKEEPER_IGNORED.to_owned()))
             .chain(validate_cordons(&self.config_layers.load()).err().map(|error| error.to_string()));
         conditions.extend(settings.map(|message| ConditionKind::Misconfigured.with(message)));
@@ -278,18 +275,6 @@ impl Broker {
             ))
         });
         blocked.map(|message| ConditionKind::QueueBlocked.with(message)).collect()
-    }
-
-    fn unused_retry_delays(&self) -> Vec<String> {
-        let image = self.image.load();
-        let groups =
-            image.configs().keys().filter(|resource| resource.resource_type == ConfigResourceType::Group);
-        let mistakes = groups.filter_map(|group| {
-            let mistake =
-                ShareConfig::for_group(&image, &group.name).unused_delays(&self.config_layers.load())?;
-            Some(format!("group {:.200}: {mistake}", group.name))
-        });
-        mistakes.collect()
     }
 
     /// A voter that lists only itself cannot tell a lost disk from a new cluster.

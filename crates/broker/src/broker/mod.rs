@@ -39,9 +39,9 @@ use crate::coordinator::BrokerCoordinators;
 use crate::kraft::client::ControllerClient;
 use crate::kraft::follower::FollowerHandle;
 use crate::observability::activity::ClientActivity;
-use crate::observability::exposition::Exposition;
+use crate::observability::exposition::{Exposition, VisibleNames};
 use crate::observability::metrics::Metrics;
-use crate::observability::quorum::QuorumMetrics;
+use crate::observability::quorum::{QuorumMetrics, QuorumPosition};
 use crate::observability::requests::RequestMetrics;
 use crate::observability::telemetry::Telemetry;
 use crate::observability::topics::TopicTotals;
@@ -132,6 +132,10 @@ impl Broker {
     /// Renders the body of a `/metrics` response. This queries the file systems and may block.
     #[must_use]
     pub fn render_metrics(&self) -> String {
+        self.render_metrics_for(VisibleNames::All)
+    }
+
+    pub(crate) fn render_metrics_for(&self, visible: VisibleNames) -> String {
         let metrics = &self.metrics;
         let as_gauge = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
         metrics.connections.set(as_gauge(self.connection_limits.count()));
@@ -139,23 +143,13 @@ impl Broker {
         metrics.request_memory_bytes.set(as_gauge(self.memory.used_bytes()));
         let image = self.image.load();
         metrics.topics.set(as_gauge(image.topics().len()));
-        if let Some(controller) = self.controller.remote() {
-            let observed = controller.observed().borrow();
-            metrics.metadata_lag.set(observed.lag);
-            metrics.quorum_epoch.set(i64::from(observed.epoch.0));
-            metrics.quorum_leads.set(i64::from(observed.leader == Some(self.config.node_id)));
-            metrics.quorum_has_leader.set(observed.leader.is_some().into());
-        } else {
-            metrics.quorum_has_leader.set((!self.controller.has_failed()).into());
-        }
-        metrics.metadata_offset.set(image.next_offset().0 - 1);
         metrics.storage.cleaner.set_time(self.host.mono());
-        self.render_labelled() + &metrics.render()
+        self.render_labelled(visible) + &metrics.render()
     }
 
     /// Renders the metrics that are not stored in the registry.
-    fn render_labelled(&self) -> String {
-        let mut out = Exposition::default();
+    fn render_labelled(&self, visible: VisibleNames) -> String {
+        let mut out = Exposition::showing(visible);
         self.activity.render(&mut out);
         self.render_conditions(&mut out);
         self.share_partitions.render(&mut out);
@@ -196,7 +190,12 @@ impl Broker {
         disks::render_log_dirs(&mut out, &self.dirs, &topics);
         self.topic_totals().render(&mut out, &topics);
         self.quorum_metrics.render(&mut out);
-        out.text
+        let position = match self.controller.remote() {
+            Some(controller) => controller.observed().borrow().position(self.config.node_id),
+            None => QuorumPosition { has_leader: !self.controller.has_failed(), ..QuorumPosition::default() },
+        };
+        position.render(&mut out, &image);
+        out.finish()
     }
 
     /// Returns the current traffic of all topics.

@@ -21,13 +21,13 @@ use klamm_protocol::messages::describe_share_group_offsets::{
     DescribeShareGroupOffsetsResponsePartition as Partition, DescribeShareGroupOffsetsResponseTopic as Topic,
 };
 use klamm_protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
+use klamm_protocol::offset_times::LATEST;
 use klamm_protocol::wire::WireStr;
 use klamm_util::ordered::CollectOrdered;
 
 use super::context::RequestContext;
 use super::distinct::distinct_partitions;
 use crate::broker::Broker;
-use crate::peers::reads::LATEST;
 use crate::request::error_code_and_message;
 use crate::share::{lookup, persister};
 use crate::transactions::chunks::in_chunks;

@@ -21,6 +21,9 @@ use klamm_protocol::messages::list_offsets::{
     ListOffsetsPartition, ListOffsetsPartitionResponse, ListOffsetsRequest, ListOffsetsResponse,
     ListOffsetsTopicResponse,
 };
+use klamm_protocol::offset_times::{
+    EARLIEST, EARLIEST_LOCAL, EARLIEST_PENDING_UPLOAD, LATEST, LATEST_TIERED, MAX_TIMESTAMP,
+};
 use klamm_protocol::schedule::TOPIC_SUFFIX;
 use klamm_protocol::wire::WireStr;
 
@@ -33,13 +36,6 @@ use klamm_host::Pool;
 use klamm_storage::partition::Partition;
 use klamm_storage::partition::registry::{PartitionUnavailable, TopicIndex};
 use klamm_storage::read::plan::{check_leader_epoch, leader_in_epoch};
-
-const LATEST: i64 = -1;
-const EARLIEST: i64 = -2;
-const MAX_TIMESTAMP: i64 = -3;
-const EARLIEST_LOCAL: i64 = -4;
-const LATEST_TIERED: i64 = -5;
-const EARLIEST_PENDING_UPLOAD: i64 = -6;
 
 /// The value of `isolation_level` that hides open transactions.
 const READ_COMMITTED: i8 = 1;

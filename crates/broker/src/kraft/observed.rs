@@ -7,6 +7,8 @@ use klamm_quorum::log_summary::Voters;
 use klamm_quorum::member::ReplicaKey;
 use klamm_quorum::observer::Address;
 
+use crate::observability::quorum::QuorumPosition;
+
 /// This node's current view of the cluster metadata and the quorum.
 #[derive(Clone, Debug, Default)]
 pub struct ObservedCluster {
@@ -37,6 +39,15 @@ pub struct ObservedCluster {
 }
 
 impl ObservedCluster {
+    pub(crate) fn position(&self, node: NodeId) -> QuorumPosition {
+        QuorumPosition {
+            lag: self.lag,
+            epoch: self.epoch.0,
+            leads: self.leader == Some(node),
+            has_leader: self.leader.is_some(),
+        }
+    }
+
     /// Returns the reason why this node's view of the cluster is not current, if any.
     pub(crate) fn not_ready_reason(&self) -> Option<&'static str> {
         if self.leader.is_none() && self.recovery_until.is_some() {

@@ -9,7 +9,7 @@ use std::path::Path;
 use klamm_cluster::image::{ConfigResourceType, MetadataImage};
 use klamm_cluster::metadata_log::METADATA_DIRECTORY;
 use klamm_config::secrets::{Secrets, redacted_setting};
-use klamm_config::{BrokerConfig, decode_text};
+use klamm_config::{BrokerConfig, decode_properties};
 use klamm_host::Host;
 use klamm_log::disk::Disk;
 use klamm_util::ordered::CollectOrdered;
@@ -72,7 +72,7 @@ impl Bundle {
             secrets.collect(key, value);
         }
         for bytes in config.jaas_file.iter().flat_map(|path| disk.read_file(path, JAAS_BYTES_MAX)) {
-            secrets.collect_jaas(&decode_text(&bytes), &config.java_properties);
+            secrets.collect_jaas(&decode_properties(&bytes).unwrap_or_default(), &config.java_properties);
         }
 
         let mut this = Self { text: String::new(), secrets, withheld_count: 0 };

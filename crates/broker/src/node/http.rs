@@ -5,21 +5,19 @@
 
 use std::sync::{Arc, Weak};
 
-use axum::Router;
 use axum::http::{StatusCode, header};
 use axum::response::Html;
 use axum::routing::get;
+use axum::{Extension, Router};
 use klamm_protocol::ids::NodeId;
 use klamm_quorum::member::ReplicaKey;
 use klamm_storage::log_dirs::LogDirs;
-use prometheus_client::encoding::text::encode;
-use prometheus_client::metrics::gauge::Gauge;
-use prometheus_client::registry::Registry;
 use tokio::sync::{Mutex, watch};
 
 use crate::broker::{Broker, STALLED_DISK, conditions};
 use crate::kraft::observed::ObservedCluster;
 use crate::observability::exposition::Exposition;
+pub use crate::observability::exposition::VisibleNames;
 use crate::observability::quorum::QuorumMetrics;
 use crate::observability::{cluster, disks, process};
 use klamm_host::{Host, Pool};
@@ -37,7 +35,9 @@ pub(crate) fn router(broker: Arc<Broker>) -> Router {
         .route("/", get(move || async move { Html(page(&for_page)) }))
         .route(
             "/metrics",
-            get(move || async move { ([(header::CONTENT_TYPE, METRICS_TYPE)], metrics(for_metrics).await) }),
+            get(move |Extension(visible)| async move {
+                ([(header::CONTENT_TYPE, METRICS_TYPE)], metrics(for_metrics, visible).await)
+            }),
         )
         // Any response proves that the process is alive.
         .route("/livez", get(|| async { "live\n" }))
@@ -57,10 +57,14 @@ pub fn starting_router(startup_progress: impl Fn() -> String + Clone + Send + Sy
 }
 
 /// Renders the metrics on a blocking thread, because with many topics this takes milliseconds, which is too
-/// long for a network worker. Only one rendering runs at a time, because the endpoint is unauthenticated.
-async fn metrics(broker: Arc<Mutex<Arc<Broker>>>) -> String {
+/// long for a network worker. Only one rendering runs at a time, because anybody may ask.
+async fn metrics(broker: Arc<Mutex<Arc<Broker>>>, visible: VisibleNames) -> String {
     let broker = broker.lock_owned().await;
-    broker.host.clone().offload(Pool::Flush, move || process::metrics() + &broker.render_metrics()).await
+    broker
+        .host
+        .clone()
+        .offload(Pool::Flush, move || process::metrics() + &broker.render_metrics_for(visible))
+        .await
 }
 
 fn readiness(not_ready_reason: Option<&str>) -> (StatusCode, String) {
@@ -145,45 +149,10 @@ async fn controller_metrics(sources: Arc<Mutex<ControllerMetrics>>) -> String {
             disks::render_volumes(&mut out, &dirs);
             conditions::render_counts(&mut out, &conditions::disk_conditions(&dirs));
         }
-        out.text + &quorum_metrics(&observed, sources.node)
+        observed.position(sources.node).render(&mut out, &observed.image);
+        process::metrics() + &out.finish() + "# EOF\n"
     };
     host.offload(Pool::Flush, render).await
-}
-
-fn quorum_metrics(observed: &ObservedCluster, node: NodeId) -> String {
-    let mut registry = Registry::with_prefix("klamm");
-    let mut gauge = |name: &str, help: &str, value: i64| {
-        let gauge = Gauge::<i64>::default();
-        gauge.set(value);
-        registry.register(name, help, gauge);
-    };
-
-    gauge(
-        "metadata_offset",
-        "Offset of the last committed metadata record",
-        observed.image.next_offset().0 - 1,
-    );
-    gauge("metadata_lag", "Committed metadata records that this node has not yet replicated", observed.lag);
-    gauge(
-        "quorum_epoch",
-        "Latest epoch of the controller quorum; each election starts a new epoch",
-        i64::from(observed.epoch.0),
-    );
-    gauge(
-        "quorum_leads",
-        "1 while this node is the active controller",
-        i64::from(observed.leader == Some(node)),
-    );
-    gauge(
-        "quorum_has_leader",
-        "1 while this node knows of an active controller",
-        observed.leader.is_some().into(),
-    );
-
-    let mut text = process::metrics();
-    // Writing to a String cannot fail.
-    let _ = encode(&mut text, &registry);
-    text
 }
 
 /// Returns the names and values that `/` shows about the node.

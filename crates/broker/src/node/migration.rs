@@ -66,7 +66,7 @@ pub fn check_settings(settings: &BTreeMap<String, String>, host_name: &str, has_
     loop {
         let set = settings.iter().map(|(key, value)| format!("{key}={value}")).collect();
         match config::load(&Sources { set, ..Sources::default() }, Some(host_name)) {
-            Ok(LoadedConfig { config, warnings }) => {
+            Ok(LoadedConfig { config, warnings, .. }) => {
                 let origin = format!("{}: ", Origin::CommandLine);
                 findings
                     .warnings

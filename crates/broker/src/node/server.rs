@@ -159,7 +159,8 @@ impl BrokerStatus {
         }
     }
 
-    /// The routes `/`, `/metrics`, `/livez`, `/readyz` and `/syncedz`.
+    /// The routes `/`, `/metrics`, `/livez`, `/readyz` and `/syncedz`. A request for `/metrics` must have
+    /// [`http::VisibleNames`] as an extension.
     pub fn router(self) -> Router {
         http::router(self.0)
     }

@@ -213,7 +213,7 @@ mod tests {
         let lines = |part: &str| {
             let mut out = Exposition::default();
             activity.render(&mut out);
-            out.text.lines().filter(|line| line.contains(part)).count()
+            out.finish().lines().filter(|line| line.contains(part)).count()
         };
         let connected = activity.for_client("a\"\n", "\\", MonoMs(0));
         connected.record_throttle(Quota::Fetch, 1_500);

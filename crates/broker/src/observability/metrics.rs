@@ -40,11 +40,6 @@ pub(crate) struct Metrics {
     pub(crate) replication_bytes_in: Counter,
     pub(crate) replication_bytes_out: Counter,
     pub(crate) replica_repairs: Counter,
-    pub(crate) metadata_offset: Gauge,
-    pub(crate) metadata_lag: Gauge,
-    pub(crate) quorum_epoch: Gauge,
-    pub(crate) quorum_leads: Gauge,
-    pub(crate) quorum_has_leader: Gauge,
     pub(crate) storage: Arc<StorageMetrics>,
 }
 
@@ -112,20 +107,6 @@ impl Metrics {
             replica_repairs: metric!(
                 "replica_repairs",
                 "Damaged replicas that were repaired from another replica"
-            ),
-            metadata_offset: metric!("metadata_offset", "Offset of the last applied metadata record"),
-            metadata_lag: metric!(
-                "metadata_lag",
-                "Committed metadata records that this node has not yet replicated"
-            ),
-            quorum_epoch: metric!(
-                "quorum_epoch",
-                "Latest epoch of the controller quorum; each election starts a new epoch"
-            ),
-            quorum_leads: metric!("quorum_leads", "1 while this node is the active controller of a cluster"),
-            quorum_has_leader: metric!(
-                "quorum_has_leader",
-                "1 while this node knows of an active controller"
             ),
             storage: Arc::new(StorageMetrics::register(&mut registry)),
             registry,

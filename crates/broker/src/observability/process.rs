@@ -19,5 +19,5 @@ pub(crate) fn metrics() -> String {
         out.family(name, "gauge", help);
         out.sample("", &[], value as f64);
     }
-    out.text
+    out.finish()
 }

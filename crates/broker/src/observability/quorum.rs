@@ -27,6 +27,34 @@ pub(crate) struct QuorumMetrics {
     pub(crate) received_bytes: Counter,
 }
 
+/// Where a node stands in the quorum.
+#[derive(Default)]
+pub(crate) struct QuorumPosition {
+    pub(crate) lag: i64,
+    pub(crate) epoch: i32,
+    pub(crate) leads: bool,
+    pub(crate) has_leader: bool,
+}
+
+impl QuorumPosition {
+    pub(crate) fn render(&self, out: &mut Exposition, image: &MetadataImage) {
+        for (name, help, value) in [
+            ("metadata_offset", "Offset of the last applied metadata record", image.next_offset().0 - 1),
+            ("metadata_lag", "Committed metadata records that this node has not yet replicated", self.lag),
+            (
+                "quorum_epoch",
+                "Latest epoch of the controller quorum; each election starts a new epoch",
+                self.epoch.into(),
+            ),
+            ("quorum_leads", "1 while this node is the active controller of a cluster", self.leads.into()),
+            ("quorum_has_leader", "1 while this node knows of an active controller", self.has_leader.into()),
+        ] {
+            out.family(name, "gauge", help);
+            out.sample("", &[], value);
+        }
+    }
+}
+
 /// The member's state after an event.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MemberState {

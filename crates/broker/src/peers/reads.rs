@@ -4,16 +4,11 @@ use bytes::Bytes;
 use klamm_cluster::image::MetadataImage;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{LeaderEpoch, NodeId, Offset, PartitionIndex, TopicId};
-use klamm_protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
+use klamm_protocol::messages::fetch::FetchRequest;
 use klamm_protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
 use klamm_protocol::wire::WireStr;
 
 use super::brokers::BrokerClient;
-
-/// The timestamp that requests the high watermark.
-pub(crate) const LATEST: i64 = -1;
-/// The timestamp that requests the log start offset.
-pub(crate) const EARLIEST: i64 = -2;
 
 /// A partition and its leader.
 #[derive(Clone, Copy)]
@@ -54,22 +49,14 @@ impl BrokerClient {
         from: Offset,
         bytes_max: u32,
     ) -> Result<Bytes, ErrorCode> {
-        let partition = FetchPartition {
-            partition: source.index.0,
-            current_leader_epoch: source.leader_epoch.0,
-            fetch_offset: from.0,
-            partition_max_bytes: bytes_max.cast_signed(),
-            ..Default::default()
-        };
-        let topic = topic_name(image, source)?;
-        let topics = vec![FetchTopic { topic, topic_id: source.topic.0, partitions: vec![partition] }];
+        let mut request = FetchRequest::default();
+        let topic = (&*topic_name(image, source)?, source.topic.0);
+        request.add(topic, source.index.0, from.0, bytes_max.cast_signed()).current_leader_epoch =
+            source.leader_epoch.0;
 
-        let response =
-            self.fetch(image, source.leader, &FetchRequest { topics, ..Default::default() }).await?;
+        let mut response = self.fetch(image, source.leader, &request).await?;
         ErrorCode::check(response.error_code)?;
-        // A throttled response has no partitions.
-        let result = response.responses.first().and_then(|topic| topic.partitions.first());
-        let result = result.ok_or(ErrorCode::ThrottlingQuotaExceeded)?;
+        let result = response.take_partition().ok_or(ErrorCode::ThrottlingQuotaExceeded)?;
         ErrorCode::check(result.error_code)?;
         Ok(result.records.as_ref().and_then(|records| records.as_inline().cloned()).unwrap_or_default())
     }

@@ -12,6 +12,7 @@ use klamm_cluster::controller::NewTopic;
 use klamm_host::Pool;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::Offset;
+use klamm_protocol::offset_times::{EARLIEST, LATEST};
 use klamm_protocol::records::{BatchBuilder, BatchRewriter, ScannedEntry, check_crc, scan_batches};
 use klamm_protocol::time::MonoMs;
 use klamm_protocol::topics::REMOTE_LOG_METADATA_TOPIC;
@@ -27,7 +28,7 @@ use super::context::Remote;
 use super::error::RemoteError;
 use crate::broker::own_writes::new_topic;
 use crate::broker::remote_storage::{MetadataPartition, MetadataState};
-use crate::peers::reads::{EARLIEST, LATEST, Source};
+use crate::peers::reads::Source;
 
 /// The size of one read. Its records are applied under a lock that fetches need.
 const READ_BYTES: u32 = 256 << 10;

@@ -21,12 +21,13 @@ use klamm_host::Pool;
 use klamm_log::{Corruption, LogError};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{LeaderEpoch, NodeId, Offset, Uuid};
+use klamm_protocol::offset_times::{EARLIEST, EARLIEST_LOCAL};
 use klamm_storage::partition::Partition;
 use klamm_storage::shared::Key;
 use klamm_util::backoff::Backoff;
 use tokio::sync::Semaphore;
 
-use super::replica_reads::{self, EARLIEST, EARLIEST_LOCAL};
+use super::replica_reads;
 use crate::broker::Broker;
 
 /// How long the controller may take to respond, and the metadata to show its decision.

@@ -5,10 +5,11 @@ use std::ops::Range;
 use bytes::Bytes;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{LeaderEpoch, NodeId, Offset};
-use klamm_protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic, ReplicaState};
+use klamm_protocol::messages::fetch::{FetchRequest, ReplicaState};
 use klamm_protocol::messages::list_offsets::{
     ListOffsetsPartition, ListOffsetsPartitionResponse, ListOffsetsRequest, ListOffsetsTopic,
 };
+use klamm_protocol::offset_times::{EARLIEST, EARLIEST_LOCAL, LATEST};
 use klamm_replication::copying::complete_batches;
 use klamm_replication::holes::PeerLog;
 use klamm_storage::shared::Key;
@@ -16,10 +17,6 @@ use klamm_storage::shared::Key;
 use crate::broker::Broker;
 use crate::request::DEBUGGING_CONSUMER_ID;
 
-/// The special timestamps that request the log end offset, the log start offset, and the first offset on a broker's disk.
-pub(super) const LATEST: i64 = -1;
-pub(super) const EARLIEST: i64 = -2;
-pub(super) const EARLIEST_LOCAL: i64 = -4;
 const FETCH_BYTES: i32 = 1 << 20;
 
 /// Complete and intact batches.
@@ -38,18 +35,12 @@ pub(crate) async fn read(
     (topic, index): Key,
     offset: Offset,
 ) -> Result<ReplicaRead, ErrorCode> {
-    let partition = FetchPartition {
-        partition: index.0,
-        fetch_offset: offset.0,
-        partition_max_bytes: FETCH_BYTES,
-        ..Default::default()
-    };
-    let request = FetchRequest {
+    let mut request = FetchRequest {
         replica_state: ReplicaState { replica_id: DEBUGGING_CONSUMER_ID, replica_epoch: -1 },
         max_bytes: FETCH_BYTES,
-        topics: vec![FetchTopic { topic_id: topic.0, partitions: vec![partition], ..Default::default() }],
         ..Default::default()
     };
+    request.add(("", topic.0), index.0, offset.0, FETCH_BYTES);
 
     let data = loop {
         let mut response = broker.brokers.fetch(&broker.image.load_full(), node, &request).await?;
@@ -58,7 +49,7 @@ pub(crate) async fn read(
         if throttle_ms > 0 {
             broker.host.sleep_until(broker.host.mono().plus_ms(throttle_ms)).await;
         }
-        match response.responses.pop().and_then(|mut topic| topic.partitions.pop()) {
+        match response.take_partition() {
             Some(data) => break data,
             None if throttle_ms > 0 => {}
             None => return Err(ErrorCode::UnknownServerError),

@@ -130,7 +130,14 @@ impl Frame {
             .ok_or_else(|| CloseReason::Unsupported(format!("api key {}", header.api_key)))?;
         let is_served = api.versions().contains(&header.api_version) || api == ApiKey::ApiVersions;
         if !is_served {
-            return Err(CloseReason::Unsupported(format!("{} version {}", api.name(), header.api_version)));
+            return Err(CloseReason::Unsupported(format!(
+                "{} version {} from the client {:?}, which must use a version from {} to {}",
+                api.name(),
+                header.api_version,
+                header.client_id.as_deref().map_or("", |id| &id[..id.floor_char_boundary(128)]),
+                api.versions().start(),
+                api.versions().end()
+            )));
         }
 
         let mut frame =

@@ -9,6 +9,7 @@ use klamm_coordinator::schedule::{Incarnation, Step};
 use klamm_host::Pool;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::Offset;
+use klamm_protocol::offset_times::{EARLIEST, LATEST};
 use klamm_protocol::schedule::ENABLE_SETTING;
 use klamm_storage::partition::Partition;
 use klamm_storage::partition::registry::{PartitionUnavailable, Topic};
@@ -16,7 +17,7 @@ use klamm_storage::read::plan::Isolation;
 
 use super::context::{Context, ScheduleError};
 use super::source::{LogReader, READ_BYTES};
-use crate::peers::reads::{EARLIEST, LATEST, Source};
+use crate::peers::reads::Source;
 use crate::remote::timestamps::TimeQuery;
 use crate::remote::{ReadOptions, Remote};
 

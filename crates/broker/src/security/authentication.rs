@@ -101,7 +101,7 @@ impl Authenticator<'_> {
     pub(crate) fn log_close(&self, reason: &CloseReason) {
         let warn = |message| self.security.warn_closed(self.listener, self.peer, self.host.mono(), message);
         match reason {
-            CloseReason::Rejected(_) | CloseReason::Evicted => warn(reason),
+            CloseReason::Rejected(_) | CloseReason::Evicted | CloseReason::Unsupported(_) => warn(reason),
             // A TLS handshake record starts with the bytes 0x16 and 0x03.
             CloseReason::FrameLength(length) if length >> 16 == 0x1603 => {
                 warn(&"the peer is using TLS, but this listener is plaintext")

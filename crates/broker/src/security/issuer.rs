@@ -240,9 +240,8 @@ impl TokenIssuer {
                     () = host.sleep_until(host.mono().plus_ms(FETCH_MS_MAX)) => return Err(KeyLoadError::TimedOut),
                 };
                 match response {
-                    (200, body) => {
-                        KeySet::parse(&decode_text(&body)).map_err(KeyLoadError::InvalidResponse)?
-                    }
+                    (200, body) => KeySet::parse(&decode_text(&body).unwrap_or_default())
+                        .map_err(KeyLoadError::InvalidResponse)?,
                     (300..400, _) => return Err(KeyLoadError::Redirect),
                     (status, _) => return Err(KeyLoadError::Status(status)),
                 }
@@ -316,11 +315,11 @@ fn expect_unsigned(configs: &SecurityConfigs, expected: &mut ExpectedClaims) -> 
 }
 
 fn read_key_file(disk: &dyn Disk, path: &std::path::Path) -> Result<KeySet, KeyLoadError> {
-    let bytes = disk
+    let text = disk
         .read_file(path, KEYS_BYTES_MAX as u64)
+        .and_then(|bytes| Ok(decode_text(&bytes)?))
         .map_err(|source| KeyLoadError::Unreadable { path: path.to_owned(), source })?;
-    KeySet::parse(&decode_text(&bytes))
-        .map_err(|error| KeyLoadError::InvalidFile { path: path.to_owned(), source: error })
+    KeySet::parse(&text).map_err(|error| KeyLoadError::InvalidFile { path: path.to_owned(), source: error })
 }
 
 async fn refresh_loop(issuer: Weak<TokenIssuer>, host: Host, failures: Counter) {

@@ -379,7 +379,9 @@ pub(super) fn jaas_options(
             }
             (Some(text), _) => jaas::parse(text).map_err(|error| configs.jaas_error(mechanism, error))?,
             (None, Some(path)) => {
-                let sections = jaas::parse_file(&decode_text(configs.file("KAFKA_OPTS", path)?));
+                let text = decode_text(configs.file("KAFKA_OPTS", path)?)
+                    .map_err(|error| configs.error("KAFKA_OPTS", format!("{path} {error}")))?;
+                let sections = jaas::parse_file(&text);
                 let mut sections =
                     sections.map_err(|error| configs.error("KAFKA_OPTS", format!("{path} {error}")))?;
                 let listener_section =

@@ -78,7 +78,11 @@ pub(crate) fn parse(
         (Some("authorized_user"), Some(path)) => builder.with_application_credentials(path),
         _ => builder.with_service_account_key(text),
     };
-    let client = builder.with_http_connector(transport.clone()).build().map_err(|_| MALFORMED)?;
+    let client = builder
+        .with_client_options(crate::transport::Transport::options())
+        .with_http_connector(transport.clone())
+        .build()
+        .map_err(|_| MALFORMED)?;
     Ok(client.credentials().clone())
 }
 

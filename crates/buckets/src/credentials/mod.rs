@@ -12,8 +12,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use klamm_util::properties::decode_text;
 use klamm_util::sync::Poison;
+use klamm_util::text::decode_text;
 use object_store::{CredentialProvider, StaticCredentialProvider};
 use tokio::time::Instant;
 
@@ -86,7 +86,7 @@ pub(crate) fn read(path: &str) -> Result<String, CredentialsError> {
     if bytes.len() as u64 > FILE_BYTES_MAX {
         return Err(io::Error::from(io::ErrorKind::FileTooLarge).into());
     }
-    Ok(decode_text(&bytes))
+    Ok(decode_text(&bytes).map_err(io::Error::from)?)
 }
 
 /// Returns whether `value` can be part of a header. `object_store` panics on some values that cannot.

@@ -60,7 +60,11 @@ impl Opener<'_> {
         } else if !options.has_credentials {
             return Err(OpenError::NoCredentials(ADVICE));
         }
-        let client = builder.clone().with_http_connector(self.transport.clone()).build()?;
+        let client = builder
+            .clone()
+            .with_client_options(crate::transport::Transport::options())
+            .with_http_connector(self.transport.clone())
+            .build()?;
 
         let Some(tier) = tier else { return Ok(client) };
         let connector = WithAccessTier {
@@ -68,7 +72,11 @@ impl Opener<'_> {
             credentials: client.credentials().clone(),
             tier: tier.parse().expect("the class has been validated"),
         };
-        Ok(builder.with_credentials(client.credentials().clone()).with_http_connector(connector).build()?)
+        Ok(builder
+            .with_credentials(client.credentials().clone())
+            .with_client_options(crate::transport::Transport::options())
+            .with_http_connector(connector)
+            .build()?)
     }
 }
 

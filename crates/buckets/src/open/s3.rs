@@ -82,6 +82,7 @@ impl Opener<'_> {
         Ok(builder
             .with_bucket_name(&config.root)
             .with_retry(retry())
+            .with_client_options(crate::transport::Transport::options())
             .with_http_connector(self.transport.clone())
             .build()?)
     }

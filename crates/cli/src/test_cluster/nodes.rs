@@ -96,7 +96,8 @@ impl<'a> Nodes<'a> {
         }
 
         // The file may take a password from one of the application's variables.
-        let declaration = apply.and_then(|file| fs::read_to_string(file).ok()).unwrap_or_default();
+        let declaration =
+            apply.and_then(|file| crate::configuration::read("--apply", file).ok()).unwrap_or_default();
         let is_declared = |name: &str| declaration.split(['"', '\'']).any(|text| text == name);
         for name in std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()) {
             if is_foreign_variable(&name) && !is_declared(&name) {

@@ -23,10 +23,6 @@ const LOGIN_FILE: &str = "nodes.properties";
 /// What a single node accepts of the settings that are otherwise chosen for it.
 const SINGLE_NODE_KEYS: [&str; 2] = [LISTENERS, "advertised.listeners"];
 const DIRECTORY_KEYS: [&str; 2] = ["log.dirs", "log.dir"];
-/// The words of the warnings that are errors here.
-const MISTAKES: [&str; 2] = ["is not a known key", "is a topic setting"];
-/// The words of a warning that concerns only data which is meant to last.
-const DURABILITY_ADVICE: &str = "loses records if a single disk fails";
 
 pub type Settings = BTreeMap<String, String>;
 
@@ -195,20 +191,8 @@ fn reserve_nodes(args: &TestClusterArgs, directory: &Path, chosen: &mut Settings
             _ => bail!("{key}: a test cluster supports only 127.0.0.1:PORT here"),
         }
     };
-    let mut http_port = reserve(HTTP_LISTENER)?;
-    let mut registry_port = reserve(REGISTRY_LISTENER)?;
-
-    let node = |(number, port)| {
-        Ok(Node {
-            number,
-            port,
-            http_port: http_port.take(),
-            registry_port: registry_port.take(),
-            controller_port: ReservedPort::exactly(0)?,
-            data: directory.join(format!("node-{number}")),
-        })
-    };
-    (1..).zip(ports).map(node).collect()
+    let ports = [ports, Vec::from_iter(reserve(HTTP_LISTENER)?), Vec::from_iter(reserve(REGISTRY_LISTENER)?)];
+    Node::all(directory, ports, &|| ReservedPort::exactly(0))
 }
 
 /// Replaces each port 0, which would change with every restart.
@@ -291,15 +275,13 @@ fn first_address(
     let mut sources = configuration::sources(file.as_deref(), settings)?;
     sources.environment.retain(|(name, _)| !is_foreign_variable(name));
 
-    let LoadedConfig { config, warnings } = configuration::load(&sources)?;
-    for warning in warnings.iter().filter(|warning| !warning.contains(DURABILITY_ADVICE)) {
-        // Nobody reads the log of a test that passes.
-        ensure!(
-            args.embedded_kafka || !MISTAKES.iter().any(|mistake| warning.contains(mistake)),
-            "{warning}"
-        );
-        eprintln!("klamm: warning: {warning}");
+    let LoadedConfig { config, warnings, mistakes } = configuration::load(&sources)?;
+    // Nobody reads the log of a test that passes.
+    if let Some(mistake) = mistakes.first().filter(|_| !args.embedded_kafka) {
+        bail!("{}", mistake.warning);
     }
+    warnings.iter().for_each(|warning| eprintln!("klamm: warning: {warning}"));
+
     let address = config.listeners.iter().find_map(|listener| listener.advertised.as_ref());
     Ok(address.context("no listener is advertised")?.to_string())
 }

@@ -2,7 +2,7 @@
 //! their own batches.
 
 use bytes::Bytes;
-use klamm_protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
+use klamm_protocol::messages::fetch::FetchRequest;
 use klamm_protocol::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
 use klamm_protocol::records::Scratch;
 
@@ -54,28 +54,21 @@ impl Admin {
     ) -> Call<'a, (Records, i64)> {
         Box::pin(async move {
             let settings = ConsumerSettings::from_values(&self.cluster.values)?;
-            let partition = FetchPartition {
-                partition: topic_partition.partition,
-                fetch_offset: offset,
-                partition_max_bytes: FETCH_BYTES,
-                ..Default::default()
-            };
-            let request = FetchRequest {
+            let mut request = FetchRequest {
                 max_bytes: FETCH_BYTES,
                 isolation_level: isolation_level as i8,
-                topics: vec![FetchTopic {
-                    topic: to_wire_str(&topic_partition.topic),
-                    partitions: vec![partition],
-                    ..Default::default()
-                }],
                 ..Default::default()
             };
+            request.add(
+                (&topic_partition.topic, Default::default()),
+                topic_partition.partition,
+                offset,
+                FETCH_BYTES,
+            );
 
             let fetching = self.call_one(Route::Leader(topic_partition.clone()), request, |mut response| {
                 Error::check(response.error_code, topic_partition, None)?;
-                // A throttling broker responds without any partition.
-                let data =
-                    response.responses.pop().and_then(|mut topic| topic.partitions.pop()).unwrap_or_default();
+                let data = response.take_partition().unwrap_or_default();
                 Error::check(data.error_code, topic_partition, None).map(|()| data)
             });
             let data = fetching.await?;

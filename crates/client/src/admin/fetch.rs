@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use klamm_protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic, PartitionData};
+use klamm_protocol::messages::fetch::{FetchRequest, PartitionData};
 use klamm_protocol::records::{BatchHeader, Scratch};
 
 use super::scatter::{Route, partitions};
@@ -12,7 +12,7 @@ use super::{Admin, AdminResults, Call};
 use crate::core::consumer::ConsumerSettings;
 use crate::core::consumer::chunk::{Chunk, FetchId, OffsetAndEpoch};
 use crate::error::Error;
-use crate::partition::{TopicPartition, by_topic};
+use crate::partition::TopicPartition;
 use crate::records::{Records, RunList};
 
 /// The maximum number of records in one item of the iterator.
@@ -57,28 +57,16 @@ impl Admin {
         Box::pin(async move {
             let settings = Arc::new(ConsumerSettings::from_values(&self.cluster.values)?);
             let build = |requested: &[TopicPartition]| {
-                let partitions = requested.iter().map(|topic_partition| {
-                    let (range, bytes_max) = &wanted[topic_partition];
-                    (
-                        topic_partition,
-                        FetchPartition {
-                            partition: topic_partition.partition,
-                            fetch_offset: range.start,
-                            partition_max_bytes: *bytes_max,
-                            ..Default::default()
-                        },
-                    )
-                });
-                FetchRequest {
+                let mut request = FetchRequest {
                     max_bytes: 16 << 20,
                     isolation_level: reads_committed.into(),
-                    topics: by_topic(partitions, |topic, partitions| FetchTopic {
-                        topic,
-                        partitions,
-                        ..Default::default()
-                    }),
                     ..Default::default()
+                };
+                for name in requested {
+                    let (range, bytes_max) = &wanted[name];
+                    request.add((&name.topic, Default::default()), name.partition, range.start, *bytes_max);
                 }
+                request
             };
 
             let fetched = |topic_partition: &TopicPartition, is_first, data: &PartitionData| {

@@ -7,7 +7,7 @@ use klamm_protocol::ids::Uuid;
 use klamm_protocol::messages::delete_records::{
     DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsTopic,
 };
-use klamm_protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic, PartitionData};
+use klamm_protocol::messages::fetch::{FetchRequest, PartitionData};
 use klamm_protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
 use klamm_protocol::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
 use klamm_protocol::wire::Records;
@@ -91,31 +91,22 @@ impl Admin {
                 let (last, first) = requested.split_at(
                     requested.partition_point(|partition| Some(partition) <= limits.after.as_ref()),
                 );
-                let partitions = first.iter().chain(last).map(|partition| {
-                    let (_, fetch_offset) = offsets[partition];
-                    (
-                        partition,
-                        FetchPartition {
-                            partition: partition.partition,
-                            fetch_offset,
-                            partition_max_bytes: limits.bytes_max,
-                            ..Default::default()
-                        },
-                    )
-                });
-                FetchRequest {
+                let mut request = FetchRequest {
                     max_wait_ms: limits.wait_ms,
                     min_bytes: 1,
                     max_bytes: limits.bytes_max,
                     isolation_level: (!limits.reads_uncommitted).into(),
-                    topics: by_topic(partitions, |topic, partitions| FetchTopic {
-                        topic_id: ids[&*topic],
-                        topic,
-                        partitions,
-                        ..Default::default()
-                    }),
                     ..Default::default()
+                };
+                for name in first.iter().chain(last) {
+                    request.add(
+                        (&name.topic, ids[&*name.topic]),
+                        name.partition,
+                        offsets[name].1,
+                        limits.bytes_max,
+                    );
                 }
+                request
             };
 
             let keys = offsets.keys().cloned().collect();

@@ -49,9 +49,6 @@ pub use self::nodes::{ControllerEndpoint, RegisteredBroker};
 pub use self::quotas::QuotaEntity;
 pub use self::replicas::{LogDir, Reassignment, ReplicaSize};
 pub use self::results::AdminResults;
-// A type alias would not work as a constructor or in a pattern.
-#[deprecated(note = "renamed to `AdminResults`")]
-pub use self::results::AdminResults as Each;
 pub use self::schedules::ScheduledRecords;
 pub use self::share_offsets::ShareOffset;
 pub use self::tokens::DelegationToken;
@@ -59,10 +56,6 @@ pub use self::topics::{ListedOffset, NewPartitions, NewTopic, PartitionDescripti
 pub use self::transactions::{HangingTransaction, ProducerState, TransactionDescription, TransactionListing};
 #[cfg(feature = "tls")]
 pub use self::users::{ScramChange, ScramMechanism};
-
-/// The former name of [`ListedOffset`].
-#[deprecated(note = "renamed to `ListedOffset`")]
-pub type FoundOffset = ListedOffset;
 use crate::bootstrap::Bootstrap;
 use crate::config::Role;
 use crate::core::metadata::Address;

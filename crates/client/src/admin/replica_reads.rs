@@ -1,7 +1,8 @@
 //! Reads one replica of a partition, whether or not it is the leader. Nothing here is covered by semver.
 
-use klamm_protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic, PartitionData};
+use klamm_protocol::messages::fetch::{FetchRequest, PartitionData};
 use klamm_protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
+use klamm_protocol::offset_times::{EARLIEST, EARLIEST_LOCAL};
 
 use super::scatter::Route;
 use super::{Admin, Call};
@@ -10,8 +11,6 @@ use crate::partition::{TopicPartition, to_wire_str};
 
 /// The replica ID with which a client may read from followers.
 const DEBUGGING_CONSUMER_ID: i32 = -2;
-const EARLIEST: i64 = -2;
-const EARLIEST_LOCAL: i64 = -4;
 
 impl Admin {
     /// Returns the first offset that `broker` has on its own disk.
@@ -47,26 +46,13 @@ impl Admin {
         offset: i64,
         bytes_max: i32,
     ) -> Call<'a, Option<PartitionData>> {
-        let partition = FetchPartition {
-            partition: name.partition,
-            fetch_offset: offset,
-            partition_max_bytes: bytes_max,
-            ..Default::default()
-        };
-        let request = FetchRequest {
-            replica_id: DEBUGGING_CONSUMER_ID,
-            max_bytes: bytes_max,
-            topics: vec![FetchTopic {
-                topic: to_wire_str(&name.topic),
-                partitions: vec![partition],
-                ..Default::default()
-            }],
-            ..Default::default()
-        };
+        let mut request =
+            FetchRequest { replica_id: DEBUGGING_CONSUMER_ID, max_bytes: bytes_max, ..Default::default() };
+        request.add((&name.topic, Default::default()), name.partition, offset, bytes_max);
 
         Box::pin(self.call_one(Route::Broker(broker), request, move |mut response| {
             Error::check(response.error_code, name, None)?;
-            Ok(response.responses.pop().and_then(|mut topic| topic.partitions.pop()))
+            Ok(response.take_partition())
         }))
     }
 }

@@ -3,10 +3,10 @@
 use klamm_protocol::messages::list_offsets::{
     ListOffsetsPartition, ListOffsetsPartitionResponse, ListOffsetsRequest, ListOffsetsTopic,
 };
+use klamm_protocol::offset_times::EARLIEST;
 
 use super::scatter::{Route, partitions};
 use super::{Admin, AdminResults, Call, non_negative};
-use crate::core::consumer::positions::EARLIEST;
 use crate::error::Error;
 use crate::partition::{TopicPartition, by_topic};
 

@@ -6,12 +6,12 @@ use klamm_protocol::messages::metadata::{MetadataRequest, MetadataResponse};
 use klamm_protocol::messages::{
     create_partitions, create_topics, delete_records, delete_topics, describe_topic_partitions, list_offsets,
 };
+use klamm_protocol::offset_times::{EARLIEST, LATEST};
 use klamm_util::ordered::CollectOrdered;
 use klamm_util::sort::SharedSort;
 
 use super::scatter::{Route, item, metadata_request, partitions};
 use super::{Admin, AdminResults, Call, DryRun, non_negative, owned_names};
-use crate::core::consumer::positions::{EARLIEST, LATEST};
 use crate::error::Error;
 use crate::partition::{Position, TopicPartition, by_topic, to_wire_str, topic_partitions};
 

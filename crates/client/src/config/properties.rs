@@ -1,6 +1,6 @@
 //! Unvalidated properties as the user supplied them, each with its origin.
 
-use klamm_util::properties::{decode_text, parse_properties};
+use klamm_util::properties::{decode_properties, parse_properties};
 
 use crate::error::Error;
 
@@ -60,16 +60,18 @@ impl Properties {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Config`] if the text contains a malformed `\u` escape.
+    /// Returns [`Error::Config`] if the text is in another encoding, or contains a malformed `\u` escape.
     pub fn parse(name: &str, content: &[u8]) -> Result<Self, Error> {
-        let properties = parse_properties(&decode_text(content)).map_err(|error| Error::Config {
-            origin: None,
-            key: name.to_owned(),
-            problem: error.to_string(),
-        })?;
+        let invalid = |problem: String| Error::Config { origin: None, key: name.to_owned(), problem };
+        let text = decode_properties(content).map_err(|error| invalid(error.to_string()))?;
+        let properties = parse_properties(&text).map_err(|error| invalid(error.to_string()))?;
         let entries = properties.into_iter().map(|property| Entry {
+            // Only librdkafka has these keys, and its files have no escapes.
+            value: match &*property.key {
+                "sasl.username" | "sasl.password" => property.raw_value,
+                _ => property.value,
+            },
             key: property.key,
-            value: property.value,
             origin: Some(format!("{name}:{}", property.line)),
             is_verbatim: false,
         });

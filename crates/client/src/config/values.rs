@@ -20,6 +20,9 @@ pub(crate) type Provider<'a> = &'a dyn Fn(Reference<'_>) -> Option<Result<String
 const IGNORED_PREFIXES: [&str; 6] =
     ["config.providers", "connect.url", "klamm.monitor", "schema.registry.", "basic.auth.", "bearer.auth."];
 
+/// If one of these is misspelt, the default sends records in plaintext, or reads aborted ones.
+const SAFEGUARDS: [&str; 2] = ["security.protocol", "isolation.level"];
+
 #[derive(Clone, Default)]
 pub(crate) struct ConfigValues {
     explicit: BTreeMap<Key, Entry>,
@@ -65,9 +68,11 @@ impl ConfigValues {
                     )));
                 }
             } else if !IGNORED_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
-                // A file often holds keys for other libraries too, so only a key that the program has set is an error.
+                // A file often holds keys for other libraries too, so most unknown keys in it are no error.
                 let error = unknown_key_error(entry, other_keys);
-                if entry.origin.is_none() {
+                let is_safeguard = nearest_key(name, SAFEGUARDS.into_iter())
+                    .is_some_and(|key| properties.get(key).is_none());
+                if entry.origin.is_none() || is_safeguard {
                     return Err(error);
                 }
                 values.unknown.insert(name.to_owned(), error);

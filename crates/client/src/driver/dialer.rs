@@ -159,7 +159,13 @@ impl Dialer {
             reason: format!("cannot be reached: {error}"),
         })?;
         if let Some(tls) = &self.tls {
-            stream = tls.wrap(stream, address).await?;
+            stream = tls
+                .wrap(
+                    stream,
+                    address,
+                    "check bootstrap.servers, and set security.protocol to PLAINTEXT or SASL_PLAINTEXT",
+                )
+                .await?;
         }
         let connection = Connection::spawn(stream, &self.runtime, address.to_string(), self.settings.clone());
 

@@ -4,8 +4,6 @@
 //! A server may close an idle connection just as a request is sent on it. A request that gets no response on a reused
 //! connection is therefore sent once more on a new one, so every request must be safe to repeat.
 
-use std::collections::BTreeSet;
-use std::io;
 use std::sync::{Arc, Mutex};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
@@ -14,8 +12,9 @@ use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::SendRequest;
 use hyper::{Request, Response, Uri};
-use klamm_protocol::time::{MonoMs, WallMs};
+use klamm_protocol::time::WallMs;
 use klamm_util::sync::Poison;
+use percent_encoding::percent_decode_str;
 
 use super::proxy::{Proxies, Proxy};
 use super::runtime::{BoxFuture, Runtime, SocketBuffers};
@@ -29,19 +28,19 @@ type AnyError = Box<dyn std::error::Error + Send + Sync>;
 /// How long an idle connection stays open. It is short, because a server that handles one connection at a time serves
 /// no other client meanwhile.
 const IDLE_MS_MAX: u64 = 2_000;
-/// How long the first of two routes to a server is tried alone.
-const FIRST_ROUTE_MS_MAX: u64 = 3_000;
-/// How long the first route may take for DNS and TCP.
-const SLOW_ROUTE_MS_MAX: u64 = 8_000;
 /// How many idle connections a client keeps.
 const IDLE_CONNECTIONS_MAX: usize = 8;
-
-/// The servers whose last connection went through an optional proxy. Some callers create a client for each request.
-static PROXIED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+/// Firewalls commonly block a request that does not name its program.
+const USER_AGENT: &str = concat!("klamm/", env!("CARGO_PKG_VERSION"));
 
 /// An HTTP client for one URL. The URL may contain a token, so errors show only its host and port.
 pub struct HttpClient {
+    /// Without credentials.
     url: Uri,
+    /// The header for the credentials that the URL had. A caller's own header takes precedence.
+    pub(crate) authorization: Option<String>,
+    /// Follows the reason for a failed TLS handshake.
+    tls_advice: &'static str,
     pub(super) address: Address,
     tls: Option<Tls>,
     proxy: Option<Proxy>,
@@ -119,12 +118,13 @@ impl HttpClient {
         reason = "certificate validity is checked against the real clock, as in rustls"
     )]
     pub fn new(url: &str, ssl: &Properties) -> Result<Self, Error> {
+        let (url, authorization) = split_credentials(url);
         let url = url.parse::<Uri>().ok().filter(|url| matches!(url.scheme_str(), Some("http" | "https")));
         let url = url.ok_or_else(|| {
             Error::Invalid("expected a URL that begins with https:// or http:// and has no spaces".to_owned())
         })?;
 
-        let host_and_port = url.authority().and_then(|authority| authority.as_str().rsplit('@').next());
+        let host_and_port = url.authority().map(|authority| authority.as_str());
         if url.port().is_none()
             && host_and_port.is_some_and(|text| text.trim_end_matches(':') != url.host().unwrap_or_default())
         {
@@ -140,12 +140,21 @@ impl HttpClient {
         Ok(Self {
             proxy: Proxies::of_process().select(&url),
             url,
+            authorization,
+            tls_advice: "",
             address,
             tls: is_tls
                 .then(|| Tls::of(&ConfigValues::check(ssl, Role::Any, &|_| None)?, now))
                 .transpose()?,
             idle: Arc::default(),
         })
+    }
+
+    /// Appends `advice` to the reason for a failed TLS handshake, which otherwise names only the usual `ssl.*` properties.
+    #[cfg(any(feature = "tls", feature = "wire"))]
+    #[must_use]
+    pub fn with_tls_advice(self, advice: &'static str) -> Self {
+        Self { tls_advice: advice, ..self }
     }
 
     /// Follows other rules for proxies than those of the environment.
@@ -250,15 +259,14 @@ impl HttpClient {
         let authority = self.url.authority().map_or("", |authority| authority.as_str());
         let has_header = |wanted: &str| headers.iter().any(|(name, _)| name.eq_ignore_ascii_case(wanted));
         let mut request = Request::builder().method(method).uri(target);
-        request = match authority.rsplit_once('@') {
-            Some((credentials, host)) => {
-                request.header("host", host).header("authorization", basic_auth_header(credentials))
-            }
-            None if has_header("host") => request,
-            None => request.header("host", authority),
-        };
-        for (name, value) in headers {
-            request = request.header(*name, *value);
+        let defaults = [
+            ("host", Some(authority)),
+            ("user-agent", Some(USER_AGENT)),
+            ("authorization", self.authorization.as_deref()),
+        ];
+        let defaults = defaults.into_iter().filter_map(|(name, value)| Some((name, value?)));
+        for (name, value) in defaults.filter(|(name, _)| !has_header(name)).chain(headers.iter().copied()) {
+            request = request.header(name, value);
         }
         // hyper omits the length of an empty body, and many servers then reject the request.
         if body.is_empty() && matches!(method, "POST" | "PUT") && !has_header("content-length") {
@@ -301,7 +309,7 @@ impl HttpClient {
         sender: &Sender,
     ) -> Result<Request<Full<Bytes>>, AnyError> {
         if let Some(proxy) = self.proxy.as_ref().filter(|_| sender.is_forwarded) {
-            let host = self.url.authority().and_then(|authority| authority.as_str().rsplit('@').next());
+            let host = self.url.authority().map(|authority| authority.as_str());
             *request.uri_mut() = format!("http://{}{}", host.unwrap_or_default(), request.uri()).parse()?;
             if let Some(value) = proxy.authorization() {
                 request.headers_mut().insert("proxy-authorization", value.parse()?);
@@ -337,84 +345,34 @@ impl HttpClient {
         }));
     }
 
-    /// With an optional proxy, this tries both routes, and begins with the one that worked last.
     async fn connect(&self, runtime: &dyn Runtime) -> Result<Sender, AnyError> {
-        let proxy = self.proxy.as_ref();
-        if !proxy.is_some_and(|proxy| proxy.is_optional) {
-            return self.connect_through(proxy, None, runtime).await;
-        }
-
-        let server = self.address.to_string();
-        let needs_proxy = PROXIED.lock().ignore_poison().contains(&server);
-        let [first, second] = if needs_proxy { [proxy, None] } else { [None, proxy] };
-        let now = runtime.mono();
-        let mut attempt =
-            Box::pin(self.connect_through(first, Some(now.plus_ms(SLOW_ROUTE_MS_MAX)), runtime));
-        let mut fallback = Box::pin(async {
-            let sender = self.connect_through(second, None, runtime).await?;
-            let mut proxied = PROXIED.lock().ignore_poison();
-            _ = if needs_proxy { proxied.remove(&server) } else { proxied.insert(server) };
-            Ok(sender)
-        });
-        let both = |error: AnyError, other: AnyError| {
-            AnyError::from(format!("{error}; on the other route: {other}"))
-        };
-
-        // The first route may be merely slow, so it continues beside the second.
-        let outcome = match runtime.timeout_at(now.plus_ms(FIRST_ROUTE_MS_MAX), &mut attempt).await {
-            Some(outcome) => outcome,
-            None => tokio::select! { biased;
-                outcome = &mut attempt => outcome,
-                outcome = &mut fallback => return match outcome {
-                    Ok(sender) => Ok(sender),
-                    Err(other) => attempt.await.map_err(|error| both(error, other)),
-                },
-            },
-        };
-        let error = match outcome {
-            Ok(sender) => return Ok(sender),
-            Err(error) => error,
-        };
-
-        // A runtime that forbids an address must not be evaded through the proxy, unlike a firewall that demands one.
-        let own_error = error.downcast_ref::<io::Error>().filter(|error| error.raw_os_error().is_none());
-        if second.is_some() && own_error.is_some_and(|error| error.kind() == io::ErrorKind::PermissionDenied)
-        {
-            return Err(error);
-        }
-        fallback.await.map_err(|other| both(error, other))
-    }
-
-    /// The deadline leaves out the TLS handshake, because a server that is slow has been reached.
-    async fn connect_through(
-        &self,
-        proxy: Option<&Proxy>,
-        deadline: Option<MonoMs>,
-        runtime: &dyn Runtime,
-    ) -> Result<Sender, AnyError> {
-        let open = async {
-            match proxy {
-                Some(proxy) => proxy.connect(runtime, &self.url).await,
-                None => {
-                    runtime.connect(&self.address.host, self.address.port, SocketBuffers::default()).await
-                }
-            }
-        };
-        let mut stream = match deadline {
-            Some(deadline) => {
-                runtime.timeout_at(deadline, open).await.unwrap_or(Err(io::ErrorKind::TimedOut.into()))?
-            }
-            None => open.await?,
+        let mut stream = match &self.proxy {
+            Some(proxy) => proxy.connect(runtime, &self.url).await?,
+            None => runtime.connect(&self.address.host, self.address.port, SocketBuffers::default()).await?,
         };
         if let Some(tls) = &self.tls {
-            stream = tls.wrap(stream, &self.address).await?;
+            let wrapped = tls.wrap(stream, &self.address, "begin the URL with http://").await;
+            stream = wrapped.map_err(|error| match error {
+                Error::NotLetIn { reason, .. } => AnyError::from(reason + self.tls_advice),
+                other => other.into(),
+            })?;
         }
 
         let (sender, connection) =
             hyper::client::conn::http1::handshake(hyper_util::rt::TokioIo::new(stream)).await?;
         runtime.spawn(Box::pin(async { drop(connection.await) }));
-        Ok(Sender { http: sender, is_forwarded: proxy.is_some() && self.tls.is_none() })
+        Ok(Sender { http: sender, is_forwarded: self.proxy.is_some() && self.tls.is_none() })
     }
+}
+
+/// Returns the URL without `user:password@`, and the `Authorization` header value for those.
+fn split_credentials(url: &str) -> (String, Option<String>) {
+    let parts = url.split_once("://").and_then(|(scheme, rest)| {
+        let at = rest.split(['/', '?']).next()?.rfind('@')?;
+        let credentials: Vec<u8> = percent_decode_str(&rest[..at]).collect();
+        Some((format!("{scheme}://{}", &rest[at + 1..]), Some(basic_auth_header(credentials))))
+    });
+    parts.unwrap_or_else(|| (url.to_owned(), None))
 }
 
 /// Returns the `Authorization` header value for credentials in the form `user:password`.
@@ -474,54 +432,23 @@ mod tests {
         assert_eq!(connection_number(&client, &runtime, "GET").await.unwrap(), "4");
     }
 
-    fn with_optional_proxy(host: &str) -> HttpClient {
-        let options = [("KAFKA_OPTS".to_owned(), "-Dhttps.proxyHost=proxy.test".to_owned())];
-        let proxy = Proxies::new(None, &options).unwrap().select(&Uri::from_static("https://any.test"));
-        HttpClient { proxy, ..HttpClient::new(&format!("http://{host}.test"), &Properties::new()).unwrap() }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn an_optional_proxy_is_the_second_route_until_it_has_worked() {
-        let hosts = Arc::new(Mutex::new(Vec::new()));
-        let recorded = hosts.clone();
-        let runtime = TokioRuntime::current().with_connector(move |host, _| {
-            recorded.lock().ignore_poison().push(host.trim_end_matches(".test").to_owned());
-            std::future::ready(match host {
-                "far.test" => Err(io::ErrorKind::HostUnreachable.into()),
-                "forbidden.test" => Err(io::ErrorKind::PermissionDenied.into()),
-                _ => Ok(Box::new(tokio::io::duplex(1).0) as Box<dyn Stream>),
-            })
+    #[tokio::test]
+    async fn a_request_names_its_program_and_has_the_decoded_credentials_of_its_url() {
+        let (client, mut server) = tokio::io::duplex(1_024);
+        let client = Mutex::new(Some(client));
+        let runtime = TokioRuntime::current().with_connector(move |_, _| {
+            std::future::ready(Ok(Box::new(client.lock().ignore_poison().take().unwrap()) as Box<dyn Stream>))
         });
+        let http = HttpClient::new("http://ann:p%40ss%2Fw@localhost:1", &Properties::new()).unwrap();
 
-        for (host, expected) in
-            [("near", "near near"), ("far", "far proxy proxy"), ("forbidden", "forbidden forbidden")]
-        {
-            for _ in 0..2 {
-                assert_eq!(with_optional_proxy(host).connect(&runtime).await.is_ok(), host != "forbidden");
-            }
-            assert_eq!(std::mem::take(&mut *hosts.lock().ignore_poison()).join(" "), expected);
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_slow_route_continues_while_the_other_is_tried() {
-        for (host, delay_s, has_proxy, expected_s) in [("slow", 5, false, 5), ("silent", 60, true, 3)] {
-            let runtime = TokioRuntime::current().with_connector(move |host, _| {
-                let is_proxy = host == "proxy.test";
-                async move {
-                    if !is_proxy {
-                        tokio::time::sleep(std::time::Duration::from_secs(delay_s)).await;
-                    } else if !has_proxy {
-                        return Err(io::ErrorKind::ConnectionRefused.into());
-                    }
-                    Ok(Box::new(tokio::io::duplex(1).0) as Box<dyn Stream>)
-                }
-            });
-
-            let started_at = tokio::time::Instant::now();
-            with_optional_proxy(host).connect(&runtime).await.unwrap();
-            assert_eq!(started_at.elapsed().as_secs(), expected_s, "{host}");
-        }
+        let mut head = [0; 1_024];
+        let read = async { (server.read(&mut head).await.unwrap(), drop(server)).0 };
+        let (_, size) = tokio::join!(connection_number(&http, &runtime, "GET"), read);
+        let expected = format!(
+            "host: localhost:1\r\nuser-agent: {USER_AGENT}\r\nauthorization: {}",
+            basic_auth_header("ann:p@ss/w")
+        );
+        assert!(String::from_utf8_lossy(&head[..size]).contains(&expected));
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use klamm_kerberos::{Initiator, InitiatorSettings};
 use klamm_security::jaas::{self, KERBEROS_MODULE, LoginModule};
 use klamm_security::kerberos::{KerberosLogin, LoginError, RenewalPolicy, service_name};
-use klamm_util::properties::decode_text;
+use klamm_util::text::decode_text;
 
 use super::files;
 use super::runtime::Runtime;
@@ -104,6 +104,7 @@ fn module_from_file() -> Result<Option<LoginModule>, Error> {
     let invalid = |problem: String| Error::Config { origin: None, key: "KAFKA_OPTS".to_owned(), problem };
 
     let text = decode_text(&files::read(path).map_err(|error| invalid(error.to_string()))?);
+    let text = text.map_err(|error| invalid(format!("{path} {error}")))?;
     let mut sections = jaas::parse_file(&text).map_err(|error| invalid(format!("{path} {error}")))?;
     let module = sections.remove("KafkaClient").and_then(|modules| modules.into_iter().next());
     let mut module = module.ok_or_else(|| {

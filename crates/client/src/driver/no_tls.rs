@@ -25,7 +25,12 @@ impl Tls {
         Err(values.error(Key::SecurityProtocol, PROBLEM))
     }
 
-    pub(super) async fn wrap(&self, _: Box<dyn Stream>, _: &Address) -> Result<Box<dyn Stream>, Error> {
+    pub(super) async fn wrap(
+        &self,
+        _: Box<dyn Stream>,
+        _: &Address,
+        _: &str,
+    ) -> Result<Box<dyn Stream>, Error> {
         match *self {}
     }
 }

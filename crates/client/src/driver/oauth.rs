@@ -150,7 +150,9 @@ impl TokenProvider {
                 Source::Endpoint(endpoint) => endpoint.token(runtime).await,
                 Source::File(path) => {
                     let token = files::read(path).map_err(|error| failed(error.to_string()))?;
-                    Ok(String::from_utf8_lossy(&token).trim().to_owned())
+                    let token =
+                        klamm_util::text::decode_text(&token).map_err(|error| failed(error.to_string()))?;
+                    Ok(token.trim().to_owned())
                 }
                 Source::Unsigned { subject, lifetime_s } => {
                     let now_s = runtime.wall().0 / 1_000;

@@ -18,45 +18,45 @@ const HEAD_BYTES_MAX: usize = 16 << 10;
 /// The rules that select a proxy.
 pub struct Proxies {
     matcher: Matcher,
-    /// The beginnings of the hosts that Java's options exempt, as in `idp.*`.
-    direct_prefixes: Vec<String>,
+    /// The proxy in Java's options, unless `https_proxy` or a setting replaces it.
+    java: Option<JavaProxy>,
     includes_loopback: bool,
-    is_optional: bool,
+}
+
+struct JavaProxy {
+    matcher: Matcher,
+    /// The beginnings of the exempt hosts, as in `idp.*`.
+    direct_prefixes: Vec<String>,
 }
 
 /// One proxy. Its `Debug` form has no password.
 #[derive(Clone, Debug)]
 pub(super) struct Proxy {
     intercept: Intercept,
-    /// Whether a direct connection may take its place. Many machines have proxy variables, but no exceptions for their neighbours.
-    pub(super) is_optional: bool,
 }
 
 impl Proxies {
     /// Follows `setting`, which is `none` or a URL, or else the variables in `environment`. Returns `None` if it is invalid.
     #[must_use]
     pub fn new(setting: Option<&str>, environment: &[(String, String)]) -> Option<Self> {
-        let from_variables = from_variables(environment);
-        let is_optional = setting.is_none() && from_variables.is_none();
-        let mut direct_prefixes = Vec::new();
         let matcher = match setting {
-            None => from_variables.unwrap_or_else(|| from_java_options(environment, &mut direct_prefixes)),
+            None => return Some(from_variables(environment)),
             Some(word) if word.eq_ignore_ascii_case("none") => Matcher::builder().build(),
             // The scheme is required, so that a word such as "off" is not taken for a host.
             Some(url) if url.contains("://") && is_usable(url) => Matcher::builder().all(url).build(),
             Some(_) => return None,
         };
-        Some(Self { matcher, direct_prefixes, includes_loopback: setting.is_some(), is_optional })
+        Some(Self { matcher, java: None, includes_loopback: true })
     }
 
-    /// Returns the proxies of this process's environment, all of which are optional.
+    /// Returns the proxies of this process's environment. `http_proxy` is left out, because that proxy would read the
+    /// requests' passwords, and its own page could pass for the server's response.
     pub(super) fn of_process() -> &'static Self {
         static PROXIES: LazyLock<Proxies> = LazyLock::new(|| {
             let variables = std::env::vars_os()
-                .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
-            let proxies =
-                Proxies::new(None, &Vec::from_iter(variables)).expect("only a setting can be invalid");
-            Proxies { is_optional: true, ..proxies }
+                .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+                .filter(|(name, _)| !name.eq_ignore_ascii_case("http_proxy"));
+            from_variables(&Vec::from_iter(variables))
         });
         &PROXIES
     }
@@ -75,14 +75,13 @@ impl Proxies {
         };
         let is_loopback = address.is_some_and(|address| address.is_loopback() || address.is_unspecified())
             || host.rsplit('.').next() == Some("localhost");
-        // A proxy can read plain HTTP, and its own page could pass for the server's response.
-        let is_readable = self.is_optional && url.scheme_str() != Some("https");
-
-        let is_exempt = self.direct_prefixes.iter().any(|prefix| host.starts_with(prefix));
-        if is_metadata || is_readable || is_exempt || (is_loopback && !self.includes_loopback) {
+        if is_metadata || (is_loopback && !self.includes_loopback) {
             return None;
         }
-        Some(Proxy { intercept: self.matcher.intercept(url)?, is_optional: self.is_optional })
+
+        let java = self.java.as_ref();
+        let java = java.filter(|java| !java.direct_prefixes.iter().any(|prefix| host.starts_with(prefix)));
+        Some(Proxy { intercept: self.matcher.intercept(url).or_else(|| java?.matcher.intercept(url))? })
     }
 }
 
@@ -142,9 +141,8 @@ fn variable<'a>(environment: &'a [(String, String)], name: &str) -> Option<&'a s
     Some(value.trim())
 }
 
-/// Returns `None` if no variable names a proxy. Other programs read the same variables, so a value that Klamm cannot use is not
-/// an error.
-fn from_variables(environment: &[(String, String)]) -> Option<Matcher> {
+/// Other programs read the same variables, so a value that Klamm cannot use is not an error.
+fn from_variables(environment: &[(String, String)]) -> Proxies {
     let read = |name: &str| {
         variable(environment, &name.to_lowercase()).or(variable(environment, name)).unwrap_or_default()
     };
@@ -157,11 +155,15 @@ fn from_variables(environment: &[(String, String)]) -> Option<Matcher> {
             ""
         }
     });
-    (!http.is_empty() || !https.is_empty()).then(|| matcher(http, https, read("NO_PROXY")))
+    Proxies {
+        matcher: matcher(http, https, read("NO_PROXY")),
+        java: https.is_empty().then(|| from_java_options(environment)),
+        includes_loopback: false,
+    }
 }
 
 /// Reads Java's system properties, such as `-Dhttps.proxyHost`, from the variables that Kafka's scripts pass to Java.
-fn from_java_options(environment: &[(String, String)], direct_prefixes: &mut Vec<String>) -> Matcher {
+fn from_java_options(environment: &[(String, String)]) -> JavaProxy {
     let options =
         ["JAVA_TOOL_OPTIONS", "KAFKA_OPTS"].into_iter().filter_map(|name| variable(environment, name));
     let options = Vec::from_iter(options.flat_map(str::split_whitespace));
@@ -177,9 +179,11 @@ fn from_java_options(environment: &[(String, String)], direct_prefixes: &mut Vec
     let https = property("https.proxyHost").map(|host| format!("http://{host}:{port}"));
     let https = https.filter(|url| is_usable(url)).unwrap_or_default();
     let exceptions = property("http.nonProxyHosts").unwrap_or_default().split('|');
-    direct_prefixes
-        .extend(exceptions.clone().filter_map(|entry| entry.strip_suffix('*')).map(str::to_ascii_lowercase));
-    matcher("", &https, &Vec::from_iter(exceptions.map(as_range)).join(","))
+    let prefixes = exceptions.clone().filter_map(|entry| entry.strip_suffix('*'));
+    JavaProxy {
+        direct_prefixes: prefixes.map(str::to_ascii_lowercase).collect(),
+        matcher: matcher("", &https, &Vec::from_iter(exceptions.map(as_range)).join(",")),
+    }
 }
 
 /// Turns Java's `10.1.*` into `10.1.0.0/16`, and returns any other entry unchanged.
@@ -274,8 +278,7 @@ mod tests {
         let urls = ["https://idp.a.test", "https://idpx.test"];
         assert_eq!(urls.map(|url| is_proxied(None, &variables, url)), [false, true]);
 
-        let optional = Proxies { is_optional: true, ..Proxies::new(Some("http://p.test"), &[]).unwrap() };
-        assert!(optional.select(&Uri::from_static("http://c.test")).is_none());
+        assert!(is_proxied(None, &[variables[0], ("http_proxy", "q.test:1")], "https://c.test"));
     }
 
     proptest::proptest! {

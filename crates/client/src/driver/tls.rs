@@ -47,14 +47,25 @@ impl Tls {
         Ok(Self(config.map_err(|error| values.error(Key::SslTruststoreLocation, error))?.into()))
     }
 
+    /// `if_plaintext` says what to do if the port does not use TLS.
     pub(super) async fn wrap(
         &self,
         stream: Box<dyn Stream>,
         address: &Address,
+        if_plaintext: &str,
     ) -> Result<Box<dyn Stream>, Error> {
-        let advice = " during the TLS handshake; if the port uses plaintext, set security.protocol to PLAINTEXT or \
-             SASL_PLAINTEXT";
-        let explained = |error| explain(&address.to_string(), &error, advice);
+        let explained = |error: io::Error| match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+            Some(rustls::Error::InvalidMessage(_)) => Error::NotLetIn {
+                address: address.to_string(),
+                reason: format!(
+                    "the port responded with HTTP or another plaintext protocol instead of TLS; {if_plaintext}"
+                ),
+            },
+            _ => {
+                let advice = format!(" during the TLS handshake; if the port uses plaintext, {if_plaintext}");
+                explain(&address.to_string(), &error, &advice)
+            }
+        };
         let name =
             ServerName::try_from(address.host.to_string()).map_err(io::Error::other).map_err(explained)?;
         Ok(Box::new(self.0.connect(name, stream).await.map_err(explained)?))
@@ -79,34 +90,15 @@ fn read_store_bytes(values: &ConfigValues, keys: &[Key]) -> Result<Option<(Key, 
 
 fn trust_store(values: &ConfigValues) -> Result<Store, Error> {
     let location = Key::SslTruststoreLocation;
-    let from_environment = || Some((location, files::read(std::env::var("SSL_CERT_FILE").ok()?).ok()?));
-    let configured = read_store_bytes(values, &[location, Key::SslTruststoreCertificates])?;
-    let Some((key, bytes)) = configured.or_else(from_environment) else {
-        return system_store()
-            .ok_or_else(|| values.error(location, "is not set, and no system CA bundle was found"));
+    let Some((key, bytes)) = read_store_bytes(values, &[location, Key::SslTruststoreCertificates])? else {
+        let certificates = rustls_native_certs::load_native_certs().certs;
+        if certificates.is_empty() {
+            return Err(values.error(location, "is not set, and no system CA bundle was found"));
+        }
+        return Ok(Store { keys: Vec::new(), certificates });
     };
     Store::read(&bytes, values.optional(Key::SslTruststorePassword), None)
         .map_err(|error| values.error(key, error))
-}
-
-/// Reads the certificate authorities in the keychain of macOS or the certificate store of Windows.
-#[cfg(any(target_os = "macos", windows))]
-fn system_store() -> Option<Store> {
-    let certificates = rustls_native_certs::load_native_certs().certs;
-    (!certificates.is_empty()).then(|| Store { keys: Vec::new(), certificates })
-}
-
-/// Reads the system's CA bundle.
-#[cfg(not(any(target_os = "macos", windows)))]
-fn system_store() -> Option<Store> {
-    /// Its locations on Debian, Red Hat, SUSE and Alpine.
-    const BUNDLES: [&str; 4] = [
-        "/etc/ssl/certs/ca-certificates.crt",
-        "/etc/pki/tls/certs/ca-bundle.crt",
-        "/etc/ssl/ca-bundle.pem",
-        "/etc/ssl/cert.pem",
-    ];
-    BUNDLES.iter().find_map(|path| Store::read(&files::read(path).ok()?, None, None).ok())
 }
 
 fn identity(values: &ConfigValues, now: WallMs) -> Result<Option<Identity>, Error> {
@@ -132,7 +124,7 @@ pub(super) fn explain(address: &str, error: &io::Error, advice: &str) -> Error {
         BadCertificate, CertificateExpired, CertificateRequired, CertificateUnknown, DecryptError, UnknownCA,
     };
     use CertificateError::{BadSignature, NotValidForName, NotValidForNameContext, Other, UnknownIssuer};
-    use rustls::Error::{AlertReceived, InvalidCertificate, InvalidMessage, PeerIncompatible};
+    use rustls::Error::{AlertReceived, InvalidCertificate, PeerIncompatible};
 
     let address = address.to_owned();
     let reason = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
@@ -162,11 +154,6 @@ pub(super) fn explain(address: &str, error: &io::Error, advice: &str) -> Error {
             | AlertReceived(AlertDescription::HandshakeFailure | AlertDescription::ProtocolVersion),
         ) => {
             format!("{error}; check ssl.enabled.protocols, ssl.cipher.suites and ssl.keystore.location")
-        }
-        Some(InvalidMessage(_)) if !advice.is_empty() => {
-            "the port responded with HTTP or another plaintext protocol instead of TLS; check \
-             bootstrap.servers and security.protocol"
-                .to_owned()
         }
         _ => return Error::connection_ended(&address, error, advice),
     };

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use klamm_security::assertion::AssertionSettings;
-use klamm_util::properties::decode_text;
+use klamm_util::text::decode_text;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::files;
 use super::http::{HttpClient, basic_auth_header};
@@ -98,6 +99,10 @@ impl TokenRequest {
         let ssl = ssl.fold(Properties::new(), |properties, (key, value)| properties.set(key, value));
         let http = HttpClient::new(url, &ssl)
             .map_err(|error| values.error(Key::SaslOauthbearerTokenEndpointUrl, error))?;
+        let http = http.with_tls_advice(
+            "; the token endpoint takes ssl.* only as options in sasl.jaas.config, or as schema.registry.ssl.* with \
+             bearer.auth.credentials.source=OAUTHBEARER",
+        );
         Ok(Self { http, form, proof })
     }
 
@@ -118,7 +123,7 @@ impl TokenRequest {
         let form =
             Vec::from_iter(form.iter().map(|(name, value)| format!("{name}={}", escape(value)))).join("&");
         let response = self.http.call(runtime, &headers, Some(&form), RESPONSE_BYTES_MAX).await;
-        let (status, body) = response.map_err(with_own_settings)?;
+        let (status, body) = response?;
         let response: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
         let text = |name: &str| response[name].as_str().map(str::trim).filter(|text| !text.is_empty());
 
@@ -185,7 +190,8 @@ impl Assertion {
     fn create(&self, runtime: &dyn Runtime) -> Result<String, Error> {
         let failed = |reason: String| Error::Network { address: "the OAuth assertion".to_owned(), reason };
         let read = |path: &String| {
-            files::read(path).map(|bytes| decode_text(&bytes)).map_err(|error| failed(error.to_string()))
+            let bytes = files::read(path).map_err(|error| failed(error.to_string()))?;
+            decode_text(&bytes).map_err(|error| failed(format!("{path}: {error}")))
         };
 
         match self {
@@ -209,25 +215,7 @@ impl Assertion {
     }
 }
 
-/// The advice in a TLS error names the settings for brokers, which do not apply to the endpoint.
-fn with_own_settings(error: Error) -> Error {
-    let Error::Network { address, reason } = error else { return error };
-    let mut reason =
-        reason.replace("bootstrap.servers and security.protocol", "the token endpoint's URL").replace(
-            "set security.protocol to PLAINTEXT or SASL_PLAINTEXT",
-            "use http:// for the token endpoint",
-        );
-    if reason.contains(" ssl.") {
-        reason += "; the token endpoint takes ssl.* only as options in sasl.jaas.config, or as \
-            schema.registry.ssl.* with bearer.auth.credentials.source=OAUTHBEARER";
-    }
-    Error::Network { address, reason }
-}
-
 fn escape(text: &str) -> String {
-    let escape_byte = |byte: u8| match byte.is_ascii_alphanumeric() || b"-._".contains(&byte) {
-        true => char::from(byte).to_string(),
-        false => format!("%{byte:02X}"),
-    };
-    text.bytes().map(escape_byte).collect()
+    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
+    utf8_percent_encode(text, ESCAPED).to_string()
 }

@@ -62,12 +62,6 @@ impl Retry {
         Self { backoff: Backoff::new(first, longest), ..self }
     }
 
-    /// The former name of [`Retry::backoff`].
-    #[deprecated(note = "renamed to `backoff`")]
-    pub fn pauses(self, first: Duration, longest: Duration) -> Self {
-        self.backoff(first, longest)
-    }
-
     /// Returns the pause before the next attempt, or `None` if no attempts are left.
     pub(crate) fn pause_after(&self, failures: u32) -> Option<Duration> {
         (failures < self.attempts).then(|| self.backoff.delay(failures))

@@ -1,6 +1,7 @@
 //! The parallel consumer's loop for a consumer group. It polls, pauses partitions whose buffer is full, and
 //! commits.
 
+use klamm_protocol::offset_times::EARLIEST;
 use std::collections::BTreeMap;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -10,7 +11,6 @@ use super::forward;
 use super::work::{Handler, HandlerPool};
 use crate::config::Key;
 use crate::consumer::{Commit, Consumer};
-use crate::core::consumer::positions::EARLIEST;
 use crate::core::consumer::state::Event;
 use crate::core::timing::Timer;
 use crate::driver::runtime::BoxFuture;

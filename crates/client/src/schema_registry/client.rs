@@ -372,7 +372,12 @@ impl SchemaRegistry {
                 if !rule.is_condition {
                     return Err(unsupported_rule_error(subject, rule));
                 }
-                tracing::warn!("records are not checked against the rule {} of {subject}", rule.quoted_name);
+                if !self.0.servers.skips_conditions {
+                    return Err(RegistryError::Unusable(format!(
+                        "{}, or set schema.registry.skip.conditions=true to write records unchecked",
+                        unsupported_rule_error(subject, rule)
+                    )));
+                }
             }
             let id = id.or(response.id).ok_or_else(|| missing_field("id"))?;
             Ok((SchemaId::Id(id), self.parse_schema(subject, &response).await?.0))

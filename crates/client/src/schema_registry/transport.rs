@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use percent_encoding::percent_decode_str;
 
 use crate::config::Properties;
 use crate::driver::http::{HttpClient, basic_auth_header};
@@ -75,6 +74,8 @@ pub(super) struct Servers {
     last_good_index: AtomicUsize,
     /// Overrides the default timeouts for reads and writes.
     timeout_ms: Option<u64>,
+    /// Whether records may be written without being checked against a data contract's conditions.
+    pub(super) skips_conditions: bool,
     routing_headers: Vec<(&'static str, String)>,
     /// For the servers that have no credentials of their own.
     #[cfg(feature = "tls")]
@@ -127,11 +128,11 @@ impl Servers {
 
         let mut all = Vec::new();
         for url in urls.split(',').map(str::trim).filter(|url| !url.is_empty()) {
-            let (url, url_authorization) = split_credentials(url);
-            if url.contains('@') {
+            if url.splitn(4, '/').nth(3).is_some_and(|path| path.contains('@')) {
                 return Err(SetupError::MisplacedCredentials);
             }
-            let http = HttpClient::new(&url, &ssl).map_err(SetupError::InvalidUrl)?;
+            let http = HttpClient::new(url, &ssl).map_err(SetupError::InvalidUrl)?;
+            let url_authorization = http.authorization.clone();
             let transport: Arc<dyn RegistryTransport> = match runtime {
                 Some(runtime) => Arc::new(OnRuntime { http, runtime: runtime.clone() }),
                 None => Arc::new(http),
@@ -162,6 +163,8 @@ impl Servers {
             all,
             last_good_index: 0.into(),
             timeout_ms: timeout_ms.filter(|ms| *ms > 0),
+            skips_conditions: get("skip.conditions")?
+                .is_some_and(|value| value.trim().eq_ignore_ascii_case("true")),
             routing_headers,
             #[cfg(feature = "tls")]
             tokens: provider.map(|provider| Tokens { provider, runtime: runtime.cloned() }),
@@ -189,6 +192,7 @@ impl Servers {
             all: all.collect(),
             last_good_index: self.last_good_index.load(Ordering::Relaxed).into(),
             timeout_ms: self.timeout_ms,
+            skips_conditions: self.skips_conditions,
             ..Self::default()
         }
     }
@@ -292,15 +296,6 @@ impl std::fmt::Debug for RegistryRequest<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{} {}", self.method, self.target)
     }
-}
-
-fn split_credentials(url: &str) -> (String, Option<String>) {
-    let parts = url.split_once("://").and_then(|(scheme, rest)| {
-        let at = rest.split('/').next()?.rfind('@')?;
-        let credentials: Vec<u8> = percent_decode_str(&rest[..at]).collect();
-        Some((format!("{scheme}://{}", &rest[at + 1..]), Some(basic_auth_header(credentials))))
-    });
-    parts.unwrap_or_else(|| (url.to_owned(), None))
 }
 
 /// Returns whether the properties name both a source of tokens and its endpoint.

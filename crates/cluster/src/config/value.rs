@@ -7,7 +7,7 @@
 use std::fmt;
 
 use klamm_protocol::address::split_host_port;
-use klamm_util::duration::{Fractions, parse_iso_ms};
+use klamm_util::duration::parse_iso_ms;
 
 use super::{
     definition::{Check, ConfigType, Definition},
@@ -262,7 +262,7 @@ fn is_address(text: &str) -> bool {
 /// `None` for any other text.
 #[must_use]
 pub fn duration_ms(text: &str) -> Option<i64> {
-    parse_iso_ms(text, Fractions::InSeconds)
+    parse_iso_ms(text)
 }
 
 /// Parses like Java's `Double.parseDouble`, except for hexadecimal numbers.

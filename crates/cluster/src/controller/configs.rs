@@ -170,7 +170,8 @@ impl Controller {
             ConfigScope::Group => validate_group_values(values),
             ConfigScope::ClientMetrics => validate_client_metrics_configs(values),
         };
-        result.map_err(|error| to_api_error(scope, &error))
+        result.map_err(|error| to_api_error(scope, &error))?;
+        self.check_delays_used(resource, values)
     }
 
     /// Rejects a new value for one of Klamm's own topic settings while a voter runs Kafka. Kafka leaves such
@@ -299,7 +300,7 @@ impl Controller {
         values.map(|(name, value)| (name.to_string(), value.to_string())).collect_ordered()
     }
 
-    fn layers(&self) -> ConfigLayers {
+    pub(super) fn layers(&self) -> ConfigLayers {
         ConfigLayers {
             static_config: self.settings.static_config.clone(),
             cluster: Arc::new(self.stored_configs(&ConfigResource::broker_default())),

@@ -13,8 +13,8 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::NodeId;
 use klamm_protocol::mirror_link::{LINK_SETTING, LinkState, MirrorLink};
 use klamm_protocol::schedule::{
-    ENABLE_SETTING, FIXED_SETTINGS, MARKER_SETTING, RETRY_BACKOFF_SETTING, TOPIC_SUFFIX, schedule_topic_of,
-    target_of,
+    DELIVERY_LIMIT_SETTING, ENABLE_SETTING, FIXED_SETTINGS, MARKER_SETTING, RETRY_BACKOFF_SETTING,
+    TOPIC_SUFFIX, schedule_topic_of, target_of,
 };
 
 use super::configs::{MIN_INSYNC_REPLICAS, Values};
@@ -59,6 +59,30 @@ impl Controller {
             Some((id, _)) => {
                 invalid(format!("Node {id} does not support {setting}. Upgrade or unregister it first."))
             }
+            None => Ok(()),
+        }
+    }
+
+    /// Rejects a change after which a share group would give up on a record before it has used all its delays.
+    pub(super) fn check_delays_used(&self, group: &ConfigResource, values: &Values) -> Result<(), ApiError> {
+        let is_unchanged = [RETRY_BACKOFF_SETTING, DELIVERY_LIMIT_SETTING].iter().all(|key| {
+            values.get(*key).map(String::as_str)
+                == self.image().config_value(group, key).map(|value| &**value)
+        });
+        let Some(backoff) = values.get(RETRY_BACKOFF_SETTING).filter(|_| !is_unchanged) else {
+            return Ok(());
+        };
+
+        let own_limit = values.get(DELIVERY_LIMIT_SETTING).and_then(|limit| limit.trim().parse().ok());
+        let limit = own_limit.or_else(|| self.layers().integer("group.share.delivery.count.limit"));
+        let count = backoff.trim().split_terminator(',').count() as i64;
+        match limit.filter(|limit| count >= *limit) {
+            Some(limit) => invalid(format!(
+                "The group gives up after {limit} attempts, so it would use only {} of the {count} delays in \
+                 {RETRY_BACKOFF_SETTING}. Shorten the list, or also set {DELIVERY_LIMIT_SETTING}={}.",
+                limit - 1,
+                count + 1
+            )),
             None => Ok(()),
         }
     }
@@ -212,7 +236,7 @@ impl Controller {
         (is_active && self.has_flag(name, MARKER_SETTING)).then_some(target)
     }
 
-    fn schedule_topic(&self, target: &str) -> Option<&Arc<TopicImage>> {
+    pub(super) fn schedule_topic(&self, target: &str) -> Option<&Arc<TopicImage>> {
         let name = schedule_topic_of(target);
         self.image().topic_by_name(&name).filter(|_| self.has_flag(&name, MARKER_SETTING))
     }

@@ -10,6 +10,7 @@ use klamm_protocol::messages::metadata_records::RemoveUserScramCredentialRecord;
 use super::command::ScramChange;
 use super::command::duplicates;
 use super::decision::Decision;
+use super::tokens::removal_record;
 use super::{ApiError, Controller, ControllerReply};
 use crate::record::MetadataRecord;
 
@@ -38,10 +39,31 @@ impl Controller {
         for change in changes {
             results.entry(change.user.clone()).or_insert_with(|| {
                 let checked = self.check_scram(change, duplicate_users.contains(change.user.as_str()));
-                checked.map(|()| records.push(change.record()))
+                checked.map(|()| {
+                    records.push(change.record());
+                    records.extend(self.tokens_of_deleted_user(change));
+                })
             });
         }
         self.write(records, ControllerReply::AlterScram(results.into_iter().collect()))
+    }
+
+    /// Removes the tokens that a user owns or has requested, if `change` deletes the user's last credential. In Kafka,
+    /// they stay valid.
+    fn tokens_of_deleted_user(&self, change: &ScramChange) -> Vec<MetadataRecord> {
+        let other_mechanism = 3 - change.mechanism;
+        if change.credential.is_some()
+            || self.image().scram().contains_key(&(other_mechanism, change.user.as_str().into()))
+        {
+            return Vec::new();
+        }
+        let principal = format!("User:{}", change.user);
+        let own = self
+            .image()
+            .tokens()
+            .iter()
+            .filter(|(_, token)| *token.owner == principal || *token.requester == principal);
+        own.map(|(id, _)| removal_record(id)).collect()
     }
 
     fn check_scram(&self, change: &ScramChange, is_duplicate: bool) -> Result<(), ApiError> {

@@ -70,6 +70,6 @@ impl Controller {
     }
 }
 
-fn removal_record(id: &str) -> MetadataRecord {
+pub(super) fn removal_record(id: &str) -> MetadataRecord {
     RemoveDelegationTokenRecord { token_id: id.to_owned().into() }.into()
 }

@@ -258,7 +258,11 @@ impl Controller {
                 (Some(message), _) => Err(ApiError::new(ErrorCode::InvalidRequest, message)),
                 (None, Err(error)) => Err(ApiError::from(error)),
                 (None, Ok(existing)) => {
-                    records.push(RemoveTopicRecord { topic_id: existing.id.0 }.into());
+                    // Otherwise, a new topic of the same name would get the pending records.
+                    let schedule = self.schedule_topic(&existing.name).filter(|schedule| stays(schedule));
+                    for removed in [existing].into_iter().chain(schedule) {
+                        records.push(RemoveTopicRecord { topic_id: removed.id.0 }.into());
+                    }
                     Ok((existing.id, existing.name.to_string()))
                 }
             };

@@ -5,6 +5,7 @@
 //! that belongs to the epoch it names.
 
 use klamm_protocol::ids::{DirectoryId, LeaderEpoch, NodeId, Uuid};
+use serde_json::Value;
 
 /// The file's name.
 pub const QUORUM_STATE: &str = "quorum-state";
@@ -44,12 +45,9 @@ pub enum QuorumStateFormat {
 /// The reason that the file cannot be parsed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum QuorumStateError {
-    /// The file is not the flat JSON object that Kafka writes.
-    #[error("quorum-state is malformed at byte {position}")]
-    Malformed {
-        /// The byte position of the error.
-        position: usize,
-    },
+    /// The file is not JSON.
+    #[error("quorum-state is malformed: {0}")]
+    Malformed(String),
     /// A field is missing or has the wrong type.
     #[error("quorum-state has no valid {0}")]
     Field(&'static str),
@@ -67,9 +65,9 @@ impl QuorumState {
             QuorumStateFormat::Static { cluster_id, applied_offset, voters } => {
                 let voters: Vec<String> =
                     voters.iter().map(|voter| format!("{{\"voterId\":{voter}}}")).collect();
-                let cluster_id = escape(cluster_id);
+                let cluster_id = Value::from(&**cluster_id);
                 format!(
-                    "{{\"clusterId\":\"{cluster_id}\",\"leaderId\":{leader},\"leaderEpoch\":{epoch},\
+                    "{{\"clusterId\":{cluster_id},\"leaderId\":{leader},\"leaderEpoch\":{epoch},\
                      \"votedId\":{voted},\"appliedOffset\":{applied_offset},\
                      \"currentVoters\":[{}],\"data_version\":0}}",
                     voters.join(",")
@@ -87,28 +85,22 @@ impl QuorumState {
     /// # Errors
     /// Returns a [`QuorumStateError`] if the text is not in the format that Kafka writes.
     pub fn parse(text: &str) -> Result<Self, QuorumStateError> {
-        let fields = Parser { text: text.as_bytes(), position: 0 }.document()?;
-        let number = |name: &'static str| match fields.iter().find(|(key, _)| key == name) {
-            Some((_, Json::Number(number))) => Ok(*number),
-            _ => Err(QuorumStateError::Field(name)),
-        };
-        let text = |name: &'static str| match fields.iter().find(|(key, _)| key == name) {
-            Some((_, Json::Text(text))) => Ok(text.clone()),
-            _ => Err(QuorumStateError::Field(name)),
-        };
+        let fields: Value =
+            serde_json::from_str(text).map_err(|error| QuorumStateError::Malformed(error.to_string()))?;
+        let number = |name| fields[name].as_i64().ok_or(QuorumStateError::Field(name));
+        let text = |name| fields[name].as_str().ok_or(QuorumStateError::Field(name));
         let id = |name| i32::try_from(number(name)?).map_err(|_| QuorumStateError::Field(name));
 
         let format = match number("data_version")? {
             0 => QuorumStateFormat::Static {
-                cluster_id: text("clusterId").unwrap_or_default(),
+                cluster_id: text("clusterId").unwrap_or_default().to_owned(),
                 applied_offset: number("appliedOffset").unwrap_or_default(),
-                voters: match fields.iter().find(|(key, _)| key == "currentVoters") {
-                    Some((_, Json::Objects(voters))) => voters.iter().map(voter).collect::<Result<_, _>>()?,
-                    _ => return Err(QuorumStateError::Field("currentVoters")),
-                },
+                voters: (fields["currentVoters"].as_array())
+                    .and_then(|voters| voters.iter().map(voter).collect())
+                    .ok_or(QuorumStateError::Field("currentVoters"))?,
             },
             1 => QuorumStateFormat::Dynamic {
-                voted_directory: Uuid::parse(&text("votedDirectoryId")?)
+                voted_directory: Uuid::parse(text("votedDirectoryId")?)
                     .map(DirectoryId)
                     .map_err(|_| QuorumStateError::Field("votedDirectoryId"))?,
             },
@@ -124,154 +116,8 @@ impl QuorumState {
     }
 }
 
-type Object = Vec<(String, Json)>;
-
-/// The subset of JSON that the file uses.
-enum Json {
-    Null,
-    Number(i64),
-    Text(String),
-    Objects(Vec<Object>),
-}
-
-fn voter(fields: &Object) -> Result<NodeId, QuorumStateError> {
-    match &fields[..] {
-        [(key, Json::Number(id))] if key == "voterId" => {
-            i32::try_from(*id).map(NodeId).map_err(|_| QuorumStateError::Field("currentVoters"))
-        }
-        _ => Err(QuorumStateError::Field("currentVoters")),
-    }
-}
-
-fn escape(text: &str) -> String {
-    text.replace('\\', "\\\\").replace('"', "\\\"")
-}
-
-struct Parser<'a> {
-    text: &'a [u8],
-    position: usize,
-}
-
-impl Parser<'_> {
-    fn document(mut self) -> Result<Object, QuorumStateError> {
-        let fields = self.object()?;
-        self.skip_space();
-        if self.position == self.text.len() { Ok(fields) } else { Err(self.malformed()) }
-    }
-
-    fn object(&mut self) -> Result<Object, QuorumStateError> {
-        let mut fields = Vec::new();
-        self.expect(b'{')?;
-        if self.take(b'}') {
-            return Ok(fields);
-        }
-        loop {
-            self.skip_space();
-            let key = self.string()?;
-            self.expect(b':')?;
-            let value = self.value()?;
-            fields.push((key, value));
-            if !self.take(b',') {
-                self.expect(b'}')?;
-                return Ok(fields);
-            }
-        }
-    }
-
-    fn value(&mut self) -> Result<Json, QuorumStateError> {
-        self.skip_space();
-        match self.text.get(self.position) {
-            Some(b'"') => self.string().map(Json::Text),
-            Some(b'[') => self.objects().map(Json::Objects),
-            Some(b'n') if self.text[self.position..].starts_with(b"null") => {
-                self.position += 4;
-                Ok(Json::Null)
-            }
-            _ => self.number().map(Json::Number),
-        }
-    }
-
-    /// Parses an array of flat objects. The file has no deeper nesting, so the parser supports none.
-    fn objects(&mut self) -> Result<Vec<Object>, QuorumStateError> {
-        let mut objects = Vec::new();
-        self.expect(b'[')?;
-        if self.take(b']') {
-            return Ok(objects);
-        }
-        loop {
-            self.expect(b'{')?;
-            self.skip_space();
-            let key = self.string()?;
-            self.expect(b':')?;
-            self.skip_space();
-            let number = self.number()?;
-            self.expect(b'}')?;
-            objects.push(vec![(key, Json::Number(number))]);
-            if !self.take(b',') {
-                self.expect(b']')?;
-                return Ok(objects);
-            }
-        }
-    }
-
-    fn string(&mut self) -> Result<String, QuorumStateError> {
-        if self.text.get(self.position) != Some(&b'"') {
-            return Err(self.malformed());
-        }
-        self.position += 1;
-
-        let mut bytes = Vec::new();
-        loop {
-            match self.text.get(self.position) {
-                Some(b'"') => break,
-                Some(b'\\') => {
-                    match self.text.get(self.position + 1) {
-                        Some(escaped @ (b'"' | b'\\' | b'/')) => bytes.push(*escaped),
-                        _ => return Err(self.malformed()),
-                    }
-                    self.position += 2;
-                }
-                Some(byte) => {
-                    bytes.push(*byte);
-                    self.position += 1;
-                }
-                None => return Err(self.malformed()),
-            }
-        }
-
-        self.position += 1;
-        String::from_utf8(bytes).map_err(|_| self.malformed())
-    }
-
-    fn number(&mut self) -> Result<i64, QuorumStateError> {
-        let digits =
-            self.text[self.position..].iter().take_while(|b| b.is_ascii_digit() || **b == b'-').count();
-        let number = std::str::from_utf8(&self.text[self.position..self.position + digits]).ok();
-        let number = number.and_then(|number| number.parse().ok()).ok_or_else(|| self.malformed())?;
-        self.position += digits;
-        Ok(number)
-    }
-
-    fn skip_space(&mut self) {
-        while self.text.get(self.position).is_some_and(u8::is_ascii_whitespace) {
-            self.position += 1;
-        }
-    }
-
-    fn take(&mut self, byte: u8) -> bool {
-        self.skip_space();
-        let is_present = self.text.get(self.position) == Some(&byte);
-        self.position += usize::from(is_present);
-        is_present
-    }
-
-    fn expect(&mut self, byte: u8) -> Result<(), QuorumStateError> {
-        if self.take(byte) { Ok(()) } else { Err(self.malformed()) }
-    }
-
-    fn malformed(&self) -> QuorumStateError {
-        QuorumStateError::Malformed { position: self.position }
-    }
+fn voter(fields: &Value) -> Option<NodeId> {
+    fields["voterId"].as_i64()?.try_into().ok().map(NodeId)
 }
 
 #[cfg(test)]

@@ -9,10 +9,10 @@ use anyhow::{Context, Result, ensure};
 use clap::Args;
 use klamm_backup::{Manifest, Restore, RestoreOptions, Stage, TopicBackup};
 
-use crate::exit::format_error;
 use crate::remote::{ArchivedTopic, Recovery, RecoveryOptions, StoreOpener};
-use crate::report::{abbreviate, row};
-use crate::session::Session;
+use crate::support::exit::format_error;
+use crate::support::report::{abbreviate, row};
+use crate::support::session::Session;
 
 /// How long a restore that does not need the archive waits for the comparison with it.
 const COMPARISON_WAIT: Duration = Duration::from_secs(30);

@@ -9,10 +9,10 @@ use rustix::process::umask;
 
 use super::inspect::show_summaries;
 use super::store::{Pace, StoreArgs, watch};
-use crate::name_filters::{Groups, Topics};
 use crate::remote::StoreOpener;
-use crate::report::printable;
-use crate::session::Session;
+use crate::support::name_filters::{Groups, Topics};
+use crate::support::report::printable;
+use crate::support::session::Session;
 
 #[derive(Args)]
 pub(super) struct Create {
@@ -38,8 +38,8 @@ pub(super) struct Create {
 pub(super) async fn run(args: Create, open: StoreOpener, session: &mut Session) -> Result<()> {
     let job = args.pace.apply_to(args.store.open(open)?);
     let options = CreateOptions {
-        topics: args.topics.strict_filter()?,
-        groups: args.groups.strict_filter()?,
+        topics: args.topics.filter()?,
+        groups: args.groups.filter()?,
         schemas_topic: args.schemas_topic,
         is_full: args.full,
         accepts_other_topics: args.accept_other_topics,

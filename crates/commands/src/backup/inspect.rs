@@ -10,9 +10,9 @@ use klamm_client::Error;
 use super::store::{Pace, StoreArgs, watch};
 use crate::apply::print_declaration;
 use crate::remote::StoreOpener;
-use crate::report::row;
-use crate::session::Session;
-use crate::spec::{self, now_ms};
+use crate::support::report::row;
+use crate::support::session::Session;
+use crate::support::spec::{self, now_ms};
 
 #[derive(Args)]
 pub(super) struct List {

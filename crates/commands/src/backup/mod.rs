@@ -12,9 +12,9 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand};
 use klamm_backup::BackupError;
 
-use crate::exit::Interrupted;
 use crate::remote::StoreOpener;
-use crate::session::{Options, Session};
+use crate::support::exit::Interrupted;
+use crate::support::session::{Options, Session};
 
 const EXAMPLES: &str = "\
 Examples:

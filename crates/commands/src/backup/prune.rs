@@ -9,9 +9,9 @@ use klamm_util::size::format_bytes;
 
 use super::store::{StoreArgs, watch};
 use crate::remote::StoreOpener;
-use crate::report::{counted, row};
-use crate::session::{Consent, Session};
-use crate::spec::{self, InvalidValue};
+use crate::support::report::{counted, row};
+use crate::support::session::{Consent, Session};
+use crate::support::spec::{self, InvalidValue};
 
 #[derive(Args)]
 pub(super) struct Prune {

@@ -12,13 +12,13 @@ use klamm_util::ordered::CollectOrdered;
 
 use super::archive::{ArchiveArgs, Choice};
 use super::store::{Pace, StoreArgs, watch};
-use crate::exit::usage_error;
 use crate::inventory::Tool;
-use crate::name_filters::{Groups, Topics};
 use crate::remote::{Recovery, StoreOpener};
-use crate::report::{counted, printable, row};
-use crate::session::{Consent, Session, key_value, setting};
-use crate::spec;
+use crate::support::exit::usage_error;
+use crate::support::name_filters::{Groups, Topics};
+use crate::support::report::{counted, printable, row};
+use crate::support::session::{Consent, Session, key_value, setting};
+use crate::support::spec;
 
 #[derive(Args)]
 pub(super) struct RestoreArgs {
@@ -132,8 +132,8 @@ impl RestoreArgs {
 
         self.topics.default_to(&Vec::from_iter(renames.keys().cloned()))?;
         Ok(RestoreOptions {
-            topics: self.topics.strict_filter()?,
-            groups: self.groups.strict_filter()?,
+            topics: self.topics.filter()?,
+            groups: self.groups.filter()?,
             renames,
             names_groups: self.groups.is_explicit(),
             until_ms: self.until,

@@ -11,12 +11,13 @@ use klamm_backup::{Job, Repository};
 use klamm_client::runtime::TokioRuntime;
 use klamm_objects::StoreConfig;
 use klamm_util::size::format_bytes;
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
-use crate::exit::{format_error, interruption, usage_error};
 use crate::operations::throttle::parse_rate;
 use crate::remote::StoreOpener;
-use crate::session::{Session, key_value};
-use crate::spec;
+use crate::support::exit::{format_error, interruption, usage_error};
+use crate::support::session::{Session, key_value};
+use crate::support::spec;
 
 const SETTINGS_PREFIX: &str = "klamm.remote.storage.";
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
@@ -70,10 +71,8 @@ impl StoreArgs {
             return Ok(self.url.clone());
         }
         let path = std::path::absolute(&self.url)?.display().to_string();
-        let escaped = ['%', '?', '#', '$', ' ']
-            .iter()
-            .fold(path, |path, special| path.replace(*special, &format!("%{:02X}", *special as u8)));
-        Ok(format!("file://{escaped}"))
+        const SPECIAL: &AsciiSet = &CONTROLS.add(b'%').add(b'?').add(b'#').add(b'$').add(b' ');
+        Ok(format!("file://{}", utf8_percent_encode(&path, SPECIAL)))
     }
 }
 

@@ -11,8 +11,8 @@ use klamm_admin::connect::{ConnectorConfig, HIDDEN, connector_path};
 use serde_json::{Value, json};
 
 use super::worker::{PartitionOffset, Worker, describe_problems};
-use crate::exit::usage_error;
-use crate::session::{Session, connector_setting};
+use crate::support::exit::usage_error;
+use crate::support::session::{Session, connector_setting};
 
 /// Java's worker can report a connector as stopped just before its last offsets become visible.
 const SETTLE_TIME: Duration = Duration::from_secs(1);

@@ -4,7 +4,7 @@ mod handover;
 mod tables;
 mod worker;
 
-use std::io::{Read as _, Write as _};
+use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail, ensure};
@@ -15,9 +15,9 @@ use serde_json::json;
 use self::handover::Move;
 use self::tables::Selection;
 use self::worker::{PartitionOffset, Worker, describe_problems};
-use crate::exit::usage_error;
-use crate::report::{printable, row};
-use crate::session::{Consent, Options, Session, connector_setting};
+use crate::support::exit::usage_error;
+use crate::support::report::{printable, row};
+use crate::support::session::{Consent, Options, Session, connector_setting};
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -127,7 +127,7 @@ pub(crate) async fn run(command: ConnectorCommand, session: &mut Session) -> Res
         ConnectorAction::Status { name } => show_status(&worker.api.status(&name).await?, session),
         ConnectorAction::Get { name } => {
             let config = worker.api.call("GET", &connector_path(&name, "/config"), None).await?;
-            Ok(writeln!(std::io::stdout(), "{config:#}")?)
+            Ok(crate::support::terminal::print_stdout(format!("{config:#}\n"))?)
         }
         ConnectorAction::Offsets { name } => {
             show_offsets("offsets", &worker.offsets(&name).await?, session);

@@ -11,8 +11,8 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use super::worker::{Table, TableListing, Worker, read_response};
-use crate::report::{printable, row};
-use crate::session::{Consent, Session};
+use crate::support::report::{printable, row};
+use crate::support::session::{Consent, Session};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 

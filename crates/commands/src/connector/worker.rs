@@ -16,9 +16,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use crate::exit::usage_error;
-use crate::report::printable;
-use crate::session::Session;
+use crate::support::exit::usage_error;
+use crate::support::report::printable;
+use crate::support::session::Session;
 
 const DEFAULT_URL: &str = "http://127.0.0.1:8083";
 /// This is longer than the 90 s after which a worker gives up on a request.

@@ -5,9 +5,9 @@ use std::time::Duration;
 use clap::Args;
 use klamm_admin::format::Format;
 
-use crate::schemas::SchemaFormats;
-use crate::session::Options;
-use crate::spec::{self, OffsetRange};
+use crate::support::schemas::SchemaFormats;
+use crate::support::session::Options;
+use crate::support::spec::{self, OffsetRange};
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -29,7 +29,7 @@ pub struct Consume {
     /// committed offset.
     #[arg(long, conflicts_with = "offset")]
     pub(super) from_beginning: bool,
-    /// Where to start: beginning, end, N, -N (before the end) or @TIME (2026-01-31T12:00:00Z, epoch
+    /// Where to start: beginning, end, N, -N (the last N records) or @TIME (2026-01-31T12:00:00Z, epoch
     /// milliseconds, or an age such as 2h). FROM..TO stops before TO.
     #[arg(short, long, value_name = "SPEC", allow_hyphen_values = true)]
     pub(super) offset: Option<OffsetRange>,
@@ -44,7 +44,7 @@ pub struct Consume {
     #[arg(short, long)]
     pub(super) group: Option<String>,
     /// Join this share group. The topics act as a queue, and each record goes to one member.
-    #[arg(long, value_name = "GROUP", conflicts_with_all = ["group", "offset", "partitions", "regex"])]
+    #[arg(long, value_name = "GROUP", conflicts_with_all = ["group", "offset", "partitions", "regex", "grep"])]
     pub(super) share: Option<String>,
     /// Pass each record to this shell command on stdin. Exit code 0 accepts the record and 65 rejects it.
     /// After any other exit code, the record is redelivered following a pause.
@@ -60,6 +60,9 @@ pub struct Consume {
     /// data with a schema also match by what they stand for.
     #[arg(long, value_name = "REGEX")]
     pub(super) grep: Option<regex::bytes::Regex>,
+    /// In a group, move past a record that cannot be read or decoded instead of stopping. A share group rejects it.
+    #[arg(long)]
+    pub(super) skip_unreadable: bool,
     /// Exit if no record arrives for this long, such as 5s.
     #[arg(long, value_name = "DURATION", value_parser = spec::duration)]
     pub(super) idle: Option<Duration>,
@@ -80,7 +83,7 @@ pub struct Consume {
     /// Print TEXT for a null key or value instead of nothing.
     #[arg(short = 'Z', long, value_name = "TEXT")]
     pub(super) null: Option<String>,
-    /// With read_committed, skip aborted and open transactions [default: read_uncommitted]
+    /// With read_uncommitted, also print aborted and open transactions [default: read_committed]
     #[arg(long, value_name = "LEVEL")]
     pub(super) isolation_level: Option<String>,
     #[command(flatten)]

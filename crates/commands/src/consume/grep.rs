@@ -5,12 +5,10 @@ use klamm_admin::records::{Decoded, Decoder, JsonForm, Pattern, Problem, RecordP
 use klamm_client::ConsumedRecord;
 use klamm_client::schema_registry::SchemaRegistry;
 
-use crate::numbers::Numbers;
-
 pub(super) struct Grep {
     pattern: Pattern,
     registry: Option<SchemaRegistry>,
-    /// The parts that may have a schema, because the user has not called them numbers.
+    /// The parts that may have a schema, but are printed without being decoded.
     parts: Vec<RecordPart>,
     has_warned: bool,
 }
@@ -19,10 +17,8 @@ impl Grep {
     pub(super) fn new(
         regex: regex::bytes::Regex,
         registry: Option<SchemaRegistry>,
-        numbers: &Numbers,
+        parts: Vec<RecordPart>,
     ) -> Self {
-        let parts =
-            [RecordPart::Key, RecordPart::Value].into_iter().filter(|part| !numbers.has(*part)).collect();
         Self { pattern: Pattern::new(regex), registry, parts, has_warned: false }
     }
 

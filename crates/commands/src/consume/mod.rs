@@ -12,7 +12,7 @@ use klamm_client::Properties;
 pub use self::args::Consume;
 pub(crate) use self::args::EXAMPLES;
 pub(crate) use self::reader::rewind;
-use crate::session::Session;
+use crate::support::session::Session;
 
 pub(crate) async fn run(args: Consume, session: &mut Session) -> Result<()> {
     let defaults =

@@ -3,7 +3,6 @@
 
 use std::io::{IsTerminal, Write};
 use std::os::fd::AsFd;
-use std::os::unix::fs::FileTypeExt;
 
 use anyhow::Result;
 use klamm_admin::format::{Format, RecordFields};
@@ -14,11 +13,12 @@ use tokio::net::unix::pipe;
 
 use super::args::Consume;
 use super::grep::Grep;
-use crate::exit::{format_error, interruption, usage_error};
-use crate::numbers::Numbers;
-use crate::progress::{self, Progress};
-use crate::schemas::Schemas;
-use crate::session::{Session, warn_of_unknown_modifiers};
+use crate::support::exit::{format_error, interruption, usage_error};
+use crate::support::numbers::Numbers;
+use crate::support::progress::{self, Progress};
+use crate::support::schemas::Schemas;
+use crate::support::session::{Session, warn_of_unknown_modifiers};
+use crate::support::terminal::is_pipe;
 
 pub(super) struct Printer {
     format: Format,
@@ -26,8 +26,8 @@ pub(super) struct Printer {
     numbers: Numbers,
     /// Set with `--decode-offsets`.
     offsets_form: Option<JsonForm>,
-    /// Whether to warn that the output, which is fit for a copy, can have aborted records.
-    warns_of_transactions: bool,
+    /// Whether a group would lose a record that is skipped.
+    stops_at_unreadable: bool,
     /// False with `--exec`, where records go to the command instead.
     writes_to_stdout: bool,
     grep: Option<Grep>,
@@ -63,7 +63,7 @@ impl Printer {
             Some(regex) => Some(Grep::new(
                 regex.clone(),
                 args.formats.optional_registry(properties)?,
-                &args.formats.numbers(),
+                args.formats.raw_parts(),
             )),
             None => args.formats.check_registry_is_used().map(|()| None)?,
         };
@@ -79,6 +79,7 @@ impl Printer {
 
         let stdout: std::fs::File = std::io::stdout().as_fd().try_clone_to_owned()?.into();
         let is_terminal = stdout.is_terminal();
+        format.is_for_terminal = is_terminal && args.exec.is_none();
         // Progress is hidden when records go to the terminal, where they show progress themselves, and when
         // they go to a pipe, because the reading program may be writing to the terminal.
         let is_quiet_output = !is_terminal && !is_pipe(&stdout) && args.exec.is_none();
@@ -89,9 +90,7 @@ impl Printer {
             schemas,
             numbers: args.formats.numbers(),
             offsets_form: args.decode_offsets.then(|| args.formats.form()),
-            warns_of_transactions: args.json
-                && args.share.is_none()
-                && properties.get("isolation.level").is_none(),
+            stops_at_unreadable: (args.group.is_some() || args.share.is_some()) && !args.skip_unreadable,
             writes_to_stdout: args.exec.is_none(),
             grep,
             progress: if is_quiet_output || is_search {
@@ -126,6 +125,7 @@ impl Printer {
             let partition = record.topic_partition().clone();
             let offset = record.offset();
             let error = Error::Record { partition, offset, reason: format_error(&cause) };
+            self.check_skipping(&error)?;
             session.report.fail_in_stream(record.topic_partition(), &error);
             return Ok(RecordOutcome::Unreadable);
         }
@@ -135,17 +135,19 @@ impl Printer {
         {
             return Ok(RecordOutcome::Filtered);
         }
-        if record.is_transactional() && std::mem::take(&mut self.warns_of_transactions) {
-            tracing::warn!(
-                "{} has transactions, and the records of aborted ones are printed too; to leave them out, add \
-                 --isolation-level read_committed",
-                record.topic()
-            );
-        }
 
         self.format.write(&fields, &mut self.text);
         self.records_left -= 1;
         Ok(RecordOutcome::Printed)
+    }
+
+    /// Fails unless the record that has caused `error` may be skipped.
+    pub(super) fn check_skipping(&self, error: &Error) -> Result<()> {
+        anyhow::ensure!(
+            !self.stops_at_unreadable,
+            "{error}; the group keeps this record, so check the format, or give the record up with --skip-unreadable"
+        );
+        Ok(())
     }
 
     pub(super) fn flush(&mut self) -> std::io::Result<()> {
@@ -190,10 +192,6 @@ async fn wait_until_closed(write_end: std::fs::File) -> std::io::Result<()> {
         let _ = sender.try_io(|| Err::<(), _>(std::io::ErrorKind::WouldBlock.into()));
     }
     Ok(())
-}
-
-fn is_pipe(file: &std::fs::File) -> bool {
-    file.metadata().is_ok_and(|metadata| metadata.file_type().is_fifo())
 }
 
 fn decode_group_record(record: &mut RecordFields<'_>, form: JsonForm) -> Result<()> {

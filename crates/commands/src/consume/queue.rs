@@ -1,7 +1,6 @@
 //! `klamm consume --share`.
 //!
-//! **Invariant:** A record is accepted only after it has been written to stdout, processed by `--exec`, or
-//! filtered out by `--grep`.
+//! **Invariant:** A record is accepted only after it has been written to stdout or processed by `--exec`.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -16,8 +15,8 @@ use tokio::time::Instant;
 
 use super::args::Consume;
 use super::printer::{Printer, RecordOutcome};
-use crate::exit::{interruption, usage_error};
-use crate::session::{Selection, Session, partitions_of};
+use crate::support::exit::{interruption, usage_error};
+use crate::support::session::{Selection, Session, partitions_of};
 
 /// The exit code with which the `--exec` command rejects a record. It is `EX_DATAERR` from `sysexits.h`.
 const EXIT_CODE_REJECT: i32 = 65;

@@ -1,7 +1,7 @@
 //! `klamm consume` without a group or in a consumer group.
 //!
 //! **Invariant:** In a group, a record's offset is committed only after the record has been written to
-//! stdout, filtered out by `--grep`, or reported as unreadable.
+//! stdout, filtered out by `--grep`, or skipped with `--skip-unreadable`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,9 +15,10 @@ use tokio::time::Instant;
 
 use super::args::Consume;
 use super::printer::{Printer, RecordOutcome};
-use crate::exit::usage_error;
-use crate::session::{Selection, Session, partitions_of, with_flags};
-use crate::spec::OffsetSpec;
+use crate::support::exit::usage_error;
+use crate::support::ranges::start_of_last;
+use crate::support::session::{Selection, Session, partitions_of, with_flags};
+use crate::support::spec::OffsetSpec;
 
 /// How long to wait for partitions after an empty assignment. The first assignment may be empty while other
 /// members are still revoking partitions, which takes a heartbeat or two.
@@ -34,12 +35,13 @@ struct Reader {
     ends: BTreeMap<TopicPartition, i64>,
     unfinished: Partitions,
     has_initial_positions: bool,
+    reads_committed: bool,
     /// The number of offsets between start and end, summed over the partitions for which both are known.
     total_count: u64,
 }
 
 pub(super) async fn run(mut args: Consume, defaults: Properties, session: &mut Session) -> Result<()> {
-    let defaults = defaults.set("max.poll.records", 2_000);
+    let defaults = defaults.set("max.poll.records", 2_000).set("isolation.level", "read_committed");
     let flags = [
         ("group.id", args.group.as_deref()),
         ("isolation.level", args.isolation_level.as_deref()),
@@ -63,6 +65,9 @@ pub(super) async fn run(mut args: Consume, defaults: Properties, session: &mut S
         ends: BTreeMap::new(),
         unfinished: Partitions::new(),
         has_initial_positions: false,
+        reads_committed: properties
+            .get("isolation.level")
+            .is_some_and(|level| level.trim().eq_ignore_ascii_case("read_committed")),
         total_count: 0,
     };
     reader.subscribe().await?;
@@ -166,6 +171,7 @@ impl Reader {
                         );
                     }
 
+                    self.printer.check_skipping(error)?;
                     session.report.fail(partition, error);
                     self.consumer.seek(partition, Position::Offset(next_offset))?;
                 }
@@ -197,7 +203,6 @@ impl Reader {
 
     /// Sets the start position of each partition the first time it is assigned, and sets its end offset.
     async fn init_positions(&mut self, assigned: Partitions) -> Result<()> {
-        let admin = self.consumer.admin();
         let first_assigned = assigned
             .iter()
             .filter(|topic_partition| !self.ends.contains_key(topic_partition))
@@ -216,19 +221,20 @@ impl Reader {
 
         let mut starts = None;
         if let Some(from) = from {
-            let offsets = from.resolve(&admin, &first_assigned).await?;
+            let offsets = self.resolve(from, &first_assigned).await?;
             for (topic_partition, offset) in &offsets {
                 self.consumer.seek(topic_partition, Position::Offset(*offset))?;
             }
             starts = Some(offsets);
         } else if self.args.exit && self.args.from_beginning && self.args.group.is_none() {
-            starts = Some(OffsetSpec::At(Position::Beginning).resolve(&admin, &first_assigned).await?);
+            starts = Some(self.resolve(OffsetSpec::At(Position::Beginning), &first_assigned).await?);
         }
 
         self.ends.extend(first_assigned.iter().map(|topic_partition| (topic_partition.clone(), i64::MAX)));
         if self.args.exit {
             let to = self.args.offset.and_then(|range| range.to).unwrap_or(OffsetSpec::At(Position::End));
-            self.ends.extend(to.resolve(&admin, &first_assigned).await?);
+            let ends = self.resolve(to, &first_assigned).await?;
+            self.ends.extend(ends);
             assigned.iter().try_for_each(|topic_partition| {
                 self.consumer.end_at(topic_partition, self.ends[topic_partition])
             })?;
@@ -245,6 +251,20 @@ impl Reader {
 
         self.unfinished.extend(assigned);
         Ok(())
+    }
+
+    async fn resolve(
+        &self,
+        spec: OffsetSpec,
+        partitions: &Partitions,
+    ) -> Result<BTreeMap<TopicPartition, i64>, Error> {
+        let admin = self.consumer.admin();
+        match spec {
+            OffsetSpec::BeforeEnd(count) => {
+                start_of_last(&admin, partitions, count, self.reads_committed).await
+            }
+            _ => spec.resolve(&admin, partitions).await,
+        }
     }
 
     async fn print(&mut self, records: &Records, session: &mut Session) -> Result<()> {

@@ -14,7 +14,7 @@ use super::Tool;
 use super::exception::Exception;
 use super::options::{Options, Syntax, parse};
 use super::print::{display_or, joined, out};
-use crate::exit::usage_error;
+use crate::support::exit::usage_error;
 
 pub(super) const TOOL: Tool = Tool {
     name: "kafka-acls",

@@ -8,7 +8,7 @@ use klamm_client::{Admin, Error, Properties};
 use tokio::time::Instant;
 
 use super::options::Options;
-use crate::exit::print_stderr;
+use crate::support::exit::print_stderr;
 
 /// The default of Kafka's `default.api.timeout.ms`.
 const DEFAULT_API_TIMEOUT_MS: u64 = 60_000;
@@ -34,7 +34,7 @@ impl Options {
             defaults.iter().fold(Properties::new(), |properties, (key, value)| properties.set(key, value));
         let properties = defaults.and(&self.properties("command-config", "command-property")?);
         let servers = self.get("bootstrap-server").map(with_hosts);
-        Ok(crate::session::with_flags(properties, [("bootstrap.servers", servers.as_deref())]))
+        Ok(crate::support::session::with_flags(properties, [("bootstrap.servers", servers.as_deref())]))
     }
 
     /// For each option in `keys_by_option` that was given, sets the corresponding property.
@@ -43,7 +43,7 @@ impl Options {
         properties: Properties,
         keys_by_option: &[(&str, &str)],
     ) -> Properties {
-        crate::session::with_flags(
+        crate::support::session::with_flags(
             properties,
             keys_by_option.iter().map(|(option, key)| (*key, self.get(option))),
         )

@@ -16,7 +16,7 @@ use super::options::{Options, Syntax};
 use super::print::{display_or, out};
 use super::{Tool, java};
 use crate::consume::rewind;
-use crate::exit::{Interrupted, interruption, print_stderr, usage_error};
+use crate::support::exit::{Interrupted, interruption, print_stderr, usage_error};
 
 pub(super) const TOOL: Tool = Tool {
     name: "kafka-console-consumer",
@@ -175,7 +175,7 @@ async fn read(
             rest.next();
         }
 
-        if std::io::stdout().write_all(&text).and_then(|()| std::io::stdout().flush()).is_err() {
+        if crate::support::terminal::print_stdout(&text).is_err() {
             print_stderr("Unable to write to standard out, closing consumer.");
             rewind(consumer, records.iter());
             break;

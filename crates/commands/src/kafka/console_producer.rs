@@ -12,8 +12,8 @@ use super::exception::Exception;
 use super::options::{Options, Syntax};
 use super::print::{out, write};
 use super::{Tool, java};
-use crate::exit::{Interrupted, interruption, print_stderr};
 use crate::produce::read_ahead;
+use crate::support::exit::{Interrupted, interruption, print_stderr};
 
 pub(super) const TOOL: Tool = Tool {
     name: "kafka-console-producer",
@@ -129,7 +129,7 @@ fn print_send_error(topic: &str, record_count: usize, error: &Error) {
 /// Calls `handle` for each line of stdin. As in Java, a line ends with `\n`, `\r` or `\r\n`.
 async fn each_line(handle: impl AsyncFn(&[u8], u64) -> Result<()>) -> Result<()> {
     let is_interactive = std::io::stdin().is_terminal() && std::io::stdout().is_terminal();
-    let mut chunks = read_ahead(None);
+    let mut chunks = read_ahead(None, None);
     let mut line = Vec::new();
     let mut number = 1;
     let mut last_terminator = b'\n';

@@ -17,8 +17,8 @@ use super::options::{Options, Syntax, parse};
 use super::print::Width::{Fit, Fixed};
 use super::print::{capitalized, cells, display_or, joined, out, table};
 use super::{Tool, groups, java};
-use crate::exit::{UsageError, usage_error};
-use crate::session::Selection;
+use crate::support::exit::{UsageError, usage_error};
+use crate::support::session::Selection;
 
 pub(super) const TOOL: Tool = Tool {
     name: "kafka-consumer-groups",

@@ -11,8 +11,8 @@ use super::connect::connect_with_retry;
 use super::options::{NO_METRICS, Options, Syntax};
 use super::print::out;
 use super::producer_perf_test::MIB;
-use crate::exit::print_stderr;
-use crate::spec::now_ms;
+use crate::support::exit::print_stderr;
+use crate::support::spec::now_ms;
 
 pub(super) const TOOL: Tool = Tool {
     name: "kafka-consumer-perf-test",

@@ -12,8 +12,8 @@ use super::java;
 use super::options::{Options, Syntax};
 use super::print::out;
 use super::producer_perf_test::size;
-use crate::exit::usage_error;
-use crate::load::{Latencies, Values};
+use crate::support::exit::usage_error;
+use crate::support::load::{Latencies, Values};
 
 pub(super) const TOOL: Tool = Tool {
     name: "kafka-e2e-latency",

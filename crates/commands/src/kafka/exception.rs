@@ -4,7 +4,7 @@ use klamm_client::{Error, ErrorCode};
 use klamm_protocol::error_code::ErrorCode as Code;
 
 use super::print::capitalized;
-use crate::exit::format_error;
+use crate::support::exit::format_error;
 
 /// A Java exception. It is displayed as Java's `toString` would print it.
 #[derive(Clone, Debug, thiserror::Error)]

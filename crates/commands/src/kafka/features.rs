@@ -10,8 +10,8 @@ use super::Tool;
 use super::exception::Exception;
 use super::options::{Options, Syntax, parse};
 use super::print::{display_or, out};
-use crate::exit::usage_error;
-use crate::session::key_value;
+use crate::support::exit::usage_error;
+use crate::support::session::key_value;
 
 pub(super) const TOOL: Tool = Tool {
     name: "kafka-features",

@@ -12,7 +12,7 @@ use super::exception::Exception;
 use super::options::{Options, Syntax, parse};
 use super::print::out;
 use super::{Tool, topics};
-use crate::exit::{print_stderr, usage_error};
+use crate::support::exit::{print_stderr, usage_error};
 
 pub(super) const TOOL: Tool = Tool {
     name: "kafka-get-offsets",

@@ -8,7 +8,7 @@ use super::options::{Options, Syntax};
 use super::print::Width::Fixed;
 use super::print::{capitalized, cells, out, table};
 use super::{Tool, java};
-use crate::exit::usage_error;
+use crate::support::exit::usage_error;
 
 pub(super) const TOOL: Tool = Tool {
     name: "kafka-groups",

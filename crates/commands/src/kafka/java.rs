@@ -51,7 +51,7 @@ pub(super) fn boolean(properties: &Properties, key: &str) -> Option<bool> {
 
 /// Parses an ISO 8601 duration, and returns the time that was this long ago.
 pub(super) fn ago_ms(duration: &str) -> Option<i64> {
-    crate::spec::time_ms(duration).ok().filter(|_| duration.starts_with(['P', 'p']))
+    crate::support::spec::time_ms(duration).ok().filter(|_| duration.starts_with(['P', 'p']))
 }
 
 /// Parses a time in UTC unless it includes a UTC offset. The local time zone is never used.

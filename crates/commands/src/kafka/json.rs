@@ -8,7 +8,7 @@ use klamm_client::TopicPartition;
 use serde_json::Value;
 
 use super::options::Options;
-use crate::session::read_text;
+use crate::support::session::read_text;
 
 /// Reads the JSON file given with the option `name`.
 pub(super) fn read(options: &Options, name: &str) -> Result<Value> {

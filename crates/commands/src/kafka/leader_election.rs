@@ -8,8 +8,8 @@ use super::exception::Exception;
 use super::options::{Options, Syntax};
 use super::print::{joined, out};
 use super::{Tool, java, json};
-use crate::exit::usage_error;
-use crate::session::partitions_of;
+use crate::support::exit::usage_error;
+use crate::support::session::partitions_of;
 
 pub(super) const TOOL: Tool = Tool {
     name: "kafka-leader-election",

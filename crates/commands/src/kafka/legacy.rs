@@ -5,7 +5,7 @@
 use anyhow::Result;
 
 use super::LocalBroker;
-use crate::exit::usage_error;
+use crate::support::exit::usage_error;
 
 /// The tool, the old option and the current one.
 const RENAMED: [(&str, &str, &str); 5] = [

@@ -7,7 +7,7 @@ use super::Tool;
 use super::options::{Options, Syntax};
 use super::print::{cells, display_or, joined, out, tabbed};
 use super::topics::ZERO_ID;
-use crate::spec::now_ms;
+use crate::support::spec::now_ms;
 
 pub(super) const TOOL: Tool = Tool {
     name: "kafka-metadata-quorum",

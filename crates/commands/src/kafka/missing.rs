@@ -4,7 +4,7 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode};
 
-use crate::exit::print_stderr;
+use crate::support::exit::print_stderr;
 
 /// Set for the original tool, in case that is a wrapper which leads back here.
 const FORWARDED: &str = "KLAMM_FORWARDED_TOOL";

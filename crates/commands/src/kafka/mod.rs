@@ -49,7 +49,7 @@ use futures_util::future::LocalBoxFuture;
 use self::exception::Exception;
 use self::options::{Options, Syntax};
 use self::print::out;
-use crate::exit::{self, Interrupted, UsageError, print_stderr, usage_error};
+use crate::support::exit::{self, Interrupted, UsageError, print_stderr, usage_error};
 
 pub use self::features::release_levels;
 
@@ -125,10 +125,7 @@ pub fn create_links(directory: &Path) -> Result<()> {
         paths.into_iter().filter(|path| !path.canonicalize().is_ok_and(|target| target == executable))
     };
 
-    // Earlier releases left Kafka's own reset tool in place, so its presence must not be an error.
-    let optional = streams_application_reset::TOOL.name;
-    let required = TOOLS.iter().filter(|tool| tool.name != optional);
-    let mut missing: Vec<_> = required.flat_map(|tool| unlinked(tool.name)).collect();
+    let mut missing: Vec<_> = TOOLS.iter().flat_map(|tool| unlinked(tool.name)).collect();
     for path in &missing {
         ensure!(
             path.symlink_metadata().is_err(),
@@ -139,8 +136,7 @@ pub fn create_links(directory: &Path) -> Result<()> {
     }
 
     // A user may have replaced only the client tools of a Kafka installation.
-    for name in NODE_SCRIPTS.into_iter().chain([optional]).chain(missing::ALTERNATIVES.map(|(name, _)| name))
-    {
+    for name in NODE_SCRIPTS.into_iter().chain(missing::ALTERNATIVES.map(|(name, _)| name)) {
         match unlinked(name).find(|path| path.symlink_metadata().is_ok()) {
             Some(path) => {
                 print_stderr(format_args!("keeping {}, which is not a link to Klamm", path.display()))
@@ -192,7 +188,7 @@ impl Tool {
                 );
                 print_stderr(format_args!("WARN ignoring arguments that belong to no option: {keys}"));
             }
-            crate::session::log_to_stderr(0);
+            crate::support::session::log_to_stderr(0);
             exit::block_on((self.run)(&options))?;
         }
         Ok(())
@@ -237,13 +233,11 @@ mod tests {
             2 * (TOOLS.len() + NODE_SCRIPTS.len() + missing::ALTERNATIVES.len())
         );
 
-        for name in ["kafka-server-start.sh", "kafka-streams-application-reset.sh"] {
-            let kept = directory.join(name);
-            std::fs::remove_file(&kept).unwrap();
-            std::fs::write(&kept, "Kafka's own").unwrap();
-            create_links(&directory).unwrap();
-            assert!(!kept.is_symlink());
-        }
+        let kept = directory.join("kafka-server-start.sh");
+        std::fs::remove_file(&kept).unwrap();
+        std::fs::write(&kept, "Kafka's own").unwrap();
+        create_links(&directory).unwrap();
+        assert!(!kept.is_symlink());
 
         let script = directory.join("kafka-topics.sh");
         std::fs::remove_file(&script).unwrap();

@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use anyhow::Result;
 
-use crate::exit::usage_error;
+use crate::support::exit::usage_error;
 
 /// The command-line syntax of one tool.
 pub(super) struct Syntax {

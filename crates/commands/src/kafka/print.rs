@@ -1,8 +1,6 @@
 //! Prints lines and tables on stdout. As in Java, write errors are ignored, so that a closed stdout does not
 //! interrupt a change halfway.
 
-use std::io::Write;
-
 /// Prints a line. Takes the same arguments as `format!`.
 macro_rules! out {
     ($($part:tt)*) => { $crate::kafka::print::write(&(format!($($part)*) + "\n")) };
@@ -32,8 +30,7 @@ impl Width {
 }
 
 pub(super) fn write(text: &str) {
-    let mut stdout = std::io::stdout().lock();
-    let _ = stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush());
+    let _ = crate::support::terminal::print_stdout(text);
 }
 
 /// Formats headings and rows with a space between cells and no trailing newline.

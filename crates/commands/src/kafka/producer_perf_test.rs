@@ -14,10 +14,10 @@ use super::Tool;
 use super::connect::connect_with_retry;
 use super::options::{NO_METRICS, Options, Syntax};
 use super::print::out;
-use crate::exit::usage_error;
-use crate::load::{Latencies, Pacer, Values};
-use crate::session::read_text;
-use crate::spec::now_ms;
+use crate::support::exit::usage_error;
+use crate::support::load::{Latencies, Pacer, Values};
+use crate::support::session::read_text;
+use crate::support::spec::now_ms;
 
 pub(super) const TOOL: Tool = Tool {
     name: "kafka-producer-perf-test",
@@ -160,7 +160,7 @@ impl Load {
 
         let rate = options.required::<String>("throughput")?;
         let rate = (!rate.starts_with('-'))
-            .then(|| crate::load::parse_rate(&rate))
+            .then(|| crate::support::load::parse_rate(&rate))
             .transpose()
             .map_err(usage_error)?;
 

@@ -14,8 +14,8 @@ use super::exception::Exception;
 use super::options::{Options, Syntax};
 use super::print::{display_or, joined, out};
 use super::{Tool, java, json};
-use crate::moves::{self, Plan};
-use crate::session::{Selection, partitions_of};
+use crate::support::moves::{self, Plan};
+use crate::support::session::{Selection, partitions_of};
 
 pub(super) const TOOL: Tool = Tool {
     name: "kafka-reassign-partitions",

@@ -15,12 +15,12 @@ use super::exception::Exception;
 use super::options::{Options, Syntax};
 use super::print::{joined, out};
 use super::{Tool, java};
-use crate::exit::format_error;
-use crate::offsets_file;
-use crate::session::read_text;
 use crate::streams::application::Application;
 use crate::streams::ownership::Owner;
 use crate::streams::reset::{Plan, warn_about_local_state};
+use crate::support::exit::format_error;
+use crate::support::offsets_file;
+use crate::support::session::read_text;
 
 pub(super) const TOOL: Tool = Tool {
     name: "kafka-streams-application-reset",

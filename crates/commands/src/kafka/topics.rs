@@ -15,7 +15,7 @@ use regex::Regex;
 use super::options::{Options, Syntax, parse};
 use super::print::{display_or, joined, out};
 use super::{Tool, java};
-use crate::session::{anchored, key_value};
+use crate::support::session::{anchored, key_value};
 
 pub(super) const TOOL: Tool = Tool {
     name: "kafka-topics",
@@ -101,7 +101,7 @@ async fn run(options: &Options) -> Result<()> {
             "alter" => Roles::default().of(topic).map(|role| format!("{topic}: {}", role.growth())),
             _ => None,
         };
-        concern.inspect(|concern| crate::exit::print_stderr(format_args!("WARNING: {concern}")));
+        concern.inspect(|concern| crate::support::exit::print_stderr(format_args!("WARNING: {concern}")));
     }
 
     match action {

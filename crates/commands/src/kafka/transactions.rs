@@ -8,10 +8,10 @@ use klamm_util::ordered::{CollectOrdered, singleton};
 use super::Tool;
 use super::options::{Options, Syntax};
 use super::print::{cells, display_or, joined, out, tabbed};
-use crate::exit::usage_error;
-use crate::moves;
-use crate::session::{Selection, anchored, partitions_of};
-use crate::spec::now_ms;
+use crate::support::exit::usage_error;
+use crate::support::moves;
+use crate::support::session::{Selection, anchored, partitions_of};
+use crate::support::spec::now_ms;
 
 pub(super) const TOOL: Tool = Tool {
     name: "kafka-transactions",

@@ -5,11 +5,11 @@ use klamm_mirror::{Finding, Kind, Standby};
 
 use super::status::{ensure_none, show_findings, show_positions};
 use crate::inventory::Tool;
-use crate::name_filters::Topics;
-use crate::session::Session;
+use crate::support::name_filters::Topics;
+use crate::support::session::Session;
 
 pub(super) async fn run(topics: &Topics, is_dry_run: bool, session: &mut Session) -> Result<()> {
-    let mut standby = Standby::read(session.admin().await?, &topics.filter()).await?;
+    let mut standby = Standby::read(session.admin().await?, &topics.filter()?).await?;
     let read_only = standby.read_only();
     let mut findings = standby.findings();
     if !is_dry_run {

@@ -9,9 +9,9 @@ use klamm_util::sort::SharedSort;
 use tokio::time::Instant;
 
 use super::status::{NAMES_MAX, ensure_none, show_findings, show_topics};
-use crate::report::{abbreviate, row};
-use crate::session::Session;
-use crate::spec;
+use crate::support::report::{abbreviate, row};
+use crate::support::session::Session;
+use crate::support::spec;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 

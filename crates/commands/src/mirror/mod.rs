@@ -12,8 +12,8 @@ use clap::Subcommand;
 use klamm_mirror::RewindScope;
 
 use self::source::Source;
-use crate::name_filters::Topics;
-use crate::session::{Consent, Session};
+use crate::support::name_filters::Topics;
+use crate::support::session::{Consent, Session};
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:

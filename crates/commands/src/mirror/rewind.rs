@@ -4,8 +4,8 @@ use anyhow::Result;
 use klamm_mirror::{Clusters, Kind, Rewind, RewindScope};
 
 use super::status::{ensure_none, show_findings};
-use crate::report::row;
-use crate::session::{Consent, Session};
+use crate::support::report::row;
+use crate::support::session::{Consent, Session};
 
 /// The first attempt makes the topics read-only, so a later plan is only out of date while records are still being replicated.
 const ATTEMPTS_MAX: usize = 3;

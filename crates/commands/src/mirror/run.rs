@@ -13,12 +13,12 @@ use klamm_mirror::{Clusters, Metrics, Mirror, Options, Override, OverrideValue};
 use klamm_protocol::address::split_host_port;
 use tokio::sync::watch;
 
-use crate::exit::interruption;
-use crate::name_filters::pattern_list;
 use crate::operations::throttle::parse_rate;
-use crate::report::to_strings;
-use crate::session::{Session, key_value, setting};
-use crate::spec::{self, InvalidValue};
+use crate::support::exit::interruption;
+use crate::support::name_filters::pattern_list;
+use crate::support::report::to_strings;
+use crate::support::session::{Session, key_value, setting};
+use crate::support::spec::{self, InvalidValue};
 
 /// The metrics are updated every second, and the progress is printed at most this often.
 const PROGRESS_SECONDS: u32 = 5;

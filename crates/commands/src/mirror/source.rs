@@ -8,10 +8,10 @@ use klamm_client::Properties;
 use klamm_mirror::{Clusters, Selection};
 use klamm_protocol::topics::{InvalidTopicName, check_topic_name};
 
-use crate::contexts::context_properties;
-use crate::exit::usage_error;
-use crate::name_filters::{Groups, Topics};
-use crate::session::Session;
+use crate::support::contexts::context_properties;
+use crate::support::exit::usage_error;
+use crate::support::name_filters::{Groups, Topics};
+use crate::support::session::Session;
 
 #[derive(Args)]
 pub struct Source {
@@ -50,8 +50,8 @@ impl Source {
         }
 
         let selection = Selection {
-            topics: self.selected.filter(),
-            groups: self.groups.filter(),
+            topics: self.selected.filter()?,
+            groups: self.groups.filter()?,
             prefix: self.prefix.clone().unwrap_or_default(),
         };
         Ok(Clusters::connect((&source).into(), (&session.properties).into(), selection).await?)

@@ -8,8 +8,8 @@ use klamm_mirror::{Clusters, CopyPosition, Finding, Kind, PartitionStatus, Stand
 use klamm_util::sort::SharedSort;
 
 use super::source::Source;
-use crate::report::{abbreviate, printable, row};
-use crate::session::Session;
+use crate::support::report::{abbreviate, printable, row};
+use crate::support::session::Session;
 
 /// How many names an error message lists.
 pub(super) const NAMES_MAX: usize = 10;
@@ -38,7 +38,7 @@ pub(super) async fn connect_or_show_target(source: &Source, session: &mut Sessio
         result => return result,
     };
 
-    let standby = Standby::read(session.admin().await?, &source.selected.filter()).await?;
+    let standby = Standby::read(session.admin().await?, &source.selected.filter()?).await?;
     show_positions(&standby.positions().await, session);
     Err(error.context("cannot reach the source; `klamm mirror failover` takes over without it"))
 }

@@ -10,9 +10,9 @@ use super::quorum::QuorumState;
 use super::state::{ClusterState, broker_settings, settings_by_broker};
 use super::verdicts::reason_to_keep_voter;
 use super::waiting::retrying;
-use crate::exit::print_stderr;
-use crate::report::row;
-use crate::session::{Consent, Session};
+use crate::support::exit::print_stderr;
+use crate::support::report::row;
+use crate::support::session::{Consent, Session};
 
 /// The setting that keeps a node from asking to become a voter.
 const DECOMMISSIONED: &str = "klamm.decommissioned.directory.id";

@@ -14,8 +14,8 @@ use super::mover::{MoveOptions, RESUME_ADVICE};
 use super::rates::{DIRECTORY_RATE, ReplacedRates};
 use super::state::ClusterState;
 use super::waiting::{POLL_INTERVAL, pause, retrying};
-use crate::report::{counted, row};
-use crate::session::Session;
+use crate::support::report::{counted, row};
+use crate::support::session::Session;
 
 /// The number of plans after which the stage gives up, because its moves keep failing.
 const PLANS_MAX: usize = 5;

@@ -16,8 +16,8 @@ use klamm_util::sort::SharedSort;
 use super::goal::{Goal, Limits};
 use super::state::{ClusterState, PartitionState, id_list, partition_of};
 use super::waiting::{POLL_INTERVAL, pause};
-use crate::report::{counted, row};
-use crate::session::{Consent, Selection, Session, partitions_of};
+use crate::support::report::{counted, row};
+use crate::support::session::{Consent, Selection, Session, partitions_of};
 
 /// How long a new leader may take to appear in the metadata.
 const LEADER_WAIT_MAX: Duration = Duration::from_secs(30);

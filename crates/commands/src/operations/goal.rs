@@ -12,8 +12,8 @@ use klamm_util::size::format_bytes;
 use regex::Regex;
 
 use super::state::{ClusterState, NAMES_SHOWN_MAX, PartitionState, partition_of};
-use crate::report::{abbreviate, row};
-use crate::session::Session;
+use crate::support::report::{abbreviate, row};
+use crate::support::session::Session;
 
 /// What a command wants to achieve.
 pub(super) enum Goal {

@@ -8,9 +8,9 @@ use super::quorum::QuorumState;
 use super::state::{ClusterState, min_isrs};
 use super::waiting::{POLL_INTERVAL, is_transient, pause};
 use super::{rates, throttle, verdicts};
-use crate::exit::format_error;
-use crate::report::row;
-use crate::session::Session;
+use crate::support::exit::format_error;
+use crate::support::report::row;
+use crate::support::session::Session;
 
 #[derive(Default)]
 struct Findings {

@@ -20,8 +20,8 @@ use super::rates::ReplacedRates;
 use super::state::{ClusterState, partition_of};
 use super::throttle;
 use super::waiting::{POLL_INTERVAL, pause, retrying};
-use crate::progress::Progress;
-use crate::session::Session;
+use crate::support::progress::Progress;
+use crate::support::session::Session;
 
 /// The number of plans after which the mover gives up, because something keeps undoing or refusing its moves.
 const PLANS_MAX: usize = 10;
@@ -43,7 +43,7 @@ pub struct MoveOptions {
     #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(1..=100))]
     disk_limit: Option<u8>,
     /// Cancel a move and choose another broker once its target has been down for this long [default: 2m]
-    #[arg(long, value_name = "DURATION", value_parser = crate::spec::duration)]
+    #[arg(long, value_name = "DURATION", value_parser = crate::support::spec::duration)]
     target_timeout: Option<Duration>,
     /// Put several replicas of a partition in one rack if the broker that would avoid that is down or full.
     #[arg(long)]

@@ -12,8 +12,8 @@ use super::mover::{self, MoveOptions};
 use super::quorum::QuorumState;
 use super::state::{CORDONED, ClusterState, id_list};
 use super::waiting::{POLL_INTERVAL, pause, retrying};
-use crate::exit::print_stderr;
-use crate::session::{Consent, Session};
+use crate::support::exit::print_stderr;
+use crate::support::session::{Consent, Session};
 
 /// The `metadata.version` of Kafka 4.3, which introduced cordons (KIP-1066).
 const CORDON_METADATA_VERSION: i16 = 30;

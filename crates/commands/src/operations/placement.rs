@@ -16,8 +16,8 @@ use super::goal::Goal;
 use super::mover::{self, MoveOptions};
 use super::state::{ClusterState, MIN_ISR, broker_settings, min_isrs, number, settings_by_broker};
 use super::verdicts::{INTERNAL_FACTOR, INTERNAL_TOPICS};
-use crate::report::counted;
-use crate::session::{Consent, Session, anchored};
+use crate::support::report::counted;
+use crate::support::session::{Consent, Session, anchored};
 
 const EXCLUDED_TOPICS: &str = "klamm.balance.exclude.topics";
 const TRANSACTION_MIN_ISR: &str = "transaction.state.log.min.isr";

@@ -291,7 +291,7 @@ pub(super) fn partition_of(reassignment: &Move) -> TopicPartition {
 }
 
 pub(super) fn id_list(ids: impl IntoIterator<Item = i32>) -> String {
-    crate::report::to_strings(ids).join(", ")
+    crate::support::report::to_strings(ids).join(", ")
 }
 
 #[cfg(test)]

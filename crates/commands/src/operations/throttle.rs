@@ -16,7 +16,7 @@ use klamm_client::{Admin, ErrorCode};
 
 use super::rates::{self, REPLICATION_RATES, ReplacedRates};
 use super::state::{ClusterState, partition_of};
-use crate::spec::InvalidValue;
+use crate::support::spec::InvalidValue;
 
 const LEADER_LIST: &str = "leader.replication.throttled.replicas";
 const FOLLOWER_LIST: &str = "follower.replication.throttled.replicas";
@@ -27,11 +27,6 @@ type Lists = BTreeMap<(String, &'static str), BTreeSet<String>>;
 /// Parses bytes per second, such as `50MiB`, `50MB/s` or `1000000`.
 pub(crate) fn parse_rate(text: &str) -> Result<NonZeroU64, InvalidValue> {
     parse_byte_rate(text).ok().and_then(NonZeroU64::new).ok_or(InvalidValue::ByteRate)
-}
-
-/// Like [`parse_rate`], but accepts any plain number, as Kafka's tool does.
-pub(crate) fn parse_rate_or_zero(text: &str) -> Result<u64, InvalidValue> {
-    text.parse().or_else(|_| parse_rate(text).map(NonZeroU64::get))
 }
 
 /// Sets the rate on every live broker, and keeps the standing rates in `replaced`.
@@ -58,7 +53,7 @@ pub(crate) async fn update_lists(
         current.keys().chain(wanted.keys()).filter(|key| current.get(key) != wanted.get(key))
     {
         let change = wanted.get(key).map_or(ConfigChange::Delete, |entries| {
-            ConfigChange::Set(crate::report::to_strings(entries).join(","))
+            ConfigChange::Set(crate::support::report::to_strings(entries).join(","))
         });
         changes
             .entry(ConfigResource::new(ConfigKind::Topic, topic))

@@ -10,7 +10,7 @@ use klamm_util::ordered::CollectOrdered;
 
 use super::quorum::Voters;
 use super::state::{ClusterState, NAMES_SHOWN_MAX, id_list};
-use crate::report::{abbreviate, counted};
+use crate::support::report::{abbreviate, counted};
 
 /// The topics that the cluster creates for itself, with the broker setting for their replication factor.
 pub(super) const INTERNAL_TOPICS: [(&str, Option<&str>); 5] = [

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use klamm_client::{Class, Error};
 
-use crate::exit::{Interrupted, format_error, interruption};
+use crate::support::exit::{Interrupted, format_error, interruption};
 
 /// The pause between two checks of the cluster.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -1,31 +1,38 @@
 //! `klamm produce`. It stops at the first line that fails, and reports which line that was.
 
-mod habits;
+mod input;
+mod records;
+mod target;
 
 use std::collections::VecDeque;
-use std::io::{IsTerminal, Read, Write};
+use std::io::{IsTerminal, Write};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
-use klamm_admin::format::{Format, ReadError, RecordFields, TextDecoder};
+use klamm_admin::format::{Format, RecordFields};
 use klamm_admin::records::RecordPart;
 use klamm_client::{
     Admin, Delivery, Error, ErrorCode, Producer, Properties, Record, RecordMetadata, Transaction,
 };
+use klamm_util::text::{Encoding, UTF_8};
 
-use self::habits::Habits;
-use crate::advice;
-use crate::exit::{Interrupted, interruption, usage_error};
-use crate::load::{Pacer, parse_rate};
-use crate::numbers::Numbers;
-use crate::progress::{self, Progress};
-use crate::report::counted;
+pub(crate) use self::input::read_ahead;
+use self::input::{READ_BYTES, Text};
+use self::records::{Records, Shape};
+use self::target::{Retention, Settings, StoredKeys};
 use crate::scheduled::{Timing, require_schedule};
-use crate::schemas::{Encoder, SchemaFormats, SchemaSources};
-use crate::session::{Options, Session, key_value, warn_of_unknown_modifiers, with_flags};
-use crate::spec;
+use crate::support::advice;
+use crate::support::exit::{Interrupted, interruption, usage_error};
+use crate::support::load::{Pacer, parse_rate};
+use crate::support::numbers::Numbers;
+use crate::support::progress::{self, Progress};
+use crate::support::report::counted;
+use crate::support::schemas::{Encoder, SchemaFormats, SchemaSources};
+use crate::support::session::{Options, Session, key_value, warn_of_unknown_modifiers, with_flags};
+use crate::support::spec;
+use crate::support::terminal::is_pipe;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -35,10 +42,9 @@ Examples:
   klamm produce photos -f '%s' a.jpg b.jpg         send each file as one record
   klamm produce orders --value-format avro         encode each line of JSON with the schema of orders-value
   klamm produce mail --delay 10m                   deliver each record in ten minutes
-  klamm consume a -o ..end --json --isolation-level read_committed | klamm produce b --json -p -1";
+  klamm consume a -o ..end --json | klamm produce b --json -p -1";
 
 const SIGNAL_DELAY_MAX: std::time::Duration = std::time::Duration::from_millis(200);
-const READ_BYTES: usize = 256 << 10;
 
 #[derive(Args)]
 pub struct Produce {
@@ -72,17 +78,22 @@ pub struct Produce {
     /// Read the format that `klamm consume --json` prints.
     #[arg(long, group = "form")]
     json: bool,
-    /// Convert text from Windows: remove a byte order mark and carriage returns, and turn UTF-16 and
-    /// Windows-1252 into UTF-8.
+    /// Read the input of -f as text too, without a byte order mark and with any line ends. Otherwise, -f keeps all bytes.
     #[arg(long)]
     text: bool,
-    /// Like --text, for a file from a spreadsheet: also remove the quotes of cells, and skip empty rows and a
-    /// header such as key,value. Give the separator with -K.
-    #[arg(long)]
+    /// The encoding of text that has no byte order mark, such as windows-1252 or utf-16le [default: utf-8]
+    #[arg(long, value_name = "NAME", value_parser = encoding)]
+    encoding: Option<&'static Encoding>,
+    /// Read a file from a spreadsheet: remove the quotes of cells, and skip empty rows and a header such as
+    /// key,value. Give the separator with -K.
+    #[arg(long, conflicts_with = "json")]
     csv: bool,
-    /// Skip this many lines at the start of each input, such as a title or a header.
-    #[arg(long, value_name = "LINES", default_value_t = 0, hide_default_value = true)]
-    skip: u64,
+    /// The number of lines before the first record of each input, such as a title or a header.
+    #[arg(long, value_name = "LINES")]
+    skip: Option<u64>,
+    /// Write records whose timestamps are older than the topic's retention, which soon deletes them.
+    #[arg(long)]
+    accept_expired: bool,
     /// The compression codec: none, gzip, snappy, lz4 or zstd.
     #[arg(short = 'z', long, value_name = "CODEC")]
     compression: Option<String>,
@@ -113,14 +124,11 @@ enum Sink<'a> {
 
 struct InputSender<'a> {
     args: &'a Produce,
-    format: Format,
+    shape: &'a Shape,
+    text: Option<Text>,
     encoders: Vec<Encoder>,
     numbers: Numbers,
-    /// Whether the input is converted to UTF-8 with line feeds.
-    converts_text: bool,
-    habits: Habits,
-    /// The number of partitions before the first record, if it is known.
-    partition_count: Option<i32>,
+    topic: Topic,
     /// The highest partition that the input has named.
     highest_partition: Option<i32>,
     /// The unacknowledged records, each with its file index and line number.
@@ -128,11 +136,19 @@ struct InputSender<'a> {
     pacer: Pacer,
     line_bytes_max: usize,
     prints_json: bool,
-    /// Set if each line must have JSON, a number or a key, in which case a blank line is not a record.
-    skips_blank_lines: bool,
     progress: Progress,
     written_count: u64,
     last_written: (usize, u64),
+}
+
+/// What is known about the topic before the first record.
+#[derive(Default)]
+struct Topic {
+    partition_count: Option<i32>,
+    retention: Option<Retention>,
+    keys: Option<StoredKeys>,
+    /// Whether the user has chosen how keys are placed.
+    has_chosen_partitioner: bool,
 }
 
 pub(crate) async fn run(args: Produce, session: &mut Session) -> Result<()> {
@@ -147,10 +163,6 @@ pub(crate) async fn run(args: Produce, session: &mut Session) -> Result<()> {
         })?;
     }
 
-    if args.timing.is_set() {
-        require_schedule(&session.admin().await?, &args.topic).await?;
-    }
-
     let flags = [
         ("compression.type", &args.compression),
         ("acks", &args.acks),
@@ -163,12 +175,22 @@ pub(crate) async fn run(args: Produce, session: &mut Session) -> Result<()> {
     let mut format =
         args.format.clone().unwrap_or_else(|| Format::lines(args.key_separator.as_deref(), args.json));
     format.null = args.null.clone().map(String::into_bytes);
-    format.has_quoted_cells = args.csv;
-    if args.text || args.csv {
+    // A separator can only be found in text if it is text itself.
+    let has_text_separator =
+        format.separator().is_none_or(|bytes| str::from_utf8(bytes).is_ok() && !bytes.contains(&0));
+    let is_text =
+        args.text || args.csv || args.encoding.is_some() || args.format.is_none() && has_text_separator;
+    if is_text {
         format.remove_carriage_returns();
     }
-    if args.skip > 0 && format.line_end().is_none() {
+    if args.skip > Some(0) && format.line_end().is_none() {
         return Err(usage_error("--skip needs a format whose records end with a line feed"));
+    }
+    let cell_separator = format.cell_separator().filter(|_| args.csv);
+    if args.csv && cell_separator.is_none() {
+        return Err(usage_error(
+            "--csv needs lines with one ASCII character between all fields, such as -K ';'",
+        ));
     }
     warn_of_unknown_modifiers(&format);
     // JSON escaping can expand one byte to six.
@@ -182,31 +204,44 @@ pub(crate) async fn run(args: Produce, session: &mut Session) -> Result<()> {
     let numbers = args.formats.numbers();
     args.sources.check_unused_for(&numbers)?;
     args.formats.check_registry_is_used()?;
-    let encoders = match args.formats.schemas(&properties).await? {
-        Some(schemas) => schemas.encoders(&args.topic, &args.sources).await?,
+    let schemas = args.formats.schemas(&properties).await?;
+
+    let admin = session.admin().await?;
+    if args.timing.is_set() {
+        require_schedule(&admin, &args.topic).await?;
+    }
+    let topic = Topic::inspect(&args, &format, &admin, session).await;
+    drop(admin);
+
+    let stored_key_id = topic.keys.as_ref().and_then(StoredKeys::schema_id);
+    let encoders = match schemas {
+        Some(schemas) => schemas.encoders(&args.topic, &args.sources, stored_key_id).await?,
         None => Vec::new(),
     };
     if args.formats.readable && encoders.is_empty() && !args.json {
         return Err(usage_error("--readable requires --value-format, --key-format or --json"));
     }
 
-    let has_json_values = encoders.iter().any(Encoder::is_for_values) && args.null.as_deref() != Some("");
-    // A line that is all JSON means the same in any encoding.
-    let is_all_json = args.json || has_json_values && args.key_separator.is_none() && args.format.is_none();
-    let converts_text = args.text || args.csv || is_all_json;
+    let has_typed_values = encoders.iter().any(Encoder::is_for_values) || numbers.has(RecordPart::Value);
+    let shape = Shape {
+        // If each line must have JSON, a number or a key, a blank one is not a record.
+        skips_blank_lines: args.json
+            || has_typed_values && args.null.as_deref() != Some("")
+            || is_text && format.separator().is_some(),
+        format,
+        cell_separator,
+        has_keyed_lines: args.key_separator.is_some(),
+        skipped_lines: args.skip,
+    };
     let is_interactive = args.files.is_empty() && std::io::stdin().is_terminal();
-    let needs_text = numbers.has(RecordPart::Value) && args.null.as_deref() != Some("")
-        || args.text && format.separator().is_some();
     let mut sender = InputSender {
-        skips_blank_lines: args.json || has_json_values || needs_text,
         progress: if is_interactive { Progress::hidden() } else { session.progress("records written") },
         args: &args,
-        habits: Habits::new(&format, converts_text),
-        format,
+        shape: &shape,
+        text: is_text.then(|| Text { encoding: args.encoding.unwrap_or(UTF_8), keeps_line_ends: args.csv }),
         encoders,
         numbers,
-        converts_text,
-        partition_count: None,
+        topic,
         highest_partition: None,
         in_flight: VecDeque::new(),
         pacer: Pacer::new(args.rate),
@@ -219,20 +254,15 @@ pub(crate) async fn run(args: Produce, session: &mut Session) -> Result<()> {
     let builder = Producer::builder(&properties);
     if let Some(id) = properties.get("transactional.id").filter(|id| !id.is_empty()) {
         let mut producer = builder.connect_transactional(id).await?;
-        sender.inspect_topic(&Admin::connect(&producer).await?, session).await;
         let transaction = producer.begin().await?;
         if let Err(error) = sender.send_input(&Sink::Transaction(&transaction), session).await {
-            transaction.abort().await.with_context(|| crate::exit::format_error(&error))?;
+            transaction.abort().await.with_context(|| crate::support::exit::format_error(&error))?;
             return Err(error.context("the transaction was aborted"));
         }
         transaction.commit().await.map_err(Error::from)?;
     } else {
         let producer = builder.connect().await?;
-        sender.inspect_topic(&Admin::connect(&producer).await?, session).await;
         sender.send_input(&Sink::Plain(&producer), session).await?;
-    }
-    if let Some(warning) = sender.habits.missing_separator().filter(|_| args.key_separator.is_some()) {
-        tracing::warn!("{warning}");
     }
 
     let (verb, preposition) = if args.timing.is_set() { ("scheduled", "for") } else { ("wrote", "to") };
@@ -244,26 +274,57 @@ pub(crate) async fn run(args: Produce, session: &mut Session) -> Result<()> {
     Ok(())
 }
 
-impl InputSender<'_> {
-    /// Counts the partitions. A topic that does not exist is named, because a broker would create it silently.
-    async fn inspect_topic(&mut self, admin: &Admin, session: &Session) {
-        let topic = &self.args.topic;
-        match admin.describe_topics([topic]).await.and_then(|results| results.one()) {
-            Ok(description) => self.partition_count = Some(description.partitions.len() as i32),
-            Err(error) if error.code() == Some(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION) => {
-                let text = format!(
-                    "the topic {topic} does not exist yet, so the first record creates it if the cluster allows that"
-                );
-                let names = advice::topic_names(admin).await.unwrap_or_default();
-                match advice::similar_name(topic, &names) {
-                    Some(similar) => tracing::warn!("{text}; did you mean {similar}?"),
-                    None => session.hint(text),
-                }
+fn encoding(name: &str) -> Result<&'static Encoding, &'static str> {
+    Encoding::for_label_no_replacement(name.as_bytes())
+        .ok_or("use a name that browsers know, such as utf-8, utf-16le, windows-1252 or shift_jis")
+}
+
+impl Topic {
+    /// A topic that does not exist is named, because a broker would create it silently.
+    async fn inspect(args: &Produce, format: &Format, admin: &Admin, session: &Session) -> Self {
+        let name = &args.topic;
+        let described = admin.describe_topics([name]).await.and_then(|results| results.one());
+        if described.as_ref().is_err_and(|error| error.code() == Some(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION))
+        {
+            let text = format!(
+                "the topic {name} does not exist yet, so the first record creates it if the cluster allows that"
+            );
+            let names = advice::topic_names(admin).await.unwrap_or_default();
+            match advice::similar_name(name, &names) {
+                Some(similar) => tracing::warn!("{text}; did you mean {similar}?"),
+                None => session.hint(text),
             }
-            Err(_) => {}
+        }
+        let description = described.ok();
+
+        let has = |letter| args.json || format.letters().any(|other| other == letter);
+        let has_keys = (has('k') || args.key.is_some()) && description.is_some();
+        let checks_times = (has('T') || args.timestamp.is_some()) && !args.accept_expired;
+        let settings = match has_keys || checks_times {
+            true => Settings::fetch(admin, name, description.is_some()).await,
+            false => Settings::default(),
+        };
+
+        let may_have_tombstones = args.null.is_some() || has('S');
+        let mut keys = None;
+        if let Some(description) = &description
+            && has_keys
+            && settings.is_compacted().unwrap_or(may_have_tombstones)
+        {
+            keys = Some(StoredKeys::fetch(admin, description).await);
+        }
+        Self {
+            partition_count: description.map(|description| description.partitions.len() as i32),
+            retention: settings.retention().filter(|_| checks_times),
+            keys,
+            has_chosen_partitioner: ["partitioner", "partitioner.class"]
+                .iter()
+                .any(|key| session.properties.get(key).is_some()),
         }
     }
+}
 
+impl InputSender<'_> {
     /// Sends all input. However the input ends, this waits for the outcome of every record that was already
     /// read.
     async fn send_input(&mut self, sink: &Sink<'_>, session: &Session) -> Result<()> {
@@ -293,7 +354,7 @@ impl InputSender<'_> {
             outcome = outcome.and(self.await_oldest().await);
         }
 
-        let lacks_partition = self.highest_partition >= Some(self.partition_count.unwrap_or(1));
+        let lacks_partition = self.highest_partition >= Some(self.topic.partition_count.unwrap_or(1));
         if outcome.is_err() && lacks_partition && self.args.partition.is_none() {
             tracing::warn!(
                 "the input names partitions that {} may not have; create it with enough, or add -p -1 to partition by key",
@@ -311,33 +372,41 @@ impl InputSender<'_> {
     }
 
     async fn send_file(&mut self, sink: &Sink<'_>, file: usize, is_stopping: &AtomicBool) -> Result<()> {
-        let mut chunks = read_ahead(self.args.files.get(file).filter(|path| *path != "-").cloned());
+        let path = self.args.files.get(file).filter(|path| *path != "-");
+        let is_named_table =
+            path.and_then(|path| path.extension()).is_some_and(|end| end.eq_ignore_ascii_case("csv"));
+        let mut records = Records::new(self.shape, is_named_table);
+        let mut chunks = read_ahead(path.cloned(), self.text);
         let mut input = Vec::new();
-        let mut decoder = TextDecoder::default();
-        decoder.is_lossless = !(self.args.text || self.args.csv);
-        let mut line = 1;
-        let mut has_records = false;
         let mut is_eof = false;
         while !is_eof {
             tokio::select! {
                 biased;
                 settled = self.await_oldest(), if !self.in_flight.is_empty() => settled?,
                 chunk = chunks.recv() => {
-                    let chunk = chunk.transpose().with_context(|| self.describe_position((file, line)))?;
+                    let chunk = chunk.transpose().with_context(|| self.describe_position((file, records.line)))?;
                     is_eof = chunk.is_none();
-                    let chunk = chunk.unwrap_or_default();
-                    if self.converts_text { decoder.decode(&chunk, is_eof, &mut input) } else { input.extend(chunk) }
+                    input.extend(chunk.unwrap_or_default());
                 }
             }
             self.collect_finished().await?;
 
+            // A program that dies in the middle of a line closes its pipe like one that has finished.
+            let is_cut = is_eof
+                && self.shape.format.line_end().is_some()
+                && input.last().is_some_and(|last| !b"\r\n".contains(last));
+            if is_cut && path.is_none() && matches!(sink, Sink::Transaction(_)) && is_pipe(std::io::stdin()) {
+                bail!(
+                    "the input may have been cut off, because its last line has no end; end it with a line feed"
+                );
+            }
+
             let mut rest = &input[..];
-            while let Some((record, count)) = self
-                .read(rest, is_eof, has_records, line)
-                .with_context(|| self.describe_position((file, line)))?
+            while let Some((record, count)) =
+                records.read(rest, is_eof).with_context(|| self.describe_position((file, records.line)))?
             {
                 if let Some(record) = record {
-                    has_records = true;
+                    let line = records.line;
                     self.highest_partition = self.highest_partition.max(record.partition);
                     self.pacer.next().await;
                     if is_stopping.load(Ordering::Relaxed) {
@@ -352,8 +421,8 @@ impl InputSender<'_> {
                         self.collect_finished().await?;
                     }
                 }
+                records.advance(&rest[..count]);
                 rest = &rest[count..];
-                line += 1;
             }
 
             input.drain(..input.len() - rest.len());
@@ -361,54 +430,12 @@ impl InputSender<'_> {
                 bail!(
                     "{}: no record delimiter was found in {} bytes, which is too long for \
                      max.request.size",
-                    self.describe_position((file, line)),
+                    self.describe_position((file, records.line)),
                     input.len()
                 );
             }
         }
-
-        if decoder.has_guessed {
-            tracing::warn!(
-                "the input is not in UTF-8, and was read as Windows-1252; convert any other encoding with iconv"
-            );
-        }
         Ok(())
-    }
-
-    /// Parses the next line, and returns its size. It has no record if it is skipped. Returns `None` if it is incomplete.
-    fn read<'a>(
-        &mut self,
-        input: &'a [u8],
-        is_eof: bool,
-        has_records: bool,
-        number: u64,
-    ) -> Result<Option<(Option<RecordFields<'a>>, usize)>> {
-        let first_line = || input.split_inclusive(|byte| *byte == b'\n').next().unwrap_or_default();
-        if number <= self.args.skip {
-            let is_complete = first_line().ends_with(b"\n") || is_eof && !input.is_empty();
-            return Ok(is_complete.then(|| (None, first_line().len())));
-        }
-
-        let Some(parsed) = self.format.read(input, is_eof).transpose() else { return Ok(None) };
-        let line = parsed.as_ref().map_or_else(|_| first_line(), |(_, count)| &input[..*count]);
-        if self.skips_blank_lines && line.trim_ascii().is_empty()
-            || self.habits.is_filler(line, !has_records)?
-        {
-            return Ok(Some((None, line.len())));
-        }
-
-        // A habit often explains why the line cannot be parsed.
-        for habit in self.habits.inspect(line, number - self.args.skip) {
-            tracing::warn!("{habit}");
-        }
-        let (record, count) = parsed.map_err(|error| match error {
-            ReadError::MissingLiteral { .. } if self.args.csv => {
-                anyhow::anyhow!("{error}; check the separator, and leave out a title with --skip LINES")
-            }
-            _ => error.into(),
-        })?;
-        self.habits.note_key(&record, line);
-        Ok(Some((Some(record), count)))
     }
 
     async fn send<'a>(&'a self, sink: &Sink<'_>, mut fields: RecordFields<'a>) -> Result<Delivery> {
@@ -417,6 +444,22 @@ impl InputSender<'_> {
         self.encoders.iter().try_for_each(|encoder| encoder.encode(&mut fields))?;
         self.numbers.encode(&mut fields)?;
 
+        let timestamp = timestamp.or(fields.timestamp).filter(|timestamp_ms| *timestamp_ms != -1);
+        if let Some((retention, timestamp_ms)) = self.topic.retention.as_ref().zip(timestamp) {
+            retention.check(timestamp_ms)?;
+        }
+        let mut partition = partition.or(fields.partition).filter(|index| *index != -1);
+        if let Some((stored, key)) = self.topic.keys.as_ref().zip(fields.key.as_deref()) {
+            let is_tombstone = fields.value.is_none();
+            if is_tombstone && self.args.sources.key_schema_id.is_none() && !self.numbers.has(RecordPart::Key)
+            {
+                stored.check_encoding(key, self.encoders.iter().any(|encoder| !encoder.is_for_values()))?;
+            }
+            if partition.is_none() && !self.topic.has_chosen_partitioner {
+                partition = stored.partition(key, is_tombstone)?;
+            }
+        }
+
         let record_headers = fields.headers.iter().map(|(name, value)| (&**name, value.as_deref()));
         let headers: Vec<_> = record_headers
             .chain(headers.iter().map(|(name, value)| (name.as_bytes(), Some(value.as_bytes()))))
@@ -424,8 +467,8 @@ impl InputSender<'_> {
         let record = Record::to(topic)
             .key(fields.key.as_deref())
             .value(fields.value.as_deref())
-            .partition(partition.or(fields.partition).filter(|index| *index != -1))
-            .timestamp(timestamp.or(fields.timestamp).filter(|timestamp_ms| *timestamp_ms != -1))
+            .partition(partition)
+            .timestamp(timestamp)
             .headers(&headers);
         let record = self.args.timing.apply(record);
         match sink {
@@ -489,25 +532,4 @@ async fn until_interrupted(
         () = std::future::ready(()) => {}
     }
     Err(Interrupted.into())
-}
-
-/// Reads a file, or stdin if `path` is `None`, on a separate thread, because a blocking read cannot be
-/// interrupted.
-pub(crate) fn read_ahead(path: Option<PathBuf>) -> tokio::sync::mpsc::Receiver<std::io::Result<Vec<u8>>> {
-    let (sender, chunks) = tokio::sync::mpsc::channel(4);
-    std::thread::spawn(move || {
-        let read_all = || {
-            let mut source: Box<dyn Read> = match path {
-                Some(path) => Box::new(std::fs::File::open(path)?),
-                None => Box::new(std::io::stdin()),
-            };
-            let mut buffer = vec![0; READ_BYTES];
-            while let count @ 1.. = source.read(&mut buffer)?
-                && sender.blocking_send(Ok(buffer[..count].to_vec())).is_ok()
-            {}
-            Ok(())
-        };
-        read_all().or_else(|error| sender.blocking_send(Err(error)))
-    });
-    chunks
 }

@@ -22,10 +22,10 @@ use klamm_protocol::schedule::{is_delivery_header, is_timing_header};
 use klamm_util::ordered::CollectOrdered;
 
 use self::letter::{Fate, Letter, Originals};
-use crate::exit::{Interrupted, interruption};
-use crate::load::{Pacer, parse_rate};
-use crate::report::row;
-use crate::session::{Consent, Session};
+use crate::support::exit::{Interrupted, interruption};
+use crate::support::load::{Pacer, parse_rate};
+use crate::support::report::row;
+use crate::support::session::{Consent, Session};
 
 /// The most dead letters between two saves of the progress. A crash sends up to this many twice.
 const CHUNK_LEN: usize = 100;

@@ -6,6 +6,7 @@ use anyhow::{Result, ensure};
 use klamm_client::admin::{ConfigKind, ConfigResource};
 use klamm_client::{Admin, ErrorCode, Position, TopicPartition};
 use klamm_protocol::ids::{PartitionIndex, TopicId, Uuid};
+use klamm_protocol::offset_times::EARLIEST_LOCAL;
 use klamm_protocol::topics::REMOTE_LOG_METADATA_TOPIC;
 use klamm_tiering::{Catalog, Event, PartitionId};
 use klamm_util::ordered::CollectOrdered;
@@ -57,8 +58,6 @@ pub(crate) async fn local_starts(
     admin: &Admin,
     partitions: impl IntoIterator<Item = TopicPartition>,
 ) -> Result<BTreeMap<TopicPartition, i64>> {
-    /// The special timestamp of ListOffsets.
-    const EARLIEST_LOCAL: i64 = -4;
     let queries = partitions.into_iter().map(|partition| (partition, EARLIEST_LOCAL)).collect_ordered();
     let listed = admin.offsets_for_times(queries).await?.all()?;
     Ok(listed

@@ -23,8 +23,8 @@ use serde_json::Value;
 
 use super::catalog::{Metadata, local_starts, tiered_partitions};
 use super::store::{Standing, StoreArgs, StoreOpener};
-use crate::report::{counted, row};
-use crate::session::{Consent, Session};
+use crate::support::report::{counted, row};
+use crate::support::session::{Consent, Session};
 
 /// Younger orphans are kept, in case this command's view of the metadata is out of date.
 const ORPHAN_AGE_MS_MIN: i64 = 24 * 60 * 60 * 1000;

@@ -16,7 +16,7 @@ use clap::{Args, Subcommand};
 pub(crate) use self::catalog::local_starts;
 pub(crate) use self::recovery::{ArchivedTopic, Recovery, RecoveryOptions};
 pub use self::store::StoreOpener;
-use crate::session::{Options, Session};
+use crate::support::session::{Options, Session};
 
 /// The arguments of `klamm remote`.
 #[derive(Args)]

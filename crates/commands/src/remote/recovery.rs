@@ -31,8 +31,8 @@ use super::plan::{self, PartitionPlan, RETENTION_SETTINGS};
 use super::sources::{self, Source};
 use super::store::{Standing, StoreOpener, ensure_writable, find_store};
 use super::take_over;
-use crate::report::abbreviate;
-use crate::session::{Session, setting};
+use crate::support::report::abbreviate;
+use crate::support::session::{Session, setting};
 
 /// How long a broker may take to finish the deletions that it has started before a handover.
 const DELETION_WAIT: Duration = Duration::from_secs(2);

@@ -11,8 +11,8 @@ use super::recovery::{Recovery, RecoveryOptions};
 use super::sources::{self, Source};
 use super::store::{StoreArgs, StoreOpener};
 use crate::inventory::Tool;
-use crate::report::{counted, row};
-use crate::session::{Consent, Session};
+use crate::support::report::{counted, row};
+use crate::support::session::{Consent, Session};
 
 pub(super) const EXAMPLES: &str = "\
 Examples:

@@ -13,7 +13,7 @@ use klamm_objects::{ObjectStore, StoreConfig};
 use klamm_protocol::ids::Uuid;
 use klamm_tiering::documents::{Marker, Member};
 
-use crate::session::Session;
+use crate::support::session::Session;
 
 /// Opens the store that a `server.properties` file and further `key=value` settings describe.
 pub type StoreOpener = fn(Option<&Path>, &[String]) -> Result<(StoreConfig, Arc<dyn ObjectStore>)>;

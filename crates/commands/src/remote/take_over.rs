@@ -13,8 +13,8 @@ use klamm_tiering::documents::{Handover, Marker};
 use super::catalog::tiered_partitions;
 use super::check::compare;
 use super::store::{Standing, StoreArgs, StoreOpener, ensure_writable, last_seen};
-use crate::report::{counted, row};
-use crate::session::{Consent, Session};
+use crate::support::report::{counted, row};
+use crate::support::session::{Consent, Session};
 
 /// Brokers that do not own the store read its marker every five seconds.
 const POLLS_MAX: u32 = 120;

@@ -14,8 +14,8 @@ use klamm_protocol::schedule::{
 };
 
 use super::{format_time, require_schedule};
-use crate::report::row;
-use crate::session::{Selection, Session, partitions_of};
+use crate::support::report::row;
+use crate::support::session::{Selection, Session, partitions_of};
 
 const FETCH_BYTES: i32 = 1 << 20;
 /// The search for a cursor goes backwards in growing steps, of which this is the first.

@@ -11,7 +11,7 @@ use klamm_util::ordered::{CollectOrdered, singleton};
 
 use super::coordinator::{Coordinator, is_streams_group};
 use super::ownership::{self, GroupTopics, Owner};
-use crate::exit::usage_error;
+use crate::support::exit::usage_error;
 
 /// The commit metadata of a task begins with a version and the partition's time.
 const METADATA_BYTES_MIN: usize = 9;
@@ -84,12 +84,12 @@ impl Application {
     }
 }
 
-/// Warns about each group that is a streams application, before a command changes only its offsets.
-pub(crate) async fn warn_that_state_stays(admin: &Admin, ids: &[String]) {
+/// Fails if a group is a streams application, for a command that would make it read records again.
+pub(crate) async fn check_has_no_state(admin: &Admin, ids: &[String]) -> anyhow::Result<()> {
     // If the cluster cannot be asked, the command reports that itself.
     let (groups, offsets, topics) =
         tokio::join!(admin.describe_groups(ids), admin.group_offsets(ids), admin.list_topics());
-    let (Ok(groups), Ok(offsets)) = (groups, offsets) else { return };
+    let (Ok(groups), Ok(offsets)) = (groups, offsets) else { return Ok(()) };
     let groups = groups.successes();
     let topics = topics.unwrap_or_default();
 
@@ -100,12 +100,13 @@ pub(crate) async fn warn_that_state_stays(admin: &Admin, ids: &[String]) {
             || offsets.values().any(|committed| has_task_times(&committed.metadata))
             || topics.keys().any(|topic| ownership::owner(&id, topic, &known) == Some(Owner::This))
         {
-            tracing::warn!(
-                "{id} is a streams application: its state stays, so records that it reads again count twice; \
-                 to reset the state too, use `klamm streams reset {id}`"
+            anyhow::bail!(
+                "nothing was changed: {id} is a streams application, whose state would count the records that it reads \
+                 again twice; reset the state too with `klamm streams reset {id}`, or add --keep-state"
             );
         }
     }
+    Ok(())
 }
 
 pub(super) async fn describe_group(admin: &Admin, id: &str) -> Result<Option<GroupDescription>, Error> {

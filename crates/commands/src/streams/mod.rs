@@ -16,10 +16,10 @@ use klamm_util::ordered::CollectOrdered;
 use self::application::Application;
 use self::ownership::Owner;
 use self::reset::Plan;
-use crate::exit::usage_error;
-use crate::report::row;
-use crate::session::{Consent, Session};
-use crate::spec::{InvalidValue, OffsetSpec};
+use crate::support::exit::usage_error;
+use crate::support::report::row;
+use crate::support::session::{Consent, Session};
+use crate::support::spec::{InvalidValue, OffsetSpec};
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:

@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use klamm_cluster::config::split_list;
-use klamm_util::properties::decode_text;
+use klamm_util::text::decode_text;
 
 use super::replaced::Vendor;
 use crate::sources::{Image, Origin, RawSetting, Sources, raw_text};
@@ -85,7 +85,10 @@ impl<'a> Context<'a> {
     /// Reads a text file that `variable` refers to, without its final line breaks.
     pub(super) fn read(&self, variable: &str, path: &Path) -> Result<String, VariableProblem> {
         match self.read_bytes(path) {
-            Ok(bytes) => Ok(decode_text(&bytes).trim_end_matches(['\r', '\n']).to_owned()),
+            Ok(bytes) => match decode_text(&bytes) {
+                Ok(text) => Ok(text.trim_end_matches(['\r', '\n']).to_owned()),
+                Err(error) => Err((variable.to_owned(), format!("{}: {error}", path.display()))),
+            },
             Err(error) => Err(unreadable(variable, path, &error)),
         }
     }

@@ -10,7 +10,7 @@ use klamm_http::HttpClient;
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
 use crate::convert::plain_json;
-use crate::data::{Datum, Record, Value, encode_hex};
+use crate::data::{Datum, Record, Value};
 use crate::error::{TaskError, TaskResult};
 use crate::settings::{Problem, Settings};
 use crate::task::{Environment, PartitionOffsets, Sink};
@@ -147,7 +147,7 @@ impl HttpSink {
         if let Some(key) = &self.signing_key {
             let seconds = self.environment.runtime.wall().0 / 1_000;
             let signature = hmac::sign(key, &[format!("{seconds}.").as_bytes(), body].concat());
-            headers.push(("klamm-signature", format!("t={seconds},v1={}", encode_hex(signature.as_ref()))));
+            headers.push(("klamm-signature", format!("t={seconds},v1={}", hex::encode(signature.as_ref()))));
         }
         headers
     }

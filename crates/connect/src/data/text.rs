@@ -175,17 +175,6 @@ pub fn avro_full_name(name: &str) -> String {
     name.split('.').map(avro_name).collect::<Vec<_>>().join(".")
 }
 
-pub fn encode_hex(bytes: &[u8]) -> String {
-    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
-    digits.map(|digit| char::from(b"0123456789abcdef"[usize::from(digit)])).collect()
-}
-
-pub fn decode_hex(text: &str) -> Option<Vec<u8>> {
-    let (pairs, []) = text.as_bytes().as_chunks::<2>() else { return None };
-    let digit = |byte: u8| char::from(byte).to_digit(16);
-    pairs.iter().map(|[high, low]| Some((digit(*high)? << 4 | digit(*low)?) as u8)).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

@@ -21,13 +21,6 @@ const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
 const FILE_BYTES_MAX: u64 = 8 << 20;
 /// The value of `sslrootcert` that stands for the system's authorities.
 const SYSTEM: &str = "system";
-/// Their locations on Debian, Red Hat, SUSE, and Alpine or macOS.
-const SYSTEM_BUNDLES: [&str; 4] = [
-    "/etc/ssl/certs/ca-certificates.crt",
-    "/etc/pki/tls/certs/ca-bundle.crt",
-    "/etc/ssl/ca-bundle.pem",
-    "/etc/ssl/cert.pem",
-];
 const LIBPQ_FACTORY: &str = "org.postgresql.ssl.LibPQFactory";
 const SYSTEM_FACTORY: &str = "org.postgresql.ssl.DefaultJavaSSLFactory";
 const UNVERIFIED_FACTORY: &str = "org.postgresql.ssl.NonValidatingFactory";
@@ -181,14 +174,11 @@ impl TlsSettings {
 }
 
 fn trusted_certificates(path: &str) -> Result<Vec<CertificateDer<'static>>, SetupError> {
-    let bytes = if path != SYSTEM {
-        read(path)?
-    } else if let Ok(bundle) = std::env::var("SSL_CERT_FILE") {
-        read(&bundle)?
-    } else {
-        SYSTEM_BUNDLES.iter().find_map(|bundle| read(bundle).ok()).ok_or(SetupError::NoSystemBundle)?
-    };
-    let store = Store::read(&bytes, None, None)
+    if path == SYSTEM {
+        let certificates = rustls_native_certs::load_native_certs().certs;
+        return Some(certificates).filter(|all| !all.is_empty()).ok_or(SetupError::NoSystemBundle);
+    }
+    let store = Store::read(&read(path)?, None, None)
         .map_err(|cause| SetupError::Authorities { path: path.to_owned(), cause })?;
     Ok(store.certificates)
 }

@@ -39,7 +39,9 @@ impl Request {
     pub fn parse(method: &str, target: &str, body: &[u8]) -> ApiResult<Self> {
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         let segments = path.split('/').filter(|segment| !segment.is_empty());
-        let body = match klamm_util::properties::decode_text(body).trim() {
+        let text = klamm_util::text::decode_text(body)
+            .map_err(|_| ApiError::bad_request("The body is not in UTF-8"))?;
+        let body = match text.trim() {
             "" => Json::Null,
             text => serde_json::from_str(text)
                 .map_err(|error| ApiError::bad_request(format!("The body is not valid JSON: {error}")))?,

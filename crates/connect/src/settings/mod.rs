@@ -7,7 +7,6 @@ mod secrets;
 pub use self::providers::Providers;
 #[cfg(test)]
 pub use self::reader::config_of;
-pub use self::reader::{
-    Config, Definition, Pattern, Problem, RECORDS_VERSION_KEY, Settings, check_topic_name,
-};
-pub use self::secrets::{Secrets, hide_secrets, restore_secrets};
+pub use self::reader::{Config, Definition, Pattern, Problem, Settings, check_topic_name};
+pub use self::secrets::{Secrets, restore_secrets};
+pub use klamm_admin::connect::hide_secrets;

@@ -12,9 +12,6 @@ use std::rc::Rc;
 use fancy_regex::Regex;
 use klamm_util::nearest::nearest_key;
 
-/// Version 2 of the records of Debezium's class is closer to Debezium's. A connector keeps the one that it began with.
-pub const RECORDS_VERSION_KEY: &str = "klamm.records.version";
-
 pub type Config = BTreeMap<String, String>;
 
 /// A view of the keys that start with one prefix. All views of a configuration share their findings.
@@ -78,11 +75,7 @@ impl<'a> Settings<'a> {
 
     /// Returns whether the connector is a source whose records follow Debezium's even where that loses something.
     pub fn imitates_debezium(&self) -> bool {
-        let is_debezium = self
-            .config
-            .get("connector.class")
-            .is_some_and(|class| class.trim().ends_with("PostgresConnector"));
-        is_debezium && self.root().unrecorded().optional(RECORDS_VERSION_KEY) != Some("1")
+        self.config.get("connector.class").is_some_and(|class| class.trim().ends_with("PostgresConnector"))
     }
 
     pub fn full_key(&self, key: &str) -> String {

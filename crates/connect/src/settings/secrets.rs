@@ -1,17 +1,12 @@
-//! Decides which settings are secret, and removes their values from responses and messages.
+//! Removes the values of secret settings from messages, and restores them in requests.
 
-use base64::prelude::{BASE64_STANDARD, Engine as _};
-use klamm_admin::connect::HIDDEN;
-use klamm_util::providers::references;
+use klamm_admin::connect::{HIDDEN, is_secret, secret_url_parts};
 use klamm_util::sort::SharedSort;
 
 use super::reader::{Config, Problem};
 
 /// Shorter values are not removed from messages, because that would garble every word.
 const REDACTED_BYTES_MIN: usize = 4;
-
-/// A segment of a URL's path with this length is taken for a token, as in the webhooks of chat services.
-const TOKEN_BYTES_MIN: usize = 20;
 
 /// Values that must not appear in a message.
 #[derive(Clone, Default)]
@@ -46,18 +41,6 @@ impl Secrets {
     }
 }
 
-/// Returns the configuration as the REST API shows it. A reference to a provider is not a secret.
-pub fn hide_secrets(config: &Config) -> Config {
-    let mut shown = config.clone();
-    for (key, value) in &mut shown {
-        let is_reference = references(value).next().is_some_and(|reference| reference.text == value.as_str());
-        if is_secret(key, value) && !is_reference {
-            HIDDEN.clone_into(value);
-        }
-    }
-    shown
-}
-
 /// Replaces each hidden value with the stored one, so that a configuration can be read, edited and written back.
 pub fn restore_secrets(config: &mut Config, stored: Option<&Config>) -> Result<(), Problem> {
     for (key, value) in config.iter_mut().filter(|(_, value)| *value == HIDDEN) {
@@ -69,57 +52,10 @@ pub fn restore_secrets(config: &mut Config, stored: Option<&Config>) -> Result<(
     Ok(())
 }
 
-fn is_secret(key: &str, value: &str) -> bool {
-    let endings =
-        ["password", "passphrase", "secret", "token", "user.info", "jaas.config", "keystore.key", "key.pem"];
-    let is_url_with_secret =
-        key.ends_with("url") && (value.contains(['@', '?']) || !secret_url_parts(value).is_empty());
-    !value.is_empty()
-        && (endings.iter().any(|ending| key.ends_with(ending))
-            || key.starts_with("http.header.")
-            || is_url_with_secret)
-}
-
-/// Returns a URL's credentials, and the parts of its path and query that may be tokens.
-fn secret_url_parts(url: &str) -> Vec<String> {
-    let rest = url.trim().split_once("://").map_or(url, |(_, rest)| rest);
-    let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
-    let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
-
-    let mut parts: Vec<String> =
-        path.split('/').filter(|segment| segment.len() >= TOKEN_BYTES_MIN).map(str::to_owned).collect();
-
-    let parameters = query.split('&').filter_map(|parameter| parameter.split_once('='));
-    let is_visible = |name: &str| {
-        [
-            "user",
-            "currentSchema",
-            "sslmode",
-            "sslrootcert",
-            "ssl",
-            "channel_binding",
-            "channelBinding",
-            "targetServerType",
-            "target_session_attrs",
-        ]
-        .contains(&name)
-    };
-    parts.extend(parameters.filter(|(name, _)| !is_visible(name)).map(|(_, value)| value.to_owned()));
-
-    if let Some((credentials, _)) = authority.rsplit_once('@') {
-        parts.push(BASE64_STANDARD.encode(credentials));
-        parts.extend(
-            credentials
-                .split_once(':')
-                .filter(|(user, password)| user != password)
-                .map(|(_, password)| password.to_owned()),
-        );
-    }
-    parts
-}
-
 #[cfg(test)]
 mod tests {
+    use klamm_admin::connect::hide_secrets;
+
     use super::*;
 
     #[test]

@@ -18,7 +18,7 @@ use super::log::{CompactedLog, View};
 use super::snapshots::{SnapshotRange, TableRequest};
 use super::topic::{Cluster, TopicSpec};
 use crate::error::{TaskError, TaskResult};
-use crate::settings::{Config, RECORDS_VERSION_KEY};
+use crate::settings::Config;
 
 /// A cluster assigns producer IDs from 0 upwards, and never reaches this value.
 const FIRST_PRODUCER_ID: i64 = 1 << 62;
@@ -226,14 +226,6 @@ impl Configs {
         self.offset_partitions.is_none() && !self.view.entries.is_empty()
     }
 
-    /// Returns whether a connector was created by a worker that had only the first version of the records.
-    pub fn has_first_records(&self, connector: &str) -> bool {
-        self.view
-            .entries
-            .get(&format!("connector-{connector}"))
-            .is_some_and(|entry| entry.value[RECORDS_VERSION_KEY] != 2)
-    }
-
     pub fn snapshot_range(&self, topic: &str) -> Option<SnapshotRange> {
         SnapshotRange::deserialize(&self.view.entries.get(&range_key(topic))?.value).ok()
     }
@@ -270,10 +262,10 @@ impl Change<'_> {
         let record = |key: String, value: Json| vec![(key, Some(value.to_string()))];
         match *self {
             Self::Configure(name, config) => {
-                let version = if configs.has_first_records(name) { 1 } else { 2 };
+                // Without the version, a worker of 0.3.0 in the same cluster would write other records.
                 record(
                     format!("connector-{name}"),
-                    json!({ "properties": config, RECORDS_VERSION_KEY: version }),
+                    json!({ "properties": config, "klamm.records.version": 2 }),
                 )
             }
             Self::SetTarget(name, target) => {

@@ -8,7 +8,7 @@ use futures_util::FutureExt as _;
 use super::settings::task_memory_bytes;
 use super::shared::Shared;
 use crate::connectors::Class;
-use crate::settings::{Config, Definition, Problem, RECORDS_VERSION_KEY, Secrets, Settings};
+use crate::settings::{Config, Definition, Problem, Secrets, Settings};
 use crate::task::{Connector, Environment, Findings, Pipeline, Sink, SinkSettings, Source, SourceSettings};
 
 const TASKS_MAX: i64 = 256;
@@ -98,9 +98,6 @@ impl Validation {
             if !has_own_converter {
                 config.entry(key.clone()).or_insert_with(|| value.clone());
             }
-        }
-        if worker.configs.subscribe().borrow().has_first_records(name) {
-            config.entry(RECORDS_VERSION_KEY.to_owned()).or_insert_with(|| "1".to_owned());
         }
 
         let problems = check_tls_files(worker, own_keys.iter().map(|key| (key, &config[key])));

@@ -180,7 +180,7 @@ impl Provider {
         mut headers: Vec<(&str, &str)>,
         form: Option<&str>,
     ) -> Result<Bytes, ProviderError> {
-        headers.extend([("accept", JSON_MEDIA_TYPES), ("connection", "close"), ("user-agent", "klamm")]);
+        headers.extend([("accept", JSON_MEDIA_TYPES), ("connection", "close")]);
         let calling = async {
             HttpClient::new(url, &self.settings.ssl)?
                 .call(&TokioRuntime::current(), &headers, form, RESPONSE_BYTES_MAX)

@@ -8,11 +8,7 @@ const INDENTS_MAX: usize = 16;
 
 /// Returns the start of the text, or of the bytes in hex.
 pub(crate) fn preview(data: &Decoded<'_>, bytes_max: usize) -> String {
-    let hex = || {
-        let digits: String =
-            data.bytes.iter().take(bytes_max / 2).map(|byte| format!("{byte:02x}")).collect();
-        format!("0x{digits}")
-    };
+    let hex = || format!("0x{}", hex::encode(&data.bytes[..data.bytes.len().min(bytes_max / 2)]));
     data.text.as_ref().map_or_else(|| truncate(&hex(), bytes_max), |text| truncate(text, bytes_max))
 }
 

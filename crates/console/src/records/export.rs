@@ -15,6 +15,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use axum::body::Body;
+use klamm_admin::connect::value_without_secrets;
 use klamm_admin::format::{Format, RecordFields, csv, iso_time};
 use klamm_admin::records::{Decoded, Decoder, JsonForm, Problem, RecordPart};
 use klamm_client::admin::Fetched;
@@ -141,7 +142,12 @@ impl Export {
             Ok(true) if self.is_csv => {
                 return Ok(write_row(record, decoder, out).await?.map(Unsearchable::Undecodable));
             }
-            Ok(true) => json_lines.write(&RecordFields::from(record), out),
+            Ok(true) => {
+                let mut fields = RecordFields::from(record);
+                fields.value =
+                    value_without_secrets(record).map(|text| text.into_bytes().into()).or(fields.value);
+                json_lines.write(&fields, out)
+            }
             Ok(false) | Err(Unsearchable::Binary) => {}
             Err(Unsearchable::Undecodable(problem @ Problem::Registry(_))) => {
                 return Err(ExportError::Decoding(problem));

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use klamm_cluster::config::{ConfigLayers, RetryBackoff, clamped_group_override, duration_ms};
 use klamm_cluster::features::SHARE_VERSION;
 use klamm_cluster::image::{ConfigResource, ConfigResourceType, ConfigValues, MetadataImage};
-use klamm_protocol::schedule::{RETRY_BACKOFF_SETTING, unused_delays};
+use klamm_protocol::schedule::RETRY_BACKOFF_SETTING;
 
 /// The level of `share.version` at which Kafka writes dead letters (KIP-1191).
 const DEAD_LETTERS_LEVEL: i16 = 2;
@@ -81,12 +81,6 @@ impl<'a> ShareConfig<'a> {
                 .and_then(RetryBackoff::parse)
                 .unwrap_or(RetryBackoff::NONE),
         }
-    }
-
-    /// Describes the mistake if the group gives up before its last delay.
-    #[must_use]
-    pub fn unused_delays(self, layers: &ConfigLayers) -> Option<String> {
-        unused_delays(self.text(RETRY_BACKOFF_SETTING)?, self.rules(layers).delivery_count_limit.into())
     }
 
     /// Returns where the group starts on a partition that it has not consumed before.

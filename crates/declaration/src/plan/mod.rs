@@ -6,14 +6,13 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
-use klamm_admin::acls::check_principal;
+use klamm_admin::acls::mistake_in;
 use klamm_admin::risks::{self, Risk};
 use klamm_admin::settings::{Setting, is_same_value};
 use klamm_admin::topics::Role;
 use klamm_client::admin::{
-    Acl, ConfigKind, ConfigResource, Operation, PatternType, Permission, ResourceType, ScramMechanism,
+    Acl, ConfigKind, ConfigResource, Operation, Permission, ResourceType, ScramMechanism,
 };
-use klamm_protocol::schedule::{DELIVERY_LIMIT_SETTING, RETRY_BACKOFF_SETTING, unused_delays};
 use klamm_util::nearest::nearest_key;
 use klamm_util::ordered::CollectOrdered;
 
@@ -70,7 +69,6 @@ impl Plan {
         for resource in wanted.settings.keys().filter(|resource| resource.kind == ConfigKind::Group) {
             planner.compare_settings(resource);
             planner.check_dead_letters(resource);
-            planner.plan.warnings.extend(planner.check_retry_delays(resource));
         }
 
         for (name, user) in wanted.users.iter().filter(|(_, user)| user.uses_scram()) {
@@ -288,20 +286,6 @@ impl Planner<'_> {
         }
     }
 
-    fn check_retry_delays(&self, group: &ConfigResource) -> Option<Problem> {
-        let value = |key: &str| {
-            self.wanted.settings[group].get(key).or_else(|| {
-                let Setting { own, inherited } = self.state.settings.get(group)?.get(key)?;
-                own.as_ref().filter(|_| !self.options.prunes).or(inherited.as_ref())
-            })
-        };
-        let mistake = unused_delays(
-            value(RETRY_BACKOFF_SETTING)?,
-            value(DELIVERY_LIMIT_SETTING)?.trim().parse().ok()?,
-        )?;
-        Some(self.problem(&Subject::Resource(group.clone()), RETRY_BACKOFF_SETTING, mistake))
-    }
-
     fn check_dead_letters(&mut self, group: &ConfigResource) {
         let is_missing = |name: &&String| {
             !name.is_empty()
@@ -408,11 +392,12 @@ impl Planner<'_> {
         for acl in wanted.acls.difference(existing) {
             let fault = self.fault_in(acl).map(|fault| self.problem(&Subject::Acl(acl.clone()), "", fault));
             self.plan.faults.extend(fault);
-            // An export must be applicable even if its cluster has such ACLs, so they are not refused.
+            // An export must be applicable even if its cluster has such ACLs, so they need at most `--force`.
             let warning =
                 mistake_in(acl).map(|mistake| self.problem(&Subject::Acl(acl.clone()), "", mistake));
+            let denies_nothing = warning.is_some() && acl.permission == Permission::Deny;
             self.plan.warnings.extend(warning);
-            self.add(Action::AddAcl(acl.clone()), None);
+            self.add(Action::AddAcl(acl.clone()), denies_nothing.then_some(Risk::GrantsAccess));
         }
 
         if self.options.prunes {
@@ -439,20 +424,4 @@ fn is_administrative(acl: &Acl) -> bool {
     acl.resource_type == ResourceType::Cluster
         && acl.permission == Permission::Allow
         && matches!(acl.operation, Operation::All | Operation::Alter | Operation::ClusterAction)
-}
-
-/// Returns why an ACL would never apply.
-fn mistake_in(acl: &Acl) -> Option<String> {
-    let address = acl.host.split('/').next().unwrap_or_default();
-    if let Err(error) = check_principal(&acl.principal) {
-        Some(error.to_string())
-    } else if acl.name.ends_with('*') && (acl.name != "*" || acl.pattern_type == PatternType::Prefixed) {
-        Some(format!("the * in {} is no wildcard; use * alone, or prefixed = true without it", acl.name))
-    } else if acl.resource_type == ResourceType::Topic && acl.name.contains([',', ' ']) {
-        Some(format!("no topic can be named {:?}; put several names in a list", acl.name))
-    } else if address != "*" && address.parse::<core::net::IpAddr>().is_err() {
-        Some(format!("the host {} would match no client; use an IP address", acl.host))
-    } else {
-        None
-    }
 }

@@ -188,13 +188,3 @@ fn a_retention_that_a_restore_has_lifted_must_be_declared() {
         assert_eq!(Plan::new(&text.parse().unwrap(), &state, KEEP).has_lifted_retention, expected);
     }
 }
-
-#[test]
-fn delays_after_the_last_attempt_cause_a_warning() {
-    for (limit, warning_count) in [(3, 1), (4, 0)] {
-        let text = format!(
-            "[groups.g.config]\n{RETRY_BACKOFF_SETTING} = '1,2,3'\n{DELIVERY_LIMIT_SETTING} = {limit}"
-        );
-        assert_eq!(Plan::new(&text.parse().unwrap(), &cluster(), KEEP).warnings.len(), warning_count);
-    }
-}

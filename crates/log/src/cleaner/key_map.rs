@@ -15,8 +15,8 @@ use std::ops::Range;
 
 use klamm_protocol::ids::Offset;
 
-use super::key_hash::KeyHash;
 use super::last_offsets::LastOffsets;
+use siphasher::sip128::SipHasher24;
 
 /// The size of one slot.
 pub(super) const SLOT_BYTES: usize = 20;
@@ -41,7 +41,9 @@ pub(super) struct KeyMap {
     count_max: usize,
     first: Offset,
     latest: Offset,
-    hash: KeyHash,
+    /// Each cleaning has its own hash key. A collision would lose a record. With a billion keys, the probability of that
+    /// is about 2^-69, and an attacker cannot cause one without knowing the hash key.
+    hash: SipHasher24,
 }
 
 impl KeyMap {
@@ -60,7 +62,7 @@ impl KeyMap {
             count_max: ((slots as f64 * load_factor) as usize).clamp(1, slots - 1),
             first: dirty.start,
             latest: Offset(dirty.start.0 - 1),
-            hash: KeyHash::new(hash_key),
+            hash: SipHasher24::new_with_key(&hash_key.to_le_bytes()),
         }
     }
 
@@ -70,7 +72,7 @@ impl KeyMap {
         loop {
             let mut count = 0;
             for (hash, key) in hashes.iter_mut().zip(&mut keys) {
-                *hash = self.hash.hash_bytes(key)[0];
+                *hash = hash_of(&self.hash, key)[0];
                 count += 1;
             }
             self.touch(hashes[..count].iter().copied());
@@ -100,7 +102,7 @@ impl KeyMap {
         loop {
             let mut count = 0;
             for (pending_entry, (key, offset)) in pending.iter_mut().zip(&mut records) {
-                *pending_entry = (key.map(|key| self.hash.hash_bytes(key)), offset);
+                *pending_entry = (key.map(|key| hash_of(&self.hash, key)), offset);
                 count += 1;
             }
             let pending = &pending[..count];
@@ -180,7 +182,7 @@ impl KeyMap {
 
     /// Returns the last offset of `key`, if the key is in the map.
     pub(super) fn get(&self, key: &[u8]) -> Option<Offset> {
-        let hash = self.hash.hash_bytes(key);
+        let hash = hash_of(&self.hash, key);
         let target = to_slot(hash, 0);
         let mut at = self.home(hash[0]);
         let mut distance = 0;
@@ -235,6 +237,10 @@ impl KeyMap {
 }
 
 #[inline]
+fn hash_of(hasher: &SipHasher24, key: &[u8]) -> [u64; 2] {
+    hasher.hash(key).as_u64().into()
+}
+
 fn to_slot(hash: [u64; 2], relative: u32) -> Slot {
     [(hash[0] >> 32) as u32, hash[0] as u32, (hash[1] >> 32) as u32, hash[1] as u32, relative]
 }

@@ -26,7 +26,6 @@
 mod clean;
 mod filter;
 mod group;
-mod key_hash;
 mod key_map;
 mod last_offsets;
 mod outputs;

@@ -9,6 +9,7 @@ use std::path::Path;
 
 use klamm_protocol::ids::{DirectoryId, NodeId, Uuid};
 use klamm_util::ordered::CollectOrdered;
+use klamm_util::properties::{decode_properties, escape, parse_properties};
 
 use crate::disk::Disk;
 use crate::error::LogError;
@@ -39,15 +40,13 @@ pub fn read(disk: &dyn Disk, dir: &Path) -> Result<Option<MetaProperties>, LogEr
     };
 
     let malformed = |line, reason: String| LogError::Malformed { path: path.clone(), line, reason };
-    let mut properties: BTreeMap<String, (usize, String)> = BTreeMap::new();
-    for (index, line) in String::from_utf8_lossy(&bytes).lines().enumerate() {
-        let line = line.trim();
-        if line.is_empty() || line.starts_with(['#', '!']) {
-            continue;
-        }
-        let (key, value) = split(line);
-        properties.insert(key, (index + 1, value));
-    }
+    let text = decode_properties(&bytes).map_err(|error| malformed(1, error.to_string()))?;
+    let parsed = parse_properties(&text);
+    let parsed = parsed.map_err(|error| malformed(error.line, "an escape is malformed".to_owned()))?;
+    let mut properties: BTreeMap<_, _> = parsed
+        .into_iter()
+        .map(|entry| (entry.key, (entry.line, entry.value.trim().to_owned())))
+        .collect_ordered();
 
     let mut take = |key: &str| properties.remove(key);
     let required = |key: &str, value: Option<(usize, String)>| {
@@ -92,34 +91,6 @@ pub fn write(disk: &dyn Disk, dir: &Path, properties: &MetaProperties) -> Result
     }
     let path = dir.join(NAME);
     disk.write_file_atomically(&path, text.as_bytes()).map_err(LogError::io("replace", &path))
-}
-
-/// Splits a line into its key and value, and removes Java's backslash escapes.
-fn split(line: &str) -> (String, String) {
-    let mut key = String::new();
-    let mut value = String::new();
-    let mut in_value = false;
-    let mut characters = line.chars();
-    while let Some(character) = characters.next() {
-        let part = if in_value { &mut value } else { &mut key };
-        match character {
-            '\\' => part.extend(characters.next()),
-            '=' | ':' if !in_value => in_value = true,
-            other => part.push(other),
-        }
-    }
-    (key.trim().to_owned(), value.trim().to_owned())
-}
-
-fn escape(text: &str) -> String {
-    let mut escaped = String::with_capacity(text.len());
-    for character in text.chars() {
-        if matches!(character, '\\' | '=' | ':' | '#' | '!') {
-            escaped.push('\\');
-        }
-        escaped.push(character);
-    }
-    escaped
 }
 
 #[cfg(test)]

@@ -115,21 +115,6 @@ pub fn due_ms(headers: &mut dyn Iterator<Item = HeaderRef<'_>>, appended_ms: i64
     Timing::in_headers(headers).map_or(appended_ms, |timing| timing.due_ms(appended_ms))
 }
 
-/// Describes the mistake if a share group gives up on a record before it has used all delays in `backoff`.
-#[must_use]
-pub fn unused_delays(backoff: &str, delivery_count_limit: usize) -> Option<String> {
-    let count = backoff.trim().split_terminator(',').count();
-    let used = delivery_count_limit.saturating_sub(1);
-    (count > used).then(|| {
-        format!(
-            "only {used} of the {count} delays in {RETRY_BACKOFF_SETTING} are used, because the group gives up after \
-             {delivery_count_limit} attempts; shorten the list, or set {DELIVERY_LIMIT_SETTING}={}, which the \
-             brokers' group.share.max.delivery.count.limit must allow",
-            count + 1
-        )
-    })
-}
-
 /// Returns the name of the schedule topic for `target`.
 #[must_use]
 pub fn schedule_topic_of(target: &str) -> String {

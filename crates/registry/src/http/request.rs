@@ -96,15 +96,11 @@ impl ApiRequest {
             }
         };
 
-        let text = |text: &str| percent_decode_str(&text.replace('+', " ")).decode_utf8_lossy().into_owned();
-        let pairs = query.split_terminator('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
-        let name = |raw: &str| {
-            SYNONYMS
-                .iter()
-                .find(|(synonym, _)| *synonym == raw)
-                .map_or_else(|| text(raw), |(_, name)| (*name).to_owned())
-        };
-        let query = pairs.map(|(raw, value)| (name(raw), text(value))).collect();
+        let pairs = form_urlencoded::parse(query.as_bytes()).map(|(name, value)| {
+            let synonym = SYNONYMS.iter().find(|(synonym, _)| *synonym == name);
+            (synonym.map_or(&*name, |(_, name)| name).to_owned(), value.into_owned())
+        });
+        let query = pairs.collect();
 
         let request = Self { route, context, query, accepts_unknown_properties, body: Value::Null };
         request.reject_unsupported_parameters()?;

@@ -3,7 +3,7 @@
 //! Every value adds to the output, and the output size is limited. That also bounds the work, even for values
 //! that occupy no input bytes.
 
-use super::logical::{ESCAPED_POINT, LogicalType, looks_like_number};
+use super::logical::{LogicalType, escape_all, looks_like_number};
 use super::types::{Avro, Kind, Record, Type, TypeIndex};
 use crate::error::{InputError, PathContext};
 use crate::json::{Quoted, java_float, push};
@@ -132,7 +132,7 @@ impl Decoder<'_> {
             && looks_like_number(&text)
             && matches!(expected.logical_type(), Some(LogicalType::Decimal { .. }))
         {
-            push(&mut self.out, format_args!("\"{}\"", text.replace('.', ESCAPED_POINT)));
+            push(&mut self.out, format_args!("\"{}\"", escape_all(&text)));
         } else {
             push(&mut self.out, Quoted(&text));
         }

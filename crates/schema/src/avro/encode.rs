@@ -151,7 +151,7 @@ impl Encoder<'_> {
             }
             (Some(LogicalType::Decimal { precision, scale }), Json::String(text))
                 if is_readable
-                    || !self.is_decoder_output && is_decimal_literal(expected, text, precision)? =>
+                    || !self.is_decoder_output && is_decimal_literal(expected, text, precision) =>
             {
                 self.decimal(expected, text, precision, scale)
             }
@@ -259,10 +259,9 @@ impl Encoder<'_> {
 
         // Branches that accept the value as it is are tried before branches that would convert it.
         let avro = self.avro;
-        let bare = [false, true].into_iter().flat_map(|needs_conversion| {
-            let positions = (0..branches.len()).filter(move |position| {
-                would_convert(&avro.types[branches[*position]], value) == needs_conversion
-            });
+        let bare = [Fit::Exact, Fit::Converted, Fit::RoundedToFloat].into_iter().flat_map(|wanted| {
+            let positions = (0..branches.len())
+                .filter(move |position| fit(&avro.types[branches[*position]], value) == wanted);
             positions.map(|position| (position, value))
         });
 
@@ -331,12 +330,32 @@ impl Encoder<'_> {
     }
 }
 
-fn would_convert(expected: &Type, value: &Json) -> bool {
+/// How well a branch of a union would hold a value.
+#[derive(Clone, Copy, PartialEq)]
+enum Fit {
+    Exact,
+    Converted,
+    RoundedToFloat,
+}
+
+fn fit(expected: &Type, value: &Json) -> Fit {
+    let is_rounded_integer =
+        |text: &str, rounded: f64| text.parse::<i128>().is_ok_and(|exact| exact != rounded as i128);
     match (&expected.kind, value) {
-        (Kind::Fixed(size), Json::String(text)) => *size as usize != text.chars().count(),
+        (Kind::Fixed(size), Json::String(text)) if *size as usize != text.chars().count() => Fit::Converted,
         (Kind::Int | Kind::Long, Json::String(_))
-        | (Kind::Bytes | Kind::Fixed(_), Json::Number(_) | Json::Array(_)) => true,
-        _ => false,
+        | (Kind::Bytes | Kind::Fixed(_), Json::Number(_) | Json::Array(_)) => Fit::Converted,
+        (Kind::Double, Json::Number(text)) if is_rounded_integer(text, text.parse().unwrap_or(0.0)) => {
+            Fit::Converted
+        }
+        (Kind::Float, Json::Number(text)) => {
+            // A float holds a number such as 0.1 if it prints as that number.
+            let float: f32 = text.parse().unwrap_or(0.0);
+            let is_kept =
+                float.to_string().parse::<f64>() == text.parse() && !is_rounded_integer(text, float.into());
+            if is_kept { Fit::Exact } else { Fit::RoundedToFloat }
+        }
+        _ => Fit::Exact,
     }
 }
 
@@ -364,24 +383,15 @@ fn float<Float: std::str::FromStr + Copy + Into<f64>>(
 
 /// Returns whether a string for a decimal should be parsed as a number instead of as raw bytes.
 ///
-/// In the standard form a decimal is a string of bytes, but users type `"19.99"`. Such a string is parsed as
-/// a number if its bytes cannot be a value of the type. If they can, a string with a decimal point is
-/// rejected as ambiguous. A string of only digits is still treated as bytes, because ordinary values such as
-/// 0.49 are printed that way.
-fn is_decimal_literal(expected: &Type, text: &str, precision: u32) -> Result<bool, InputError> {
+/// In the standard form a decimal is a string of bytes, but users type `"12"` and `"19.99"`.
+fn is_decimal_literal(expected: &Type, text: &str, precision: u32) -> bool {
     let size_matches = !matches!(expected.kind, Kind::Fixed(size) if size as usize != text.len());
-    let fits =
-        logical::print_decimal(text.as_bytes(), 0).is_some_and(|digits| digits.len() <= precision as usize);
+    let fits = || {
+        logical::print_decimal(text.as_bytes(), 0).is_some_and(|digits| digits.len() <= precision as usize)
+    };
     let looks_typed = text.bytes().all(|byte| matches!(byte, b' '..=b'~'))
         && text.contains(|character: char| character.is_ascii_digit());
-    match (size_matches && fits, text.contains('.') && looks_like_number(text)) {
-        (false, _) => Ok(looks_typed),
-        (true, false) => Ok(false),
-        (true, true) => Err(InputError::fatal(format_args!(
-            "\"{text:.60}\" could be a number or the bytes of a decimal; to write the number, omit \
-             the quotes"
-        ))),
-    }
+    looks_like_number(text) || looks_typed && !(size_matches && fits())
 }
 
 fn latin1(text: &str) -> Result<Vec<u8>, InputError> {

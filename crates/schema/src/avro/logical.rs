@@ -8,11 +8,6 @@ use crate::error::{InputError, fail};
 use crate::json::Json;
 use crate::logical::{self, PRECISION_MAX, Unit};
 
-/// Replaces the `.` when the raw bytes of a decimal happen to look like a number. Users do not type this
-/// escape, so the encoder takes it as a sign that Klamm printed the record and that its strings are raw
-/// bytes.
-pub(crate) const ESCAPED_POINT: &str = "\\u002e";
-
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum LogicalType {
     Decimal {
@@ -64,10 +59,24 @@ impl Type {
     }
 }
 
-/// Returns whether the text consists of digits with an optional sign and decimal point.
+/// Returns whether a person would mean a number by this text, however it is spelt.
 pub(super) fn looks_like_number(text: &str) -> bool {
-    let mut parts = text.strip_prefix('-').unwrap_or(text).splitn(2, '.');
-    parts.all(|part| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit()))
+    text.bytes().any(|byte| byte.is_ascii_digit())
+        && text.bytes().all(|byte| byte.is_ascii_digit() || b"+-.,eE _'$%".contains(&byte))
+}
+
+/// Escapes all of a decimal's raw bytes, if they look like a number. Nobody types such escapes, so they show the encoder
+/// that Klamm has printed the record, and that its strings are raw bytes.
+pub(super) fn escape_all(text: &str) -> String {
+    text.bytes().map(|byte| format!("\\u{byte:04x}")).collect()
+}
+
+/// Returns whether a document has an escaped digit or point, which [`escape_all`] has then written.
+pub(crate) fn has_escaped_number(json: &str) -> bool {
+    let mut escapes = json.split('\\').skip(1).map(str::as_bytes);
+    escapes.any(|escape| {
+        matches!(escape, [b'u', b'0', b'0', b'3', b'0'..=b'9', ..] | [b'u', b'0', b'0', b'2', b'e', ..])
+    })
 }
 
 impl LogicalType {

@@ -11,7 +11,7 @@ mod print;
 mod tags;
 mod types;
 
-pub(crate) use logical::ESCAPED_POINT;
+pub(crate) use logical::has_escaped_number;
 pub(crate) use print::Form;
 pub(crate) use tags::visit_entities;
 pub(crate) use types::Avro;

@@ -86,12 +86,6 @@ impl Avro {
         self.types[self.root].name_info.as_ref().map(|name_info| &*name_info.full_name)
     }
 
-    pub(crate) fn has_decimals(&self) -> bool {
-        self.types
-            .iter()
-            .any(|defined| defined.attributes.iter().any(|(_, value)| value.as_str() == Some("decimal")))
-    }
-
     /// Returns the position of a union's only non-null branch, if there is exactly one.
     pub(super) fn optional_branch(&self, branches: &[TypeIndex]) -> Option<usize> {
         let mut others = (0..branches.len())

@@ -113,6 +113,24 @@ pub async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) {
     }
 }
 
+/// Closes the active segments that are older than `max.compaction.lag.ms`. Kafka waits for the next record, so an idle
+/// topic keeps its deleted values.
+async fn roll_overdue(storage: &Arc<Storage>, logs: &[(Arc<Topic>, Arc<Partition>)]) {
+    let limited = logs.iter().filter_map(|(topic, partition)| {
+        let lag_ms = Some(topic.config.load().max_compaction_lag_ms).filter(|ms| *ms < i64::MAX)?;
+        (partition.view.load().1.active().size_bytes() > 0)
+            .then(|| (partition.clone(), lag_ms.unsigned_abs()))
+    });
+    let limited = Vec::from_iter(limited);
+    if limited.is_empty() {
+        return;
+    }
+
+    let host = storage.host.clone();
+    let job = move || limited.iter().for_each(|(partition, lag_ms)| partition.roll_if_older(&host, *lag_ms));
+    storage.host.offload(Pool::Flush, job).await;
+}
+
 /// Returns the next log to clean, if any is due.
 async fn choose(storage: &Arc<Storage>, state: &mut SchedulerState) -> Option<SelectedLog> {
     let mono = storage.host.mono();
@@ -139,6 +157,8 @@ async fn choose(storage: &Arc<Storage>, state: &mut SchedulerState) -> Option<Se
         }
     }
     state.skipped_until.retain(|key, _| compacted.contains(key));
+
+    roll_overdue(storage, &eligible).await;
 
     let dirs = storage.dirs.clone();
     let ranges = storage.host.offload(Pool::ColdRead, move || {

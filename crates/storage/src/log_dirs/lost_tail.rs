@@ -9,7 +9,7 @@
 use std::path::{Path, PathBuf};
 
 use klamm_cluster::image::MetadataImage;
-use klamm_log::{Log, LogError};
+use klamm_log::{Log, LogError, Marker};
 use klamm_protocol::ids::{DirectoryId, LeaderEpoch, NodeId, Offset, PartitionIndex, TopicId, Uuid};
 use klamm_protocol::time::WallMs;
 
@@ -21,7 +21,6 @@ use crate::partition::registry::TopicIndex;
 
 /// The file's name continues with the topic ID in hexadecimal, a hyphen and the partition.
 pub(super) const FILE_PREFIX: &str = ".klamm-lost-tail-";
-const FILE_BYTES_MAX: u64 = 128;
 /// If the end of a lost log is unknown, it continues at the time since 1970 multiplied by this. That exceeds any earlier choice,
 /// unless the partition has taken 100,000 records a second ever since. It stays below 2^48, which recovery expects, until 2059.
 const OFFSETS_PER_MS: i64 = 100;
@@ -87,22 +86,23 @@ impl LogDirs {
             end if dir.was_clean => (end, end),
             end => (end, end.plus(UNCHECKPOINTED_RECORDS_MAX)),
         };
-        let path = dir.state.path.join(format!("{FILE_PREFIX}{:x}-{}", key.0.0.0, key.1));
+        let name = format!("{FILE_PREFIX}{:x}-{}", key.0.0.0, key.1);
         let epoch = spec.role.assignment.leader_epoch;
         let committed_end = dir.checkpointed_high_watermark(&spec.topic, spec.index);
         let text = format!("{epoch} {committed_end} {flushed_end} {unused_start}\n");
-        let write =
-            || self.disk.write_file_atomically(&path, text.as_bytes()).map_err(io_error("write", &path));
-        dir.state.reserve.with_space(LogError::is_full, write)?;
+        let marker = Marker::new(&*self.disk, &dir.state.path, &name);
+        dir.state.reserve.with_space(LogError::is_full, || marker.write(&text))?;
 
-        let tail = LostTail { path, epoch, committed_end, flushed_end, unused_start };
+        let tail =
+            LostTail { path: dir.state.path.join(name), epoch, committed_end, flushed_end, unused_start };
         self.faulty_logs().lost_tails.insert(key, tail);
         Ok(())
     }
 
     /// Loads a file that an earlier process has left. `name` is what follows the prefix.
     pub(super) fn load_lost_tail(&self, path: &Path, name: &str) {
-        let bytes = self.disk.read_file(path, FILE_BYTES_MAX).unwrap_or_default();
+        let text =
+            Marker::new(&*self.disk, path.parent().unwrap_or(path), &format!("{FILE_PREFIX}{name}")).text();
         let parse = |text: &str| {
             let (topic, index) = name.split_once('-')?;
             let key =
@@ -113,7 +113,7 @@ impl LogDirs {
             let (committed_end, flushed_end, unused_start) = (offset()?, offset()?, offset()?);
             Some((key, LostTail { path: path.to_owned(), epoch, committed_end, flushed_end, unused_start }))
         };
-        self.faulty_logs().lost_tails.extend(parse(&String::from_utf8_lossy(&bytes)));
+        self.faulty_logs().lost_tails.extend(parse(&text));
     }
 
     /// Continues a log after the offsets that it has lost, if there are any. Call this before its replica leads. This blocks.

@@ -11,13 +11,12 @@
 //! - Nothing is appended to a copy while the source might still be authoritative.
 //! - The completion of a move and a deletion never remove a partition's files concurrently.
 
-use std::io;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, MutexGuard};
 
 use klamm_log::directory::{DirectoryKind, PartitionDirectory};
-use klamm_log::{Log, LogCopy, LogError};
+use klamm_log::{Log, LogCopy, LogError, Marker};
 use klamm_protocol::ids::{PartitionIndex, TopicId, Uuid};
 use klamm_util::sync::Poison;
 
@@ -31,7 +30,6 @@ const COPY_MARKER: &str = "klamm-copy";
 /// A marker file in a partition directory that is authoritative even though its source or an earlier copy may still exist
 /// on a failed disk. The file contains the number of times this has happened; an empty file means once.
 const MOVED_MARKER: &str = "klamm-moved-here";
-const MARKER_BYTES_MAX: u64 = 20;
 
 /// A topic name and a partition index.
 pub type PartitionKey = (Arc<str>, PartitionIndex);
@@ -383,14 +381,9 @@ impl LogDirs {
 
     /// Reads the precedence from the marker files in a partition's directory.
     pub(super) fn precedence(&self, dir: &Path) -> Result<Precedence, LogError> {
-        let copy = dir.join(COPY_MARKER);
-        let moved = dir.join(MOVED_MARKER);
-        let is_original = !self.disk.exists(&copy).map_err(io_error("stat", &copy))?;
-        let stale_source_count = match self.disk.read_file(&moved, MARKER_BYTES_MAX) {
-            Ok(text) => String::from_utf8_lossy(&text).trim().parse().unwrap_or(1),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => 0,
-            Err(error) => return Err(io_error("read", &moved)(error)),
-        };
+        let is_original = Marker::new(&*self.disk, dir, COPY_MARKER).read()?.is_none();
+        let moved = Marker::new(&*self.disk, dir, MOVED_MARKER).read()?;
+        let stale_source_count = moved.map_or(0, |text| text.parse().unwrap_or(1));
         Ok(Precedence { stale_source_count, is_original })
     }
 
@@ -402,18 +395,12 @@ impl LogDirs {
     }
 
     fn write_marker(&self, dir: &Path, marker: &str, text: &str) -> Result<(), LogError> {
-        let path = dir.join(marker);
-        self.disk.write_file_atomically(&path, text.as_bytes()).map_err(io_error("write", &path))
+        Marker::new(&*self.disk, dir, marker).write(text)
     }
 
     /// Removes the copy marker once the source is gone.
     pub(super) fn remove_copy_marker(&self, dir: &Path) -> Result<(), LogError> {
-        let path = dir.join(COPY_MARKER);
-        match self.disk.remove_file(&path) {
-            Ok(()) => self.disk.sync_dir(dir).map_err(io_error("sync", dir)),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            Err(error) => Err(io_error("remove", &path)(error)),
-        }
+        Marker::new(&*self.disk, dir, COPY_MARKER).remove()
     }
 
     /// Returns true if the error concerns the files of a deleted partition. Such an error is not a disk

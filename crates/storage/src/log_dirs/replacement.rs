@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::MutexGuard;
 
 use klamm_log::LogError;
+use klamm_log::Marker;
 use klamm_log::directory::{DirectoryKind, PartitionDirectory, partition_metadata};
 use klamm_protocol::ids::{Offset, PartitionIndex, TopicId, Uuid};
 use klamm_util::sync::Poison;
@@ -22,7 +23,6 @@ use crate::partition::registry::{LocalReplica, TopicIndex};
 
 /// Marks a replaced log. It holds the topic ID in hexadecimal, the partition and the high watermark.
 const MARKER: &str = "klamm-replaced-log";
-const MARKER_BYTES_MAX: u64 = 128;
 
 pub(super) type Key = (TopicId, PartitionIndex);
 
@@ -137,14 +137,13 @@ impl LogDirs {
 
     /// Remembers a stray directory if it is a replaced log.
     pub(super) fn load_replaced(&self, path: PathBuf) {
-        let bytes = self.disk.read_file(&path.join(MARKER), MARKER_BYTES_MAX).unwrap_or_default();
         let parse = |text: &str| {
             let mut fields = text.split_whitespace();
             let topic = TopicId(Uuid(u128::from_str_radix(fields.next()?, 16).ok()?));
             let index = PartitionIndex(fields.next()?.parse().ok()?);
             Some(ReplacedLog { key: (topic, index), committed_end: Offset(fields.next()?.parse().ok()?) })
         };
-        if let Some(replaced) = parse(&String::from_utf8_lossy(&bytes)) {
+        if let Some(replaced) = parse(&Marker::new(&*self.disk, &path, MARKER).text()) {
             self.faulty_logs().replaced.insert(path, replaced);
         }
     }
@@ -181,8 +180,8 @@ impl LogDirs {
         // Without its marker, the directory is an ordinary stray after a restart, which keeps everything.
         let path = dir.state.path.join(name);
         let text = format!("{:x} {} {committed_end}\n", spec.topic_id.0.0, spec.index);
-        if let Err(error) = self.disk.write_file_atomically(&path.join(MARKER), text.as_bytes()) {
-            self.record_error(&io_error("create a marker in", &path)(error));
+        if let Err(error) = Marker::new(&*self.disk, &path, MARKER).write(&text) {
+            self.record_error(&error);
         }
         self.faulty_logs().replaced.insert(path, ReplacedLog { key, committed_end });
         Ok(())

@@ -6,11 +6,11 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use klamm_log::disk::OpenMode;
+use klamm_log::Marker;
 use klamm_protocol::ids::{Offset, PartitionIndex, TopicId, Uuid};
 
 use super::replacement::Key;
-use super::{Dir, LogDirs, PartitionSpec, io_error};
+use super::{Dir, LogDirs, PartitionSpec};
 
 /// A marker's name continues with the topic ID in hexadecimal, a hyphen and the partition.
 const MARKER_PREFIX: &str = ".klamm-shortened-";
@@ -27,7 +27,7 @@ impl LogDirs {
     /// Returns the replicas whose loss has not been reported. This blocks.
     pub fn shortened(&self) -> BTreeSet<Key> {
         let mut keys = self.faulty_logs().shortened.keys.clone();
-        keys.extend(self.markers().into_iter().map(|(key, _)| key));
+        keys.extend(self.markers().into_iter().map(|(key, ..)| key));
         keys
     }
 
@@ -43,12 +43,8 @@ impl LogDirs {
     /// Records that the losses have been reported. This blocks.
     pub fn forget_shortened(&self) {
         self.faulty_logs().shortened = ShortenedLogs { is_reported: true, ..ShortenedLogs::default() };
-        for (_, path) in self.markers() {
-            let removed = self
-                .disk
-                .remove_file(&path)
-                .and_then(|()| path.parent().map_or(Ok(()), |dir| self.disk.sync_dir(dir)));
-            if let Err(error) = removed.map_err(io_error("remove", &path)) {
+        for (_, dir, name) in self.markers() {
+            if let Err(error) = Marker::new(&*self.disk, &dir, &name).remove() {
                 self.record_error(&error);
             }
         }
@@ -64,22 +60,20 @@ impl LogDirs {
         }
         self.faulty_logs().shortened.keys.insert((spec.topic_id, spec.index));
 
-        let path = dir.state.path.join(format!("{MARKER_PREFIX}{:x}-{}", spec.topic_id.0.0, spec.index.0));
-        let created =
-            self.disk.open(&path, OpenMode::Create).and_then(|_| self.disk.sync_dir(&dir.state.path));
-        if let Err(error) = created.map_err(io_error("create", &path)) {
+        let name = format!("{MARKER_PREFIX}{:x}-{}", spec.topic_id.0.0, spec.index.0);
+        if let Err(error) = Marker::new(&*self.disk, &dir.state.path, &name).write("") {
             self.record_error(&error);
         }
     }
 
-    fn markers(&self) -> Vec<(Key, PathBuf)> {
+    fn markers(&self) -> Vec<(Key, PathBuf, String)> {
         let mut markers = Vec::new();
         for dir in self.states().filter(|dir| !dir.is_offline()) {
             markers.extend(self.disk.list_dir(&dir.path).into_iter().flatten().filter_map(|entry| {
                 let (topic, index) =
                     entry.name.strip_prefix(MARKER_PREFIX).filter(|_| !entry.is_dir)?.split_once('-')?;
                 let topic = TopicId(Uuid(u128::from_str_radix(topic, 16).ok()?));
-                Some(((topic, PartitionIndex(index.parse().ok()?)), dir.path.join(&entry.name)))
+                Some(((topic, PartitionIndex(index.parse().ok()?)), dir.path.clone(), entry.name.clone()))
             }));
         }
         markers

@@ -9,13 +9,12 @@
 //! A replica can also return from an old snapshot of its disk. Each replica therefore stores the offset below which it may have
 //! removed tombstones, so that a follower that is behind it can tell.
 
-use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::{Arc, MutexGuard};
 
 use klamm_host::Host;
 use klamm_log::disk::Disk;
-use klamm_log::{Log, LogError};
+use klamm_log::{Log, LogError, Marker};
 use klamm_protocol::ids::{LeaderEpoch, Offset};
 use klamm_protocol::time::MonoMs;
 use klamm_replication::follower::FirstCopy;
@@ -27,7 +26,6 @@ use super::Partition;
 const FIRST_COPY_FILE: &str = "klamm-first-copy";
 /// A file in the partition's directory with the offset below which tombstones may have been removed.
 const TOMBSTONE_END_FILE: &str = "klamm-tombstone-end";
-const FILE_BYTES_MAX: u64 = 64;
 
 #[derive(Default)]
 pub(super) struct CompactionState {
@@ -141,12 +139,11 @@ impl Partition {
 
     /// Reads this module's files from the partition's directory.
     pub(crate) fn load_compaction_state(&self, disk: &dyn Disk, dir: &Path) {
-        let bytes = disk.read_file(&dir.join(TOMBSTONE_END_FILE), FILE_BYTES_MAX).unwrap_or_default();
-        self.compaction().tombstone_end = Offset(String::from_utf8_lossy(&bytes).trim().parse().unwrap_or(0));
+        let tombstone_end = Marker::new(disk, dir, TOMBSTONE_END_FILE).text().parse().unwrap_or(0);
+        self.compaction().tombstone_end = Offset(tombstone_end);
 
-        let text = match disk.read_file(&dir.join(FIRST_COPY_FILE), FILE_BYTES_MAX) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return,
-            read => String::from_utf8(read.unwrap_or_default()).unwrap_or_default(),
+        let Some(text) = Marker::new(disk, dir, FIRST_COPY_FILE).read().unwrap_or(Some(String::new())) else {
+            return;
         };
         let parsed = text.trim().split_once(' ').and_then(|(epoch, end)| {
             Some(FirstCopy { leader_epoch: LeaderEpoch(epoch.parse().ok()?), end: Offset(end.parse().ok()?) })
@@ -161,20 +158,13 @@ impl Partition {
 }
 
 fn store_tombstone_end(disk: &dyn Disk, dir: &Path, end: Offset) -> Result<(), LogError> {
-    let path = dir.join(TOMBSTONE_END_FILE);
-    let stored = disk.write_file_atomically(&path, format!("{end}\n").as_bytes());
-    stored.map_err(|source| LogError::Io { action: "write", path, source })
+    Marker::new(disk, dir, TOMBSTONE_END_FILE).write(&format!("{end}\n"))
 }
 
 fn store_first_copy(disk: &dyn Disk, dir: &Path, copy: Option<FirstCopy>) -> Result<(), LogError> {
-    let path = dir.join(FIRST_COPY_FILE);
-    let stored = match copy {
-        Some(copy) => {
-            disk.write_file_atomically(&path, format!("{} {}\n", copy.leader_epoch.0, copy.end.0).as_bytes())
-        }
-        None => disk
-            .remove_file(&path)
-            .or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) }),
-    };
-    stored.map_err(|source| LogError::Io { action: "write", path, source })
+    let marker = Marker::new(disk, dir, FIRST_COPY_FILE);
+    copy.map_or_else(
+        || marker.remove(),
+        |copy| marker.write(&format!("{} {}\n", copy.leader_epoch.0, copy.end.0)),
+    )
 }

@@ -456,6 +456,19 @@ impl Partition {
         receiver.await.ok().flatten()
     }
 
+    /// Rolls the active segment if it has records and is at least this old. This may block.
+    pub(crate) fn roll_if_older(self: &Arc<Self>, host: &Host, age_ms: u64) {
+        let now = host.wall();
+        let dir = self.dir();
+        self.submit(host, Readers::Wake, move |log| {
+            if log.active_segment_age_ms(now) >= age_ms
+                && let Err(error) = log.roll_now(now)
+            {
+                dir.record_error(&error);
+            }
+        });
+    }
+
     /// Submits `job` to run with the log, in order with other queued work, without waiting for it. The job
     /// does not run if the partition is closed.
     pub(crate) fn submit(

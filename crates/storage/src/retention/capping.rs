@@ -26,8 +26,8 @@ use super::RetentionTask;
 use super::usage::{self, Scan};
 use crate::eviction::{self, Copies, EvictionPlan, Excess, Hold, LogSummary, SegmentSummary};
 use crate::log_dir::{CapUsage, DirState};
+use crate::partition::Partition;
 use crate::partition::registry::Topic;
-use crate::partition::{Partition, Readers};
 
 /// The interval between scans of a directory in which little happens.
 const SCAN_INTERVAL_MS: u64 = 10_000;
@@ -311,19 +311,8 @@ impl RetentionTask {
 
         let host = self.storage.host.clone();
         let age_ms_min = cap.min_retention_ms;
-        let job = move || {
-            for Replica { partition, .. } in replicas {
-                let now = host.wall();
-                let dir = partition.dir();
-                partition.submit(&host, Readers::Wake, move |log| {
-                    if log.active_segment_age_ms(now) >= age_ms_min
-                        && let Err(error) = log.roll_now(now)
-                    {
-                        dir.record_error(&error);
-                    }
-                });
-            }
-        };
+        let job =
+            move || replicas.iter().for_each(|replica| replica.partition.roll_if_older(&host, age_ms_min));
         self.storage.host.offload(Pool::Flush, job).await;
     }
 

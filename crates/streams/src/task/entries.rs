@@ -87,20 +87,24 @@ pub(super) fn add_window_sizes(
     }
 }
 
-/// Warns about each aggregate whose windows had another size when `entries` were committed.
-pub(super) fn warn_about_resized_windows(
+/// Fails if an aggregate's windows had another size when `entries` were committed, because its store still holds those.
+pub(super) fn check_window_sizes(
     graph: &Graph,
     subtopology: &Subtopology,
     entries: &BTreeMap<String, i64>,
-) {
+) -> Result<(), TopologyError> {
     for (store, entry, size_ms) in window_sizes(graph, subtopology) {
         if let Some(old_ms) = entries.get(&entry).filter(|old_ms| **old_ms != size_ms) {
-            tracing::warn!(
-                "the windows of {store} have changed from {old_ms} ms to {size_ms} ms, so those that it already \
-                 holds have wrong results; give the store a new name, or reset the application"
-            );
+            return Err(TopologyError::InvalidOperator {
+                node: store.to_string(),
+                problem: format!(
+                    "its windows have changed from {old_ms} ms to {size_ms} ms, which would give wrong results; give \
+                     the store a new name, or reset the application"
+                ),
+            });
         }
     }
+    Ok(())
 }
 
 /// Ties the entries of the watermarks, if there are any, to the offset that they are committed with.

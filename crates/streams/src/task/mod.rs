@@ -72,6 +72,16 @@ pub(crate) struct Task {
 }
 
 impl Task {
+    /// Fails if the committed offsets show that the task's stores hold windows of another size.
+    pub(crate) fn check_windows(app: &Application, id: TaskId, inputs: &[InputStart]) -> Result<(), Error> {
+        for metadata in
+            inputs.iter().filter_map(|input| CommitMetadata::decode(&input.committed.as_ref()?.metadata))
+        {
+            entries::check_window_sizes(&app.graph, app.subtopology(id), &metadata.entries)?;
+        }
+        Ok(())
+    }
+
     /// Creates a task whose state is restored. Call [`start`](Self::start) before anything else.
     ///
     /// `waits` says whether a watermark after a repartition topic must wait for the tasks before it.
@@ -95,7 +105,6 @@ impl Task {
             let time = metadata.as_ref().map_or(-1, |metadata| metadata.partition_time.max(-1));
             if let Some(metadata) = &metadata {
                 entries::restore(&app.graph, &subtopology, &metadata.entries, &mut data.times);
-                entries::warn_about_resized_windows(&app.graph, &subtopology, &metadata.entries);
             }
             data.stream_time = data.stream_time.max(time);
             queues.push(InputQueue::new(partition, source, progress, committed_offset, time));

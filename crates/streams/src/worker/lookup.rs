@@ -72,16 +72,17 @@ pub(super) async fn look_up(
             Err(error) if is_temporary(&error) => {
                 tracing::warn!("cannot look up the changelogs, and will try again: {error}")
             }
-            result => return Ok(result?),
+            result => return result?,
         }
         instance.sleep_ms(LOOKUP_RETRY_MS).await;
     }
 }
 
+/// The inner error is a changelog that cannot be used.
 async fn try_look_up(
     instance: &Instance,
     wanted: &[(StoreId, TopicPartition)],
-) -> Result<Vec<Changelog>, klamm_client::Error> {
+) -> Result<Result<Vec<Changelog>, Error>, klamm_client::Error> {
     const DELETE_RETENTION: &str = "delete.retention.ms";
     const CLEANUP_POLICY: &str = "cleanup.policy";
     let admin = &instance.admin;
@@ -92,7 +93,7 @@ async fn try_look_up(
     let topics = admin.describe_topics(&names).await?.all()?;
     let configs = admin.describe_config_keys(
         names.iter().map(|name| resource(name)).collect(),
-        &[DELETE_RETENTION, CLEANUP_POLICY],
+        &[DELETE_RETENTION, CLEANUP_POLICY, "retention.ms"],
     );
     let configs = configs.await?.successes();
     let starts = admin.offsets(partitions(), Position::Beginning).await?.all()?;
@@ -110,13 +111,23 @@ async fn try_look_up(
             instance.app.graph.stores[*store].kind,
             StoreKind::Window { .. } | StoreKind::Session { .. }
         );
-        if partition.partition == 0 && !is_windowed && config(CLEANUP_POLICY) == Some("delete") {
-            tracing::warn!(
-                "the changelog {} is not compacted, so its store will lose rows; set cleanup.policy=compact on it",
-                partition.topic
-            );
+        if !is_windowed && config(CLEANUP_POLICY) == Some("delete") && config("retention.ms") != Some("-1") {
+            let problem =
+                "it is not compacted, so its store would lose rows; set cleanup.policy=compact on it";
+            if instance.app.looks_internal(&partition.topic) {
+                let offset = starts[partition];
+                return Err(Error::Changelog {
+                    partition: partition.clone(),
+                    offset,
+                    problem: problem.to_owned(),
+                });
+            }
+            // The user has chosen to restore the store from a topic that has its own retention.
+            if partition.partition == 0 {
+                tracing::warn!("{}: {problem}", partition.topic);
+            }
         }
-        Changelog {
+        Ok(Changelog {
             store: *store,
             partition: partition.clone(),
             topic_id: topics[&*partition.topic].id.clone(),
@@ -125,7 +136,7 @@ async fn try_look_up(
             delete_retention_ms: config(DELETE_RETENTION)
                 .and_then(|value| value.parse().ok())
                 .unwrap_or(DEFAULT_DELETE_RETENTION_MS),
-        }
+        })
     };
     Ok(wanted.iter().map(changelog).collect())
 }

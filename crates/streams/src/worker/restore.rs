@@ -353,12 +353,13 @@ impl Worker {
                 committed: self.consumer.committed(partition),
             })
         });
-        let Some(inputs) = inputs.collect() else {
+        let Some(inputs) = inputs.collect::<Option<Vec<_>>>() else {
             // The partitions were lost a moment ago, or their topic was recreated.
             slot.stop();
             return Ok(());
         };
 
+        Task::check_windows(&self.instance.app, id, &inputs)?;
         let mut state = slot.state.take().expect("a restored task has its state open");
         state.commit(now.wall_ms);
         let app = &self.instance.app;

@@ -74,7 +74,7 @@ pub(crate) async fn start(
     let admin = topics::connect(&bootstrap, &settings, &*runtime).await?;
     let has_static_members = topics::check_versions(&app, &settings, &admin).await?;
 
-    let mut process_id = random_uuid(&*runtime);
+    let mut process_id = uuid::Uuid::from_u128(runtime.random()).to_string();
     let mut storage = None;
     if app.graph.stores.iter().any(|store| !store.is_in_memory) {
         let directory =
@@ -180,11 +180,6 @@ async fn supervise(
             }
         }
     }
-}
-
-fn random_uuid(runtime: &dyn Runtime) -> String {
-    let hex = format!("{:032x}", runtime.random());
-    [&hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..]].join("-")
 }
 
 impl Worker {

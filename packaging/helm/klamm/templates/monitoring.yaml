@@ -20,6 +20,11 @@ spec:
       tlsConfig:
         insecureSkipVerify: true
       {{- end }}
+      {{- with .Values.monitoring.loginSecretName }}
+      basicAuth:
+        username: {name: {{ quote . }}, key: username}
+        password: {name: {{ quote . }}, key: password}
+      {{- end }}
       # The alert rules need a job for each cluster, and an instance that keeps its name when a pod gets a new address.
       relabelings:
         - {targetLabel: job, replacement: "{{ .Release.Namespace }}/{{ include "klamm.name" . }}"}

@@ -187,7 +187,7 @@ mod tests {
         let mut lines = |now_ms, part: &str| {
             let mut out = Exposition::default();
             series.render(&mut out, MonoMs(now_ms));
-            out.text.lines().filter(|line| line.contains(part)).count()
+            out.finish().lines().filter(|line| line.contains(part)).count()
         };
         assert_eq!(lines(1, "{name"), SERIES_MAX);
         assert_eq!(lines(1, r#""sent",client_id="other",software="other"} 5250.0"#), 1);

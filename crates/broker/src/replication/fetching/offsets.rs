@@ -7,6 +7,7 @@ use bytes::Bytes;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::Offset;
 use klamm_protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
+use klamm_protocol::offset_times::{EARLIEST, LATEST};
 use klamm_replication::follower::{self, OutOfRange};
 use klamm_storage::log_dirs::Truncation;
 use klamm_storage::partition::Partition;
@@ -17,7 +18,6 @@ use super::rescue::tail_truncation;
 use super::response::{ReplicationError, copy};
 use super::{FetchState, Fetcher, Round};
 use crate::peers::connection::PeerError;
-use crate::replication::replica_reads::{EARLIEST, LATEST};
 
 /// The oldest version that a follower may send to a leader that runs Kafka 4.0.
 const LIST_OFFSETS_VERSION_MIN: i16 = 4;

@@ -13,6 +13,7 @@ use klamm_protocol::ids::Offset;
 use klamm_protocol::messages::offset_for_leader_epoch::{
     OffsetForLeaderEpochRequest, OffsetForLeaderPartition, OffsetForLeaderTopic,
 };
+use klamm_protocol::offset_times::{EARLIEST, EARLIEST_LOCAL};
 use klamm_storage::log_dirs::Truncation;
 use klamm_storage::partition::Partition;
 use klamm_tiering::RemoteSegment;
@@ -21,7 +22,6 @@ use klamm_util::sort::SharedSort;
 use super::{FetchState, Fetcher};
 use crate::peers::connection::PeerError;
 use crate::remote::{Remote, RemoteError, SegmentObjects, partition_id};
-use crate::replication::replica_reads::{EARLIEST, EARLIEST_LOCAL};
 
 /// How long the fetcher, and thus its other partitions, may wait for the metadata topic.
 const METADATA_WAIT_MS: u64 = 200;

@@ -13,6 +13,7 @@ use klamm_host::Pool;
 use klamm_log::{Log, LogError, Refill};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{LeaderEpoch, NodeId, Offset};
+use klamm_protocol::offset_times::EARLIEST_LOCAL;
 use klamm_replication::copying::complete_batches;
 use klamm_replication::holes::{self, Archive, PeerLog, Replica, Report, Verdict};
 use klamm_storage::partition::Partition;
@@ -20,7 +21,7 @@ use klamm_storage::read::plan::Isolation;
 
 use super::{Outcome, POLL_MS, READ_ATTEMPTS_MAX, Repair, RepairError, withdraw};
 use crate::remote::{ReadOptions, Remote};
-use crate::replication::replica_reads::{self, EARLIEST_LOCAL};
+use crate::replication::replica_reads;
 
 /// How long one request to remote storage or for its metadata may take.
 const ARCHIVE_WAIT_MS: u64 = 30_000;

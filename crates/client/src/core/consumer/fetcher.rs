@@ -15,13 +15,14 @@ use klamm_protocol::messages::list_offsets::{
 use klamm_protocol::messages::offset_for_leader_epoch::{
     OffsetForLeaderEpochRequest, OffsetForLeaderEpochResponse, OffsetForLeaderPartition, OffsetForLeaderTopic,
 };
+use klamm_protocol::offset_times::{EARLIEST, LATEST};
 use klamm_protocol::time::{MonoMs, WallMs};
 use klamm_protocol::wire::Records;
 use klamm_util::ordered::CollectOrdered;
 
 use super::chunk::{Chunk, FetchId, OffsetAndEpoch};
 use super::fetch_session::{FetchTarget, Session};
-use super::positions::{EARLIEST, LATEST, Positions, Stage};
+use super::positions::{Positions, Stage};
 use super::settings::Reset;
 use crate::core::metadata::{Address, Hints, View};
 use crate::core::timing::Timer;

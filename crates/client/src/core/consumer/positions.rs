@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use klamm_protocol::ids::Uuid;
+use klamm_protocol::offset_times::{EARLIEST, LATEST};
 use klamm_protocol::time::MonoMs;
 use klamm_util::ordered::CollectOrdered;
 
@@ -37,9 +38,6 @@ pub(crate) enum Stage {
     /// The partition waits for a seek. Its position is the last valid one.
     Stopped,
 }
-
-pub(crate) const LATEST: i64 = -1;
-pub(crate) const EARLIEST: i64 = -2;
 
 pub(crate) struct Cursor {
     pub(crate) stage: Stage,

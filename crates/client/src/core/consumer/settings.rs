@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use klamm_protocol::messages::streams_group_heartbeat::StreamsGroupHeartbeatRequest;
 use klamm_protocol::wire::WireStr;
-use klamm_util::duration::{Fractions, parse_iso_ms};
+use klamm_util::duration::parse_iso_ms;
 
 use super::assignor::Assignor;
 use super::custom_assignor::CustomAssignor;
@@ -30,7 +30,7 @@ impl Reset {
             "none" | "error" => Ok(Self::None),
             other => {
                 let duration = other.strip_prefix("by_duration:");
-                let Some(ms) = duration.and_then(|text| parse_iso_ms(text, Fractions::InAnyUnit)) else {
+                let Some(ms) = duration.and_then(parse_iso_ms) else {
                     let problem = format!(
                         "{other:?} is not allowed; allowed: latest, earliest, none, by_duration:PT1H"
                     );

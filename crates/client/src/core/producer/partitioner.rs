@@ -63,6 +63,14 @@ fn fnv1a(key: &[u8]) -> u32 {
         .cast_signed()
         .unsigned_abs()
 }
+/// Returns the partition that the partitioner with this librdkafka name chooses for `key`, unless that is left to chance.
+#[cfg(feature = "wire")]
+#[must_use]
+pub fn partition_by(name: &str, key: &[u8], count: i32) -> Option<i32> {
+    let Partitioner::Hashing(hash) = Partitioner::from_name(name) else { return None };
+    Some((hash(Some(key))? % count.max(1) as u32) as i32)
+}
+
 /// Returns the partition that Kafka's default partitioner chooses for `key` in a topic with `count` partitions.
 ///
 /// A [`Producer`](crate::Producer) sends a record with this key to the same partition, and so does the Java client.

@@ -9,10 +9,10 @@ use klamm_client::{Admin, Offsets, Partitions, Position, TopicPartition};
 use klamm_util::ordered::CollectOrdered;
 use klamm_util::sort::SharedSort;
 
-use crate::exit::print_stderr;
 use crate::kafka::options::Options;
 use crate::kafka::print::Width::{Fit, Fixed};
 use crate::kafka::print::{cells, display_or, joined, out, table};
+use crate::support::exit::print_stderr;
 
 pub(super) async fn run(options: &Options, admin: &Admin, ids: &[&str]) -> Result<()> {
     let groups = super::describe_consumers(admin, ids).await?.all()?;

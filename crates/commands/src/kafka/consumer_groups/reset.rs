@@ -7,15 +7,15 @@ use klamm_admin::offsets::ResetTarget;
 use klamm_client::{Admin, ErrorCode, Partitions, Position, TopicPartition};
 use klamm_util::ordered::CollectOrdered;
 
-use crate::exit::{print_stderr, usage_error};
 use crate::kafka::exception::Exception;
 use crate::kafka::java::{self, ago_ms, datetime_ms};
 use crate::kafka::options::Options;
 use crate::kafka::print::Width::{Fit, Fixed};
 use crate::kafka::print::{cells, joined, out, table};
-use crate::offsets_file;
-use crate::session::{partitions_of, read_text};
-use crate::spec;
+use crate::support::exit::{print_stderr, usage_error};
+use crate::support::offsets_file;
+use crate::support::session::{partitions_of, read_text};
+use crate::support::spec;
 
 const SCENARIOS: [&str; 8] = [
     "to-offset",
@@ -144,7 +144,7 @@ async fn selected(options: &Options, admin: &Admin) -> Result<Partitions> {
         selection.partitions.iter().map(|number| TopicPartition::new(&selection.topic, *number))
     });
     let named = Partitions::from_iter(named);
-    let existing = crate::moves::current(admin, &named).await?;
+    let existing = crate::support::moves::current(admin, &named).await?;
     let missing = joined(named.iter().filter(|topic_partition| !existing.contains_key(topic_partition)), ",");
     ensure!(missing.is_empty(), "The partitions \"{missing}\" do not exist");
     // Kafka prints this error without an exception class.

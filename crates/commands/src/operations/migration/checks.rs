@@ -12,7 +12,7 @@ use super::super::state::{ClusterState, MIN_ISR, number};
 use super::findings::{Findings, Level};
 use super::nodes::{Node, NodeSettings};
 use super::target::{NodeChecks, Target};
-use crate::report::abbreviate;
+use crate::support::report::abbreviate;
 
 /// The newest Fetch version of Kafka 3.9. Klamm needs it to follow the metadata log.
 const FETCH_VERSION_OF_3_9: i16 = 17;

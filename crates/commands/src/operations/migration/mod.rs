@@ -20,8 +20,8 @@ pub use self::target::{NodeChecks, Target};
 use super::quorum::QuorumState;
 use super::state::ClusterState;
 use super::verdicts;
-use crate::report::{counted, row};
-use crate::session::{Options, Session};
+use crate::support::report::{counted, row};
+use crate::support::session::{Options, Session};
 
 /// The health problems that are listed one by one. A single broker that is down causes one for each of its partitions.
 const HEALTH_PROBLEMS_MAX: usize = 5;

@@ -11,7 +11,7 @@ use klamm_protocol::messages::describe_configs::{DescribeConfigsRequest, Describ
 use klamm_util::sort::SharedSort;
 
 use super::super::state::ClusterState;
-use crate::exit::format_error;
+use crate::support::exit::format_error;
 
 /// The DescribeConfigs version that every KRaft controller supports.
 const DESCRIBE_CONFIGS_VERSION: i16 = 4;

@@ -16,9 +16,9 @@ use klamm_util::sort::SharedSort;
 use self::comparison::Comparison;
 use self::reader::Meter;
 use super::throttle;
-use crate::exit::{Interrupted, interruption};
-use crate::report::row;
-use crate::session::{Selection, Session, partitions_of};
+use crate::support::exit::{Interrupted, interruption};
+use crate::support::report::row;
+use crate::support::session::{Selection, Session, partitions_of};
 
 const PARTITIONS_AT_ONCE: usize = 4;
 const CLEANUP_POLICY: &str = "cleanup.policy";

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::Finding;
 use crate::operations::waiting::POLL_INTERVAL;
-use crate::progress::Progress;
+use crate::support::progress::Progress;
 
 const FETCH_BYTES_MAX: u64 = 1 << 20;
 const DECOMPRESSED_BYTES_MAX: usize = 1 << 30;

@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::{Job, Recovery};
 use crate::remote::plan::{self, RETENTION_SETTINGS};
 use crate::remote::store::last_seen;
-use crate::report::{counted, row};
+use crate::support::report::{counted, row};
 
 impl Recovery {
     pub(crate) fn unfinished_topics(&self) -> Vec<String> {

@@ -3,7 +3,7 @@
 use super::catalog::Table;
 use super::naming::{Dialect, Naming};
 use crate::postgres::Endpoint;
-use crate::settings::{RECORDS_VERSION_KEY, Settings};
+use crate::settings::Settings;
 use crate::task::Environment;
 use crate::transform::Effects;
 
@@ -151,13 +151,12 @@ pub fn group_of(settings: &Settings<'_>, connector: &str) -> String {
     settings.text("consumer.override.group.id", &format!("connect-{connector}"))
 }
 
-/// Other programs may add rows to a table, so neither an upgrade nor a move from Java turns the removal on.
+/// Other programs may add rows to a table, so a move from Java does not turn the removal on.
 fn stale_rows(settings: &Settings<'_>, is_copy: bool) -> StaleRows {
     const KEY: &str = "klamm.remove.stale.rows";
     let is_set = settings.unrecorded().optional(KEY).is_some();
-    let is_new = settings.has_own_class() && settings.unrecorded().optional(RECORDS_VERSION_KEY) != Some("1");
 
-    match settings.flag(KEY, is_new && is_copy) {
+    match settings.flag(KEY, settings.has_own_class() && is_copy) {
         true if !is_set => StaleRows::RemoveIfOwn,
         true if is_copy => StaleRows::Remove,
         true => {

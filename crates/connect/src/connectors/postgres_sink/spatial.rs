@@ -1,6 +1,6 @@
 //! Writes Debezium's vectors and shapes as PostgreSQL's text. This module is pure.
 
-use crate::data::{Schema, Value, encode_hex, java_text};
+use crate::data::{Schema, Value, java_text};
 
 pub fn number_list(items: &[Value]) -> String {
     items.iter().map(number_text).collect::<Vec<_>>().join(",")
@@ -57,7 +57,7 @@ pub fn postgis(schema: Option<&Schema>, value: &Value) -> Option<String> {
         let srid = u32::try_from(*srid).ok()?;
         header.extend(if is_little_endian { srid.to_le_bytes() } else { srid.to_be_bytes() });
     }
-    Some(encode_hex(&[&header, body].concat()).to_uppercase())
+    Some(hex::encode(&[&header, body].concat()).to_uppercase())
 }
 
 fn number_text(item: &Value) -> String {

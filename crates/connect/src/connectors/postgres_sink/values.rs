@@ -5,7 +5,7 @@ use serde_json::Value as Json;
 
 use super::spatial::{built_in_shape, circle, number_list, postgis, sparse_vector};
 use crate::convert::{ConvertError, plain_json};
-use crate::data::{DateTime, Decimal, Kind, MICROS_PER_DAY, Schema, Value, encode_hex, java_text};
+use crate::data::{DateTime, Decimal, Kind, MICROS_PER_DAY, Schema, Value, java_text};
 use crate::postgres::literals::{array_text, date_time_text};
 
 /// Debezium's infinite timestamps are beyond this many milliseconds or microseconds.
@@ -137,7 +137,7 @@ pub fn column_text(
         (Value::Bytes(bytes), "Bits") => {
             bits(bytes, schema.and_then(bit_length).filter(|_| target != "varbit"))
         }
-        (Value::Bytes(bytes), _) if target == "bytea" => format!("\\x{}", encode_hex(bytes)),
+        (Value::Bytes(bytes), _) if target == "bytea" => format!("\\x{}", hex::encode(bytes)),
         // Debezium writes a value of an unknown type as the bytes of its text.
         (Value::Bytes(bytes), _)
             if !is_json

@@ -5,7 +5,7 @@ use bytestring::ByteString;
 
 use super::spatial::Spatial;
 use crate::convert::plain_json;
-use crate::data::{DateTime, Decimal, MICROS_PER_DAY, Value, decode_hex, encode_hex};
+use crate::data::{DateTime, Decimal, MICROS_PER_DAY, Value};
 use crate::postgres::literals::{self, Interval};
 
 /// The milliseconds with which PostgreSQL's JDBC driver represents the infinite dates.
@@ -67,7 +67,7 @@ impl Codec {
             Self::Float64 => Value::Float64(text.parse().ok()?),
             Self::Text => Value::String(text.clone()),
             Self::Binary(mode) => binary(mode, text.strip_prefix("\\x")?)?,
-            Self::Unknown(mode) => binary(mode, &encode_hex(text.as_bytes()))?,
+            Self::Unknown(mode) => binary(mode, &hex::encode(text.as_bytes()))?,
             Self::Bits | Self::VariableBits => bits(text),
 
             // Connect's decimals cannot express these.
@@ -220,9 +220,9 @@ impl Codec {
 fn binary(mode: &str, hex: &str) -> Option<Value> {
     Some(match mode {
         "hex" => Value::string(hex),
-        "base64" => Value::string(BASE64_STANDARD.encode(decode_hex(hex)?)),
-        "base64-url-safe" => Value::string(BASE64_URL_SAFE.encode(decode_hex(hex)?)),
-        _ => Value::Bytes(decode_hex(hex)?.into()),
+        "base64" => Value::string(BASE64_STANDARD.encode(hex::decode(hex).ok()?)),
+        "base64-url-safe" => Value::string(BASE64_URL_SAFE.encode(hex::decode(hex).ok()?)),
+        _ => Value::Bytes(hex::decode(hex).ok()?.into()),
     })
 }
 

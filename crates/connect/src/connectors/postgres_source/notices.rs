@@ -8,7 +8,7 @@ use super::codec::Codec;
 use super::events::{Context, SOURCE_SCHEMA, TRANSACTION_FIELD, source_block, transaction_schema};
 use super::options::Options;
 use super::types::{debezium, simple_fields};
-use crate::data::{Datum, Field, Kind, Record, Schema, SchemaRef, Value, encode_hex};
+use crate::data::{Datum, Field, Kind, Record, Schema, SchemaRef, Value};
 use crate::postgres::Lsn;
 
 /// The name under which a transaction counts its messages.
@@ -59,7 +59,7 @@ impl Messages {
 
     pub fn record(&self, prefix: &str, content: &[u8], context: &Context, options: &Options) -> Record {
         let content =
-            Codec::Binary(options.types.binaries).parse(&format!("\\x{}", encode_hex(content)).into());
+            Codec::Binary(options.types.binaries).parse(&format!("\\x{}", hex::encode(content)).into());
         let names = [&*options.topic_prefix, &options.endpoint.database, "", ""].map(Into::into);
         let value = vec![
             Value::string("m"),

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::types::TypeOptions;
 use crate::postgres::Endpoint;
-use crate::settings::{Pattern, RECORDS_VERSION_KEY, Settings, check_topic_name};
+use crate::settings::{Pattern, Settings, check_topic_name};
 use crate::task::Environment;
 use crate::transform::Effects;
 
@@ -107,9 +107,6 @@ impl Options {
 
         // A configuration for Debezium must find the slot and the publication that Debezium has created.
         let is_native = settings.optional("connector.class") == Some("postgres-source");
-        if !is_native {
-            settings.choice(RECORDS_VERSION_KEY, &["2", "1"]);
-        }
         let publication_modes = if is_native {
             ["filtered", "all_tables", "disabled", "no_tables"]
         } else {

@@ -3,6 +3,7 @@
 //! **Invariant:** a range is published only for a topic that gets all rows and all deletes of exactly one table.
 
 use klamm_client::TopicPartition;
+use klamm_protocol::offset_times::LATEST;
 
 use super::inventory::TableInfo;
 use super::ledger::Job;
@@ -143,8 +144,6 @@ async fn has_other_source(session: &Session<'_>, configs: &Configs, topic: &str)
 }
 
 async fn end_of(cluster: &Cluster, topic: &str) -> TaskResult<Option<TopicEnd>> {
-    /// Asks for the high watermark in place of a time.
-    const LATEST: i64 = -1;
     let Some(description) = cluster.describe(topic).await? else { return Ok(None) };
     let partitions =
         (0..description.partitions.len() as i32).map(|index| (TopicPartition::new(topic, index), LATEST));

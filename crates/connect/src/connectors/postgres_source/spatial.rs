@@ -1,6 +1,6 @@
 //! Converts the text of geometric types, PostGIS and pgvector into Debezium's values. This module is pure.
 
-use crate::data::{Value, decode_hex};
+use crate::data::Value;
 
 /// The first byte of well-known binary (WKB), if its numbers are little-endian.
 const LITTLE_ENDIAN: u8 = 1;
@@ -109,7 +109,7 @@ impl Spatial {
     }
 
     fn postgis(self, hex: &str) -> Option<Value> {
-        let binary = decode_hex(hex)?;
+        let binary = hex::decode(hex).ok()?;
         let (order, rest) = binary.split_first()?;
         let read = if *order == LITTLE_ENDIAN { u32::from_le_bytes } else { u32::from_be_bytes };
         let [kind, srid, ..] = *rest.as_chunks().0 else { return None };

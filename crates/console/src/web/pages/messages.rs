@@ -186,6 +186,11 @@ pub(super) async fn detail(
         }
         let file = format!("{topic_partition}-{offset}.{part}");
         let part = if part == "key" { RecordPart::Key } else { RecordPart::Value };
+        if part == RecordPart::Value && klamm_admin::connect::value_without_secrets(&record).is_some() {
+            return Err(PageError::not_found(
+                "This value has a connector's secrets, which the console does not show.",
+            ));
+        }
         return Ok(Outcome::Download(file, fetched.into_download(context, part)?));
     }
 

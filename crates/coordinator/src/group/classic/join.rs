@@ -54,7 +54,7 @@ impl JoinAttempt<'_> {
     /// Generates a member ID from the instance ID, or else the client ID, and a random UUID.
     fn new_member_id(&self, cx: &GroupCtx<'_>) -> Arc<str> {
         let name = self.instance_id().unwrap_or(&self.client.id);
-        format!("{name}-{}", uuid((cx.random)())).into()
+        format!("{name}-{}", uuid::Builder::from_random_bytes((cx.random)().to_be_bytes()).into_uuid()).into()
     }
 }
 
@@ -276,25 +276,5 @@ impl ClassicGroup {
             response.leader = wire_str(old_leader.as_deref().unwrap_or_default());
         }
         call.out.reply(join.key, GroupReply::JoinGroup(response));
-    }
-}
-
-/// Formats random bits as a version 4 UUID, in Java's format.
-fn uuid(bits: u128) -> String {
-    let version = 0x4 << 76;
-    let variant = 0x2 << 62;
-    let bits = bits & !(0xf << 76) & !(0x3 << 62) | version | variant;
-    let digits = format!("{bits:032x}");
-    [&digits[..8], &digits[8..12], &digits[12..16], &digits[16..20], &digits[20..]].join("-")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn uuid_has_the_version_and_variant_bits_set() {
-        assert_eq!(uuid(0), "00000000-0000-4000-8000-000000000000");
-        assert_eq!(uuid(u128::MAX), "ffffffff-ffff-4fff-bfff-ffffffffffff");
     }
 }

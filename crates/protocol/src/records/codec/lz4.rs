@@ -5,8 +5,9 @@
 
 use ::lz4::block::{self, CompressionMode};
 
+use xxhash_rust::xxh32::{Xxh32, xxh32};
+
 use super::CodecError;
-use super::xxh32::{Xxh32, xxh32};
 use crate::records::scratch::Window;
 
 const NAME: &str = "lz4";
@@ -47,7 +48,7 @@ pub(super) struct Reader<'a> {
 impl<'a> Reader<'a> {
     pub(super) fn new(payload: &'a [u8]) -> Result<Self, CodecError> {
         let (frame, input) = read_header(payload)?;
-        let content_hasher = (frame.flags & FLAG_CONTENT_CHECKSUM != 0).then(Xxh32::new);
+        let content_hasher = (frame.flags & FLAG_CONTENT_CHECKSUM != 0).then(|| Xxh32::new(0));
         Ok(Self { frame, input, content_hasher, content_bytes: 0, is_done: false })
     }
 
@@ -58,7 +59,7 @@ impl<'a> Reader<'a> {
                 self.is_done = true;
                 break;
             };
-            if self.frame.flags & FLAG_BLOCK_CHECKSUM != 0 && take_u32(&mut self.input)? != xxh32(data) {
+            if self.frame.flags & FLAG_BLOCK_CHECKSUM != 0 && take_u32(&mut self.input)? != xxh32(data, 0) {
                 return Err(CodecError::Corrupt(NAME, "block checksum mismatch"));
             }
 
@@ -85,7 +86,7 @@ impl<'a> Reader<'a> {
 
     fn finish(&mut self) -> Result<(), CodecError> {
         if let Some(content_hasher) = &self.content_hasher
-            && take_u32(&mut self.input)? != content_hasher.finish()
+            && take_u32(&mut self.input)? != content_hasher.digest()
         {
             return Err(CodecError::Corrupt(NAME, "content checksum mismatch"));
         }
@@ -126,7 +127,7 @@ pub(super) fn read_header(payload: &[u8]) -> Result<(FrameHeader, &[u8]), CodecE
     let has_size = flags & FLAG_CONTENT_SIZE != 0;
     let end = if has_size { 14 } else { 6 };
     let checksum = *payload.get(end).ok_or(CodecError::Truncated(NAME))?;
-    if checksum != (xxh32(&payload[4..end]) >> 8) as u8 {
+    if checksum != (xxh32(&payload[4..end], 0) >> 8) as u8 {
         return Err(corrupt("header checksum mismatch"));
     }
 
@@ -178,7 +179,7 @@ pub(super) fn compress(level: i32, payload: &[u8], out: &mut Vec<u8>) {
     let descriptor = [FLAG_VERSION | FLAG_INDEPENDENT, WRITE_BLOCK_ID << 4];
     out.extend_from_slice(&MAGIC);
     out.extend_from_slice(&descriptor);
-    out.push((xxh32(&descriptor) >> 8) as u8);
+    out.push((xxh32(&descriptor, 0) >> 8) as u8);
 
     let bound = block::compress_bound(WRITE_BLOCK_BYTES).expect("64 KiB is within LZ4's input limit");
     for data in payload.chunks(WRITE_BLOCK_BYTES) {

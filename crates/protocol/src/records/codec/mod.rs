@@ -10,7 +10,6 @@ mod hint;
 mod lz4;
 mod snappy;
 #[cfg(feature = "lz4")]
-mod xxh32;
 #[cfg(feature = "zstd")]
 mod zstd;
 

@@ -6,8 +6,8 @@ use clap::Args;
 use klamm_mirror::NameFilter;
 use regex::Regex;
 
-use crate::exit::usage_error;
-use crate::session::anchored;
+use crate::support::exit::usage_error;
+use crate::support::session::anchored;
 
 const EVERYTHING: &str = ".*";
 
@@ -38,14 +38,9 @@ struct PatternList {
 }
 
 impl Topics {
-    pub(crate) fn filter(&self) -> NameFilter {
+    /// Fails if a pattern is empty or is meant as a glob.
+    pub(crate) fn filter(&self) -> anyhow::Result<NameFilter> {
         filter(self.topics.as_ref(), &self.exclude_topics)
-    }
-
-    /// Like [`Topics::filter`], but fails if a pattern is empty or is meant as a glob.
-    /// The mirror must accept those, for compatibility.
-    pub(crate) fn strict_filter(&self) -> anyhow::Result<NameFilter> {
-        strict_filter(self.topics.as_ref(), &self.exclude_topics)
     }
 
     /// Selects only `names`, unless there are none or the user has given a pattern.
@@ -62,12 +57,8 @@ impl Topics {
 }
 
 impl Groups {
-    pub(crate) fn filter(&self) -> NameFilter {
+    pub(crate) fn filter(&self) -> anyhow::Result<NameFilter> {
         filter(self.groups.as_ref(), &self.exclude_groups)
-    }
-
-    pub(crate) fn strict_filter(&self) -> anyhow::Result<NameFilter> {
-        strict_filter(self.groups.as_ref(), &self.exclude_groups)
     }
 
     pub(crate) fn unmatched(&self, names: &[String]) -> Option<&str> {
@@ -129,18 +120,15 @@ fn split_patterns(text: &str) -> impl Iterator<Item = &str> {
     patterns.map(str::trim)
 }
 
-fn filter(include: Option<&PatternList>, exclude: &[PatternList]) -> NameFilter {
+fn filter(include: Option<&PatternList>, exclude: &[PatternList]) -> anyhow::Result<NameFilter> {
+    include.into_iter().chain(exclude).try_for_each(PatternList::check)?;
+
     // Unlike `.*`, this also matches a group's name with a line break.
     let everything = || Regex::new("").expect("the empty pattern is valid");
-    NameFilter {
+    Ok(NameFilter {
         include: include.map_or_else(everything, |list| list.any.clone()),
         exclude: exclude.iter().map(|list| list.any.clone()).collect(),
-    }
-}
-
-fn strict_filter(include: Option<&PatternList>, exclude: &[PatternList]) -> anyhow::Result<NameFilter> {
-    include.into_iter().chain(exclude).try_for_each(PatternList::check)?;
-    Ok(filter(include, exclude))
+    })
 }
 
 #[cfg(test)]

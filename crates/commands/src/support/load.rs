@@ -7,7 +7,7 @@ use klamm_util::random::Rng;
 use klamm_util::size::parse_bytes;
 use tokio::time::Instant;
 
-use crate::spec::InvalidValue;
+use crate::support::spec::InvalidValue;
 
 const VALUE_BYTES_MAX: u64 = 128 << 20;
 

@@ -31,7 +31,8 @@ pub(crate) struct Interrupted;
 
 /// Prints a line for the user on stderr. Unlike `eprintln!`, this does not panic if stderr is closed.
 pub(crate) fn print_stderr(text: impl std::fmt::Display) {
-    let _ = crate::progress::suspended(|| writeln!(std::io::stderr(), "{text}"));
+    let text = klamm_util::text::for_terminal(text.to_string().as_bytes());
+    let _ = crate::support::progress::suspended(|| writeln!(std::io::stderr(), "{text}"));
 }
 
 pub(crate) fn finish(outcome: anyhow::Result<u8>) -> ExitCode {

@@ -9,7 +9,7 @@ use klamm_util::ordered::singleton;
 use serde_json::{Value, json};
 use unicode_width::UnicodeWidthStr as _;
 
-use crate::exit::{FAILED, PARTIAL_SUCCESS, print_stderr};
+use crate::support::exit::{FAILED, PARTIAL_SUCCESS, print_stderr};
 
 /// A wider cell shifts the rest of its own row, instead of widening the column.
 const COLUMN_WIDTH_MAX: usize = 100;
@@ -125,7 +125,7 @@ impl Report {
         let mut shown = self.show();
         if self.is_json && !self.object.is_empty() {
             self.object.insert("failed".to_owned(), self.failed.into());
-            shown = writeln!(io::stdout(), "{}", Value::from(self.object));
+            shown = crate::support::terminal::print_stdout(format!("{}\n", Value::from(self.object)));
         }
         if code == 0 { shown.map(|()| 0) } else { Ok(code) }
     }
@@ -172,15 +172,7 @@ fn cell(value: &Value) -> String {
 /// Escapes control characters. Group and client names are untrusted and must not be able to control the
 /// terminal.
 pub(crate) fn printable(text: &str) -> String {
-    text.chars()
-        .map(|character| {
-            if character.is_control() {
-                character.escape_default().to_string()
-            } else {
-                character.to_string()
-            }
-        })
-        .collect()
+    klamm_util::text::escape_controls(text, &[]).into_owned()
 }
 
 pub(crate) fn to_strings(items: impl IntoIterator<Item: Display>) -> Vec<String> {
@@ -213,7 +205,7 @@ mod tests {
         let rows = [row!["ä\n\x1b", [1, 2], None::<i32>], row!["", 7, true]];
         assert_eq!(
             render("a b_c d", &rows, false),
-            "A          B-C  D\nä\\n\\u{1b}  1,2  -\n-          7    true\n"
+            "A          B-C  D\nä\\n\\u001b  1,2  -\n-          7    true\n"
         );
     }
 

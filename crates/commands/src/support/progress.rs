@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use klamm_util::sync::Poison;
 
-use crate::terminal::is_in_foreground;
+use crate::support::terminal::is_in_foreground;
 
 const DELAY: Duration = Duration::from_secs(1);
 const INTERVAL: Duration = Duration::from_millis(200);
@@ -88,7 +88,8 @@ pub(crate) struct Stderr;
 
 impl Write for Stderr {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-        suspended(|| std::io::stderr().write_all(bytes)).map(|()| bytes.len())
+        suspended(|| std::io::stderr().write_all(klamm_util::text::for_terminal(bytes).as_bytes()))
+            .map(|()| bytes.len())
     }
 
     fn flush(&mut self) -> std::io::Result<()> {

@@ -4,9 +4,10 @@
 use std::collections::BTreeMap;
 
 use anyhow::Result;
+use klamm_admin::format::csv::RowReader;
 use klamm_client::TopicPartition;
 
-use crate::exit::usage_error;
+use crate::support::exit::usage_error;
 
 const DELIMITERS: [char; 3] = [',', ';', '\t'];
 
@@ -149,27 +150,16 @@ impl Columns {
 
 /// Splits a line with the delimiter that yields the most cells, and drops trailing empty cells.
 fn split(line: &str) -> (char, Vec<String>) {
-    let by_each = DELIMITERS.map(|delimiter| (delimiter, split_at(line, delimiter)));
-    let (delimiter, mut cells) =
-        by_each.into_iter().max_by_key(|(_, cells)| cells.len()).expect("`DELIMITERS` is not empty");
+    let split_at = |delimiter: char| {
+        let row = RowReader::new(delimiter as u8).read(line.as_bytes(), true).ok().flatten();
+        (delimiter, row.map_or_else(|| vec![line.to_owned()], |(cells, _)| cells))
+    };
+    let by_each = DELIMITERS.into_iter().map(split_at);
+    let (delimiter, cells) = by_each.max_by_key(|(_, cells)| cells.len()).expect("`DELIMITERS` is not empty");
+
+    let mut cells = Vec::from_iter(cells.iter().map(|cell| cell.trim().to_owned()));
     while cells.pop_if(|cell| cell.is_empty()).is_some() {}
     (delimiter, cells)
-}
-
-fn split_at(line: &str, delimiter: char) -> Vec<String> {
-    let mut cells = vec![String::new()];
-    let mut is_quoted = false;
-    let mut rest = line.chars().peekable();
-    while let Some(character) = rest.next() {
-        let cell = cells.last_mut().expect("`cells` is never empty");
-        match character {
-            '"' if is_quoted && rest.next_if_eq(&'"').is_some() => cell.push('"'),
-            '"' => is_quoted = !is_quoted,
-            _ if character == delimiter && !is_quoted => cells.push(String::new()),
-            _ => cell.push(character),
-        }
-    }
-    cells.iter().map(|cell| cell.trim().to_owned()).collect()
 }
 
 /// Parses an integer that may have thousands separators and a fraction of only zeros. A file with semicolons

@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 use klamm_client::Properties;
 use toml::{Table, Value};
 
-use crate::exit::usage_error;
+use crate::support::exit::usage_error;
 
 #[derive(Default)]
 pub(crate) struct Contexts {
@@ -38,7 +38,7 @@ fn path() -> Option<PathBuf> {
 impl Contexts {
     pub(crate) fn load() -> Result<Self> {
         let Some(path) = path() else { return Ok(Self::default()) };
-        let text = match std::fs::read_to_string(&path) {
+        let text = match std::fs::read(&path).and_then(|bytes| Ok(klamm_util::text::decode_text(&bytes)?)) {
             Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
             text => text.map_err(|error| usage_error(format!("{}: {error}", path.display())))?,
         };

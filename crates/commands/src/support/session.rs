@@ -1,6 +1,7 @@
 //! The options that all client commands share, and the state of one command run: the connection settings, the
 //! confirmation of destructive actions, and the output.
 
+use std::collections::BTreeMap;
 use std::io::{IsTerminal, Write};
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -9,19 +10,19 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use clap::{Args, ValueEnum};
 use klamm_admin::format::Format;
-use klamm_admin::risks::Concern;
 use klamm_admin::sizes::expand_connector_size;
 use klamm_admin::units::expand_units;
-use klamm_client::{Admin, Partitions, Properties, TopicPartition};
+use klamm_client::admin::TopicDescription;
+use klamm_client::{Admin, Error, Partitions, Properties, TopicPartition};
 use klamm_util::ordered::CollectOrdered;
 use regex::Regex;
 
-use crate::advice;
-use crate::contexts::{Contexts, env_var};
-use crate::exit::{self, print_stderr, usage_error};
-use crate::progress::{self, Progress};
-use crate::report::Report;
-use crate::spec::{self, InvalidValue};
+use crate::support::advice;
+use crate::support::contexts::{Contexts, env_var};
+use crate::support::exit::{self, print_stderr, usage_error};
+use crate::support::progress::{self, Progress};
+use crate::support::report::Report;
+use crate::support::spec::{self, InvalidValue};
 
 pub(crate) const DEFAULT_ADDRESS: &str = "127.0.0.1:9092";
 /// How long a command waits for a broker that may still be starting, for example after `klamm serve &`.
@@ -176,10 +177,15 @@ impl Session {
 
     fn finish(self, outcome: Result<()>) -> ExitCode {
         let own_error = outcome.as_ref().err().and_then(anyhow::Error::downcast_ref);
+        let default_address = (!self.has_address).then_some(DEFAULT_ADDRESS);
         let mut next_step = None;
         if let Some(error) = own_error.or(self.report.first_error.as_ref()).filter(|_| !self.is_quiet) {
             let _ = exit::block_on(Box::pin(async {
-                next_step = tokio::time::timeout(ADVICE_TIME_MAX, advice::next_step(error, &self)).await?;
+                next_step = tokio::time::timeout(
+                    ADVICE_TIME_MAX,
+                    advice::next_step(error, &self.properties, default_address),
+                )
+                .await?;
                 Ok(())
             }));
         }
@@ -192,6 +198,22 @@ impl Session {
 
     pub(crate) async fn admin(&self) -> Result<Admin> {
         Ok(Admin::connect(&self.properties).await?)
+    }
+
+    /// Reports the partitions that have no leader, and returns the others. A request for those would wait for its timeout.
+    pub(crate) fn without_leaderless(
+        &mut self,
+        mut partitions: Partitions,
+        topics: &BTreeMap<String, TopicDescription>,
+    ) -> Partitions {
+        let all = topics.values().flat_map(|topic| topic.topic_partitions().zip(&topic.partitions));
+        for (name, _) in all.filter(|(_, partition)| partition.leader.is_none()) {
+            if partitions.remove(&name) {
+                self.report
+                    .fail(name, &Error::Invalid("it has no leader, so its offsets are unknown".to_owned()));
+            }
+        }
+        partitions
     }
 
     /// Prints a hint for an interactive user. Nothing is printed if stderr is not a terminal.
@@ -224,33 +246,13 @@ impl Session {
         if !std::io::stdin().is_terminal() {
             return Err(usage_error(format!("nothing was changed; to {action}, add --yes")));
         }
-        self.ask(action).map(|()| true)
-    }
 
-    /// Warns about a change that needs no `--yes`, and asks first if a person is there to answer.
-    pub(crate) fn confirm_risks(&mut self, concerns: &[Concern], consent: Consent) -> Result<()> {
-        let is_in_foreground = crate::terminal::is_in_foreground(std::io::stdin()) == Some(true);
-        if concerns.is_empty()
-            || consent.yes
-            || consent.dry_run
-            || !is_in_foreground
-            || !std::io::stderr().is_terminal()
-        {
-            concerns.iter().for_each(|concern| tracing::warn!("{concern}"));
-            return Ok(());
-        }
-
-        concerns.iter().for_each(print_stderr);
-        self.ask("make this change")
-    }
-
-    fn ask(&mut self, action: &str) -> Result<()> {
         write!(std::io::stderr(), "{}{action}? [y/N] ", self.report.take_unshown_text())?;
         let answer = std::io::stdin().lines().next().transpose()?.unwrap_or_default();
         if !["y", "yes"].contains(&&*answer.trim().to_lowercase()) {
             bail!("nothing was changed");
         }
-        Ok(())
+        Ok(true)
     }
 }
 
@@ -363,11 +365,9 @@ pub(crate) async fn partitions_of(admin: &Admin, selections: &[Selection]) -> Re
     Ok(selected)
 }
 
-/// Reads a text file, whichever encoding an editor saved it in.
 pub(crate) fn read_text(path: &std::path::Path) -> Result<String> {
-    let bytes = std::fs::read(path)
-        .map_err(|error| usage_error(format!("cannot read {}: {error}", path.display())))?;
-    Ok(klamm_util::properties::decode_text(&bytes))
+    let text = std::fs::read(path).and_then(|bytes| Ok(klamm_util::text::decode_text(&bytes)?));
+    text.map_err(|error| usage_error(format!("cannot read {}: {error}", path.display())))
 }
 
 #[cfg(test)]

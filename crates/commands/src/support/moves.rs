@@ -10,9 +10,9 @@ use klamm_client::{Admin, Partitions, TopicPartition};
 use klamm_util::ordered::CollectOrdered;
 use serde_json::Value;
 
-use crate::exit::usage_error;
 use crate::operations::rates::ReplacedRates;
 use crate::operations::throttle;
+use crate::support::exit::usage_error;
 
 /// The replicas of each partition, with the preferred leader first.
 pub(crate) type Plan = BTreeMap<TopicPartition, Vec<i32>>;
@@ -60,6 +60,11 @@ pub(crate) fn parse(text: &str) -> Result<(Plan, Dirs)> {
             })?;
 
         let topic_partition = TopicPartition::new(topic, partition);
+        if paths.as_ref().is_some_and(|paths| paths.len() != replicas.len()) {
+            return Err(usage_error(format!(
+                "the plan must give {topic_partition} as many log_dirs as replicas"
+            )));
+        }
         for target in
             replicas.iter().copied().zip(paths.unwrap_or_default()).filter(|(_, path)| path != "any")
         {

@@ -1,24 +1,27 @@
 //! Suggests the next step after the mistakes that a new user makes: no running broker, or a misspelt name.
 
-use klamm_client::{Admin, Error, ErrorCode};
+use klamm_client::{Admin, Error, ErrorCode, Properties};
 use klamm_util::nearest::nearest_key;
 
-use crate::report::printable;
-use crate::session::{DEFAULT_ADDRESS, Session};
+use crate::support::report::printable;
 
-/// Returns advice for the error of a command.
-pub(crate) async fn next_step(error: &Error, session: &Session) -> Option<String> {
+/// Returns advice for the error of a command. `default_address` is set if the user has named no cluster.
+pub(crate) async fn next_step(
+    error: &Error,
+    properties: &Properties,
+    default_address: Option<&str>,
+) -> Option<String> {
     match error.root_cause() {
-        Error::Network { address, .. } if address == DEFAULT_ADDRESS && !session.has_address => Some(
+        Error::Network { address, .. } if default_address == Some(address) => Some(
             "no broker is running at the default address; start one with `klamm serve`, or name yours with -b HOST:PORT"
                 .to_owned(),
         ),
         Error::Refused { code: ErrorCode::UNKNOWN_TOPIC_OR_PARTITION, about, .. } => {
             let name = about.strip_prefix("topic ").unwrap_or(about);
-            unknown_name("topic", name, &topic_names(&session.admin().await.ok()?).await?)
+            unknown_name("topic", name, &topic_names(&Admin::connect(properties).await.ok()?).await?)
         }
         Error::Refused { code: ErrorCode::GROUP_ID_NOT_FOUND, about, .. } => {
-            let listings = session.admin().await.ok()?.list_groups().await.ok()?.successes();
+            let listings = Admin::connect(properties).await.ok()?.list_groups().await.ok()?.successes();
             let names = Vec::from_iter(listings.into_values().flatten().map(|listing| listing.group_id));
             unknown_name("group", about.strip_prefix("group ").unwrap_or(about), &names)
         }

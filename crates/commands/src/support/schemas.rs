@@ -2,7 +2,7 @@
 //! `klamm consume` prints JSON, while the topic holds the wire format of Confluent's serializers.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Once};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
@@ -14,9 +14,9 @@ use klamm_client::schema_registry::{RegistryError, SchemaRegistry, escape};
 use klamm_schema::{JsonForm, Schema, SchemaId, SchemaType};
 use serde_json::{Value, json};
 
-use crate::exit::usage_error;
-use crate::numbers::Numbers;
-use crate::session::{DEFAULT_ADDRESS, read_text};
+use crate::support::exit::usage_error;
+use crate::support::numbers::Numbers;
+use crate::support::session::{DEFAULT_ADDRESS, read_text};
 
 const HEADING: &str = "Schemas";
 pub(crate) const UNKNOWN_SUBJECT: u32 = 40401;
@@ -55,12 +55,12 @@ pub struct SchemaSources {
     /// The Protobuf message type for values [default: the first in the schema]
     #[arg(long, value_name = "NAME", requires = "value_format")]
     value_message: Option<String>,
-    /// Register this schema under TOPIC-key and encode keys with it [default: that subject's latest version]
+    /// Register this schema under TOPIC-key and encode keys with it [default: that of a compacted topic's keys, or else that subject's latest version]
     #[arg(long, value_name = "FILE", requires = "key_format")]
     key_schema: Option<PathBuf>,
     /// Encode keys with the schema that has this ID.
     #[arg(long, value_name = "ID", requires = "key_format", conflicts_with = "key_schema")]
-    key_schema_id: Option<i32>,
+    pub(crate) key_schema_id: Option<i32>,
     /// The Protobuf message type for keys [default: the first in the schema]
     #[arg(long, value_name = "NAME", requires = "key_format")]
     key_message: Option<String>,
@@ -134,6 +134,16 @@ impl SchemaFormats {
 
     pub(crate) fn numbers(&self) -> Numbers {
         Numbers(self.kinds().filter_map(|(part, kind)| Some((part, kind.number_type()?))).collect())
+    }
+
+    /// Returns the parts whose printed form may hide text that a search should find.
+    pub(crate) fn raw_parts(&self) -> Vec<RecordPart> {
+        // Only Avro and Protobuf have a readable form that differs from the standard one.
+        let is_shown = |part| {
+            let mut kinds = self.kinds().filter(|(other, _)| *other == part);
+            kinds.any(|(_, kind)| self.readable || !matches!(kind, DataKind::Avro | DataKind::Protobuf))
+        };
+        [RecordPart::Key, RecordPart::Value].into_iter().filter(|part| !is_shown(*part)).collect()
     }
 
     pub(crate) fn form(&self) -> JsonForm {
@@ -245,7 +255,13 @@ impl Schemas {
         Ok(Ok(()))
     }
 
-    pub(crate) async fn encoders(&self, topic: &str, sources: &SchemaSources) -> Result<Vec<Encoder>> {
+    /// `stored_key_id` replaces the latest version for keys, because a key with another ID would be another key.
+    pub(crate) async fn encoders(
+        &self,
+        topic: &str,
+        sources: &SchemaSources,
+        stored_key_id: Option<i32>,
+    ) -> Result<Vec<Encoder>> {
         let mut encoders = Vec::new();
         for (part, schema_type) in self.parts.iter().copied() {
             let name = part.name();
@@ -260,9 +276,13 @@ impl Schemas {
                 id = Some(self.register(&subject, body).await.with_context(|| file.display().to_string())?);
             }
 
+            let id = id.or(stored_key_id.filter(|_| part == RecordPart::Key));
             let (id, schema) = match self.registry.schema_for_writing(&subject, id).await {
                 Err(error) if error.code() == Some(UNKNOWN_SUBJECT) => {
-                    bail!("{error}; use --{name}-schema FILE to register a schema")
+                    bail!(
+                        "{error}; name a schema of another subject with --{name}-schema-id ID, or register one with \
+                         --{name}-schema FILE"
+                    )
                 }
                 result => result?,
             };
@@ -301,25 +321,18 @@ impl Encoder {
     }
 
     fn payload(&self, json: &str) -> Result<Vec<u8>> {
-        static WARNING: Once = Once::new();
         let encode = |form| self.schema.encode_as(json, self.message.as_deref(), form);
-        let payload = match encode(self.form) {
+        match encode(self.form) {
+            Err(_) if matches!(json.trim(), "{" | "[") => {
+                bail!(
+                    "each line must be a whole JSON value; convert indented JSON with jq -c . and an array with jq -c '.[]'"
+                )
+            }
             Err(error) if self.form == JsonForm::Standard && encode(JsonForm::Readable).is_ok() => {
                 bail!("{error}, or add --readable")
             }
-            outcome => outcome?,
-        };
-        let may_be_misread =
-            self.form == JsonForm::Standard && !WARNING.is_completed() && self.schema.has_ambiguous_input();
-        if may_be_misread && encode(JsonForm::Readable).is_ok_and(|other| other != payload) {
-            WARNING.call_once(|| {
-                tracing::warn!(
-                    "a quoted decimal was read as bytes, as Avro's JSON encoding specifies; if it is a \
-                     number, add --readable"
-                );
-            });
+            outcome => Ok(outcome?),
         }
-        Ok(payload)
     }
 }
 
