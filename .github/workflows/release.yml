@@ -50,11 +50,11 @@ jobs:
       # A dynamically linked binary needs at least the glibc that it was built with. The images bring their own.
       - name: Build the archive for Kerberos again, with the glibc of RHEL 9
         run: |
-          docker run --rm --volume "$PWD:/source" --volume ~/.cargo:/root/.cargo --volume ~/.rustup:/root/.rustup almalinux:9 sh -ec '
+          docker run --rm --volume "$PWD:/source" --volume ~/.cargo:/cargo --volume ~/.rustup:/rustup almalinux:9 sh -ec '
             dnf install --assumeyes gcc gcc-c++ git make
             git config --global safe.directory "*"
             git clone /source /build && cd /build
-            PATH=/root/.cargo/bin:$PATH cargo xtask package --kerberos
+            CARGO_HOME=/cargo RUSTUP_HOME=/rustup PATH=/cargo/bin:$PATH cargo xtask package --kerberos
             cp target/package/*-kerberos.tar.gz /source/target/package/'
       - name: Start the images, and wait for their health checks
         run: |

@@ -34,6 +34,8 @@ pub enum Role {
 #[derive(Clone, Debug, Default)]
 pub struct Roles {
     registry_topic: Option<String>,
+    /// The beginnings that `-configs`, `-offsets` and `-status` all follow in a topic's name.
+    connect_prefixes: Vec<String>,
 }
 
 /// Returns whether the brokers own a topic. Applications' topics can begin with two underscores too, such as Debezium's.
@@ -55,7 +57,13 @@ impl Roles {
             return Self::default();
         }
         let reply = select_ok(Vec::from_iter(brokers.iter().map(|broker| Box::pin(ask(broker.id))))).await;
+        let topics = admin.list_topics().await.unwrap_or_default();
+        let is_complete = |prefix: &&str| {
+            ["offsets", "status"].iter().all(|end| topics.contains_key(&format!("{prefix}-{end}")))
+        };
+        let prefixes = topics.keys().filter_map(|name| name.strip_suffix("-configs")).filter(is_complete);
         Self {
+            connect_prefixes: prefixes.map(str::to_owned).collect(),
             registry_topic: reply
                 .ok()
                 .and_then(|(mut entries, _)| entries.remove(REGISTRY_TOPIC_SETTING)?.value),
@@ -65,6 +73,10 @@ impl Roles {
     /// Returns `None` for an ordinary topic.
     #[must_use]
     pub fn of(&self, topic: &str) -> Option<Role> {
+        let is_connects = |end: &str| {
+            let prefix = topic.strip_suffix(end).unwrap_or_default();
+            prefix.ends_with("connect") || self.connect_prefixes.iter().any(|known| known == prefix)
+        };
         Some(match topic {
             OFFSETS_TOPIC => Role::Groups,
             TRANSACTION_TOPIC => Role::Transactions,
@@ -72,8 +84,8 @@ impl Roles {
             REMOTE_LOG_METADATA_TOPIC => Role::RemoteSegments,
             _ if topic == SCHEMAS_TOPIC || self.registry_topic.as_deref() == Some(topic) => Role::Schemas,
             _ if topic.starts_with('_') && topic.contains("schemas") => Role::LikelySchemas,
-            _ if topic.ends_with("connect-configs") => Role::LikelyConnectors,
-            _ if topic.ends_with("connect-offsets") => Role::LikelySourceOffsets,
+            _ if is_connects("-configs") => Role::LikelyConnectors,
+            _ if is_connects("-offsets") => Role::LikelySourceOffsets,
             _ => return None,
         })
     }

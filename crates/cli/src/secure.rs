@@ -254,7 +254,7 @@ impl SecureSetup {
 
     pub fn write(&self, name: &str, text: &str) -> anyhow::Result<()> {
         let path = self.dir.join(name);
-        let temporary = self.dir.join("next.tmp");
+        let temporary = self.dir.join(format!("{name}.tmp"));
         let write = || {
             let _ = fs::remove_file(&temporary);
             let mut file = File::options().write(true).create_new(true).mode(0o600).open(&temporary)?;

@@ -98,6 +98,34 @@ fn only_valid_scram_credentials_are_stored() {
 }
 
 #[test]
+fn a_user_loses_its_tokens_with_its_last_credential() {
+    let mut world = cluster();
+    let secret = || Secret(vec![1].into());
+    let credential =
+        ScramCredential { salt: secret(), stored_key: secret(), server_key: secret(), iterations: 4_096 };
+    for (id, owner, requester) in
+        [("1", "User:a", "User:b"), ("2", "User:b", "User:a"), ("3", "User:b", "User:b")]
+    {
+        let change = TokenChange::Create(DelegationToken {
+            owner: owner.into(),
+            requester: requester.into(),
+            renewers: Vec::new(),
+            issue_timestamp_ms: 0,
+            max_timestamp_ms: 9,
+            expiration_timestamp_ms: 9,
+        });
+        world.execute(ControllerCommand::ChangeToken { id: id.to_owned(), change, now: WallMs(0) });
+    }
+
+    for (mechanism, is_set, token_count) in [(1, true, 3), (2, true, 3), (1, false, 3), (2, false, 1)] {
+        let change =
+            ScramChange { user: "a".to_owned(), mechanism, credential: is_set.then(|| credential.clone()) };
+        world.execute(ControllerCommand::AlterScram(vec![change]));
+        assert_eq!(world.replayed().tokens().len(), token_count);
+    }
+}
+
+#[test]
 fn a_requester_is_limited_to_ten_thousand_tokens() {
     let mut world = cluster();
     let create = |world: &mut World, id: i32, requester: &str| {

@@ -119,18 +119,25 @@ fn no_setting_can_delete_pending_records() {
 }
 
 #[test]
-fn pending_records_outlive_their_target_unless_they_are_deleted_by_name() {
-    let mut world = cluster();
-    set(&mut world, "jobs", ENABLE);
-    delete(&mut world, &["jobs.scheduled"]);
-    delete(&mut world, &["jobs"]);
-    assert_eq!(partition_counts(&world), [0, 2]);
+fn pending_records_are_deleted_with_their_target() {
+    for names in [&["jobs"][..], &["jobs.scheduled", "jobs"]] {
+        let mut world = cluster();
+        set(&mut world, "jobs", ENABLE);
+        delete(&mut world, &["jobs.scheduled"]);
+        assert_eq!(partition_counts(&world), [2, 2]);
+        delete(&mut world, names);
+        assert_eq!(partition_counts(&world), [0, 0]);
+    }
+}
 
-    assert!(create_enabled(&mut world, "jobs", 1).contains("exists with 2 partitions"));
-    assert_eq!(create_enabled(&mut world, "jobs", 3), "");
-    assert_eq!(partition_counts(&world), [3, 3]);
-    delete(&mut world, &["jobs.scheduled", "jobs"]);
-    assert_eq!(partition_counts(&world), [0, 0]);
+#[test]
+fn a_group_must_use_all_its_delays() {
+    let mut world = cluster();
+    let mut set = |setting| alter(&mut world, ConfigResource::new(ConfigResourceType::Group, "g"), setting);
+    let five_delays = "klamm.share.retry.backoff.ms=1,2,3,4,5";
+    assert!(set(five_delays).contains("only 4 of the 5 delays"));
+    assert_eq!([set("share.delivery.count.limit=6"), set(five_delays)], ["", ""]);
+    assert!(set("share.delivery.count.limit").contains("only 4 of the 5 delays"));
 }
 
 #[test]

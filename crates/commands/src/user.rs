@@ -7,13 +7,11 @@ use anyhow::{Result, ensure};
 use clap::Subcommand;
 use klamm_client::admin::{AdminResults, ScramChange, ScramMechanism};
 use klamm_util::ordered::{CollectOrdered, singleton};
-use klamm_util::text::decode_text;
+use klamm_util::text::{TextDecoder, UTF_8};
 
 use crate::support::exit::usage_error;
 use crate::support::report::row;
 use crate::support::session::{Consent, Session};
-
-const PASSWORD_INPUT_BYTES_MAX: u64 = 64 << 10;
 
 #[derive(Subcommand)]
 pub enum UserCommand {
@@ -117,11 +115,18 @@ fn read_password(user: &str) -> Result<String> {
         ensure!(first == rpassword::prompt_password("repeat the password: ")?, "the passwords do not match");
         first
     } else {
-        let mut bytes = Vec::new();
-        std::io::stdin().take(PASSWORD_INPUT_BYTES_MAX).read_to_end(&mut bytes)?;
-        let text =
-            decode_text(&bytes).map_err(|error| usage_error(format!("cannot read the password: {error}")))?;
-        text.lines().next().unwrap_or_default().to_owned()
+        let mut decoder = TextDecoder::new(UTF_8);
+        let mut text = String::new();
+        let mut bytes = std::io::stdin().lock().bytes();
+        let mut is_eof = false;
+        while !is_eof && !text.ends_with(['\r', '\n']) {
+            let byte = bytes.next().transpose()?;
+            is_eof = byte.is_none();
+            decoder
+                .decode(byte.as_slice(), is_eof, &mut text)
+                .map_err(|error| usage_error(format!("the password: {error}")))?;
+        }
+        text.trim_end_matches(['\r', '\n']).to_owned()
     };
     ensure!(
         !password.is_empty(),

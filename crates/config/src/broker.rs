@@ -201,7 +201,7 @@ impl BrokerConfig {
         settings: &BTreeMap<String, RawSetting>,
         host_name: Option<&str>,
         warnings: &mut Vec<String>,
-        mistakes: &mut Vec<crate::Mistake>,
+        mistakes: &mut Vec<super::problem::Mistake>,
     ) -> Result<Self, Problem> {
         let mut values: BTreeMap<String, String> =
             settings.iter().map(|(key, setting)| (key.clone(), setting.value.clone())).collect_ordered();

@@ -9,6 +9,7 @@ use std::fmt;
 
 use super::broker::BrokerConfig;
 use super::image::{self, ReplacedImage};
+use super::problem::Mistake;
 use super::secrets::redact_embedded;
 use super::sources::{Image, RawSettings, SourceError, Sources, raw_text};
 use super::validation::{check_security_settings, validate_keys};
@@ -23,15 +24,6 @@ pub struct LoadedConfig {
     pub warnings: Vec<String>,
     /// Those of the warnings that a careful caller may treat as errors.
     pub mistakes: Vec<Mistake>,
-}
-
-/// A setting that has no effect, because it is misspelt or in the wrong place.
-#[derive(Clone, Debug)]
-pub struct Mistake {
-    /// The key that was probably meant.
-    pub key: String,
-    /// The line for the operator.
-    pub warning: String,
 }
 
 /// One configuration error. It is displayed as one line with the origin, the key, the problem and how to fix
@@ -202,9 +194,23 @@ mod tests {
     }
 
     #[test]
+    fn a_misspelt_safeguard_is_an_error() {
+        for line in [
+            "retention.ms=-1",
+            "log.retention.hour=-1",
+            "cleanup.policy=compact",
+            "klamm.remote.readonly=true",
+        ] {
+            assert!(load_error(line).contains("has no effect"), "{line}");
+        }
+    }
+
+    #[test]
     fn keys_without_effect_cause_warnings() {
         assert_eq!(
-            warnings("num.partition=3\nretention.ms=5\nremote.storage.enable=true\nzoo.animals=3\n"),
+            warnings(
+                "num.partition=3\nretention.ms=5\nremote.storage.enable=true\nzoo.animals=3\nlog.retention.hours=1"
+            ),
             [
                 "server.properties:1: num.partition is not a known key and has no effect; did you mean num.partitions?",
                 "server.properties:3: remote.storage.enable is a topic setting and has no effect here",

@@ -8,7 +8,7 @@ use klamm_cluster::config::ConfigLayers;
 use klamm_objects::{ObjectStore, Service, StoreConfig};
 use klamm_tiering::CHUNK_BYTES_MAX;
 
-use super::load::Mistake;
+use super::problem::Mistake;
 use super::problem::Problem;
 use super::reader::ConfigReader;
 

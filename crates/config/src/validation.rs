@@ -9,7 +9,7 @@ use klamm_cluster::config::{
 
 use super::broker::BrokerConfig;
 use super::listeners::SecurityProtocol;
-use super::load::Mistake;
+use super::problem::Mistake;
 use super::remote::PLUGIN_PREFIXES;
 use super::secrets::is_stray_continuation;
 use super::sources::{Origin, RawSetting, env_var_to_key, key_to_env_var};

@@ -166,7 +166,9 @@ fn an_unreadable_changelog_record_is_reported_with_its_offset() {
 fn a_restore_waits_for_another_producers_open_transaction() {
     simulate(1, async |cluster| {
         let application = Application::new(&cluster, counting()).with(EXACTLY_ONCE);
-        create_topics(&cluster, &[("app-counts-changelog", 1)]).await;
+        let changelog =
+            klamm_client::NewTopic::new("app-counts-changelog").config("cleanup.policy", "compact");
+        cluster.admin().create_topics([changelog.partitions(1)]).await.unwrap().all().unwrap();
         let mut zombie = TransactionalProducer::connect(&cluster, "zombie").await.unwrap();
         let transaction = zombie.begin().await.unwrap();
         let row = |count: i64| klamm_client::Record::to("app-counts-changelog").key("k0").value(count);

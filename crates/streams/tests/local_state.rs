@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Barrier};
 
 use klamm_client::admin::{ConfigKind, ConfigResource};
-use klamm_client::{Position, Producer, Record, TopicPartition, partition_of};
+use klamm_client::{NewTopic, Position, Producer, Record, TopicPartition, partition_of};
 use klamm_streams::{QueryError, State, Stored, TimeWindows, Topology};
 use klamm_testing::Cluster;
 
@@ -138,24 +138,44 @@ fn an_open_window_survives_a_restart_after_retention_has_emptied_its_changelog()
 }
 
 #[test]
-fn a_changed_window_size_is_reported_even_by_an_instance_without_local_state() {
-    let log = tempfile::NamedTempFile::new().unwrap();
-    let subscriber = tracing_subscriber::fmt().with_writer(Arc::new(log.reopen().unwrap())).finish();
-    let _guard = tracing::subscriber::set_default(subscriber);
-
+fn a_changed_window_size_stops_even_an_instance_without_local_state() {
     simulate(1, async |cluster| {
-        for (size_ms, warning_count) in [(60_000, 0), (60_000, 0), (30_000, 1), (30_000, 1)] {
+        for size_ms in [60_000, 60_000, 30_000, 60_000] {
             let counting = topology(|b| {
                 let grouped = b.stream::<String, String>("in").group_by_key();
                 _ = grouped.windowed_by(TimeWindows::of(ms(size_ms))).count().stored("windows");
             });
             send(&cluster, "in", [("k", "x")]).await;
-            start_and_settle(&Application::new(&cluster, counting)).await.close().await.unwrap();
-
-            let text = std::fs::read_to_string(log.path()).unwrap();
-            assert_eq!(text.matches("the windows of windows have changed").count(), warning_count, "{text}");
-            assert_eq!(text.matches("from 60000 ms to 30000 ms").count(), warning_count);
+            let application = Application::new(&cluster, counting);
+            if size_ms == 60_000 {
+                start_and_settle(&application).await.close().await.unwrap();
+            } else {
+                let error = application.start().await.stopped().await.unwrap_err().to_string();
+                assert!(
+                    error.contains("windows: its windows have changed from 60000 ms to 30000 ms"),
+                    "{error}"
+                );
+            }
         }
+    });
+}
+
+#[test]
+fn a_changelog_that_would_lose_rows_stops_the_instance() {
+    simulate(1, async |cluster| {
+        let changelog =
+            NewTopic::new("app-counts-changelog").partitions(1).config("cleanup.policy", "delete");
+        cluster
+            .admin()
+            .create_topics([NewTopic::new("one").partitions(1), changelog])
+            .await
+            .unwrap()
+            .all()
+            .unwrap();
+        let counting =
+            topology(|b| _ = b.stream::<String, String>("one").group_by_key().count().stored("counts"));
+        let error = Application::new(&cluster, counting).start().await.stopped().await.unwrap_err();
+        assert!(error.to_string().contains("set cleanup.policy=compact"), "{error}");
     });
 }
 

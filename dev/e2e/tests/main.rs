@@ -16,6 +16,7 @@ mod connecting;
 mod console;
 mod containers;
 mod corruption;
+mod defaults;
 mod delays;
 mod drop_in;
 mod dropped_connections;

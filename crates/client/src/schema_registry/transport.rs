@@ -131,8 +131,9 @@ impl Servers {
             if url.splitn(4, '/').nth(3).is_some_and(|path| path.contains('@')) {
                 return Err(SetupError::MisplacedCredentials);
             }
-            let http = HttpClient::new(url, &ssl).map_err(SetupError::InvalidUrl)?;
-            let url_authorization = http.authorization.clone();
+            let mut http = HttpClient::new(url, &ssl).map_err(SetupError::InvalidUrl)?;
+            // A client that acts for a caller must not send these.
+            let url_authorization = http.authorization.take();
             let transport: Arc<dyn RegistryTransport> = match runtime {
                 Some(runtime) => Arc::new(OnRuntime { http, runtime: runtime.clone() }),
                 None => Arc::new(http),

@@ -35,6 +35,9 @@ fn avro_logical_types_are_encoded_from_text_in_both_forms_and_decoded_to_text_in
         large scale | 0.05 | 02 05 | '0.05'
         no precision | 19.99 | 04 07cf | '19.99'
         price | 32230.93 | 06 312e35 | '32230.93'
+        price | '12' | 04 04b0 | '12.00'
+        price | 125.94 | 04 3132 | '125.94'
+        wide price | '19.99' | 04 07cf | '19.99'
         fixed price | '-1.00' | ffffff9c | '-1.00'
         uuid | '00112233-4455-6677-8899-AABBCCDDEEFF' | 00112233445566778899aabbccddeeff | '00112233-4455-6677-8899-aabbccddeeff'
         date | '1969-12-31' | 01 | '1969-12-31'
@@ -67,7 +70,7 @@ fn a_value_that_cannot_be_stored_faithfully_is_rejected() {
         price | 19.999 | more than 2 digits after
         price | 12345678.9 | precision 9
         price | '19,99' | not a decimal number
-        wide price | '19.99' | omit the quotes
+        price | '1,5' | not a decimal number
         float | 1e60 | too large for a float
         date | '2026-01-31T12:00:00' | a date such as
         optional date | '31.01.2026' | a date such as
@@ -109,6 +112,9 @@ fn a_branch_that_needs_no_conversion_is_preferred() {
         {'type':'long','logicalType':'timestamp-millis'},'string' | '2026-01-31T12:30:00Z' | string
         {'type':'bytes','logicalType':'decimal','precision':9,'scale':2},'double' | 1.5 | double
         'bytes',{'type':'array','items':'int'} | [1,2] | array
+        'float','double' | 0.1 | float
+        'float','double' | 1234567.891 | double
+        'double','long' | 9007199254740993 | long
     ";
     for [branches, value, expected] in rows(table) {
         let schema = parse(Avro, &format!("['null',{branches}]"));

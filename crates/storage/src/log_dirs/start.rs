@@ -34,13 +34,16 @@ use crate::log_dir::flusher::DirFlusher;
 use crate::log_dir::{CapState, DirState, NodeState};
 
 /// The entries that a new log directory may already have.
-const IGNORABLE_NAMES: [&str; 9] = [
+const IGNORABLE_NAMES: [&str; 11] = [
     // The root of a file system, or a directory in a repository that is mounted into a container.
     "lost+found",
     ".DS_Store",
     ".gitignore",
     ".gitkeep",
     ".keep",
+    // `klamm serve --secure` writes this before any data.
+    ".klamm-secure",
+    ".klamm-secure.tmp",
     // The remains of a startup or a formatting that failed or was killed.
     ".lock",
     "bootstrap.checkpoint",

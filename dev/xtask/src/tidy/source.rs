@@ -66,7 +66,7 @@ const IMPURE: &[(&str, &str)] = &[
 /// The path prefixes in which `unsafe` is allowed, because they make system calls or call a C library.
 const UNSAFE_ALLOWED: &[&str] = &[
     "crates/cli/src/memory.rs",
-    "crates/commands/src/terminal.rs",
+    "crates/commands/src/support/terminal.rs",
     "crates/log/src/disk",
     "crates/host/src",
     "crates/kerberos/src/ffi",
