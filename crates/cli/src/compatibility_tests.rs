@@ -14,7 +14,7 @@ use klamm_compatibility::Snapshot;
 /// One value of each format that an option takes, separated by spaces. The first is valid only as free text.
 const VALUES: &str = "text t:0 1 3 0 -1 1.5 1,2 1..5 a=1 a=b:1 30s 1MiB @1h 2026-01-02T03:04:05Z 127.0.0.1:9092 \
     C://h:1 beginning end earliest latest read topic prefixed SCRAM-SHA-512 MkU3OEVBNTcwNTJENDM2Qk 30d \
-    20260131T120000Z-1a2b3c4d";
+    20260131T120000Z-1a2b3c4d windows-1252";
 
 fn parse(command: &mut Command, line: &str) -> Result<(), String> {
     let words = crate::move_leading_options(line.split(' ').map(OsString::from).collect());
