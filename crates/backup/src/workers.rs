@@ -11,6 +11,7 @@ use klamm_client::{Admin, Bootstrap, Class, Error, Position, TopicPartition};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::Uuid;
 use klamm_protocol::records::BatchHeader;
+use klamm_util::ordered::singleton;
 
 use crate::error::BackupError;
 use crate::job::Job;
@@ -110,7 +111,7 @@ impl Worker {
             bytes_max: bytes_max as i32,
             ..RawFetchLimits::default()
         };
-        let offsets = [(partition.clone(), (topic_id, offset))].into();
+        let offsets = singleton((partition.clone(), (topic_id, offset)));
         let fetch =
             self.at_leader(partition, async |admin| admin.fetch_raw(offsets, limits).await?.one()).await?;
 

@@ -20,6 +20,7 @@ use klamm_security::jaas::SCRAM_MODULE;
 use klamm_security::stores::Store;
 use klamm_security::tls::Identity;
 use klamm_security::{authority, scram};
+use klamm_util::ordered::CollectOrdered;
 
 use crate::banner;
 
@@ -152,7 +153,8 @@ impl SecureSetup {
             self.write(CA_FILE, &certificate)?;
         }
 
-        self.names = ["localhost", "127.0.0.1", "::1"].map(str::to_owned).into_iter().chain(hosts).collect();
+        self.names =
+            ["localhost", "127.0.0.1", "::1"].map(str::to_owned).into_iter().chain(hosts).collect_ordered();
         self.renew()?;
 
         let stored_password = parse_properties(&self.read(KCAT_FILE)?.unwrap_or_default())?

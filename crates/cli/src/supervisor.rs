@@ -11,6 +11,7 @@ use std::process::{ExitStatus, Stdio};
 use std::task::Poll;
 
 use anyhow::{Context as _, Result};
+use klamm_util::ordered::CollectOrdered;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::AsyncReadExt as _;
 use tokio::process::{Child, ChildStdin, Command};
@@ -96,7 +97,7 @@ impl Node {
             listeners += &format!(",CONTROLLER://{}", self.controller_port.address);
         }
         settings.push((LISTENERS, listeners));
-        settings.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
+        settings.into_iter().map(|(key, value)| (key.to_owned(), value)).collect_ordered()
     }
 }
 

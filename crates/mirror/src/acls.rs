@@ -65,7 +65,7 @@ impl Comparison {
         };
         let selected = originals.iter().filter(|acl| is_selected(acl, clusters, layout));
         comparison.wanted =
-            selected.map(|acl| renamed(acl, clusters)).filter(|acl| !is_detached(acl)).collect();
+            selected.map(|acl| renamed(acl, clusters)).filter(|acl| !is_detached(acl)).collect_ordered();
         comparison.missing = comparison.wanted.difference(&existing).cloned().collect();
 
         // After a reversal, the source lists the ACLs that it once got from the target.
@@ -124,7 +124,7 @@ pub(crate) async fn copy(clusters: &Clusters, layout: &Layout) -> Result<Vec<Fin
 
 async fn describe(admin: &Admin, side: &str) -> Result<Option<BTreeSet<Acl>>, Error> {
     match admin.describe_acls(&AclFilter::default()).await {
-        Ok(acls) => Ok(Some(acls.into_iter().collect())),
+        Ok(acls) => Ok(Some(acls.into_iter().collect_ordered())),
         Err(error)
             if has_code(&error, ErrorCode::SecurityDisabled)
                 || matches!(error, Error::Unsupported { .. }) =>

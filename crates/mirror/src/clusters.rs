@@ -7,6 +7,7 @@ use std::time::UNIX_EPOCH;
 use klamm_client::admin::ConfigKind;
 use klamm_client::{Admin, Bootstrap, Error, Position, TopicPartition};
 use klamm_protocol::error_code::ErrorCode;
+use klamm_util::ordered::CollectOrdered;
 
 use crate::options::Selection;
 
@@ -100,7 +101,7 @@ pub(crate) async fn bounds(
         let end = ends.as_ref().map_err(Error::clone)?.0[partition].clone()?;
         Ok(Bounds { start: start.min(end), end })
     };
-    partitions.iter().map(|partition| (partition.clone(), of(partition))).collect()
+    partitions.iter().map(|partition| (partition.clone(), of(partition))).collect_ordered()
 }
 
 pub(crate) fn has_code(error: &Error, code: ErrorCode) -> bool {

@@ -13,6 +13,7 @@ use klamm_client::admin::AdminResults;
 use klamm_client::wire::{RawFetch, RawFetchLimits};
 use klamm_client::{Admin, Error, TopicPartition};
 use klamm_protocol::records::{MIRRORED_BATCHES_MAX, Scratch};
+use klamm_util::ordered::CollectOrdered;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -123,7 +124,7 @@ impl Copier<'_> {
                 .borrow()
                 .iter()
                 .map(|(name, cursor)| (name.clone(), (cursor.partition.pair.source.id, cursor.position.next)))
-                .collect::<BTreeMap<_, _>>();
+                .collect_ordered::<BTreeMap<_, _>>();
             let limits = RawFetchLimits {
                 wait_ms: FETCH_WAIT_MS,
                 bytes_max: self.fetch_bytes(),
@@ -271,7 +272,7 @@ impl Copier<'_> {
             .map(|(name, batches)| {
                 (name.clone(), (batches.partition.pair.target.epoch(), batches.bytes.clone()))
             })
-            .collect();
+            .collect_ordered();
         let results = self.admins.target.append_mirrored(request, APPEND_WAIT_MS).await;
         for (name, result) in each_result(ready.keys().cloned(), results) {
             let Pending { partition, bytes, end, .. } = &ready[&name];

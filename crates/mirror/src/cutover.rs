@@ -93,7 +93,7 @@ impl<'a> Cutover<'a> {
                 (partition.target.clone(), (copy.epoch(), MirroredDeletion::Before(status.source_start)))
             })
         });
-        target.delete_mirrored(deletions.collect()).await?.all()?;
+        target.delete_mirrored(deletions.collect_ordered()).await?.all()?;
 
         let mut topics = survey.layout.orphans.clone();
         let mut complete = Vec::new();
@@ -335,5 +335,5 @@ fn copies(survey: &Survey) -> Copies {
         let status = survey.partitions[&partition.source];
         (partition.source, (partition.target, Bounds { start: status.target_start, end: status.target_end }))
     });
-    copies.collect()
+    copies.collect_ordered()
 }

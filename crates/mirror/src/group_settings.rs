@@ -6,6 +6,7 @@ use klamm_client::admin::{ConfigChange, ConfigKind, ConfigResource, ConfigSource
 use klamm_client::{Admin, Error};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::topics::OFFSETS_TOPIC;
+use klamm_util::ordered::{CollectOrdered, singleton};
 
 use crate::clusters::{Clusters, Sides, has_code};
 use crate::features::{feature_levels, missing_levels};
@@ -23,8 +24,12 @@ pub(crate) async fn copy(
 ) -> Result<Vec<Finding>, Error> {
     let Sides { source, target } = &clusters.admins;
     // A group can have settings before it exists. Listing them needs Kafka 4.1, and more permissions.
-    let mut resources =
-        BTreeSet::from_iter(source.list_config_resources(ConfigKind::Group).await.unwrap_or_default());
+    let mut resources = source
+        .list_config_resources(ConfigKind::Group)
+        .await
+        .unwrap_or_default()
+        .into_iter()
+        .collect_ordered::<BTreeSet<_>>();
     resources.extend(
         snapshot
             .groups
@@ -73,8 +78,8 @@ pub(crate) async fn copy(
             }
 
             if entry.source == ConfigSource::Group {
-                let change = [(key.clone(), ConfigChange::Set(value))].into();
-                let result = target.alter_configs([(resource.clone(), change)].into()).await?.one();
+                let change = singleton((key.clone(), ConfigChange::Set(value)));
+                let result = target.alter_configs(singleton((resource.clone(), change))).await?.one();
                 findings.extend(result.err().map(|error| {
                     Kind::Groups.about(&resource.name, format!("cannot copy the group's {key}: {error}"))
                 }));

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use futures_util::{StreamExt as _, stream};
 use klamm_client::{Admin, CommittedOffset, Error, ErrorCode, Offsets, TopicPartition};
+use klamm_util::ordered::CollectOrdered;
 
 use crate::clusters::{Bounds, CONCURRENT_ITEMS_MAX, Clusters, now_ms};
 use crate::findings::{Finding, Kind};
@@ -117,7 +118,7 @@ impl Snapshot {
                 offsets
                     .into_iter()
                     .filter_map(|(name, offset)| Some((name, offset.start_offset?.into())))
-                    .collect()
+                    .collect_ordered()
             });
             results.insert(id, starts);
         }
@@ -168,7 +169,7 @@ impl Group {
             target
                 .alter_share_group_offsets(
                     id,
-                    offsets.into_iter().map(|(name, offset)| (name, offset.offset)).collect(),
+                    offsets.into_iter().map(|(name, offset)| (name, offset.offset)).collect_ordered(),
                 )
                 .await
         } else {
@@ -270,7 +271,7 @@ fn changed_offsets(
         // The source's leader epoch can be higher than the target's. Consumers would then wait for it forever.
         is_due.then(|| (target_name.clone(), CommittedOffset { offset, leader_epoch: None, metadata }))
     };
-    source.iter().filter_map(change).collect()
+    source.iter().filter_map(change).collect_ordered()
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use klamm_client::{Admin, CommittedOffset, Error, TopicPartition};
+use klamm_util::ordered::CollectOrdered;
 use serde::{Deserialize, Serialize};
 
 use crate::findings::{Finding, Kind};
@@ -51,7 +52,7 @@ pub(crate) async fn read(target: &Admin) -> Result<Heartbeats, Error> {
     Ok(offsets
         .into_iter()
         .filter_map(|(name, offset)| Some((name, serde_json::from_str(&offset.metadata).ok()?)))
-        .collect())
+        .collect_ordered())
 }
 
 pub(crate) async fn write(target: &Admin, heartbeats: Heartbeats) -> Result<(), Error> {
@@ -60,7 +61,7 @@ pub(crate) async fn write(target: &Admin, heartbeats: Heartbeats) -> Result<(), 
         (name, CommittedOffset { offset: heartbeat.target_end, leader_epoch: None, metadata })
     });
     for chunk in offsets.collect::<Vec<_>>().chunks(PARTITIONS_PER_COMMIT) {
-        target.alter_group_offsets(GROUP, chunk.iter().cloned().collect()).await?.all()?;
+        target.alter_group_offsets(GROUP, chunk.iter().cloned().collect_ordered()).await?.all()?;
     }
     Ok(())
 }
@@ -68,7 +69,7 @@ pub(crate) async fn write(target: &Admin, heartbeats: Heartbeats) -> Result<(), 
 /// Removes the heartbeats of promoted partitions, which would otherwise look like a consumer that falls behind.
 pub(crate) async fn remove(target: &Admin, names: Vec<TopicPartition>) -> Result<(), Error> {
     for chunk in names.chunks(PARTITIONS_PER_COMMIT) {
-        target.delete_group_offsets(GROUP, chunk.iter().cloned().collect()).await?.all()?;
+        target.delete_group_offsets(GROUP, chunk.iter().cloned().collect_ordered()).await?.all()?;
     }
     if read(target).await?.is_empty() {
         target.delete_groups([GROUP]).await?.one()?;

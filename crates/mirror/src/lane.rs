@@ -12,6 +12,7 @@ use klamm_client::admin::Broker;
 use klamm_client::wire::MirroredDeletion;
 use klamm_client::{Admin, Bootstrap, Error, TopicPartition};
 use klamm_protocol::error_code::ErrorCode;
+use klamm_util::ordered::CollectOrdered;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -52,8 +53,9 @@ impl Lane {
 
     /// Replaces the lane's partitions.
     pub(crate) fn assign(&self, partitions: Vec<Partition>) {
-        self.partitions
-            .replace(partitions.into_iter().map(|partition| (partition.source.clone(), partition)).collect());
+        self.partitions.replace(
+            partitions.into_iter().map(|partition| (partition.source.clone(), partition)).collect_ordered(),
+        );
         self.cursors.retries.borrow_mut().retain(|name, _| self.partitions.borrow().contains_key(name));
         for cursor in self.cursors.active.borrow_mut().values_mut() {
             match self.current(&cursor.partition) {
@@ -255,7 +257,7 @@ impl Lane {
             (name.clone(), (partition.pair.target.epoch(), MirroredDeletion::Before(*start)))
         });
         for (name, result) in
-            each_result(due.keys().cloned(), target.delete_mirrored(request.collect()).await)
+            each_result(due.keys().cloned(), target.delete_mirrored(request.collect_ordered()).await)
         {
             let (partition, start) = &due[&name];
             // After a timeout, only a follower is late.

@@ -115,10 +115,10 @@ impl Topic {
                 configs,
                 link,
                 restored_from,
-                notes: value(NOTES_SETTING).split(',').filter_map(Note::parse).collect(),
+                notes: value(NOTES_SETTING).split(',').filter_map(Note::parse).collect_ordered(),
             })
         };
-        Ok(topics.into_iter().map(|topic| (topic.name.clone(), read(topic))).collect())
+        Ok(topics.into_iter().map(|topic| (topic.name.clone(), read(topic))).collect_ordered())
     }
 
     /// Returns the value of a setting.

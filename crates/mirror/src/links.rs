@@ -10,6 +10,7 @@ use klamm_client::admin::{ConfigChange, ConfigKind, ConfigResource};
 use klamm_client::{Admin, Error, TopicPartition};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::mirror_link::{LINK_SETTING, LinkState, MirrorLink, NOTES_SETTING};
+use klamm_util::ordered::{CollectOrdered, singleton};
 use tokio::time::Instant;
 
 use crate::clusters::{has_code, now_ms};
@@ -56,7 +57,7 @@ pub async fn set_link(
     mut changes: Changes,
 ) -> Result<(), Error> {
     changes.insert(LINK_SETTING.to_owned(), ConfigChange::Set(link.to_string()));
-    target.alter_configs([(ConfigResource::new(ConfigKind::Topic, topic), changes)].into()).await?.one()
+    target.alter_configs(singleton((ConfigResource::new(ConfigKind::Topic, topic), changes))).await?.one()
 }
 
 /// Changes the settings of a linked topic.
@@ -66,7 +67,11 @@ pub(crate) async fn alter(target: &Admin, topic: &Topic, changes: Changes) -> Re
 }
 
 pub(crate) fn adding(notes: &[Note]) -> Changes {
-    notes.first().map(|_| (NOTES_SETTING.to_owned(), ConfigChange::Append(join(notes)))).into_iter().collect()
+    notes
+        .first()
+        .map(|_| (NOTES_SETTING.to_owned(), ConfigChange::Append(join(notes))))
+        .into_iter()
+        .collect_ordered()
 }
 
 pub(crate) fn removing(notes: &[Note]) -> Changes {
@@ -74,7 +79,7 @@ pub(crate) fn removing(notes: &[Note]) -> Changes {
         .first()
         .map(|_| (NOTES_SETTING.to_owned(), ConfigChange::Subtract(join(notes))))
         .into_iter()
-        .collect()
+        .collect_ordered()
 }
 
 /// Waits until each partition's leader has applied `state`, in the given epoch. Returns the partitions whose leader has not.
@@ -110,7 +115,7 @@ pub async fn probe_leaders(
         _ => result.is_ok() && !state.is_fenced(),
     };
 
-    let probes = epochs.iter().map(|(name, epoch)| (name.clone(), (*epoch, Bytes::new()))).collect();
+    let probes = epochs.iter().map(|(name, epoch)| (name.clone(), (*epoch, Bytes::new()))).collect_ordered();
     let mut responses = target.append_mirrored(probes, 0).await?.0;
     responses.retain(|_, response| !has_applied(response));
     Ok(responses)

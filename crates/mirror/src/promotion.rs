@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use futures_util::{StreamExt as _, stream};
 use klamm_client::{Admin, Error, TopicPartition};
 use klamm_protocol::mirror_link::{LinkState, MirrorLink};
+use klamm_util::ordered::CollectOrdered;
 use klamm_util::sort::SharedSort;
 
 use crate::clusters::CONCURRENT_ITEMS_MAX;
@@ -234,7 +235,7 @@ impl Standby {
             let clamped = group.offsets.iter().filter_map(|(name, offset)| {
                 ends.get(name).filter(|end| offset.offset > **end).map(|end| (name.clone(), (*end).into()))
             });
-            group.write(&self.target, id, clamped.collect()).await?;
+            group.write(&self.target, id, clamped.collect_ordered()).await?;
         }
         snapshot.failures.first().map_or(Ok(()), |failure| Err(Error::Invalid(failure.to_string())))
     }
@@ -266,7 +267,7 @@ impl Standby {
             let led = topic.partitions.iter().filter(|partition| partition.leader.is_some());
             led.map(|partition| (TopicPartition::new(&topic.name, partition.partition), topic.epoch()))
         });
-        partitions.collect()
+        partitions.collect_ordered()
     }
 
     async fn log_ends(&self, partitions: BTreeMap<TopicPartition, i64>) -> BTreeMap<TopicPartition, i64> {

@@ -14,7 +14,7 @@ use klamm_client::admin::ConfigChange;
 use klamm_client::{Admin, Error, Offsets, TopicPartition};
 use klamm_protocol::mirror_link::{LinkState, MirrorLink, NOTES_SETTING};
 use klamm_protocol::offset_times::{EARLIEST_LOCAL, LATEST_TIERED};
-use klamm_util::ordered::CollectOrdered;
+use klamm_util::ordered::{CollectOrdered, singleton};
 
 use crate::clusters::{Bounds, CONCURRENT_ITEMS_MAX, Clusters, Sides};
 use crate::compare::{Reader, common_end};
@@ -291,7 +291,9 @@ impl TopicPlan {
         }
         let offsets = async |time| {
             target
-                .offsets_for_times(self.truncated().map(|cut| (cut.partition.clone(), time)).collect())
+                .offsets_for_times(
+                    self.truncated().map(|cut| (cut.partition.clone(), time)).collect_ordered(),
+                )
                 .await?
                 .all()
         };
@@ -322,7 +324,7 @@ impl TopicPlan {
             LinkState::Rewinding,
             offsets.clone(),
         );
-        let notes = [(NOTES_SETTING.to_owned(), ConfigChange::Set(join(&self.notes())))].into();
+        let notes = singleton((NOTES_SETTING.to_owned(), ConfigChange::Set(join(&self.notes()))));
         set_link(&admins.target, &copy.name, &link, notes).await.map_err(explain)?;
         if !self.is_current(&admins.target, &link).await? {
             return Ok(false);
@@ -381,7 +383,7 @@ impl TopicPlan {
             .map(|(partition, cut)| {
                 (partition.source, (partition.target, Bounds { start: 0, end: cut.offsets.start }))
             })
-            .collect();
+            .collect_ordered();
         let report = GroupCopier::default().copy(target, &groups.source, &copies, Mode::All).await?;
         let busy = report
             .differing

@@ -9,7 +9,7 @@ use klamm_client::{Admin, Error, NewTopic, TopicPartition};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::mirror_link::{LINK_SETTING, NOTES_SETTING};
 use klamm_protocol::schedule::{ENABLE_SETTING, MARKER_SETTING, is_fixed};
-use klamm_util::ordered::CollectOrdered;
+use klamm_util::ordered::{CollectOrdered, singleton};
 
 use crate::clusters::{CONCURRENT_ITEMS_MAX, Clusters, has_code};
 use crate::findings::{Finding, Kind};
@@ -181,7 +181,8 @@ async fn skipped_records(source: &Admin, topic: &Topic, options: &Options) -> Re
     let names =
         topic.partitions.iter().map(|partition| TopicPartition::new(&topic.name, partition.partition));
     let ends = source.stable_offsets(names.clone().collect()).await?.all()?;
-    let firsts = source.offsets_for_times(names.map(|name| (name, start_ms)).collect()).await?.all()?;
+    let firsts =
+        source.offsets_for_times(names.map(|name| (name, start_ms)).collect_ordered()).await?.all()?;
     let notes = firsts.into_iter().filter_map(|(name, first)| {
         let end = first.map_or(ends[&name], |first| first.offset.min(ends[&name]));
         (end > 0).then_some(Note::Skipped { partition: name.partition, end })
@@ -259,7 +260,7 @@ pub(crate) async fn copy_settings(target: &Admin, pair: &Pair) -> Result<Vec<Fin
     match alter(target, copy, plan.changes.clone()).await {
         Err(error) if is_rejection(&error) => {
             for (key, change) in plan.changes {
-                match alter(target, copy, [(key.clone(), change)].into()).await {
+                match alter(target, copy, singleton((key.clone(), change))).await {
                     Err(_) if key == MARKER_SETTING => {
                         return Err(Error::Invalid(format!(
                             "the target would not deliver its records: {}",

@@ -22,6 +22,7 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::Uuid;
 use klamm_protocol::mirror_link::MirrorLink;
 use klamm_protocol::records::{MIRRORED_BATCHES_MAX, ScannedEntry, Scratch, scan_batches};
+use klamm_util::ordered::singleton;
 
 use crate::batches::stamp_of;
 use crate::clusters::{Sides, has_code};
@@ -45,7 +46,7 @@ pub(crate) async fn truncate(
     let Sides { source, target } = extent(admins, partition).await?;
     let stable_end = async || admins.target.stable_offsets(vec![name.clone()]).await?.one();
     let remove_from = async |offset: i64| {
-        let request = [(name.clone(), (link.epoch, MirroredDeletion::From(offset)))].into();
+        let request = singleton((name.clone(), (link.epoch, MirroredDeletion::From(offset))));
         admins.target.delete_mirrored(request).await?.one()
     };
 
@@ -103,7 +104,7 @@ pub(crate) async fn truncate(
             rewriter.rewrite(&fetched, position).map_err(|error| Error::Invalid(error.to_string()))?;
         admins
             .target
-            .append_mirrored([(name.clone(), (link.epoch, rewritten.bytes.into()))].into(), APPEND_WAIT_MS)
+            .append_mirrored(singleton((name.clone(), (link.epoch, rewritten.bytes.into()))), APPEND_WAIT_MS)
             .await?
             .one()?;
         position = rewritten.position;
@@ -164,7 +165,7 @@ async fn fetch(
 ) -> Result<RawFetch, Error> {
     let limits =
         RawFetchLimits { wait_ms: FETCH_WAIT_MS, bytes_max: FETCH_BYTES, after: None, reads_uncommitted };
-    let fetched = admin.fetch_raw([(name.clone(), (Uuid::ZERO, offset))].into(), limits).await?.one()?;
+    let fetched = admin.fetch_raw(singleton((name.clone(), (Uuid::ZERO, offset))), limits).await?.one()?;
     let has_batch = matches!(scan_batches(&fetched.bytes).next(), Some(Ok(ScannedEntry::Batch(_))));
     if has_batch { Ok(fetched) } else { Err(Error::Invalid(format!("offset {offset} cannot be read yet"))) }
 }

@@ -5,6 +5,7 @@ use klamm_client::wire::RawFetchLimits;
 use klamm_client::{Admin, Error, TopicPartition};
 use klamm_protocol::ids::Uuid;
 use klamm_protocol::records::BatchHeader;
+use klamm_util::ordered::singleton;
 
 use crate::batches::stamp_of;
 use crate::clusters::{Bounds, Sides, bounds, now_ms};
@@ -160,7 +161,7 @@ pub(crate) async fn header_at(
     offset: i64,
 ) -> Result<BatchHeader, Error> {
     let limits = RawFetchLimits { bytes_max: 1, reads_uncommitted: true, ..RawFetchLimits::default() };
-    let fetch = admin.fetch_raw([(partition.clone(), (Uuid::ZERO, offset))].into(), limits).await?.one()?;
+    let fetch = admin.fetch_raw(singleton((partition.clone(), (Uuid::ZERO, offset))), limits).await?.one()?;
     BatchHeader::parse(&fetch.bytes)
         .map_err(|_| Error::Invalid(format!("offset {offset} of {partition} cannot be read yet")))
 }

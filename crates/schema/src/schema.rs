@@ -250,13 +250,7 @@ impl Schema {
         if self.schema_type() == SchemaType::Json {
             check_record_size(json.len(), RECORD_BYTES_MAX)?;
         }
-        Ok(self.encode_value(
-            &json::parse(json)?,
-            json.len(),
-            message,
-            form,
-            avro::has_escaped_number(json),
-        )?)
+        Ok(self.encode_value(&json::parse(json)?, json.len(), message, form)?)
     }
 
     /// Serializes a serde type and returns the payload. `message` has the same meaning as in
@@ -273,7 +267,7 @@ impl Schema {
             return self.encode(&serde_json::to_string(value).map_err(InputError::new)?, message);
         }
         let value = Json::from_serde(value)?;
-        Ok(self.encode_value(&value, value.size_bytes(), message, JsonForm::Readable, false)?)
+        Ok(self.encode_value(&value, value.size_bytes(), message, JsonForm::Readable)?)
     }
 
     fn encode_value(
@@ -282,10 +276,9 @@ impl Schema {
         input_bytes: usize,
         message: Option<&str>,
         form: JsonForm,
-        is_decoder_output: bool,
     ) -> Result<Vec<u8>, InputError> {
         match &self.language {
-            Language::Avro(avro) => avro.encode(value, input_bytes, form, is_decoder_output),
+            Language::Avro(avro) => avro.encode(value, input_bytes, form),
             Language::Json(schema) => schema.encode(value, input_bytes),
             Language::Protobuf(protobuf) => protobuf.encode(value, input_bytes, message),
         }

@@ -106,7 +106,7 @@ fn a_tombstone_reaches_a_key_that_another_partitioner_has_placed() {
     assert_eq!(BTreeSet::from_iter(user.run(r"consume t -o ..end -f %p/%k\n").lines()).len(), 20);
 
     user.run("topic alter t -p 4");
-    user.is_refused("c-1:NULL\n", "produce t -K : -Z NULL", "could miss its key");
+    user.is_refused("c-99:NULL\n", "produce t -K : -Z NULL -X partitioner=murmur2", "could miss its key");
 }
 
 #[test]

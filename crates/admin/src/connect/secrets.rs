@@ -41,6 +41,7 @@ fn hide_in_value(key: &[u8], value: &[u8]) -> Option<String> {
         *value.get_mut("key")? = HIDDEN.into();
     } else {
         let config = config_from_json(value.get("properties")?).ok()?;
+        config.get("connector.class").or(config.get("task.class"))?;
         value["properties"] = json!(Some(hide_secrets(&config)).filter(|shown| *shown != config)?);
     }
     Some(value.to_string())
@@ -104,13 +105,13 @@ mod tests {
 
     #[test]
     fn only_a_connectors_record_with_a_secret_is_changed() {
-        let value = br#"{"properties":{"database.password":"p","tasks.max":"1"}}"#;
-        let shown = r#"{"properties":{"database.password":"[hidden]","tasks.max":"1"}}"#;
+        let value = br#"{"properties":{"connector.class":"c","database.password":"p"}}"#;
+        let shown = r#"{"properties":{"connector.class":"c","database.password":"[hidden]"}}"#;
         assert_eq!(
             [&b"connector-a"[..], b"task-a-0"].map(|key| hide_in_value(key, value).unwrap()),
             [shown; 2]
         );
         assert_eq!(hide_in_value(b"order-1", value), None);
-        assert_eq!(hide_in_value(b"task-1", br#"{"properties":{"owner":"ann"}}"#), None);
+        assert_eq!(hide_in_value(b"task-1", br#"{"properties":{"url":"/?a=1"}}"#), None);
     }
 }

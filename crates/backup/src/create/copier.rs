@@ -10,6 +10,7 @@ use klamm_client::{Position, TopicPartition};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::Uuid;
 use klamm_protocol::records::BatchHeader;
+use klamm_util::ordered::singleton;
 
 use super::cursor::{Cursor, Recount};
 use crate::error::BackupError;
@@ -236,7 +237,7 @@ impl<'a> Copier<'a> {
     async fn blocked_at(&self, offset: i64) -> BackupError {
         let admin = &self.worker.admin;
         let owner = async {
-            let producers = admin.describe_producers([self.name.clone()].into()).await.ok()?.one().ok()?;
+            let producers = admin.describe_producers(singleton(self.name.clone())).await.ok()?.one().ok()?;
             let id = producers
                 .iter()
                 .find(|producer| producer.transaction_start_offset == Some(offset))?

@@ -12,6 +12,7 @@ use klamm_client::{Position, TopicPartition};
 use klamm_mirror::parts::{self, Rewriter, fill_with_markers, stamp_of};
 use klamm_protocol::ids::Uuid;
 use klamm_protocol::records::{BatchHeader, MIRRORED_BATCHES_MAX, Scratch};
+use klamm_util::ordered::singleton;
 
 use super::damage::Damage;
 use super::topics::TopicRestore;
@@ -179,7 +180,7 @@ impl<'a> Appender<'a> {
     async fn append(&self, bytes: Bytes, end: i64) -> Result<(), BackupError> {
         let began = self.job.runtime.mono();
         let size_bytes = bytes.len();
-        let request = [(self.name.clone(), (self.topic.link.epoch, bytes))].into();
+        let request = singleton((self.name.clone(), (self.topic.link.epoch, bytes)));
         self.worker
             .at_leader(self.name, async |admin| admin.append_mirrored(request, APPEND_WAIT_MS).await?.one())
             .await?;

@@ -8,7 +8,7 @@ use klamm_declaration::is_same_value;
 use klamm_mirror::parts::{RETENTION_KEYS, Topic, set_link, translate};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::schedule;
-use klamm_util::ordered::CollectOrdered;
+use klamm_util::ordered::{CollectOrdered, singleton};
 
 use super::topics::TopicRestore;
 use crate::error::BackupError;
@@ -54,7 +54,8 @@ impl TopicRestore<'_> {
             let mut notes = Vec::new();
             let tried = std::mem::take(&mut pending);
             for (key, value) in &tried {
-                if let Some(error) = self.try_setting(admin, &[(key.clone(), value.clone())].into()).await? {
+                if let Some(error) = self.try_setting(admin, &singleton((key.clone(), value.clone()))).await?
+                {
                     notes.push(format!("{key}={value} was not restored: {error}"));
                     pending.insert(key.clone(), value.clone());
                 }

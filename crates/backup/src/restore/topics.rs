@@ -13,6 +13,7 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::mirror_link::{LINK_SETTING, LinkState, MirrorLink, NOTES_SETTING};
 use klamm_protocol::predecessor::Predecessor;
 use klamm_protocol::schedule::{MARKER_SETTING, schedule_topic_of, target_of};
+use klamm_util::ordered::singleton;
 
 use super::options::RestoreOptions;
 use crate::error::BackupError;
@@ -152,7 +153,7 @@ impl<'a> TopicRestore<'a> {
         // The brokers compare these ends with the scheduled records that count as delivered.
         let link = in_state(&self.link, LinkState::Promoted, ends.clone());
         let note = ConfigChange::Set(Predecessor { topic: self.backup.uuid(), ends }.to_note());
-        Ok(set_link(admin, &self.name, &link, [(NOTES_SETTING.to_owned(), note)].into()).await?)
+        Ok(set_link(admin, &self.name, &link, singleton((NOTES_SETTING.to_owned(), note))).await?)
     }
 
     /// Describes what the restored topic would lack.

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use klamm_broker::host::Host;
+use klamm_util::ordered::CollectOrdered;
 use rustix::process::Signal;
 use tokio::time::timeout;
 
@@ -40,7 +41,7 @@ impl<'a> Nodes<'a> {
     pub async fn start_all(&mut self, args: &TestClusterArgs) -> Result<()> {
         let duties = Duties {
             broker_count: self.count(),
-            topics: args.topics.iter().cloned().collect(),
+            topics: args.topics.iter().cloned().collect_ordered(),
             replication_factor: args.embedded_kafka.then_some(args.nodes.into()),
             ..Duties::default()
         };

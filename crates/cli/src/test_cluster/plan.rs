@@ -8,6 +8,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use klamm_broker::config::{LoadedConfig, Sources, test_defaults};
 use klamm_declaration::DeclarationFile;
 use klamm_security::jaas::SCRAM_MODULE;
+use klamm_util::ordered::CollectOrdered;
 use serde::Serialize;
 
 use super::args::TestClusterArgs;
@@ -288,7 +289,7 @@ fn first_address(
 
 fn parse(settings: &[String]) -> Result<Settings> {
     let (merged, _) = Sources { set: settings.to_vec(), ..Sources::default() }.merge()?;
-    Ok(merged.into_iter().map(|(key, setting)| (key, setting.value)).collect())
+    Ok(merged.into_iter().map(|(key, setting)| (key, setting.value)).collect_ordered())
 }
 
 fn render(settings: &Settings) -> Vec<String> {

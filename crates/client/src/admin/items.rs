@@ -3,6 +3,7 @@
 //! The request loop identifies an item by its index, so that the loop is not generic. This type maps between those
 //! indexes and the caller's keys.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 
@@ -45,18 +46,14 @@ impl<K: Ord + Clone, T> Items<K, T> {
         let mut errors = vec![None; indexes.len()];
         let mut values = self.values.lock().ignore_poison();
         for (key, result) in results {
-            if let Ok(position) = indexes.binary_search_by(|index| self.keys[*index].cmp(&key)) {
+            if let Some(position) = find(indexes, &|index| self.keys[index].cmp(&key)) {
                 (values[indexes[position]], errors[position]) = match result {
                     Ok(value) => (Some(value), None),
                     Err(error) => (None, Some(error)),
                 };
             }
         }
-        for (index, error) in indexes.iter().zip(&mut errors) {
-            if error.is_none() && values[*index].is_none() {
-                *error = Some(Error::missing_from_response("an item"));
-            }
-        }
+        fail_missing(indexes, &mut errors, &|index| values[index].is_none());
         errors
     }
 
@@ -72,6 +69,16 @@ impl<K: Ord + Clone, T> Items<K, T> {
             results.insert(self.keys[index].clone(), result);
         }
         AdminResults(results)
+    }
+}
+
+fn find(indexes: &[usize], compare: &dyn Fn(usize) -> Ordering) -> Option<usize> {
+    indexes.binary_search_by(|index| compare(*index)).ok()
+}
+
+fn fail_missing(indexes: &[usize], errors: &mut [Option<Error>], is_missing: &dyn Fn(usize) -> bool) {
+    for (_, error) in indexes.iter().zip(errors).filter(|(index, _)| is_missing(**index)) {
+        error.get_or_insert_with(|| Error::missing_from_response("an item"));
     }
 }
 

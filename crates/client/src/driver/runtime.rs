@@ -5,7 +5,7 @@
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
-use std::task::{Context, Wake, Waker};
+use std::task::{Context, Poll, Wake, Waker};
 use std::time::{Duration, Instant, SystemTime};
 
 pub use futures_util::future::BoxFuture;
@@ -77,11 +77,24 @@ pub trait Runtime: Send + Sync + 'static {
 impl dyn Runtime {
     /// Awaits `work` and returns its output, or returns `None` if `deadline` passes first.
     pub async fn timeout_at<T>(&self, deadline: MonoMs, work: impl Future<Output = T>) -> Option<T> {
-        tokio::select! {
-            biased;
-            result = work => Some(result),
-            () = async { self.sleep_until(deadline).await } => None,
-        }
+        let mut work = std::pin::pin!(work);
+        let mut timer = None;
+        let poll = |context: &mut Context<'_>| match work.as_mut().poll(context) {
+            Poll::Ready(output) => Poll::Ready(Some(output)),
+            Poll::Pending if self.has_passed(deadline, &mut timer, context) => Poll::Ready(None),
+            Poll::Pending => Poll::Pending,
+        };
+        std::future::poll_fn(poll).await
+    }
+
+    /// The timer starts only when the work has to wait.
+    fn has_passed(
+        &self,
+        deadline: MonoMs,
+        timer: &mut Option<BoxFuture<'static, ()>>,
+        context: &mut Context<'_>,
+    ) -> bool {
+        timer.get_or_insert_with(|| self.sleep_until(deadline)).as_mut().poll(context).is_ready()
     }
 
     /// Returns the time that is `duration` from now.

@@ -145,7 +145,7 @@ impl Printer {
     pub(super) fn check_skipping(&self, error: &Error) -> Result<()> {
         anyhow::ensure!(
             !self.stops_at_unreadable,
-            "{error}; the group keeps this record, so check the format, or give the record up with --skip-unreadable"
+            "{error}; check the format, or give the record up with --skip-unreadable; until then a consumer group stays at it, and a share group delivers it again up to its limit of attempts"
         );
         Ok(())
     }

@@ -7,8 +7,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::Result;
+use klamm_admin::ranges::start_of_last;
 use klamm_client::{
-    ConsumedRecord, Consumer, Error, Event, Partitions, Position, Properties, Records, TopicPartition,
+    Admin, ConsumedRecord, Consumer, Error, Event, Partitions, Position, Properties, Records, TopicPartition,
 };
 use klamm_util::ordered::CollectOrdered;
 use tokio::time::Instant;
@@ -16,7 +17,6 @@ use tokio::time::Instant;
 use super::args::Consume;
 use super::printer::{Printer, RecordOutcome};
 use crate::support::exit::usage_error;
-use crate::support::ranges::start_of_last;
 use crate::support::session::{Selection, Session, partitions_of, with_flags};
 use crate::support::spec::OffsetSpec;
 
@@ -36,6 +36,10 @@ struct Reader {
     unfinished: Partitions,
     has_initial_positions: bool,
     reads_committed: bool,
+    /// Finds the end offsets behind open transactions. Unless the user has chosen an isolation level, `--exit` must not
+    /// leave out the records that follow one.
+    end_finder: Option<Admin>,
+    has_reported_transaction: bool,
     /// The number of offsets between start and end, summed over the partitions for which both are known.
     total_count: u64,
 }
@@ -58,7 +62,10 @@ pub(super) async fn run(mut args: Consume, defaults: Properties, session: &mut S
     }
     args.exit |= args.offset.is_some_and(|range| range.to.is_some());
 
+    let waits_for_transactions = args.exit && args.isolation_level.is_none();
     let mut reader = Reader {
+        end_finder: if waits_for_transactions { Some(session.admin().await?) } else { None },
+        has_reported_transaction: false,
         printer: Printer::new(&args, &properties, session).await?,
         consumer: Consumer::builder(&properties).connect().await?,
         args,
@@ -194,7 +201,16 @@ impl Reader {
             if let Ok(event) = tokio::time::timeout_at(until, self.consumer.next()).await {
                 return event;
             }
-            self.consumer.admin().offsets(self.consumer.assignment(), Position::End).await?.all()?;
+            let readable =
+                self.consumer.admin().offsets(self.consumer.assignment(), Position::End).await?.all()?;
+            let is_blocked = |partition: &&TopicPartition| readable.get(partition) < self.ends.get(partition);
+            if let Some(partition) = self.end_finder.as_ref().and(self.unfinished.iter().find(is_blocked))
+                && !std::mem::replace(&mut self.has_reported_transaction, true)
+            {
+                tracing::warn!(
+                    "waiting for an open transaction in {partition}; to stop before it, add --isolation-level read_committed"
+                );
+            }
             if deadline.is_some() {
                 return Ok(None);
             }
@@ -221,19 +237,23 @@ impl Reader {
 
         let mut starts = None;
         if let Some(from) = from {
-            let offsets = self.resolve(from, &first_assigned).await?;
+            let offsets = self.resolve(&self.consumer.admin(), from, &first_assigned).await?;
             for (topic_partition, offset) in &offsets {
                 self.consumer.seek(topic_partition, Position::Offset(*offset))?;
             }
             starts = Some(offsets);
         } else if self.args.exit && self.args.from_beginning && self.args.group.is_none() {
-            starts = Some(self.resolve(OffsetSpec::At(Position::Beginning), &first_assigned).await?);
+            starts = Some(
+                self.resolve(&self.consumer.admin(), OffsetSpec::At(Position::Beginning), &first_assigned)
+                    .await?,
+            );
         }
 
         self.ends.extend(first_assigned.iter().map(|topic_partition| (topic_partition.clone(), i64::MAX)));
         if self.args.exit {
             let to = self.args.offset.and_then(|range| range.to).unwrap_or(OffsetSpec::At(Position::End));
-            let ends = self.resolve(to, &first_assigned).await?;
+            let admin = self.end_finder.clone().unwrap_or_else(|| self.consumer.admin());
+            let ends = self.resolve(&admin, to, &first_assigned).await?;
             self.ends.extend(ends);
             assigned.iter().try_for_each(|topic_partition| {
                 self.consumer.end_at(topic_partition, self.ends[topic_partition])
@@ -255,15 +275,15 @@ impl Reader {
 
     async fn resolve(
         &self,
+        admin: &Admin,
         spec: OffsetSpec,
         partitions: &Partitions,
     ) -> Result<BTreeMap<TopicPartition, i64>, Error> {
-        let admin = self.consumer.admin();
         match spec {
             OffsetSpec::BeforeEnd(count) => {
-                start_of_last(&admin, partitions, count, self.reads_committed).await
+                start_of_last(admin, partitions, count, self.reads_committed).await
             }
-            _ => spec.resolve(&admin, partitions).await,
+            _ => spec.resolve(admin, partitions).await,
         }
     }
 

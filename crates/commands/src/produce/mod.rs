@@ -2,7 +2,7 @@
 
 mod input;
 mod records;
-mod target;
+mod settings;
 
 use std::collections::VecDeque;
 use std::io::{IsTerminal, Write};
@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use klamm_admin::format::{Format, RecordFields};
+use klamm_admin::keys::{KeyFormat, Miss, StoredKeys};
 use klamm_admin::records::RecordPart;
 use klamm_client::{
     Admin, Delivery, Error, ErrorCode, Producer, Properties, Record, RecordMetadata, Transaction,
@@ -21,7 +22,7 @@ use klamm_util::text::{Encoding, UTF_8};
 pub(crate) use self::input::read_ahead;
 use self::input::{READ_BYTES, Text};
 use self::records::{Records, Shape};
-use self::target::{Retention, Settings, StoredKeys};
+use self::settings::{Retention, Settings};
 use crate::scheduled::{Timing, require_schedule};
 use crate::support::advice;
 use crate::support::exit::{Interrupted, interruption, usage_error};
@@ -231,6 +232,8 @@ pub(crate) async fn run(args: Produce, session: &mut Session) -> Result<()> {
         format,
         cell_separator,
         has_keyed_lines: args.key_separator.is_some(),
+        has_json_keys: encoders.iter().any(|encoder| !encoder.is_for_values()),
+        is_text,
         skipped_lines: args.skip,
     };
     let is_interactive = args.files.is_empty() && std::io::stdin().is_terminal();
@@ -311,7 +314,7 @@ impl Topic {
             && has_keys
             && settings.is_compacted().unwrap_or(may_have_tombstones)
         {
-            keys = Some(StoredKeys::fetch(admin, description).await);
+            keys = Some(StoredKeys::fetch(admin, description, may_have_tombstones).await);
         }
         Self {
             partition_count: description.map(|description| description.partitions.len() as i32),
@@ -380,13 +383,20 @@ impl InputSender<'_> {
         let mut input = Vec::new();
         let mut is_eof = false;
         while !is_eof {
+            let mut may_end_record = false;
             tokio::select! {
                 biased;
                 settled = self.await_oldest(), if !self.in_flight.is_empty() => settled?,
                 chunk = chunks.recv() => {
                     let chunk = chunk.transpose().with_context(|| self.describe_position((file, records.line)))?;
                     is_eof = chunk.is_none();
-                    input.extend(chunk.unwrap_or_default());
+                    let chunk = chunk.unwrap_or_default();
+                    // Parsing a long line again for each of its chunks would take quadratic time.
+                    may_end_record = is_eof
+                        || self.shape.format.line_end().is_none()
+                        || input.ends_with(b"\r")
+                        || memchr::memchr2(b'\n', b'\r', &chunk).is_some();
+                    input.extend(chunk);
                 }
             }
             self.collect_finished().await?;
@@ -402,8 +412,10 @@ impl InputSender<'_> {
             }
 
             let mut rest = &input[..];
-            while let Some((record, count)) =
-                records.read(rest, is_eof).with_context(|| self.describe_position((file, records.line)))?
+            while may_end_record
+                && let Some((record, count)) = records
+                    .read(rest, is_eof)
+                    .with_context(|| self.describe_position((file, records.line)))?
             {
                 if let Some(record) = record {
                     let line = records.line;
@@ -450,13 +462,12 @@ impl InputSender<'_> {
         }
         let mut partition = partition.or(fields.partition).filter(|index| *index != -1);
         if let Some((stored, key)) = self.topic.keys.as_ref().zip(fields.key.as_deref()) {
-            let is_tombstone = fields.value.is_none();
-            if is_tombstone && self.args.sources.key_schema_id.is_none() && !self.numbers.has(RecordPart::Key)
-            {
-                stored.check_encoding(key, self.encoders.iter().any(|encoder| !encoder.is_for_values()))?;
+            if fields.value.is_none() {
+                self.check_tombstone(stored, key, partition.is_some())?;
             }
-            if partition.is_none() && !self.topic.has_chosen_partitioner {
-                partition = stored.partition(key, is_tombstone)?;
+            // A tombstone goes where its key is, whatever partitioner the user has chosen.
+            if fields.value.is_none() || !self.topic.has_chosen_partitioner {
+                partition = partition.or_else(|| stored.partition(key));
             }
         }
 
@@ -475,6 +486,28 @@ impl InputSender<'_> {
             Sink::Plain(producer) => Ok(producer.enqueue(record).await?),
             Sink::Transaction(transaction) => Ok(transaction.enqueue(record).await?),
         }
+    }
+
+    fn check_tombstone(&self, stored: &StoredKeys, key: &[u8], has_partition: bool) -> Result<()> {
+        let format = match self.encoders.iter().any(|encoder| !encoder.is_for_values()) {
+            true => KeyFormat::Schema,
+            false if self.numbers.has(RecordPart::Key) => KeyFormat::Number,
+            false => KeyFormat::AsGiven,
+        };
+        let Err(miss) = stored.check_tombstone(key, format) else { return Ok(()) };
+
+        let advice = match miss {
+            Miss::Schema(_) if self.args.sources.key_schema_id.is_some() && has_partition => return Ok(()),
+            Miss::Schema(_) => "name the key's schema with --key-schema-id, and its partition with -p",
+            _ if has_partition => return Ok(()),
+            Miss::Unreadable(_) if self.topic.has_chosen_partitioner => return Ok(()),
+            Miss::Unreadable(_) => "name its partitioner with -X partitioner=NAME, or its partition with -p",
+            Miss::Partition => {
+                "find it with klamm consume -o ..end -f '%p %k\\n', and name each of its partitions with -p"
+            }
+            Miss::Format => "correct --key-format, or name its partition with -p if the key is right",
+        };
+        bail!("this tombstone could miss its key, because {miss}; {advice}")
     }
 
     async fn collect_finished(&mut self) -> Result<()> {

@@ -2,6 +2,8 @@
 //!
 //! **Invariant:** a line that may be a title or a header becomes a record only if `--skip` says where the records begin.
 
+use std::borrow::Cow;
+
 use klamm_admin::format::csv::RowReader;
 use klamm_admin::format::{Format, ReadError, RecordFields};
 
@@ -18,8 +20,11 @@ const COLUMNS: [(&str, char); 7] = [
 /// The columns of the console's export, whose cells are changed for spreadsheets.
 const EXPORT_LETTERS: &str = "tpoTksh";
 const CELL_SEPARATORS: [u8; 3] = *b",;\t";
+/// Files that were joined keep theirs.
+const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 /// No line of a title or a header is longer.
 const HEADING_BYTES_MAX: usize = 64 << 10;
+const HEADING_LINES_MAX: usize = 10;
 
 /// The reason why a line is not sent.
 #[derive(Debug, thiserror::Error)]
@@ -38,7 +43,7 @@ pub(super) enum ShapeError {
         "this row may be a title or a header; leave out such lines with --skip LINES, or add --skip 0 if it is a record"
     )]
     MayBeHeading,
-    #[error("this is a header; add --csv to read the file as a table, or --skip 0 if it is a record")]
+    #[error("the input has a header; add --csv to read it as a table, or --skip 0 if all lines are records")]
     Header,
     #[error("a cell is quoted; add --csv to remove such quotes, or keep them with -f '%k{}%s\\n' instead of -K", .0.escape_ascii())]
     QuotedCell(u8),
@@ -53,6 +58,8 @@ pub(super) struct Shape {
     pub(super) cell_separator: Option<u8>,
     /// Set with `-K`.
     pub(super) has_keyed_lines: bool,
+    pub(super) has_json_keys: bool,
+    pub(super) is_text: bool,
     pub(super) skips_blank_lines: bool,
     pub(super) skipped_lines: Option<u64>,
 }
@@ -79,6 +86,10 @@ impl<'s> Records<'s> {
 
     /// Reads from the start of `input`, or returns `None` if that is incomplete. Call [`Self::advance`] after each item.
     pub(super) fn read<'a>(&mut self, input: &'a [u8], is_eof: bool) -> Result<Option<Item<'a>>, ShapeError> {
+        if self.shape.is_text && input.starts_with(BYTE_ORDER_MARK) {
+            return Ok(Some((None, BYTE_ORDER_MARK.len())));
+        }
+
         let is_skipped = self.line <= self.shape.skipped_lines.unwrap_or(0);
         if is_skipped || !self.has_records && self.rows.is_some() {
             match first_line(input, is_eof, self.rows.is_some()) {
@@ -95,6 +106,9 @@ impl<'s> Records<'s> {
     }
 
     pub(super) fn advance(&mut self, item: &[u8]) {
+        if item == BYTE_ORDER_MARK {
+            return;
+        }
         let is_row = self.rows.is_some() && self.has_records;
         self.line += if is_row { memchr::memchr_iter(b'\n', item).count().max(1) as u64 } else { 1 };
     }
@@ -105,7 +119,16 @@ impl<'s> Records<'s> {
         let line = line.trim_ascii_end();
         let (separator, letters) = match (line, header_of(line, own_separator)) {
             (_, Some((_, letters))) if letters == EXPORT_LETTERS => return Err(ShapeError::Export),
-            _ if is_skipped || line.is_empty() => return Ok(true),
+            // Skipping such a header would swap the columns.
+            (_, Some(header))
+                if is_skipped && self.rows.is_some() && is_reordered(&header.1, &self.shape.format) =>
+            {
+                header
+            }
+            _ if is_skipped || line.is_empty() => {
+                self.header = Some(line.to_vec()).filter(|_| is_skipped).or(self.header.take());
+                return Ok(true);
+            }
             _ if self.shape.skipped_lines == Some(0) => return Ok(false),
             // Excel's way to name the separator.
             ([b's', b'e', b'p', b'=', separator], _) => (*separator, self.shape.format.letters().collect()),
@@ -167,20 +190,43 @@ impl<'s> Records<'s> {
             return Ok(Some((Some(record), size)));
         };
         let is_table = CELL_SEPARATORS.contains(&separator);
-        let is_quoted = |cell: &[u8]| {
-            cell.starts_with(b"\"")
-                && (self.is_named_table || serde_json::from_slice::<String>(cell).is_err())
+        // A value in quotes may be a JSON string.
+        let is_quoted = |cell: &Option<Cow<'_, [u8]>>, may_be_json: bool| {
+            cell.as_ref().is_some_and(|cell| {
+                cell.starts_with(b"\"") && !(may_be_json && serde_json::from_slice::<String>(cell).is_ok())
+            })
         };
-        if is_table && [&record.key, &record.value].into_iter().flatten().any(|cell| is_quoted(cell)) {
+        if is_table
+            && (is_quoted(&record.key, self.shape.has_json_keys)
+                || is_quoted(&record.value, !self.is_named_table))
+        {
             return Err(ShapeError::QuotedCell(separator));
         }
 
         if !self.has_records && self.shape.skipped_lines.is_none() {
-            let is_header =
-                is_table && header_of(line.trim_ascii_end(), separator).is_some_and(|(_, all)| all.len() > 1);
-            match (is_header, size < input.len()) {
-                (true, true) => return Err(ShapeError::Header),
-                (true, false) if !is_eof => return Ok(None),
+            let is_header = |line: &[u8]| {
+                line.starts_with(b"sep=")
+                    || header_of(line, separator).is_some_and(|(_, letters)| letters.len() > 1)
+            };
+            let start = &input[..input.len().min(HEADING_BYTES_MAX)];
+            let lines = Vec::from_iter(
+                start.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()).take(HEADING_LINES_MAX),
+            );
+            let cells = |line: &[u8]| {
+                Vec::from_iter(
+                    String::from_utf8_lossy(line).splitn(2, char::from(separator)).map(str::to_owned),
+                )
+            };
+            match lines[..] {
+                [only] if is_table && is_header(only) && !is_eof => return Ok(None),
+                [_, _, ..] if is_table && lines.iter().any(|line| is_header(line)) => {
+                    return Err(ShapeError::Header);
+                }
+                [first, next, ..]
+                    if is_table && self.is_named_table && !is_record(&cells(first), &cells(next)) =>
+                {
+                    return Err(ShapeError::MayBeHeading);
+                }
                 _ => {}
             }
             if let Some(other) = b"\t;,:|=".iter().find(|other| line.contains(other))
@@ -191,6 +237,10 @@ impl<'s> Records<'s> {
         }
         Ok(Some((Some(record), size)))
     }
+}
+
+fn is_reordered(letters: &str, format: &Format) -> bool {
+    !format.letters().eq(letters.chars()) && format.letters().all(|letter| letters.contains(letter))
 }
 
 /// Returns the first line with its end. In a table, that can be a carriage return.
@@ -217,8 +267,8 @@ fn header_of(line: &[u8], own_separator: u8) -> Option<(u8, String)> {
     })
 }
 
-/// Returns whether the first row is evidently data: it fills the same columns as the next, and one of them has JSON in
-/// both, or a number after the same text.
+/// Returns whether the first row is evidently data: it has no gap or mere word above a number, and one column has JSON in
+/// both rows, or a number after the same text.
 fn is_record(row: &[String], next: &[String]) -> bool {
     let start = |cell: &'_ String| {
         let end = cell.find(|character: char| character.is_ascii_digit() || "{[".contains(character))?;
@@ -227,6 +277,8 @@ fn is_record(row: &[String], next: &[String]) -> bool {
     let pairs = || row.iter().zip(next);
     row.len() == next.len()
         && pairs().all(|(cell, below)| !cell.is_empty() || below.is_empty())
+        && pairs()
+            .all(|(cell, below)| start(cell).is_some() || start(below).is_none_or(|text| !text.is_empty()))
         && pairs().any(|(cell, below)| start(cell).is_some() && start(cell) == start(below))
 }
 
@@ -240,12 +292,16 @@ mod tests {
             format: Format::lines(Some(","), false),
             cell_separator: is_csv.then_some(b','),
             has_keyed_lines: true,
+            has_json_keys: false,
+            is_text: true,
             skips_blank_lines: true,
             skipped_lines,
         };
         let mut records = Records::new(&shape, false);
         let (mut found, mut start) = (String::new(), 0);
-        for end in (0..text.len()).step_by(chunk_bytes).chain([text.len()]) {
+        for end in
+            (0..text.len()).step_by(chunk_bytes).filter(|end| text.is_char_boundary(*end)).chain([text.len()])
+        {
             while let Some(item) = records.read(&text.as_bytes()[start..end], end == text.len()).transpose() {
                 let (record, size) = match item {
                     Ok(item) => item,
@@ -270,6 +326,7 @@ mod tests {
         for (text, skipped_lines) in [
             ("c1,tea\nc2,cake", None),
             ("\r\nKey,Value,,\r\n\"c1\",\"tea\",,\r\n,,,\r\nKey,Value,,\r\nc2,cake,,\r\n\r\n", None),
+            ("id,item\nc1,tea\n\u{feff}id,item\nc2,cake\n", Some(1)),
             ("sep=,\rc1,tea\rc2,cake\r", None),
             ("Orders of \"May,\r\nkey,value\r\nc1,tea\r\nc2,cake\r\n", Some(1)),
         ] {
@@ -281,6 +338,11 @@ mod tests {
                 );
             }
         }
+        assert!(read("value,key\ntea,c1\n", true, Some(1), 1).contains("other columns"));
+        assert!(
+            read("Orders of May,\nkey,value\n", false, None, 100)
+                .starts_with("line 1: the input has a header")
+        );
         assert_eq!(read("key,value\nann,tea\n", true, Some(0), 1), "key=value ann=tea ");
     }
 
@@ -290,6 +352,9 @@ mod tests {
             ("Orders of May,\nkey,value\nc1,tea\n", true, "--skip"),
             ("2026 orders,\n1,tea\n", true, "--skip"),
             ("Exported,2026-05-01\ncustomer,item\n", true, "--skip"),
+            ("Exported,2026-05-01\n1,19.99\n", true, "--skip"),
+            ("sep=,\nc1,tea\n", false, "--csv"),
+            ("\"c1\",\"tea\"\n", false, "--csv"),
             ("col1,col2\nc1,tea\n", true, "--skip"),
             ("name,city\nann,Rome\n", true, "--skip"),
             ("value,key\ntea,c1\n", true, r"-f '%s,%k\n'"),

@@ -19,7 +19,7 @@ use futures_util::future::OptionFuture;
 use klamm_client::admin::{ConfigKind, ConfigResource};
 use klamm_client::{Admin, Partitions, Position, Producer, Properties, Record, Records, TopicPartition};
 use klamm_protocol::schedule::{is_delivery_header, is_timing_header};
-use klamm_util::ordered::CollectOrdered;
+use klamm_util::ordered::{CollectOrdered, singleton};
 
 use self::letter::{Fate, Letter, Originals};
 use crate::support::exit::{Interrupted, interruption};
@@ -196,7 +196,7 @@ impl Redrive {
         range: &mut Range<i64>,
     ) -> Result<Vec<Letter>> {
         let mut fetched =
-            admin.fetch([(name.clone(), (range.clone(), FETCH_BYTES))].into(), false).await?.one()?;
+            admin.fetch(singleton((name.clone(), (range.clone(), FETCH_BYTES))), false).await?.one()?;
         let records: Vec<Records> = fetched.by_ref().collect::<Result<_, _>>()?;
         range.start = fetched.next_offset();
         Ok(records.iter().flatten().filter_map(|record| Letter::parse(&record, &self.group)).collect())
@@ -327,7 +327,7 @@ impl Sender<'_> {
 
     async fn save(&self, name: &TopicPartition, next: i64) -> Result<()> {
         let group = self.args.progress_group();
-        let saved = self.admin.alter_share_group_offsets(&group, [(name.clone(), next)].into()).await;
+        let saved = self.admin.alter_share_group_offsets(&group, singleton((name.clone(), next))).await;
         saved
             .and_then(|results| results.one())
             .with_context(|| format!("cannot save the progress in the group {group}"))

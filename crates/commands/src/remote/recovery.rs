@@ -24,6 +24,7 @@ use klamm_protocol::ids::{TopicId, Uuid};
 use klamm_protocol::mirror_link::NOTES_SETTING;
 use klamm_protocol::topics::RESTORE_FROM_SETTING;
 use klamm_tiering::Folder;
+use klamm_util::ordered::{CollectOrdered, singleton};
 
 pub(crate) use self::for_backup::ArchivedTopic;
 use self::placeholder::Placeholder;
@@ -246,7 +247,8 @@ impl Recovery {
     async fn hand_over(&self, job: &Job, topic: Option<Folder>) -> Result<()> {
         let source = &job.source.folder;
         let holder = job.source.heir().unwrap_or(source);
-        let inherited = BTreeSet::from_iter(job.partitions.iter().flat_map(|plan| &plan.inherited));
+        let inherited =
+            job.partitions.iter().flat_map(|plan| &plan.inherited).collect_ordered::<BTreeSet<_>>();
         for folder in inherited.into_iter().chain([source]) {
             let mut handover = self.archive.handover_of(folder).await?;
             if handover.heir.as_ref().is_none_or(|heir| heir == holder) {
@@ -319,7 +321,7 @@ impl Recovery {
         ]);
         Ok(self
             .admin
-            .alter_configs(BTreeMap::from([(ConfigResource::new(ConfigKind::Topic, &job.name), change)]))
+            .alter_configs(singleton((ConfigResource::new(ConfigKind::Topic, &job.name), change)))
             .await?
             .one()?)
     }

@@ -9,6 +9,7 @@ use klamm_archive::Archive;
 use klamm_client::Admin;
 use klamm_tiering::PartitionId;
 use klamm_tiering::documents::{Handover, Marker};
+use klamm_util::ordered::CollectOrdered;
 
 use super::catalog::tiered_partitions;
 use super::check::compare;
@@ -95,7 +96,8 @@ pub(super) async fn run(args: TakeOver, open: StoreOpener, session: &mut Session
 
 /// Returns the handovers that give this cluster's topics the objects back that a restore elsewhere has taken over.
 async fn lost_folders(admin: &Admin, archive: &Archive) -> Result<Vec<Handover>> {
-    let topics = BTreeSet::from_iter(tiered_partitions(admin).await?.values().map(PartitionId::folder));
+    let topics =
+        tiered_partitions(admin).await?.values().map(PartitionId::folder).collect_ordered::<BTreeSet<_>>();
     let handovers = archive.handovers().await?;
     let mut reclaimed = Vec::new();
     for lost in handovers.iter().filter(|handover| {

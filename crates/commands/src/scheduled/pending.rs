@@ -12,6 +12,7 @@ use klamm_protocol::ids::Offset;
 use klamm_protocol::schedule::{
     CURSOR_HEADER, Cursor, DueKey, Step, UnknownStep, due_ms, schedule_topic_of, target_of,
 };
+use klamm_util::ordered::singleton;
 
 use super::{format_time, require_schedule};
 use crate::support::report::row;
@@ -145,7 +146,7 @@ async fn scan(
 ) -> Result<()> {
     while !offsets.is_empty() {
         let mut fetched = admin
-            .fetch([(name.clone(), (offsets.clone(), FETCH_BYTES))].into(), reads_committed)
+            .fetch(singleton((name.clone(), (offsets.clone(), FETCH_BYTES))), reads_committed)
             .await?
             .one()?;
         for records in &mut fetched {

@@ -10,7 +10,6 @@ pub(crate) mod name_filters;
 pub(crate) mod numbers;
 pub(crate) mod offsets_file;
 pub(crate) mod progress;
-pub(crate) mod ranges;
 pub(crate) mod report;
 pub(crate) mod schemas;
 pub(crate) mod session;

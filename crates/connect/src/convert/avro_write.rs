@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use klamm_protocol::varint;
+use klamm_util::ordered::CollectOrdered;
 use serde_json::{Map, Value as Json, json};
 
 use super::error::{ConvertError, ConvertResult};
@@ -85,7 +86,7 @@ impl<'a> Definitions<'a> {
 
     /// A valid name stays as it is. Any other is adjusted, and gets underscores appended until it is unique.
     fn fields(&mut self, fields: &'a [Field]) -> Vec<Json> {
-        let mut taken: BTreeSet<String> = fields.iter().map(|field| field.name.clone()).collect();
+        let mut taken: BTreeSet<String> = fields.iter().map(|field| field.name.clone()).collect_ordered();
         let define = |field: &'a Field| {
             let mut name = avro_name(&field.name);
             if name == field.name {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 
+use klamm_util::ordered::CollectOrdered;
 use klamm_util::sync::Poison as _;
 use serde_json::{Value as Json, json};
 use tracing::level_filters::LevelFilter;
@@ -27,7 +28,7 @@ impl Loggers {
     pub fn new(initial: &Targets, apply: Box<dyn Fn(Targets) + Send + Sync>) -> Self {
         let root = (ROOT, initial.default_level().unwrap_or(LevelFilter::OFF));
         let levels = initial.iter().chain([root]).map(|(name, level)| (name.to_owned(), (level, None)));
-        Self { levels: Mutex::new(levels.collect()), apply }
+        Self { levels: Mutex::new(levels.collect_ordered()), apply }
     }
 
     pub(super) fn list(&self) -> ApiResult {

@@ -2,6 +2,7 @@
 
 use klamm_client::{ErrorCode, Offsets, Partitions, TopicPartition};
 use klamm_http::lenient::from_object;
+use klamm_util::ordered::CollectOrdered;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value as Json, json};
 
@@ -160,7 +161,7 @@ async fn alter_sink(
     let altered: Offsets = changes
         .iter()
         .filter_map(|(partition, offset)| Some((partition.clone(), (*offset)?.into())))
-        .collect();
+        .collect_ordered();
     if !altered.is_empty() {
         match admin.alter_group_offsets(group, altered).await.and_then(|results| results.all()) {
             Err(error) if error.code() == Some(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION) => {
@@ -174,7 +175,7 @@ async fn alter_sink(
         .iter()
         .filter(|(_, offset)| offset.is_none())
         .map(|(partition, _)| partition.clone())
-        .collect();
+        .collect_ordered();
     if !deleted.is_empty()
         && let Err(error) = admin.delete_group_offsets(group, deleted).await.and_then(|results| results.all())
         && !matches!(
@@ -212,7 +213,7 @@ fn non_negative<'a, D: Deserializer<'a>>(field: D) -> Result<i64, D::Error> {
 async fn sink_offsets(worker: &Shared, sink: &dyn Sink, group: &str) -> ApiResult<PartitionOffsets> {
     let committed = worker.cluster.admin.group_offsets([group]).await?.one()?;
     let mut offsets: PartitionOffsets =
-        committed.into_iter().map(|(partition, commit)| (partition, commit.offset)).collect();
+        committed.into_iter().map(|(partition, commit)| (partition, commit.offset)).collect_ordered();
     offsets.extend(sink.stored_offsets().await?);
     Ok(offsets)
 }

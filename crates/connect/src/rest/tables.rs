@@ -1,5 +1,6 @@
 //! The handlers that list a source's tables, and that request or decline their repair. Java's worker has none of them.
 
+use klamm_util::ordered::CollectOrdered;
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
 
@@ -63,7 +64,7 @@ pub async fn request(worker: &Shared, name: &str, action: TableAction, body: &Js
             .iter()
             .filter(|table| action == TableAction::Accept && tables.contains(&table.name));
         let accepted =
-            accepted.filter_map(|table| Some((table.name.clone(), table.reason.clone()?))).collect();
+            accepted.filter_map(|table| Some((table.name.clone(), table.reason.clone()?))).collect_ordered();
         // Bridging a gap already does what the action asks for.
         let tables = if is_about_gap { Some(Vec::new()) } else { (!selection.all).then(|| tables.clone()) };
         requests.push(TableRequest {

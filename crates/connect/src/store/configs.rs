@@ -10,6 +10,7 @@ use std::sync::Arc;
 use klamm_http::lenient::{from_object, or_default};
 use klamm_protocol::ids::{ProducerEpoch, ProducerId};
 use klamm_protocol::records::BatchBuilder;
+use klamm_util::ordered::CollectOrdered;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value as Json, json};
 use tokio::sync::watch;
@@ -212,7 +213,7 @@ impl Configs {
             let target = state.and_then(TargetState::parse).unwrap_or(TargetState::Running);
             connectors.insert(
                 name.to_owned(),
-                StoredConnector { config: config.collect(), revision: entry.offset, target },
+                StoredConnector { config: config.collect_ordered(), revision: entry.offset, target },
             );
         }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use klamm_client::{Bootstrap, Producer, Record, Transaction, TransactionalProducer, partition_of};
+use klamm_util::ordered::CollectOrdered;
 use serde_json::{Value as Json, json};
 
 use super::configs::{Change, ConfigStore};
@@ -94,7 +95,7 @@ impl OffsetStore {
             let (owner, owner_partition, name) = serde_json::from_str::<(String, Json, String)>(key).ok()?;
             (owner == connector && owner_partition == *partition).then(|| (name, entry.value.clone()))
         });
-        Ok(entries.collect())
+        Ok(entries.collect_ordered())
     }
 
     /// Returns all of a connector's source partitions, with their offsets.

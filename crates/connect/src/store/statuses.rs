@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use klamm_client::{Producer, Record};
 use klamm_http::lenient::{from_object, or_default};
+use klamm_util::ordered::CollectOrdered;
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
 
@@ -49,7 +50,7 @@ impl StatusStore {
             let status: Status = from_object(&entry.value).unwrap_or_default();
             Some((StatusKey::parse(key)?, status))
         });
-        Ok(statuses.collect())
+        Ok(statuses.collect_ordered())
     }
 
     /// Writes statuses. `None` deletes one.

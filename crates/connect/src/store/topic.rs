@@ -5,6 +5,7 @@ use std::sync::Arc;
 use klamm_client::admin::{ConfigKind, ConfigResource, TopicDescription};
 use klamm_client::runtime::Runtime;
 use klamm_client::{Admin, Bootstrap, ErrorCode, NewTopic};
+use klamm_util::ordered::CollectOrdered;
 
 use crate::error::{TaskError, TaskResult};
 use crate::settings::Config;
@@ -59,7 +60,7 @@ impl Cluster {
     pub async fn configs(&self, topic: &str) -> TaskResult<Config> {
         let configs =
             self.admin.describe_configs([ConfigResource::new(ConfigKind::Topic, topic)]).await?.one()?;
-        Ok(configs.into_iter().filter_map(|(key, entry)| Some((key, entry.value?))).collect())
+        Ok(configs.into_iter().filter_map(|(key, entry)| Some((key, entry.value?))).collect_ordered())
     }
 
     /// Creates a topic, unless another client has just done so.

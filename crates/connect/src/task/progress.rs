@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use klamm_admin::connect::WARNING_PREFIX;
+use klamm_util::ordered::CollectOrdered;
 use klamm_util::sync::Poison as _;
 use tokio::sync::{Notify, watch};
 
@@ -131,7 +132,7 @@ impl Progress {
         }
 
         self.changed.notify_one();
-        let previous = BTreeSet::from_iter(previous);
+        let previous = previous.into_iter().collect_ordered::<BTreeSet<_>>();
         warnings.iter().filter(|warning| !previous.contains(*warning)).cloned().collect()
     }
 

@@ -12,6 +12,7 @@ use klamm_client::{
     TopicPartition,
 };
 use klamm_schema::{KEY_SCHEMA_ID_HEADER, VALUE_SCHEMA_ID_HEADER};
+use klamm_util::ordered::{CollectOrdered, singleton};
 use regex::Regex;
 
 use super::connector::{PartitionOffsets, Sink, SinkPosition, SinkPositions};
@@ -214,7 +215,7 @@ impl Reader<'_> {
                     tracing::warn!("{partition} has been truncated; resuming from offset {offset}");
                     self.start(
                         consumer,
-                        [(partition, SinkPosition { offset, topic_id: None, landmark: None })].into(),
+                        singleton((partition, SinkPosition { offset, topic_id: None, landmark: None })),
                     )
                     .await?;
                 }
@@ -236,7 +237,7 @@ impl Reader<'_> {
     /// Checks all positions, because one of them is no longer in its log.
     async fn reopen(&mut self, consumer: &mut Consumer) -> TaskResult<()> {
         self.commit(consumer).await;
-        let partitions = self.written.keys().cloned().collect();
+        let partitions = self.written.keys().cloned().collect_ordered();
         self.open(consumer, &partitions).await
     }
 
@@ -335,7 +336,7 @@ impl Reader<'_> {
         let offsets = self.confirmed.iter().map(|(partition, offset)| {
             (partition.clone(), CommittedOffset { metadata: COMMIT_METADATA.to_owned(), ..(*offset).into() })
         });
-        match consumer.commit_offsets(offsets.collect()).await {
+        match consumer.commit_offsets(offsets.collect_ordered()).await {
             Ok(()) => self.confirmed.clear(),
             Err(error) => {
                 tracing::warn!(
@@ -447,7 +448,7 @@ impl Reader<'_> {
                 false => originals[start..end]
                     .iter()
                     .map(|record| (record.topic_partition().clone(), record.offset() + 1))
-                    .collect(),
+                    .collect_ordered(),
             };
 
             match self.write(&records[start..end], offsets.clone()).await {

@@ -1,6 +1,7 @@
 //! The `topic.creation.*` settings of KIP-158, which say how to create the topics that a source writes to.
 
 use klamm_client::NewTopic;
+use klamm_util::ordered::CollectOrdered;
 
 use crate::settings::{Config, Pattern, Settings};
 
@@ -72,7 +73,7 @@ impl Template {
         let replication_factor = count("replication.factor", default.replication_factor);
 
         let configs = settings.all_within("").into_iter().filter(|(key, _)| !GROUP_KEYS.contains(key));
-        let configs = configs.map(|(key, value)| (key.to_owned(), value.trim().to_owned())).collect();
+        let configs = configs.map(|(key, value)| (key.to_owned(), value.trim().to_owned())).collect_ordered();
         Self { partitions, replication_factor, configs }
     }
 }

@@ -6,6 +6,7 @@ use klamm_client::runtime::Runtime;
 use klamm_client::{Bootstrap, Properties};
 use klamm_http::PortSettings;
 use klamm_protocol::address::split_host_port;
+use klamm_util::ordered::CollectOrdered;
 
 use crate::convert::{Converter, HeaderConverter};
 use crate::settings::{Config, Problem, Providers, Secrets, Settings, check_topic_name};
@@ -196,7 +197,7 @@ fn port_settings(settings: &Settings<'_>) -> PortSettings {
     let properties = PortSettings::KEYS
         .iter()
         .filter_map(|key| Some(((*key).to_owned(), settings.verbatim(key)?.to_owned())));
-    PortSettings::from_properties(&properties.collect())
+    PortSettings::from_properties(&properties.collect_ordered())
         .map_err(|error| settings.problem("listeners", error))
         .unwrap_or_default()
 }
@@ -239,7 +240,7 @@ fn defaults(settings: &Settings<'_>, config: &Config, runtime: &Arc<dyn Runtime>
         .iter()
         .filter(|(key, _)| is_default(key))
         .map(|(key, value)| (key.clone(), value.clone()))
-        .collect();
+        .collect_ordered();
 
     for client in ["producer", "consumer", "admin"] {
         for (key, value) in settings.all_within(&format!("{client}.")) {

@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use klamm_util::ordered::CollectOrdered;
 use tokio::sync::{Notify, watch};
 
 use super::plan::task_count;
@@ -38,7 +39,7 @@ pub async fn run(worker: &Arc<Shared>) {
         worker.roster.send_replace(Arc::new(Roster {
             slots: current_slots,
             configs: current_configs,
-            tasks: listed.collect(),
+            tasks: listed.collect_ordered(),
         }));
 
         tokio::select! {

@@ -17,6 +17,7 @@ use std::time::Duration;
 use klamm_admin::records::{Decoder, Problem, RecordPart};
 use klamm_client::admin::Fetched;
 use klamm_client::{Admin, ConsumedRecord, Error, TopicPartition};
+use klamm_util::sort::SharedSort;
 use tokio::time::Instant;
 
 use super::display::cell_text;
@@ -141,7 +142,7 @@ impl Search<'_> {
             let mut lagging: Vec<_> = cursors.iter_mut().filter(may_have_better).collect();
 
             if !lagging.is_empty() && !self.is_budget_spent(&result) {
-                lagging.sort_by_key(|cursor| cursor.time.map(order));
+                lagging.shared_sort_by_key(|cursor| cursor.time.map(order));
                 self.step(lagging, &mut result).await?;
             } else if let Some((_, index)) = best {
                 result.hits.extend(cursors[index].hits.pop_front());

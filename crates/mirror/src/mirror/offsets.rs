@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 use klamm_client::Error;
+use klamm_util::ordered::CollectOrdered;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{INTERVAL, Mirror, POLL_INTERVAL};
@@ -114,6 +115,6 @@ impl Mirror {
             });
             Some((partition.source, (partition.target, bounds??)))
         };
-        self.shared.layout().mirroring().flat_map(Pair::partitions).filter_map(copy).collect()
+        self.shared.layout().mirroring().flat_map(Pair::partitions).filter_map(copy).collect_ordered()
     }
 }

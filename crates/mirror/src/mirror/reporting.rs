@@ -123,6 +123,6 @@ impl Mirror {
             });
             Some((partition.target, heartbeat?))
         };
-        shared.layout().mirroring().flat_map(Pair::partitions).filter_map(heartbeat).collect()
+        shared.layout().mirroring().flat_map(Pair::partitions).filter_map(heartbeat).collect_ordered()
     }
 }

@@ -3,7 +3,7 @@
 //! Every value adds to the output, and the output size is limited. That also bounds the work, even for values
 //! that occupy no input bytes.
 
-use super::logical::{LogicalType, escape_all, looks_like_number};
+use super::logical::{LogicalType, is_padded_in_json, looks_typed, sign_byte};
 use super::types::{Avro, Kind, Record, Type, TypeIndex};
 use crate::error::{InputError, PathContext};
 use crate::json::{Quoted, java_float, push};
@@ -124,18 +124,21 @@ impl Decoder<'_> {
     }
 
     fn bytes(&mut self, expected: &Type, bytes: &[u8]) -> Result<(), InputError> {
-        let text = match (self.form == JsonForm::Readable).then(|| expected.logical_type()).flatten() {
+        let mut text = match (self.form == JsonForm::Readable).then(|| expected.logical_type()).flatten() {
             Some(logical) => logical.print_bytes(bytes)?,
             None => bytes.iter().copied().map(char::from).collect(),
         };
         if self.form == JsonForm::Standard
-            && looks_like_number(&text)
             && matches!(expected.logical_type(), Some(LogicalType::Decimal { .. }))
+            && if matches!(expected.kind, Kind::Fixed(_)) {
+                looks_typed(bytes)
+            } else {
+                is_padded_in_json(bytes)
+            }
         {
-            push(&mut self.out, format_args!("\"{}\"", escape_all(&text)));
-        } else {
-            push(&mut self.out, Quoted(&text));
+            text.insert(0, sign_byte(bytes).into());
         }
+        push(&mut self.out, Quoted(&text));
         Ok(())
     }
 }

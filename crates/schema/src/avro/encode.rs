@@ -1,6 +1,6 @@
 //! Encodes JSON as Avro binary. Schema defaults are validated by encoding them.
 
-use super::logical::{LogicalType, looks_like_number};
+use super::logical::{LogicalType, is_padded_in_json, looks_typed};
 use super::types::{Avro, Kind, Record, Type, TypeIndex, split_name};
 use crate::error::{InputError, PathContext, fail};
 use crate::json::{Json, Object};
@@ -12,23 +12,15 @@ use crate::wire::put_zigzag;
 
 impl Avro {
     /// Encodes `value`. The limits are derived from `input_bytes`, the size of the value as text.
-    /// `is_decoder_output` is true if the decoder produced the text, and false if a person typed it.
     pub(crate) fn encode(
         &self,
         value: &Json,
         input_bytes: usize,
         form: JsonForm,
-        is_decoder_output: bool,
     ) -> Result<Vec<u8>, InputError> {
         let budget = &mut Budget::for_input(input_bytes);
-        let mut encoder = Encoder {
-            avro: self,
-            form,
-            is_decoder_output,
-            out: Vec::new(),
-            bytes_max: record_bytes_max(input_bytes),
-            budget,
-        };
+        let mut encoder =
+            Encoder { avro: self, form, out: Vec::new(), bytes_max: record_bytes_max(input_bytes), budget };
         if self.is_bare_bytes() {
             return encoder.bytes(&self.types[self.root], value, Origin::Record);
         }
@@ -45,7 +37,6 @@ impl Avro {
         let mut encoder = Encoder {
             avro: self,
             form: JsonForm::Standard,
-            is_decoder_output: false,
             out: Vec::new(),
             bytes_max: RECORD_BYTES_MAX,
             budget,
@@ -69,7 +60,6 @@ enum Origin {
 struct Encoder<'a> {
     avro: &'a Avro,
     form: JsonForm,
-    is_decoder_output: bool,
     out: Vec<u8>,
     bytes_max: usize,
     budget: &'a mut Budget,
@@ -149,11 +139,11 @@ impl Encoder<'_> {
             (Some(LogicalType::Decimal { precision, scale }), Json::Number(text)) => {
                 self.decimal(expected, text, precision, scale)
             }
-            (Some(LogicalType::Decimal { precision, scale }), Json::String(text))
-                if is_readable
-                    || !self.is_decoder_output && is_decimal_literal(expected, text, precision) =>
-            {
-                self.decimal(expected, text, precision, scale)
+            (Some(LogicalType::Decimal { precision, scale }), Json::String(text)) => {
+                match raw_decimal(expected, text).filter(|_| !is_readable) {
+                    Some(bytes) => Ok(bytes),
+                    None => self.decimal(expected, text, precision, scale),
+                }
             }
             (Some(LogicalType::Uuid), Json::String(text)) if is_readable || text.chars().count() != 16 => {
                 logical::parse_uuid(text)
@@ -259,11 +249,13 @@ impl Encoder<'_> {
 
         // Branches that accept the value as it is are tried before branches that would convert it.
         let avro = self.avro;
-        let bare = [Fit::Exact, Fit::Converted, Fit::RoundedToFloat].into_iter().flat_map(|wanted| {
-            let positions = (0..branches.len())
-                .filter(move |position| fit(&avro.types[branches[*position]], value) == wanted);
-            positions.map(|position| (position, value))
-        });
+        let bare = [Fit::Exact, Fit::Converted, Fit::RoundedToDouble, Fit::RoundedToFloat]
+            .into_iter()
+            .flat_map(|wanted| {
+                let positions = (0..branches.len())
+                    .filter(move |position| fit(&avro.types[branches[*position]], value) == wanted);
+                positions.map(|position| (position, value))
+            });
 
         let mut closest_error: Option<InputError> = None;
         let candidates = named.filter(|_| !is_bare).into_iter().chain(bare).chain(named.filter(|_| is_bare));
@@ -335,18 +327,28 @@ impl Encoder<'_> {
 enum Fit {
     Exact,
     Converted,
+    RoundedToDouble,
     RoundedToFloat,
 }
 
 fn fit(expected: &Type, value: &Json) -> Fit {
+    /// No double needs more to be printed.
+    const DOUBLE_DIGITS_MAX: usize = 17;
+    let digit_count = |text: &str| {
+        let digits = text.split(['e', 'E']).next().unwrap_or_default().replace(['-', '.'], "");
+        digits.trim_matches('0').len()
+    };
     let is_rounded_integer =
         |text: &str, rounded: f64| text.parse::<i128>().is_ok_and(|exact| exact != rounded as i128);
     match (&expected.kind, value) {
         (Kind::Fixed(size), Json::String(text)) if *size as usize != text.chars().count() => Fit::Converted,
         (Kind::Int | Kind::Long, Json::String(_))
         | (Kind::Bytes | Kind::Fixed(_), Json::Number(_) | Json::Array(_)) => Fit::Converted,
-        (Kind::Double, Json::Number(text)) if is_rounded_integer(text, text.parse().unwrap_or(0.0)) => {
-            Fit::Converted
+        (Kind::Double, Json::Number(text))
+            if is_rounded_integer(text, text.parse().unwrap_or(0.0))
+                || digit_count(text) > DOUBLE_DIGITS_MAX =>
+        {
+            Fit::RoundedToDouble
         }
         (Kind::Float, Json::Number(text)) => {
             // A float holds a number such as 0.1 if it prints as that number.
@@ -381,17 +383,14 @@ fn float<Float: std::str::FromStr + Copy + Into<f64>>(
     number.ok_or_else(|| type_mismatch(expected, value))
 }
 
-/// Returns whether a string for a decimal should be parsed as a number instead of as raw bytes.
-///
-/// In the standard form a decimal is a string of bytes, but users type `"12"` and `"19.99"`.
-fn is_decimal_literal(expected: &Type, text: &str, precision: u32) -> bool {
-    let size_matches = !matches!(expected.kind, Kind::Fixed(size) if size as usize != text.len());
-    let fits = || {
-        logical::print_decimal(text.as_bytes(), 0).is_some_and(|digits| digits.len() <= precision as usize)
-    };
-    let looks_typed = text.bytes().all(|byte| matches!(byte, b' '..=b'~'))
-        && text.contains(|character: char| character.is_ascii_digit());
-    looks_like_number(text) || looks_typed && !(size_matches && fits())
+/// Returns the bytes of a decimal in the standard form, or `None` if `text` is meant as a number, as `"12"` is.
+fn raw_decimal(expected: &Type, text: &str) -> Option<Vec<u8>> {
+    let mut bytes = latin1(text).ok().filter(|bytes| !bytes.is_empty() && !looks_typed(bytes))?;
+    let has_own_size = matches!(expected.kind, Kind::Fixed(size) if size as usize == bytes.len());
+    if !has_own_size && is_padded_in_json(&bytes) {
+        bytes.remove(0);
+    }
+    Some(bytes)
 }
 
 fn latin1(text: &str) -> Result<Vec<u8>, InputError> {

@@ -59,24 +59,25 @@ impl Type {
     }
 }
 
-/// Returns whether a person would mean a number by this text, however it is spelt.
-pub(super) fn looks_like_number(text: &str) -> bool {
-    text.bytes().any(|byte| byte.is_ascii_digit())
-        && text.bytes().all(|byte| byte.is_ascii_digit() || b"+-.,eE _'$%".contains(&byte))
+/// Returns whether a person could have typed these bytes, as Latin-1. No typed text begins with `ÿ`.
+pub(super) fn looks_typed(bytes: &[u8]) -> bool {
+    bytes.first().is_some_and(|first| *first != 0xff)
+        && bytes.iter().all(|byte| matches!(byte, b'\t' | b'\n' | b'\r' | b' '..=b'~' | 0xa0..))
 }
 
-/// Escapes all of a decimal's raw bytes, if they look like a number. Nobody types such escapes, so they show the encoder
-/// that Klamm has printed the record, and that its strings are raw bytes.
-pub(super) fn escape_all(text: &str) -> String {
-    text.bytes().map(|byte| format!("\\u{byte:04x}")).collect()
+/// Returns the byte that can precede a decimal's bytes without changing its value.
+pub(super) fn sign_byte(bytes: &[u8]) -> u8 {
+    if bytes.first().is_some_and(|first| *first >= 0x80) { 0xff } else { 0 }
 }
 
-/// Returns whether a document has an escaped digit or point, which [`escape_all`] has then written.
-pub(crate) fn has_escaped_number(json: &str) -> bool {
-    let mut escapes = json.split('\\').skip(1).map(str::as_bytes);
-    escapes.any(|escape| {
-        matches!(escape, [b'u', b'0', b'0', b'3', b'0'..=b'9', ..] | [b'u', b'0', b'0', b'2', b'e', ..])
-    })
+/// Returns whether a decimal's bytes look typed once their redundant sign bytes are left out.
+///
+/// The standard form gives those one more sign byte, so that `"12"` can always mean the number. Unlike an escape, that
+/// survives any JSON tool.
+pub(super) fn is_padded_in_json(bytes: &[u8]) -> bool {
+    let sign = sign_byte(bytes);
+    let rest = &bytes[bytes.iter().take_while(|byte| **byte == sign).count()..];
+    looks_typed(rest) && sign_byte(rest) == sign
 }
 
 impl LogicalType {

@@ -11,7 +11,6 @@ mod print;
 mod tags;
 mod types;
 
-pub(crate) use logical::has_escaped_number;
 pub(crate) use print::Form;
 pub(crate) use tags::visit_entities;
 pub(crate) use types::Avro;

@@ -64,6 +64,19 @@ fn avro_logical_types_are_encoded_from_text_in_both_forms_and_decoded_to_text_in
     assert_eq!(avro("price").decode(&from_hex("04 07cf")), Ok(record("'\\u0007Ï'")));
 }
 
+proptest::proptest! {
+    #[test]
+    fn a_decimal_keeps_its_bytes_through_any_json_tool(bytes in "[\\x00\\x01\\n12.a£\\xff]{1,4}") {
+        let bytes = Vec::from_iter(bytes.chars().map(|character| character as u8));
+        let mut cases = vec![("wide price", [&[2 * bytes.len() as u8], &bytes[..]].concat())];
+        cases.extend((bytes.len() == 4).then_some(("fixed price", bytes)));
+        for (name, payload) in cases {
+            let json: serde_json::Value = serde_json::from_str(&avro(name).decode(&payload).unwrap()).unwrap();
+            assert_eq!(avro(name).encode(&json.to_string(), None), Ok(payload));
+        }
+    }
+}
+
 #[test]
 fn a_value_that_cannot_be_stored_faithfully_is_rejected() {
     let table = "
@@ -71,6 +84,9 @@ fn a_value_that_cannot_be_stored_faithfully_is_rejected() {
         price | 12345678.9 | precision 9
         price | '19,99' | not a decimal number
         price | '1,5' | not a decimal number
+        wide price | '12 EUR' | not a decimal number
+        wide price | '£12' | not a decimal number
+        price | '' | not a decimal number
         float | 1e60 | too large for a float
         date | '2026-01-31T12:00:00' | a date such as
         optional date | '31.01.2026' | a date such as

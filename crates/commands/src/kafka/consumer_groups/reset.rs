@@ -143,7 +143,7 @@ async fn selected(options: &Options, admin: &Admin) -> Result<Partitions> {
     let named = selections.iter().flat_map(|selection| {
         selection.partitions.iter().map(|number| TopicPartition::new(&selection.topic, *number))
     });
-    let named = Partitions::from_iter(named);
+    let named = named.into_iter().collect_ordered::<Partitions>();
     let existing = crate::support::moves::current(admin, &named).await?;
     let missing = joined(named.iter().filter(|topic_partition| !existing.contains_key(topic_partition)), ",");
     ensure!(missing.is_empty(), "The partitions \"{missing}\" do not exist");

@@ -8,6 +8,7 @@ use klamm_client::admin::{ConfigKind, ConfigResource};
 use klamm_protocol::ids::TopicId;
 use klamm_protocol::topics::RESTORE_FROM_SETTING;
 use klamm_tiering::{Folder, PartitionCatalog};
+use klamm_util::ordered::CollectOrdered;
 
 use super::placeholder::Placeholder;
 use super::{Job, Recovery};
@@ -18,7 +19,7 @@ use crate::remote::sources::Source;
 impl Recovery {
     /// Adds the topics that the options select, and returns their number.
     pub(in crate::remote) async fn add_requested(&mut self) -> Result<usize> {
-        let mut requested = BTreeSet::from_iter(self.args.topics.clone());
+        let mut requested = self.args.topics.clone().into_iter().collect_ordered::<BTreeSet<_>>();
         let live = self.sources.values().filter(|source| {
             self.args.all && self.is_selected(source) && !source.is_deleted() && !self.is_superseded(source)
         });
@@ -173,7 +174,8 @@ impl Recovery {
         id: TopicId,
         catalogs: &[Arc<PartitionCatalog>],
     ) {
-        let inherited = BTreeSet::from_iter(catalogs.iter().flat_map(|catalog| catalog.inherited()));
+        let inherited =
+            catalogs.iter().flat_map(|catalog| catalog.inherited()).collect_ordered::<BTreeSet<_>>();
         let is_empty =
             |source: &Source| !source.has_offsets && !source.is_deleted() && self.sources.contains_key(&id);
         candidates.retain(|source| {

@@ -10,6 +10,7 @@ use klamm_backup::{Manifest, TopicBackup};
 use klamm_mirror::NameFilter;
 use klamm_protocol::predecessor::Lineage;
 use klamm_tiering::Folder;
+use klamm_util::ordered::CollectOrdered;
 
 use super::Recovery;
 use crate::remote::plan::{self, PartitionPlan};
@@ -34,7 +35,7 @@ impl Recovery {
     ) -> Result<Vec<ArchivedTopic>> {
         let names = self.sources.values().map(|source| &*source.folder.topic);
         let mut topics = Vec::new();
-        for name in BTreeSet::from_iter(names.filter(|name| selected.contains(name))) {
+        for name in names.filter(|name| selected.contains(name)).collect_ordered::<BTreeSet<_>>() {
             for source in self.sources_for(backup, name) {
                 // The backup alone is enough for a topic that has archived nothing.
                 if source.has_offsets || !backup.topics.contains_key(name) {

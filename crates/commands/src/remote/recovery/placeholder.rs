@@ -11,6 +11,7 @@ use klamm_declaration::own_settings;
 use klamm_mirror::parts::{Topic, in_state, set_link, wait_for_leaders};
 use klamm_protocol::ids::Uuid;
 use klamm_protocol::mirror_link::{LinkState, MirrorLink, RESTORE_PREFIX};
+use klamm_util::ordered::CollectOrdered;
 
 /// A topic that has never had a record.
 pub(super) struct Placeholder(Topic);
@@ -48,9 +49,12 @@ impl Placeholder {
         );
 
         set_link(admin, name, &link, BTreeMap::new()).await?;
-        let late =
-            wait_for_leaders(admin, self.partitions().map(|name| (name, link.epoch)).collect(), link.state)
-                .await;
+        let late = wait_for_leaders(
+            admin,
+            self.partitions().map(|name| (name, link.epoch)).collect_ordered(),
+            link.state,
+        )
+        .await;
         ensure!(late.is_empty(), "{} has no leader that responds; run the command again", late[0]);
         if !self.is_empty(admin).await? {
             set_link(admin, name, &in_state(&link, LinkState::Promoted, Vec::new()), BTreeMap::new()).await?;

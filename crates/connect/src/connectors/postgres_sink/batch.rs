@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use klamm_client::{Partitions, TopicPartition};
-use klamm_util::ordered::CollectOrdered;
+use klamm_util::ordered::{CollectOrdered, singleton};
 use serde_json::json;
 
 use super::catalog::{BEGIN, DDL_LOCK, NO_TIMEOUT, OWN_COMMENT, Table};
@@ -247,7 +247,7 @@ impl<'a> Batch<'a> {
         let pair = (topic.clone(), table.full_name.clone());
         if table.exists() && !self.state.tables.contains(&pair) {
             TABLES
-                .add(self.connection, &self.options.group, topic, &[table.full_name.clone()].into())
+                .add(self.connection, &self.options.group, topic, &singleton(table.full_name.clone()))
                 .await?;
             self.state.tables.insert(pair);
         }
@@ -357,7 +357,7 @@ impl<'a> Batch<'a> {
         if !new.is_empty() {
             FIELDS.add(self.connection, group, topic, &new).await?;
             let notes = FIELDS.read(self.connection, group, &[topic]).await?;
-            *history = notes.iter().filter_map(|(_, text)| serde_json::from_str(text).ok()).collect();
+            *history = notes.iter().filter_map(|(_, text)| serde_json::from_str(text).ok()).collect_ordered();
         }
 
         let (_, target) = &mut self.targets[self.current.expect("a target has been selected")];

@@ -120,15 +120,17 @@ impl PostgresSink {
         self.state.expected.extend(stored.clone());
 
         let topics: Vec<&str> = partitions.iter().map(|partition| &*partition.topic).collect();
-        let mut ids = BTreeMap::from_iter(TOPIC_ID.read(connection, group, &topics).await?);
-        let landmarks = BTreeMap::from_iter(LANDMARK.read(connection, group, &topics).await?);
+        let mut ids =
+            TOPIC_ID.read(connection, group, &topics).await?.into_iter().collect_ordered::<BTreeMap<_, _>>();
+        let landmarks =
+            LANDMARK.read(connection, group, &topics).await?.into_iter().collect_ordered::<BTreeMap<_, _>>();
         let positions = stored.into_iter().map(|(partition, offset)| {
             let topic_id = ids.remove(&partition);
             let fields = landmarks.get(&partition).and_then(|text| text.split_once(' '));
             let landmark = fields.and_then(|(offset, time)| offset.parse().ok().zip(time.parse().ok()));
             (partition, SinkPosition { offset, topic_id, landmark })
         });
-        Ok(Some(positions.collect()))
+        Ok(Some(positions.collect_ordered()))
     }
 
     async fn store_positions(&mut self, positions: &SinkPositions) -> TaskResult<()> {
@@ -241,7 +243,7 @@ impl PostgresSink {
 }
 
 fn topics_of(offsets: &PartitionOffsets) -> BTreeSet<Arc<str>> {
-    offsets.keys().map(|partition| partition.topic.clone()).collect()
+    offsets.keys().map(|partition| partition.topic.clone()).collect_ordered()
 }
 
 impl Sink for PostgresSink {
@@ -340,8 +342,10 @@ impl Sink for PostgresSink {
         Box::pin(async move {
             let moves: Vec<Move<'_>> =
                 changes.iter().map(|(partition, offset)| (partition, None, *offset)).collect();
-            let ids =
-                BTreeMap::from_iter(changes.iter().map(|(partition, _)| (partition.clone(), String::new())));
+            let ids = changes
+                .iter()
+                .map(|(partition, _)| (partition.clone(), String::new()))
+                .collect_ordered::<BTreeMap<_, _>>();
 
             let mut connection = self.connect_with_offsets().await?;
             connection.execute("begin").await?;

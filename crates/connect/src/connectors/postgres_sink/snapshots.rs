@@ -15,6 +15,7 @@ use std::sync::Arc;
 
 use klamm_client::{Position, TopicPartition};
 use klamm_protocol::time::MonoMs;
+use klamm_util::ordered::CollectOrdered;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -158,7 +159,7 @@ impl Coverages {
         let parsed = notes.iter().filter_map(|(partition, text)| {
             Some((partition.partition, serde_json::from_str::<Coverage>(text).ok()?))
         });
-        Ok(Self(parsed.filter(|(_, coverage)| coverage.id == id).collect()))
+        Ok(Self(parsed.filter(|(_, coverage)| coverage.id == id).collect_ordered()))
     }
 
     /// Returns a partition's coverage if keys are being noted, and if it ends at `offset`.

@@ -1,6 +1,7 @@
 //! Writes Debezium's vectors and shapes as PostgreSQL's text. This module is pure.
 
 use crate::data::{Schema, Value, java_text};
+use klamm_util::sort::SharedSort;
 
 pub fn number_list(items: &[Value]) -> String {
     items.iter().map(number_text).collect::<Vec<_>>().join(",")
@@ -36,7 +37,7 @@ pub fn built_in_shape(schema: Option<&Schema>, value: &Value) -> Option<String> 
 pub fn sparse_vector(fields: &[Value]) -> Option<String> {
     let [Value::Int(dimensions), Value::Map(entries)] = fields else { return None };
     let mut entries: Vec<_> = entries.iter().collect();
-    entries.sort_by_key(|(index, _)| if let Value::Int(index) = index { *index } else { 0 });
+    entries.shared_sort_by_key(|(index, _)| if let Value::Int(index) = index { *index } else { 0 });
     let entries = entries.iter().map(|(index, item)| format!("{}:{}", number_text(index), number_text(item)));
     Some(format!("{{{}}}/{dimensions}", entries.collect::<Vec<_>>().join(",")))
 }

@@ -72,7 +72,9 @@ impl FieldType {
     pub fn all_of(change: &Change<'_>) -> BTreeSet<Self> {
         let inputs =
             change.inputs().filter(|input| input.schema.is_some() && input.column.len() <= NAME_BYTES_MAX);
-        inputs.filter_map(|input| Some(Self::new(change, &input.column, &field_type(input)?))).collect()
+        inputs
+            .filter_map(|input| Some(Self::new(change, &input.column, &field_type(input)?)))
+            .collect_ordered()
     }
 
     fn new(change: &Change<'_>, column: &str, type_name: &str) -> Self {

@@ -8,6 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use klamm_util::ordered::CollectOrdered;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -248,7 +249,7 @@ impl Ledger {
     pub fn take_changes(&mut self) -> SourceState {
         let changed = std::mem::take(&mut self.changed);
         let mut changes: SourceState =
-            changed.iter().map(|name| (name.clone(), json!(self.entries.get(name)))).collect();
+            changed.iter().map(|name| (name.clone(), json!(self.entries.get(name)))).collect_ordered();
         if self.summary != self.stored_summary {
             self.stored_summary = self.summary.clone();
             changes.insert(SUMMARY_KEY.to_owned(), json!(self.summary));

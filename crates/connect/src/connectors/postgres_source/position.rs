@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use klamm_http::lenient::{from_object, or_default};
+use klamm_util::ordered::CollectOrdered;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value as Json, json};
 
@@ -187,7 +188,9 @@ impl Position {
             lineage,
             ledger_id: offset.klamm_ledger.map(|id| id as u32),
             has_unfinished_tables: offset.klamm_unfinished,
-            tables: offset.klamm_tables.map(|text| text.split_whitespace().map(str::to_owned).collect()),
+            tables: offset
+                .klamm_tables
+                .map(|text| text.split_whitespace().map(str::to_owned).collect_ordered()),
         })
     }
 

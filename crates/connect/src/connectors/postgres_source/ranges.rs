@@ -4,6 +4,7 @@
 
 use klamm_client::TopicPartition;
 use klamm_protocol::offset_times::LATEST;
+use klamm_util::ordered::CollectOrdered;
 
 use super::inventory::TableInfo;
 use super::ledger::Job;
@@ -147,7 +148,7 @@ async fn end_of(cluster: &Cluster, topic: &str) -> TaskResult<Option<TopicEnd>> 
     let Some(description) = cluster.describe(topic).await? else { return Ok(None) };
     let partitions =
         (0..description.partitions.len() as i32).map(|index| (TopicPartition::new(topic, index), LATEST));
-    let ends = cluster.admin.offsets_for_times(partitions.collect()).await?.all()?;
+    let ends = cluster.admin.offsets_for_times(partitions.collect_ordered()).await?.all()?;
 
     let offsets: Option<Vec<i64>> = ends.into_values().map(|end| Some(end?.offset)).collect();
     let offsets = offsets.ok_or_else(|| TaskError::transient(format!("a leader of {topic} is changing")))?;

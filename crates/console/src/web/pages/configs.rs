@@ -198,7 +198,7 @@ pub(super) async fn change(
     } else {
         (ConfigChange::Set(value.to_owned()), display(Some(value)))
     };
-    let changes = BTreeMap::from([(resource.clone(), singleton((key.to_owned(), change)))]);
+    let changes: BTreeMap<_, _> = singleton((resource.clone(), singleton((key.to_owned(), change))));
     context
         .admin
         .dry_run()

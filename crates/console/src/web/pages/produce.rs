@@ -5,7 +5,10 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
+use klamm_admin::connect::value_without_secrets;
+use klamm_admin::keys::{KeyFormat, StoredKeys};
 use klamm_admin::records::{JsonForm, NumberType, RecordPart};
+use klamm_client::admin::{ConfigKind, ConfigResource, TopicDescription};
 use klamm_client::schema_registry::escape;
 use klamm_client::{Header, Producer, Record, TopicPartition};
 
@@ -68,17 +71,22 @@ pub(super) async fn from_form(
         return Ok(Outcome::Page);
     }
 
+    let is_tombstone = input.is_set("tombstone");
+    let stored = stored_keys(context, &topic, is_tombstone).await;
     let key = match input.raw_or_empty("key") {
         "" => None,
-        _ => Some(encode_part(context, name, "key", input.one_of("key-format", formats)?).await?),
+        _ => {
+            let id = stored.as_ref().and_then(StoredKeys::schema_id);
+            Some(encode_part(context, name, "key", input.one_of("key-format", formats)?, id).await?)
+        }
     };
-    let value = match (input.is_set("tombstone"), input.text("value")) {
+    let value = match (is_tombstone, input.text("value")) {
         (true, Some(_)) => {
             return Err(ValidationError("value", "a tombstone cannot have a value".to_owned()).into());
         }
         (true, None) => None,
         (false, _) => {
-            Some(encode_part(context, name, "value", input.one_of("value-format", formats)?).await?)
+            Some(encode_part(context, name, "value", input.one_of("value-format", formats)?, None).await?)
         }
     };
     let headers: Vec<Header<'_>> = input
@@ -86,7 +94,14 @@ pub(super) async fn from_form(
         .into_iter()
         .map(|(name, value)| (name.as_bytes(), Some(value.as_bytes())))
         .collect();
-    let partition = input.number("p", 0..=topic.partitions.len() as i64 - 1)?.map(|index| index as i32);
+    let mut partition = input.number("p", 0..=topic.partitions.len() as i64 - 1)?.map(|index| index as i32);
+    if let Some((stored, key)) = stored.as_ref().zip(key.as_deref()).filter(|_| partition.is_none()) {
+        let format = match input.one_of("key-format", formats)? {
+            "schema" => KeyFormat::Schema,
+            name => NumberType::named(name).map_or(KeyFormat::AsGiven, |_| KeyFormat::Number),
+        };
+        partition = place(stored, key, format, is_tombstone, "key")?;
+    }
 
     send(
         context,
@@ -94,6 +109,42 @@ pub(super) async fn from_form(
         Record::to(name).key(key.as_deref()).value(value.as_deref()).headers(&headers).partition(partition),
     )
     .await
+}
+
+/// Returns a sample of the keys, if the topic is compacted, or if that is unknown and a key is to be deleted.
+async fn stored_keys(
+    context: &RequestContext<'_>,
+    topic: &TopicDescription,
+    is_tombstone: bool,
+) -> Option<StoredKeys> {
+    let resource = ConfigResource::new(ConfigKind::Topic, &topic.name);
+    let described = context.admin.describe_config_keys(vec![resource], &["cleanup.policy"]).await;
+    let policy = described
+        .and_then(|results| results.one())
+        .ok()
+        .and_then(|mut entries| entries.remove("cleanup.policy")?.value);
+    match policy.map_or(is_tombstone, |policy| policy.contains("compact")) {
+        true => Some(Box::pin(StoredKeys::fetch(context.admin, topic, is_tombstone)).await),
+        false => None,
+    }
+}
+
+fn place(
+    stored: &StoredKeys,
+    key: &[u8],
+    format: KeyFormat,
+    is_tombstone: bool,
+    field: &'static str,
+) -> Result<Option<i32>, ValidationError> {
+    match stored.check_tombstone(key, format) {
+        Err(miss) if is_tombstone => Err(ValidationError(
+            field,
+            format!(
+                "the tombstone could miss its key, because {miss}; send it with the key's format and partition"
+            ),
+        )),
+        _ => Ok(stored.partition(key)),
+    }
 }
 
 /// Consumers of a topic that has a subject cannot read a record without a schema. Returns `None` if the registry fails.
@@ -112,6 +163,7 @@ async fn encode_part(
     topic: &str,
     part: &'static str,
     format: &str,
+    schema_id: Option<i32>,
 ) -> Result<Vec<u8>, ValidationError> {
     let text = context.input.raw_or_empty(part);
     let invalid = |error: &dyn std::fmt::Display| ValidationError(part, error.to_string());
@@ -128,7 +180,7 @@ async fn encode_part(
         }
         ("schema", Some(registry)) => {
             let (id, schema) = registry
-                .schema_for_writing(&format!("{topic}-{part}"), None)
+                .schema_for_writing(&format!("{topic}-{part}"), schema_id)
                 .await
                 .map_err(|error| invalid(&error))?;
             // The pages show the readable form, so that is what people paste.
@@ -155,6 +207,11 @@ pub(super) async fn resend(
     context.set_header(page, "Topics", Some(name), "Send this record again?");
     let fetched = context.fetch_record(location).await?;
     let record = fetched.record.get();
+    if value_without_secrets(&record).is_some() {
+        return Err(PageError::not_found(
+            "This record has a connector's secrets, which the console does not copy.",
+        ));
+    }
     let topic = context.input.text("topic").unwrap_or(name);
     let state = digest(&(record.offset(), record.timestamp()));
 
@@ -179,9 +236,15 @@ pub(super) async fn resend(
     }
 
     // Check that the topic exists, so that a typo does not auto-create one.
-    context.topic(topic).await.map_err(|error| ValidationError("topic", error.to_string()))?;
+    let target = context.topic(topic).await.map_err(|error| ValidationError("topic", error.to_string()))?;
     let headers = Vec::from_iter(record.headers());
-    let partition = (topic == name).then(|| record.partition());
+    let mut partition = (topic == name).then(|| record.partition());
+    let is_tombstone = record.value().is_none();
+    if let Some(key) = record.key().filter(|_| partition.is_none())
+        && let Some(stored) = stored_keys(context, &target, is_tombstone).await
+    {
+        partition = place(&stored, key, KeyFormat::AsGiven, is_tombstone, "topic")?;
+    }
     send(
         context,
         topic,

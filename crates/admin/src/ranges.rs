@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use klamm_admin::offsets::fetch_bounds;
 use klamm_client::{Admin, ConsumedRecord, Error, Partitions, TopicPartition};
 use klamm_util::ordered::CollectOrdered;
+
+use crate::offsets::fetch_bounds;
 
 const FETCH_BYTES: i32 = 64 << 10;
 
@@ -14,7 +15,7 @@ pub(crate) async fn read_ranges(
     admin: &Admin,
     mut ranges: BTreeMap<TopicPartition, Range<i64>>,
     reads_committed: bool,
-    visit: &mut dyn FnMut(&ConsumedRecord<'_>) -> bool,
+    visit: &mut (dyn FnMut(&ConsumedRecord<'_>) -> bool + Send),
 ) -> Result<(), Error> {
     loop {
         ranges.retain(|_, range| !range.is_empty());
@@ -38,7 +39,10 @@ pub(crate) async fn read_ranges(
 
 /// Returns where the last `count` records of each partition begin. Markers, aborted records and compaction leave offsets
 /// without a record.
-pub(crate) async fn start_of_last(
+///
+/// # Errors
+/// Fails if a partition cannot be read.
+pub async fn start_of_last(
     admin: &Admin,
     partitions: &Partitions,
     count: i64,
