@@ -13,6 +13,7 @@ use klamm_broker::config::{BrokerConfig, HostPort};
 use klamm_client::Properties;
 use klamm_http::{Admission, Authenticator, PortSettings};
 use klamm_registry::{Registry, RegistrySettings};
+use klamm_util::ordered::TryCollectOrdered;
 use tokio::runtime::Handle;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -117,7 +118,7 @@ impl RegistryArgs {
                 bail!("{key} is not a registry setting; the valid keys are {}", valid_keys.join(", "))
             }
         };
-        file.iter().map(Ok).chain(set).map(check_key).collect()
+        file.iter().map(Ok).chain(set).map(check_key).try_collect_ordered()
     }
 
     fn client_properties(&self) -> Result<Properties> {

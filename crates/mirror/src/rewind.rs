@@ -11,7 +11,7 @@ use std::rc::Rc;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use klamm_client::admin::ConfigChange;
-use klamm_client::{Admin, Error, Offsets, TopicPartition};
+use klamm_client::{Admin, Error, TopicPartition};
 use klamm_protocol::mirror_link::{LinkState, MirrorLink, NOTES_SETTING};
 use klamm_protocol::offset_times::{EARLIEST_LOCAL, LATEST_TIERED};
 use klamm_util::ordered::{CollectOrdered, singleton};
@@ -371,7 +371,7 @@ impl TopicPlan {
                 (offset > cut.offsets.start || group.is_share)
                     .then(|| (cut.partition.clone(), offset.min(cut.offsets.start).into()))
             });
-            group.write(target, id, Offsets::from_iter(moved)).await?;
+            group.write(target, id, moved.into_iter().collect_ordered()).await?;
         }
         if self.pair.is_mirroring() {
             return Ok(());

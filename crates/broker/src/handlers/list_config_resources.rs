@@ -10,7 +10,7 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::list_config_resources::{
     ConfigResource, ListConfigResourcesRequest, ListConfigResourcesResponse,
 };
-use klamm_util::ordered::CollectOrdered;
+use klamm_util::ordered::{CollectOrdered, singleton};
 
 use super::context::RequestContext;
 use super::describe_configs::BROKER_LOGGER;
@@ -27,8 +27,8 @@ pub(super) async fn handle(
         ConfigResourceType::Group.code(),
     ];
     let requested: BTreeSet<i8> = match cx.version {
-        0 => [ConfigResourceType::ClientMetrics.code()].into(),
-        _ if request.resource_types.is_empty() => supported.into(),
+        0 => singleton(ConfigResourceType::ClientMetrics.code()),
+        _ if request.resource_types.is_empty() => supported.into_iter().collect_ordered(),
         _ => request.resource_types.into_iter().collect_ordered(),
     };
     if requested.iter().any(|code| !supported.contains(code)) {

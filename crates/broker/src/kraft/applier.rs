@@ -24,6 +24,7 @@ use klamm_log::{Log, LogConfig};
 use klamm_protocol::ids::{NodeId, PartitionIndex, TopicId};
 use klamm_protocol::topics::{REMOTE_LOG_METADATA_RETENTION, REMOTE_LOG_METADATA_TOPIC};
 use klamm_storage::log_dir::ChangeFlag;
+use klamm_util::ordered::CollectOrdered;
 
 use super::deletions::DeletionQueue;
 use crate::coordinator::{self, BrokerCoordinators};
@@ -307,7 +308,7 @@ pub(crate) fn dynamic_configs(image: &MetadataImage, resource: &ConfigResource) 
     let dynamic_configs = image.config(resource).into_iter().flatten();
     dynamic_configs
         .map(|(name, value): (&Arc<str>, &Arc<str>)| (name.to_string(), value.to_string()))
-        .collect()
+        .collect_ordered()
 }
 
 #[cfg(test)]

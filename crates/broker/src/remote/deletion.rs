@@ -8,6 +8,7 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use klamm_objects::StoreError;
 use klamm_tiering::{Change, PartitionId, RemoteSegment, SegmentState};
+use klamm_util::ordered::CollectOrdered;
 
 use super::context::Remote;
 use super::error::RemoteError;
@@ -35,7 +36,7 @@ impl Remote {
                 segment.inherited_from(partition).map_or(partition.topic_id, |folder| folder.topic_id)
             };
             let mut own_folders = BTreeSet::new();
-            for folder in BTreeSet::from_iter(batch.iter().map(folder_of)) {
+            for folder in batch.iter().map(folder_of).collect_ordered::<BTreeSet<_>>() {
                 if self.storage.archive.holder_of(folder).await? == Some(partition.topic_id) {
                     own_folders.insert(folder);
                 }

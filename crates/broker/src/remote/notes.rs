@@ -11,6 +11,7 @@ use klamm_protocol::time::MonoMs;
 use klamm_protocol::topics::RESTORE_FROM_SETTING;
 use klamm_tiering::Folder;
 use klamm_tiering::documents::TopicNote;
+use klamm_util::ordered::CollectOrdered;
 
 use super::context::Remote;
 use super::error::RemoteError;
@@ -51,7 +52,7 @@ impl Remote {
                 let all = self.storage.archive.topic_notes().await?;
                 let own = all.into_iter().filter(|note| note.cluster_id == self.broker.cluster_id);
                 notes.insert(Notes {
-                    stored: own.map(|note| (note.folder.topic_id, note)).collect(),
+                    stored: own.map(|note| (note.folder.topic_id, note)).collect_ordered(),
                     seen: BTreeSet::new(),
                     cleanups: BTreeMap::new(),
                 })

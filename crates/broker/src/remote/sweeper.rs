@@ -20,6 +20,7 @@ use klamm_protocol::topics::METADATA_TOPIC;
 use klamm_storage::partition::Partition;
 use klamm_tiering::documents::{Handover, TopicNote};
 use klamm_tiering::{PartitionCatalog, PartitionId};
+use klamm_util::ordered::CollectOrdered;
 
 use super::context::Remote;
 use super::error::RemoteError;
@@ -48,7 +49,8 @@ pub(super) async fn run(remote: Remote) {
         let now = remote.now();
         let topics = partitions.iter().map(|catalog| catalog.id().topic_id);
         let deleted = topics.filter(|id| remote.broker.topics.load().by_id(*id).is_none());
-        deleted_since = deleted.map(|id| (id, deleted_since.get(&id).copied().unwrap_or(now))).collect();
+        deleted_since =
+            deleted.map(|id| (id, deleted_since.get(&id).copied().unwrap_or(now))).collect_ordered();
         partitions.retain(|catalog| {
             deleted_since
                 .get(&catalog.id().topic_id)

@@ -11,6 +11,7 @@ use klamm_protocol::messages::fetch::{FetchRequest, PartitionData};
 use klamm_protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
 use klamm_protocol::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
 use klamm_protocol::wire::Records;
+use klamm_util::ordered::CollectOrdered;
 
 use super::scatter::{Route, partitions};
 use super::{Admin, AdminResults, Broker, Call};
@@ -84,8 +85,8 @@ impl Admin {
     ) -> Call<'_, AdminResults<TopicPartition, RawFetch>> {
         Box::pin(async move {
             let ids: BTreeMap<&str, Uuid> =
-                offsets.iter().map(|(partition, (id, _))| (&*partition.topic, *id)).collect();
-            let names: BTreeMap<Uuid, &str> = ids.iter().map(|(name, id)| (*id, *name)).collect();
+                offsets.iter().map(|(partition, (id, _))| (&*partition.topic, *id)).collect_ordered();
+            let names: BTreeMap<Uuid, &str> = ids.iter().map(|(name, id)| (*id, *name)).collect_ordered();
 
             let build = |requested: &[TopicPartition]| {
                 let (last, first) = requested.split_at(

@@ -6,6 +6,7 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{NodeId, TopicId, Uuid};
 use klamm_protocol::messages::metadata_records::{ConfigRecord, RemoveTopicRecord, TopicRecord};
 use klamm_protocol::topics::{METADATA_TOPIC, REMOTE_LOG_METADATA_TOPIC};
+use klamm_util::ordered::CollectOrdered;
 
 use super::command::duplicates;
 use super::decision::{Decision, DecisionContext};
@@ -112,8 +113,11 @@ impl Controller {
             let message = format!("Null value not supported for topic configs: {}", nulls.join(","));
             return Err(ApiError::new(ErrorCode::InvalidConfig, message));
         }
-        let configs: BTreeMap<String, String> =
-            topic.configs.iter().filter_map(|(name, value)| Some((name.clone(), value.clone()?))).collect();
+        let configs: BTreeMap<String, String> = topic
+            .configs
+            .iter()
+            .filter_map(|(name, value)| Some((name.clone(), value.clone()?)))
+            .collect_ordered();
         let resource = ConfigResource::topic(topic.name.as_str());
         self.validate_configs(&resource, ConfigScope::Topic, &configs)?;
         Ok(configs)

@@ -8,7 +8,7 @@ use klamm_client::Admin;
 use klamm_client::admin::{ConfigChange, ConfigKind, ConfigResource, ConfigSource};
 use klamm_protocol::topics::REMOTE_LOG_METADATA_TOPIC;
 use klamm_protocol::topics::TRANSACTION_TOPIC;
-use klamm_util::ordered::singleton;
+use klamm_util::ordered::{CollectOrdered, singleton};
 use regex::Regex;
 
 use super::directories;
@@ -32,7 +32,7 @@ pub(crate) async fn balance(
 ) -> Result<()> {
     let cluster = ClusterState::fetch(admin).await?;
     let keys: Vec<_> =
-        INTERNAL_TOPICS.iter().filter_map(|(_, key)| *key).chain([TRANSACTION_MIN_ISR]).collect();
+        INTERNAL_TOPICS.iter().filter_map(|(_, key)| *key).chain([TRANSACTION_MIN_ISR]).collect_ordered();
     let Some(broker) = cluster.alive_brokers().next() else { bail!("no broker is alive") };
     let settings = broker_settings(admin, broker, &keys).await?;
     let configured =

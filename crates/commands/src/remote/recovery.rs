@@ -24,7 +24,7 @@ use klamm_protocol::ids::{TopicId, Uuid};
 use klamm_protocol::mirror_link::NOTES_SETTING;
 use klamm_protocol::topics::RESTORE_FROM_SETTING;
 use klamm_tiering::Folder;
-use klamm_util::ordered::{CollectOrdered, singleton};
+use klamm_util::ordered::{CollectOrdered, TryCollectOrdered, singleton};
 
 pub(crate) use self::for_backup::ArchivedTopic;
 use self::placeholder::Placeholder;
@@ -132,8 +132,8 @@ impl Recovery {
 
         let topics = admin.list_topics().await?.into_iter();
         let existing = topics
-            .map(|(name, topic)| Ok((name, TopicId(Uuid::parse(&topic.id)?))))
-            .collect::<Result<_>>()?;
+            .map(|(name, topic)| anyhow::Ok((name, TopicId(Uuid::parse(&topic.id)?))))
+            .try_collect_ordered::<BTreeMap<_, _>>()?;
         Ok(Self { args, admin, archive, standing, sources, existing, jobs: Vec::new() })
     }
 

@@ -1,5 +1,6 @@
 //! The handlers that list the built-in connectors, describe their settings, and validate a configuration.
 
+use klamm_util::ordered::singleton;
 use serde_json::{Value as Json, json};
 
 use super::request::{ApiError, ApiResult, Reply, Request};
@@ -23,7 +24,7 @@ pub fn list(request: &Request) -> ApiResult {
 
 pub fn definitions(worker: &Shared, class: &str) -> ApiResult {
     Class::named(class).ok_or_else(|| ApiError::new(404, format!("Unknown plugin {class}")))?;
-    let config = Config::from([("connector.class".to_owned(), class.to_owned())]);
+    let config: Config = singleton(("connector.class".to_owned(), class.to_owned()));
     let definitions = Validation::offline(worker, "", &config).definitions;
     Reply::ok(definitions.iter().map(|(key, definition)| describe(key, definition)).collect())
 }

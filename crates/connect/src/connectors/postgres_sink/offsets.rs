@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use klamm_client::TopicPartition;
+use klamm_util::ordered::TryCollectOrdered;
 
 use crate::postgres::Parameter::{Text, Texts};
 use crate::postgres::{Connection, PgResult};
@@ -26,7 +27,9 @@ pub async fn exists(connection: &mut Connection) -> PgResult<bool> {
 pub async fn read(connection: &mut Connection, group: &str) -> PgResult<PartitionOffsets> {
     let sql = "select topic, partition, next_offset from klamm_offsets where group_id = $1 and next_offset is not null";
     let rows = connection.query(sql, &[Text(group)]).await?;
-    rows.iter().map(|row| Ok((TopicPartition::new(row.text(0), row.number(1)?), row.number(2)?))).collect()
+    rows.iter()
+        .map(|row| Ok((TopicPartition::new(row.text(0), row.number(1)?), row.number(2)?)))
+        .try_collect_ordered()
 }
 
 /// Returns the offsets of one topic by partition. Its locks keep all tasks from writing the topic's records.
@@ -42,7 +45,7 @@ pub async fn of_topic(
         if locks { "for update" } else { "" }
     );
     let rows = connection.query(&sql, &[Text(group), Text(topic)]).await?;
-    rows.iter().map(|row| Ok((row.number(0)?, row.number(1)?))).collect()
+    rows.iter().map(|row| Ok((row.number::<i32>(0)?, row.number::<i64>(1)?))).try_collect_ordered()
 }
 
 /// Adds a row without an offset for each partition that has none.

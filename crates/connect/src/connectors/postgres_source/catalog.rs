@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use klamm_util::ordered::TryCollectOrdered;
 use klamm_util::sort::SharedSort;
 
 use super::inventory::{FILTERS_VERSION_MIN, Inventory, TableInfo};
@@ -215,7 +216,7 @@ impl Catalog {
         let rows = self.connection.query(sql, &[]).await?;
         rows.iter()
             .map(|row| Ok(Writer { relation: row.number(0)?, transaction: row.text(1).to_owned() }))
-            .collect()
+            .try_collect_ordered()
     }
 
     /// Waits until queries see a transaction. The stream has it earlier, for as long as it waits for a synchronous standby.
