@@ -60,7 +60,7 @@ fn the_commands_that_secure_mode_prints_work() {
     assert_eq!(shell.sh("find data -perm /077"), "", "the data is accessible to other users");
 
     broker.kill_9();
-    assert!(startup_error(&shell.options("PLAINTEXT")).contains("authorizer.class.name"));
+    assert!(startup_error(&shell.options("PLAINTEXT")).contains("--secure"));
     let _broker = options.start();
 
     shell.sh("sed 's/=admin/=app/; s/password=.*/password=SECRET/' secure/kcat.conf > app.conf");

@@ -189,7 +189,7 @@ assert finished_jobs | remaining_jobs == jobs != remaining_jobs
 
 assert "since its restore" in klamm("apply", "cluster.toml", "--check", check=False).stderr
 for row in outcome["retention"]:
-    klamm(*row["to_expire_records_again"].split()[1:])
+    klamm(*row["to_expire_records_again"].split()[1:], "--yes")
 klamm("apply", "cluster.toml", "--check")
 assert json.loads(klamm("schema", "get", "orders-value", *new.registry).stdout) == json.loads(SCHEMA)
 follow("Restore a topic")

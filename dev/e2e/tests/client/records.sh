@@ -1,13 +1,13 @@
 # klamm produce and klamm consume.
 klamm topic create odd eight copy long many signals open
 printf 'a\r\n\n\xff\xfe\0b\n  c  ' > odd
-klamm produce odd odd
+klamm produce odd odd -f '%s\n'
 cmp <(klamm consume odd -o ..end) <(cat odd; echo)
 printf 'k:NIL\nno key\n:\n' | says '^0 4|0 5|0 6|$' klamm produce odd -K : -Z NIL -H h=ä --print
 says '^4 1 -1 h=ä|5 -1 6 h=ä|6 0 0 h=ä|$' klamm consume odd -o -3 -e -f '%o %K %S %h\n'
 says '^fffe0062|$' klamm consume odd -o 1..4 --grep b -f '%s{hex}\n'
 # Only a registry can tell these eight bytes from a number.
-printf '\0\0\0\0\1\4DE\n' | klamm produce eight
+printf '\0\0\0\0\1\4DE\n' | klamm produce eight -f '%s\n'
 says 'may miss records' klamm consume eight -o ..end --grep '"DE' --registry http://127.0.0.1:1
 (klamm consume odd -o ..end --json; echo) | klamm produce copy --json
 cmp <(klamm consume odd -o ..end --json | cut -d, -f2-) <(klamm consume 'c.p.' -r --from-beginning -e --json | cut -d, -f2-)
@@ -19,7 +19,7 @@ says 'WARN.*--from-beginning' klamm consume odd -e
 says '^20[0-9-]*T[0-9:.]*Z|$' klamm consume odd -o 0 -n 1 -f '%T{iso}\n'
 says 'INFO.*connected' klamm -v consume odd -o 0 -n 1
 
-(echo fits; head -c 2000000 /dev/zero; printf '\nnever\n') > long
+(echo fits; printf '%2000000s' .; printf '\nnever\n') > long
 gives 1 'long, line 2: the record is 2000097 bytes, but max.request.size allows at most 1048576' klamm produce long long
 says '^fits|$' klamm consume long -o ..end
 gives 1 'aborted: long, line 2' klamm produce long long --transactional-id whole

@@ -22,7 +22,7 @@ says '^|$' eval "klamm consume crc fnv -o ..end -f '%t %p %k\n' | sort | uniq -u
 mkfifo input
 klamm produce turns --transactional-id one < input &
 exec 3> input; echo fenced >&3
-soon says fenced klamm consume turns -o ..end
+soon says fenced klamm consume turns -o ..end --isolation-level read_uncommitted
 echo librdkafka | kcat -m 60 -b $B -t turns -P -X transactional.id=one
 exec 3>&-; wait $! && exit 1
 echo ours | klamm produce turns --transactional-id one

@@ -133,6 +133,7 @@ def a_statement_is_ended_at_its_limit():
 
 issue("root", "root", None, AUTHORITY)
 os.environ["SSL_CERT_FILE"] = "root.crt"
+os.environ.pop("SSL_CERT_DIR", None)
 broker = Broker()
 database = Postgres(newest=True)
 providers = {"config.providers": "file", "config.providers.file.param.allowed.paths": os.getcwd()}

@@ -37,11 +37,15 @@ CHANGES = [
     ("broker default", "log.retention.ms", "7d", "7", DELETES),
     ("broker default", "klamm.disk.max.bytes", "100GiB", "50GiB", DELETES),
 ]
+# These would delete a record that exists.
+NEED_CONSENT = {"topic a", "topic d", "broker default"}
 
 console = free_address()
 broker = Broker({"klamm.http.listener": console})
 os.environ["KLAMM_BOOTSTRAP_SERVER"] = broker.address
 klamm("topic", "create", *"abcdefghijk")
+for name in "abcdefghijk":
+    klamm("produce", name, "-k", "key", stdin="value")
 klamm("schema", "register", "a-value", "-", "--registry", broker.registry, stdin='"string"')
 
 
@@ -95,24 +99,24 @@ def with_apply(resource, key, value):
 browser = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPCookieProcessor())
 for resource, key, before, after, reason in CHANGES:
     if key != "partitions":
-        klamm(*command(resource, key, before))
+        klamm(*command(resource, key, before), "--yes")
     unchanged = state(resource, key)
 
     applied = with_apply(resource, key, after)
-    code, asked = on_a_terminal([*command(resource, key, after), *["--dry-run"] * (reason is None)], "n")
+    needs_consent = resource in NEED_CONSENT
+    code, asked = on_a_terminal([*command(resource, key, after), *["--dry-run"] * (not needs_consent)], "n")
     outputs = {"terminal": asked, "console": in_the_console(resource, key, after), "apply": applied.stdout + applied.stderr}
-    assert (code == 0) == (reason is None) and ("[y/N]" in asked) == (reason in (DELETES, LOSES, MOVES)), asked
+    assert (code != 0) == (needs_consent or reason == REFUSED) and ("[y/N]" in asked) == needs_consent, asked
     assert state(resource, key) == unchanged, (resource, key)
 
-    # A script is warned, and gets its change.
     script = klamm(*command(resource, key, after), check=False, stdin="")
-    assert (script.returncode == 0) == (state(resource, key) != unchanged) == (reason != REFUSED), script
+    assert (script.returncode == 0) == (state(resource, key) != unchanged) == (code == 0), script
 
     for front_end, output in (outputs | {"script": script.stderr}).items():
         reasons = [text for text in (DELETES, LOSES, MOVES, REFUSED) if text in output]
         assert reasons == [reason] * bool(reason), (front_end, resource, key, output)
 
-assert on_a_terminal(command("topic k", "retention.ms", "1d"), "y")[0] == 0 and "86400000" in state("topic k", "retention.ms")
+assert on_a_terminal(command("topic k", "retention.ms", "12345"), "y")[0] == 0 and "12345" in state("topic k", "retention.ms")
 
 # A pattern never deletes the registry's topic, and a deletion by name says what it breaks.
 klamm("topic", "delete", "--match", ".*", "--yes")

@@ -87,14 +87,13 @@ reject(["paid"])
 assert report(cluster, *redrive, "--yes")["redriven"][0]["skipped"] == 1
 assert drain() == ["key paid trace=1"]
 
-# Pending records are listed, and named before they are discarded or left behind.
+# Pending records are listed, and named before they are discarded.
 cluster.run("topic", "create", "mail", "-c", "klamm.schedule.enable=true")
 for delay in ["2h", "0s", "1h"]:
     cluster.run("produce", "mail", "--delay", delay, stdin=delay)
 wait_until("one is delivered", lambda: len(report(cluster, "topic", "scheduled", "mail")["pending"]) == 2)
-wait_until("two are counted", lambda: "keeps 2 pending" in cluster.run("topic", "delete", "mail", "--dry-run").stderr)
+wait_until("two are counted", lambda: "discards 2 pending" in cluster.run("topic", "delete", "mail", "--dry-run").stderr)
 assert [row["value"] for row in report(cluster, "topic", "scheduled", "mail", "-n", "1")["pending"]] == ["1h"]
 assert "discards 1 of 2" in cluster.run("topic", "trim", "mail.scheduled", "--before", "2", "--dry-run").stderr
 
-assert "only 4 of the 5" in cluster.run("config", "set", "group", "g", "klamm.share.retry.backoff.ms=1,2,3,4,5").stderr
-assert "only 4 of the 5" in cluster.run("cluster", "health").stdout
+assert "only 4 of the 5" in refusal(cluster, "config", "set", "group", "g", "klamm.share.retry.backoff.ms=1,2,3,4,5")

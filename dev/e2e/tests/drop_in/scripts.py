@@ -109,8 +109,10 @@ def a_failed_start_is_reported():
 
 def exporter_files_and_old_tools():
     node = Daemon().configure({})
-    node.start("rules:\n- pattern: '('")
-    assert f"{node.id}.yml: line 2: invalid pattern" in node.log() and not is_open(node.exporter)
+    pathlib.Path("bad.yml").write_text("rules:\n- pattern: '('")
+    agent = f"-javaagent:jmx.jar=127.0.0.1:{node.exporter}:bad.yml"
+    assert "bad.yml: line 2: invalid pattern" in tool(f"kafka-server-start {node.file}", code=1, KAFKA_OPTS=agent)
+    node.start()
 
     server = f"--bootstrap-server {node.address}"
     tool(f"kafka-console-producer --broker-list {node.address} --topic a", stdin="one\n")

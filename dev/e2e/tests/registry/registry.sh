@@ -172,7 +172,7 @@ starts() {
   gives 1 'is not a registry setting' klamm registry -b $B --set klamm.registry.topik=x
   echo 'not:ours' | klamm produce old -K :
   gives 1 'cleanup.policy=delete' klamm registry -b $B $any --set klamm.registry.topic=old
-  $(klamm registry -b $B $any --set klamm.registry.topic=old 2>&1 | grep -o 'klamm config.*')
+  $(klamm registry -b $B $any --set klamm.registry.topic=old 2>&1 | grep -o 'klamm config.*') --yes
   standalone -b $B --set klamm.registry.topic=old --set klamm.http.ssl.keystore.location=server.pem
   echo '{"n":1}' | klamm produce safe --value-format avro --value-schema r.avsc --registry $R -X schema.registry.ssl.ca.location=ca.crt
   says '^1|' grep -c 'old has a key that is not JSON at offset 0' log

@@ -37,9 +37,9 @@ fn count_again(protocol: &str) {
     // The state reaches the disk when the instance closes. The next instance is killed, and so stays in the group.
     assert!(instance.stop().success());
     cluster.start_wordcount(protocol).await_running();
-    cluster.sh("says 'count twice' klamm group reset wordcount --to beginning --dry-run
-        says 'count twice' klamm group delete wordcount --dry-run
-        says 'count twice' klamm group delete wordcount --topic lines --dry-run
+    cluster.sh("gives 1 'twice.*--keep-state' klamm group reset wordcount --to beginning --dry-run
+        gives 1 'twice.*--keep-state' klamm group delete wordcount --dry-run
+        gives 1 'twice.*--keep-state' klamm group delete wordcount --topic lines --dry-run
         says 'deleted wordcount-counts-changelog.*local state' klamm streams reset wordcount --force -y
         says 'wordcount classic Empty' klamm group list
         klamm topic trim word-counts --before end -y");

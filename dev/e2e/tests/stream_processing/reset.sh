@@ -31,7 +31,8 @@ echo users,0,1 > offsets.csv
 gives 1 'no offset for orders' tool --input-topics orders,users --from-file offsets.csv
 
 # Without its group, the topics of shop-v2 could be those of shop.
-says 'count twice' klamm group delete shop-v2 -y
+gives 1 'twice.*--keep-state' klamm group delete shop-v2 -y
+klamm group delete shop-v2 -y --keep-state
 gives 1 "similar id: $theirs" klamm streams reset shop -y
 gives 1 'similar id.*--internal-topics' tool --input-topics orders --force
 

@@ -100,7 +100,7 @@ class Node:
         return self
 
     def metrics(self):
-        return get(self.http + "metrics").read().decode()
+        return Visitor(self.http, "root:root-SECRET").ask("/metrics").text
 
     def total(self, *parts):
         lines = [line for line in self.metrics().splitlines() if line[0] != "#" and all(it in line for it in parts)]

@@ -22,7 +22,7 @@ node = Node("klamm", issuer.settings | {
 sh(f"sed -i '/^listeners=/s|$|,TLS://127.0.0.1:0|' {node.file}")
 node.start()
 prometheus = address()
-pathlib.Path("scrape.yml").write_text(f"scrape_configs: [{{job_name: k, scrape_interval: 2s, static_configs: [{{targets: ['{node.http[7:-1]}']}}]}}]")
+pathlib.Path("scrape.yml").write_text(f"scrape_configs: [{{job_name: k, scrape_interval: 2s, basic_auth: {{username: root, password: root-SECRET}}, static_configs: [{{targets: ['{node.http[7:-1]}']}}]}}]")
 spawn(f"prometheus --config.file=scrape.yml --storage.tsdb.path=tsdb --web.listen-address={prometheus} 2> prometheus.log")
 
 java = "sh run-class org.apache.kafka.tools"
