@@ -125,7 +125,7 @@ impl BinaryForms {
         }
 
         forms.extend(text.parse::<bool>().map(|value| vec![u8::from(value)]));
-        forms.extend(hex::decode(&text.replace('-', "")).ok().filter(|bytes| bytes.len() == 16));
+        forms.extend(hex::decode(text.replace('-', "")).ok().filter(|bytes| bytes.len() == 16));
         Self(forms)
     }
 

@@ -58,7 +58,7 @@ pub fn postgis(schema: Option<&Schema>, value: &Value) -> Option<String> {
         let srid = u32::try_from(*srid).ok()?;
         header.extend(if is_little_endian { srid.to_le_bytes() } else { srid.to_be_bytes() });
     }
-    Some(hex::encode(&[&header, body].concat()).to_uppercase())
+    Some(hex::encode([&header, body].concat()).to_uppercase())
 }
 
 fn number_text(item: &Value) -> String {
