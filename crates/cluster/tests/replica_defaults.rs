@@ -73,3 +73,15 @@ fn a_changed_file_raises_the_minimum_of_existing_topics_but_an_upgrade_does_not(
     start_with_file(&mut world, 1, &[(MIN_ISR, "3")]);
     assert_eq!(sizes(&world, "old"), (2, 3));
 }
+
+#[test]
+fn a_partition_without_a_leader_keeps_its_candidates_when_the_minimum_changes() {
+    let mut world = World::running();
+    start_with_file(&mut world, 1, &[]);
+    world.create_topic("a", 1);
+    world.stop(world.identity(NodeId(1)));
+
+    start_with_file(&mut world, 1, &[(MIN_ISR, "2")]);
+    let partition = &world.image().topic_by_name("a").unwrap().partitions[&PartitionIndex(0)];
+    assert_eq!((world.image().min_insync_replicas("a"), partition.leader), (2, NodeId(1)));
+}

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::NodeId;
-use klamm_protocol::messages::metadata_records::{ClearElrRecord, ConfigRecord};
+use klamm_protocol::messages::metadata_records::{ClearElrRecord, ConfigRecord, PartitionChangeRecord};
 use klamm_protocol::mirror_link::{LINK_SETTING, MIRROR_SETTINGS};
 use klamm_protocol::topics::{REMOTE_LOG_METADATA_RETENTION, REMOTE_LOG_METADATA_TOPIC};
 use klamm_util::ordered::CollectOrdered;
@@ -283,9 +283,34 @@ impl Controller {
             _ => None,
         };
         if is_minimum_changed && let Some(topic_name) = topic_name {
-            records.push(ClearElrRecord { topic_name: topic_name.into() }.into());
+            records.push(ClearElrRecord { topic_name: topic_name.clone().into() }.into());
+            self.keep_candidates(&topic_name, &mut records);
         }
         records
+    }
+
+    /// Restores the cleared ELR of each partition that has no leader, because it could otherwise never elect one. Such a
+    /// partition commits nothing, so its candidates are complete under any minimum.
+    fn keep_candidates(&self, topic_name: &str, records: &mut Vec<MetadataRecord>) {
+        let ids = |nodes: &[NodeId]| Some(nodes.iter().map(|node| node.0).collect());
+        for topic in self.image().topics().values() {
+            if !topic_name.is_empty() && *topic.name != *topic_name {
+                continue;
+            }
+            for (index, partition) in &topic.partitions {
+                if partition.has_leader() || partition.elr.is_empty() && partition.last_known_elr.is_empty() {
+                    continue;
+                }
+                let record = PartitionChangeRecord {
+                    topic_id: topic.id.0,
+                    partition_id: index.0,
+                    eligible_leader_replicas: ids(&partition.elr),
+                    last_known_elr: ids(&partition.last_known_elr),
+                    ..PartitionChangeRecord::default()
+                };
+                records.push(record.into());
+            }
+        }
     }
 
     /// Returns the record that sets the cluster-wide `min.insync.replicas` to the value in this controller's

@@ -54,7 +54,7 @@ impl Controller {
         };
 
         records.push(register_broker_record(&broker).into());
-        records.extend(self.after(&records[records.len() - 1..]).raise_min_insync(self));
+        records.extend(self.after(&records).raise_min_insync(self));
         self.write(records, ControllerReply::RegisterBroker(Ok(broker.epoch)))
     }
 
