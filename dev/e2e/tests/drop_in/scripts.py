@@ -13,7 +13,7 @@ import urllib.request
 
 import confluent_kafka
 from harness import klamm
-from klamm_nodes import free_port, is_open, wait_until, write_properties
+from klamm_nodes import free_port, wait_until, write_properties
 
 CLUSTER_ID = "MkU3OEVBNTcwNTJENDM2Qk"
 
