@@ -243,12 +243,12 @@ fn verification_accepts_replicas_that_were_once_compacted_differently() {
     }
 
     cli.run("config set broker 2 log.cleaner.min.compaction.lag.ms=3600000");
-    cli.run("config set topic once cleanup.policy=compact");
+    cli.run("config set topic once cleanup.policy=compact --yes");
     let first = folder.path().join("logs-1/once-0/00000000000000000000.log");
     wait::until("the compaction", || {
         std::fs::read(&first).ok().filter(|bytes| !bytes.windows(3).any(|value| value == b"old"))
     });
-    cli.run("config set topic once cleanup.policy=delete");
+    cli.run("config set topic once cleanup.policy=delete --yes");
 
     wait::until("the warning", || {
         let finished = cli.try_run("cluster verify --topic once");
