@@ -277,7 +277,8 @@ fn damage_that_only_a_query_finds_is_repaired() {
 #[test]
 fn a_long_restore_keeps_the_last_update_of_each_key_and_survives_a_crash() {
     simulate(1, async |cluster| {
-        create_topics(&cluster, &[("app-rows-changelog", 1)]).await;
+        let changelog = NewTopic::new("app-rows-changelog").partitions(1).config("cleanup.policy", "compact");
+        cluster.admin().create_topics([changelog]).await.unwrap().all().unwrap();
         let row = |number: u32| (format!("k{}", number % 5_000), format!("{number:0500}"));
         send(&cluster, "app-rows-changelog", (0..12_000).map(row)).await;
         let expected = Vec::from_iter(BTreeMap::from_iter((0..12_000).map(row)));
