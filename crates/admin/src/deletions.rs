@@ -19,7 +19,7 @@ const TOPIC_KEYS: [&str; 5] =
     ["cleanup.policy", "retention.ms", "retention.bytes", "delete.retention.ms", "min.compaction.lag.ms"];
 
 /// The limits that a change tightens for one topic. An unknown limit is 0.
-#[derive(Debug, Default, PartialEq)]
+#[derive(Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Limits {
     age_ms: Option<i64>,
     size_bytes: Option<i64>,
@@ -47,13 +47,15 @@ pub async fn count_endangered(
     let resources = topics.keys().map(|name| ConfigResource::new(ConfigKind::Topic, name)).collect();
     let mut groups = BTreeMap::<_, Partitions>::new();
     for (topic, entries) in admin.describe_config_keys(resources, &TOPIC_KEYS).await?.all()? {
-        let Limits { age_ms, size_bytes } = limits(&entries, &transitions, is_default);
-        groups.entry((age_ms, size_bytes)).or_default().extend(topics[&topic.name].topic_partitions());
+        groups
+            .entry(limits(&entries, &transitions, is_default))
+            .or_default()
+            .extend(topics[&topic.name].topic_partitions());
     }
 
     let mut total = 0;
-    for ((age_ms, size_bytes), partitions) in groups {
-        total += count(admin, &partitions, Limits { age_ms, size_bytes }).await?;
+    for (limits, partitions) in groups {
+        total += count(admin, &partitions, limits).await?;
     }
     Ok(total)
 }
@@ -85,8 +87,8 @@ fn limits(
     let has = |policy| after("cleanup.policy").is_none_or(|list| list.contains(policy));
     let gains = |policy| has(policy) && !before("cleanup.policy").is_some_and(|list| list.contains(policy));
 
-    let compacts_more =
-        gains("compact") || has("compact") && TOPIC_KEYS[3..].iter().any(|key| is_tightened(key));
+    let compacts_more = gains("compact")
+        || has("compact") && (is_tightened("delete.retention.ms") || is_tightened("min.compaction.lag.ms"));
     if compacts_more || changed.keys().any(|key| !TOPIC_KEYS.contains(&&**key) && is_tightened(key)) {
         return EVERYTHING;
     }

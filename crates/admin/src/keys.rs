@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use klamm_client::admin::TopicDescription;
 use klamm_client::wire::partition_by;
 use klamm_client::{Admin, Error};
+use klamm_schema::{SchemaId, split_record};
 use klamm_util::ordered::CollectOrdered;
 
 use crate::offsets::fetch_bounds;
@@ -18,11 +19,9 @@ const PARTITIONERS: [&str; 3] = ["murmur2", "consistent", "fnv1a"];
 const SAMPLED_PARTITIONS: usize = 16;
 /// How many records the sample has from the start of a partition, and from its end.
 const SAMPLED_RECORDS: usize = 16;
-/// The same, if tombstones may follow. For a small topic, that is all of it.
+/// The larger sample for input that may have tombstones.
 const SAMPLED_RECORDS_FOR_TOMBSTONES: usize = 2_000;
 const NUMBER_SIZES: [usize; 3] = [2, 4, 8];
-/// The size of the magic byte and the ID in front of data with a schema.
-const PREFIX_BYTES: usize = 5;
 
 /// The reason why a tombstone could miss its key. It is displayed as the end of a sentence.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -31,7 +30,7 @@ pub enum Miss {
     #[error("the topic's keys cannot be read ({0})")]
     Unreadable(String),
     /// No known partitioner explains the sample.
-    #[error("no one partitioner has placed the topic's keys, or partitions were added")]
+    #[error("the topic's keys were written with several partitioners, or before partitions were added")]
     Partition,
     /// The stored keys have other schema IDs, which the field lists.
     #[error("the topic's keys have {0}")]
@@ -157,8 +156,8 @@ fn kind_of(key: &[u8]) -> Kind {
 }
 
 fn schema_id(key: &[u8]) -> Option<i32> {
-    let [0, id @ ..] = key.first_chunk::<PREFIX_BYTES>()? else { return None };
-    Some(i32::from_be_bytes(*id))
+    let (SchemaId::Id(id), _) = split_record(None, key)? else { return None };
+    Some(id)
 }
 
 /// Returns old and new keys with their partitions. Tombstones may have missed their keys, so they count only if the sample has

@@ -82,8 +82,8 @@ struct ConfigTarget {
 impl ConfigTarget {
     async fn change(self, changes: Changes, admin: &Admin, session: &mut Session) -> Result<()> {
         let resource = resource(self.kind, &self.name);
-        // A change that the broker would reject needs no question, and fails below.
         let concerns = risks::of_settings(admin, &resource, &changes).await;
+        // A change that the broker would reject needs no question, and fails below.
         if !concerns.is_empty() && validate(&resource, &changes, admin).await.is_ok() {
             let consent = Consent { yes: self.yes, dry_run: self.dry_run };
             confirm(&resource, &changes, &concerns, consent, admin, session).await?;
@@ -180,8 +180,9 @@ pub(crate) async fn confirm(
         Ok(count) => format!("up to {}", counted(count, "existing record")),
         Err(error) => format!("an unknown number of existing records ({error})"),
     };
+    // The question and the refusal have the count themselves.
     if consent.yes || consent.dry_run {
-        tracing::warn!("this change deletes {records}");
+        tracing::warn!("with --yes, this change deletes {records}");
     }
     session.confirm(consent, &format!("delete {records}")).map(drop)
 }

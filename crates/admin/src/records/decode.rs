@@ -93,21 +93,34 @@ impl RecordPart {
 impl Decoder<'_> {
     /// Returns `None` if the key or value is null.
     pub async fn decode<'a>(self, record: &ConsumedRecord<'a>, part: RecordPart) -> Option<Decoded<'a>> {
-        let plain = Decoded::plain(part.bytes(record)?);
-        if let Some(text) = value_without_secrets(record).filter(|_| part == RecordPart::Value) {
+        let bytes = part.bytes(record)?;
+        Some(self.decode_unless_plain(record, part).await.unwrap_or_else(|| Decoded::plain(bytes)))
+    }
+
+    /// Like [`Self::decode`], but also returns `None` if the bytes show no sign of a format.
+    pub async fn decode_unless_plain<'a>(
+        self,
+        record: &ConsumedRecord<'a>,
+        part: RecordPart,
+    ) -> Option<Decoded<'a>> {
+        let bytes = part.bytes(record)?;
+        if part == RecordPart::Value
+            && let Some(text) = value_without_secrets(record)
+        {
             let format = Some("a connector's settings, without their secrets".to_owned());
             return Some(Decoded { text: Some(text.into()), format, ..Decoded::plain(&[]) });
         }
         if let Some(text) = internal::decode_part(record, part, self.form) {
             let format = Some("Kafka's internal format".to_owned());
-            return Some(Decoded { text: Some(text.into()), format, ..plain });
+            return Some(Decoded { text: Some(text.into()), format, ..Decoded::plain(bytes) });
         }
 
         let header = record.header(part.schema_header());
         // No registry assigns the ID 0, with which every small `Long` begins.
-        let framed = klamm_schema::split_record(header, plain.bytes).filter(|(id, _)| *id != SchemaId::Id(0));
-        let Some((id, payload)) = framed else { return Some(plain) };
+        let (id, payload) =
+            klamm_schema::split_record(header, bytes).filter(|(id, _)| *id != SchemaId::Id(0))?;
 
+        let plain = Decoded::plain(bytes);
         let may_be_number = header.is_none() && plain.number_type().is_some();
         Some(match self.with_schema(&part.subject(record.topic()), id, plain.bytes, payload).await {
             Ok(decoded) => decoded,

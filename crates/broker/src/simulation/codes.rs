@@ -7,8 +7,6 @@ pub(super) const BROKER_RESOURCE: i8 = 4;
 pub(super) const CLIENT_METRICS_RESOURCE: i8 = 16;
 pub(super) const GROUP_RESOURCE: i8 = 32;
 
-// The special timestamps of ListOffsets.
-
 /// The isolation level that hides open and aborted transactions.
 pub(super) const READ_COMMITTED: i8 = 1;
 

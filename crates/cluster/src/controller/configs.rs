@@ -293,10 +293,11 @@ impl Controller {
     /// partition commits nothing, so its candidates are complete under any minimum.
     fn keep_candidates(&self, topic_name: &str, records: &mut Vec<MetadataRecord>) {
         let ids = |nodes: &[NodeId]| Some(nodes.iter().map(|node| node.0).collect());
-        for topic in self.image().topics().values() {
-            if !topic_name.is_empty() && *topic.name != *topic_name {
-                continue;
-            }
+        let topics = match topic_name {
+            "" => Vec::from_iter(self.image().topics().values()),
+            name => Vec::from_iter(self.image().topic_by_name(name)),
+        };
+        for topic in topics {
             for (index, partition) in &topic.partitions {
                 if partition.has_leader() || partition.elr.is_empty() && partition.last_known_elr.is_empty() {
                     continue;

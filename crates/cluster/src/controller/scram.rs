@@ -51,7 +51,7 @@ impl Controller {
     /// Removes the tokens that a user owns or has requested, if `change` deletes the user's last credential. In Kafka,
     /// they stay valid.
     fn tokens_of_deleted_user(&self, change: &ScramChange) -> Vec<MetadataRecord> {
-        let other_mechanism = 3 - change.mechanism;
+        let other_mechanism = if change.mechanism == 1 { 2 } else { 1 };
         if change.credential.is_some()
             || self.image().scram().contains_key(&(other_mechanism, change.user.as_str().into()))
         {

@@ -83,7 +83,8 @@ pub struct Consume {
     /// Print TEXT for a null key or value instead of nothing.
     #[arg(short = 'Z', long, value_name = "TEXT")]
     pub(super) null: Option<String>,
-    /// With read_uncommitted, also print aborted and open transactions [default: read_committed]
+    /// With read_uncommitted, also print aborted and open transactions. If read_committed is given explicitly, --exit
+    /// stops at an open transaction instead of waiting for it [default: read_committed]
     #[arg(long, value_name = "LEVEL")]
     pub(super) isolation_level: Option<String>,
     #[command(flatten)]

@@ -32,7 +32,7 @@ impl Grep {
 
         let decoder = Decoder { registry: self.registry.as_ref(), form: JsonForm::Readable };
         for &part in &self.parts {
-            let Some(decoded) = decoder.decode(record, part).await else { continue };
+            let Some(decoded) = decoder.decode_unless_plain(record, part).await else { continue };
             if decoded.format.is_some() && self.pattern.matches(&decoded) {
                 return true;
             }

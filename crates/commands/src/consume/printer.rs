@@ -145,7 +145,8 @@ impl Printer {
     pub(super) fn check_skipping(&self, error: &Error) -> Result<()> {
         anyhow::ensure!(
             !self.stops_at_unreadable,
-            "{error}; check the format, or give the record up with --skip-unreadable; until then a consumer group stays at it, and a share group delivers it again up to its limit of attempts"
+            "{error}; correct the format, or add --skip-unreadable to give the record up (a share group also gives it \
+             up at its delivery limit)"
         );
         Ok(())
     }

@@ -36,8 +36,8 @@ struct Reader {
     unfinished: Partitions,
     has_initial_positions: bool,
     reads_committed: bool,
-    /// Finds the end offsets behind open transactions. Unless the user has chosen an isolation level, `--exit` must not
-    /// leave out the records that follow one.
+    /// Finds the high watermarks, so that `--exit` waits for open transactions instead of stopping at the last stable
+    /// offset. It is `None` if the user has chosen an isolation level.
     end_finder: Option<Admin>,
     has_reported_transaction: bool,
     /// The number of offsets between start and end, summed over the partitions for which both are known.
@@ -244,8 +244,7 @@ impl Reader {
             starts = Some(offsets);
         } else if self.args.exit && self.args.from_beginning && self.args.group.is_none() {
             starts = Some(
-                self.resolve(&self.consumer.admin(), OffsetSpec::At(Position::Beginning), &first_assigned)
-                    .await?,
+                OffsetSpec::At(Position::Beginning).resolve(&self.consumer.admin(), &first_assigned).await?,
             );
         }
 

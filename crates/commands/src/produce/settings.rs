@@ -14,9 +14,9 @@ use crate::support::spec::now_ms;
 /// Kafka's default, which is assumed if the topic's setting cannot be read.
 const DEFAULT_RETENTION_MS: i64 = 7 * 86_400_000;
 
-/// What a topic's settings say. The default is for a topic whose settings cannot be read.
+/// A topic's settings. It is empty if they cannot be read.
 #[derive(Default)]
-pub(super) struct Settings(Option<BTreeMap<String, String>>);
+pub(super) struct Settings(BTreeMap<String, String>);
 
 /// The age at which a topic deletes records by the timestamps that they arrive with.
 pub(super) struct Retention {
@@ -40,7 +40,7 @@ impl Settings {
                 .filter_map(|(key, entry)| Some((key.trim_start_matches("log.").to_owned(), entry.value?)));
             Some(values.collect_ordered())
         };
-        Self(fetch.await)
+        Self(fetch.await.unwrap_or_default())
     }
 
     /// Returns `None` if that is not known.
@@ -67,7 +67,7 @@ impl Settings {
     }
 
     fn get(&self, key: &str) -> Option<&str> {
-        self.0.as_ref()?.get(key).map(String::as_str)
+        self.0.get(key).map(String::as_str)
     }
 }
 
@@ -95,7 +95,7 @@ mod tests {
         let is_refused = |pairs: &[(&str, &str)]| {
             let settings =
                 pairs.iter().map(|(key, value)| (key.to_string(), value.to_string())).collect_ordered();
-            Settings(Some(settings))
+            Settings(settings)
                 .retention()
                 .is_some_and(|retention| retention.check(now_ms() - 7_200_000).is_err())
         };

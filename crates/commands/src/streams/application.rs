@@ -101,8 +101,8 @@ pub(crate) async fn check_has_no_state(admin: &Admin, ids: &[String]) -> anyhow:
             || topics.keys().any(|topic| ownership::owner(&id, topic, &known) == Some(Owner::This))
         {
             anyhow::bail!(
-                "nothing was changed: {id} is a streams application, whose state would count the records that it reads \
-                 again twice; reset the state too with `klamm streams reset {id}`, or add --keep-state"
+                "nothing was changed: {id} is a streams application, and its state would count replayed records twice; \
+                 reset its offsets and state together with `klamm streams reset {id}`, or add --keep-state"
             );
         }
     }

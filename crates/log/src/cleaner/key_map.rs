@@ -241,6 +241,7 @@ fn hash_of(hasher: &SipHasher24, key: &[u8]) -> [u64; 2] {
     hasher.hash(key).as_u64().into()
 }
 
+#[inline]
 fn to_slot(hash: [u64; 2], relative: u32) -> Slot {
     [(hash[0] >> 32) as u32, hash[0] as u32, (hash[1] >> 32) as u32, hash[1] as u32, relative]
 }

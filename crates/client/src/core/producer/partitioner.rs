@@ -63,6 +63,7 @@ fn fnv1a(key: &[u8]) -> u32 {
         .cast_signed()
         .unsigned_abs()
 }
+
 /// Returns the partition that the partitioner with this librdkafka name chooses for `key`, unless that is left to chance.
 #[cfg(feature = "wire")]
 #[must_use]

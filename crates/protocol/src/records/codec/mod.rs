@@ -9,7 +9,6 @@ mod hint;
 #[cfg(feature = "lz4")]
 mod lz4;
 mod snappy;
-#[cfg(feature = "lz4")]
 #[cfg(feature = "zstd")]
 mod zstd;
 
