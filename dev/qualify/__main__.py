@@ -21,6 +21,7 @@ DEV = Path(__file__).resolve().parents[1]
 sys.path.append(str(DEV / "bench/runner"))
 
 import tools
+from bank.plan import BACKUPS, FAILOVERS, VARIANTS
 from power_cuts import plan
 
 PREVIOUS_RELEASE = "e8b06434"
@@ -164,7 +165,18 @@ def disasters(options: argparse.Namespace, directory: Path) -> Iterator[str]:
     check_requirements(options.klamm)
     prepare_scripts(options.klamm)
     os.environ["JAVA_LIBS"] = str(tools.kafka_libraries())
-    yield from output(sys.executable, "-B", "-m", "disasters", cwd=directory)
+
+    # Each variant of the bank gets the full number of backups and failovers.
+    counts = [f"--backups={BACKUPS * len(VARIANTS)}", f"--failovers={FAILOVERS * len(VARIANTS)}"]
+    bank = [str(DEV / "qualify/bank"), f"--klamm={os.environ['KLAMM']}", f"--seed={options.seed}", "--directory=."]
+    failed = []
+    for name, arguments in [("the shop", ["-m", "disasters"]), ("the bank", [*bank, *counts])]:
+        try:
+            yield from output(sys.executable, "-B", *arguments, cwd=directory)
+        except CommandError:
+            failed.append(name)
+    if failed:
+        raise StageError(" and ".join(failed))
 
 
 def power_cuts(options: argparse.Namespace, directory: Path) -> Iterator[str]:

@@ -163,7 +163,8 @@ def bucket(workload: Workload) -> str:
     wait_for_tiering("admin")
     records = history("admin", TIERED_TOPICS)
     drill = single_node("drill", bucket_settings(workload.store_port, TIERED_PREFIX) | PROMPT_CLEANUP)
-    run("remote", "restore", "--all", "--config", drill.file, "--yes", client="drill")
+    # The archive alone cannot show that the ledger's transactions are whole. The comparison below does.
+    run("remote", "restore", "--all", "--config", drill.file, "--accept-missing", "--yes", client="drill")
     count = expect("records from the bucket", lambda: history("drill", TIERED_TOPICS), records, 0)
 
     run("topic", "delete", *TIERED_TOPICS, "--yes", client="drill")

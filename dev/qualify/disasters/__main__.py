@@ -12,7 +12,7 @@ import urllib.request
 from collections.abc import Mapping
 from functools import partial
 
-from brokers import PATIENCE_S, group_offsets
+from brokers import PATIENCE_S, attempt, group_offsets
 from checks import expect, logs, read
 from harness import KLAMM, Postgres, manual_commands, opener
 from klamm_nodes import Process, wait_until
@@ -116,6 +116,9 @@ def failover(store_port: int, database: Postgres) -> str:
         expect("the standby's positions", lambda: group_offsets(*GROUPS, client="standby").items(), positions)
         settings = partial(site.run, "config", "get", "group", "workers")
         wait_until("the group's settings are copied", lambda: "dlq.jobs" in settings(), PATIENCE_S, 1)
+        # The counts have transactions, so a failover needs a cut. The shop is idle, so any cut has all of its work.
+        dry_run = partial(attempt, *promote, "--dry-run", client=site.name)
+        wait_until("the mirror has recorded a cut", lambda: dry_run().returncode == 0, PATIENCE_S, 1)
         site.run(*status)
     lost_id = lose(shop)
 
