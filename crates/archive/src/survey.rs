@@ -37,6 +37,8 @@ pub struct Survey {
     /// The object and the problem of each segment in which [`Self::complete`] has found a corrupt index. Such a segment
     /// stays in the history, because its records would otherwise be dropped and their offsets used again.
     pub damaged: BTreeMap<Uuid, String>,
+    /// Whether a segment that has been read is known to have records of transactions.
+    pub has_transactions: bool,
     archive: Archive,
     partition: PartitionId,
     is_foreign: bool,
@@ -133,6 +135,7 @@ impl Archive {
             note,
             unusable: BTreeMap::new(),
             damaged: BTreeMap::new(),
+            has_transactions: false,
             archive: self.clone(),
             partition: partition.clone(),
             is_foreign,
@@ -175,6 +178,7 @@ impl Survey {
                 }
 
                 if let Some(state) = self.read_state(&candidate).await? {
+                    self.has_transactions |= state.has_transactions();
                     return Ok(Some(Tip { segment: candidate.segment, state }));
                 }
                 self.unusable.insert(candidate.entry.stem, Unusable::CorruptState.to_string());
@@ -218,7 +222,11 @@ impl Survey {
         let mut found = Vec::new();
         for (entry, result) in entries.into_iter().zip(results) {
             match result {
-                Ok((manifest, segment)) => found.push(Found { entry, manifest, segment }),
+                Ok((manifest, segment)) => {
+                    self.has_transactions |=
+                        manifest.has_transactions || !manifest.index(IndexKind::Transaction).is_empty();
+                    found.push(Found { entry, manifest, segment });
+                }
                 Err(reason) => {
                     self.unusable.insert(entry.stem, reason.to_string());
                 }

@@ -2,15 +2,9 @@
 
 use std::ops::Range;
 
-use klamm_protocol::records::{BATCH_HEADER_BYTES, BatchSlice, ScannedEntry, check_crc, scan_batches};
-
-/// Returns the complete batches at the beginning of `bytes`.
-pub(crate) fn batches(bytes: &[u8]) -> impl Iterator<Item = BatchSlice<'_>> {
-    scan_batches(bytes).map_while(|entry| match entry {
-        Ok(ScannedEntry::Batch(batch)) => Some(batch),
-        _ => None,
-    })
-}
+pub(crate) use klamm_mirror::parts::batches;
+use klamm_mirror::parts::{Uncommitted, fill_with_markers};
+use klamm_protocol::records::{BATCH_HEADER_BYTES, BatchSlice, check_crc};
 
 /// Returns whether `bytes` consists of intact batches that cover exactly `offsets`.
 pub(crate) fn covers(bytes: &[u8], offsets: Range<i64>) -> bool {
@@ -43,6 +37,24 @@ pub(crate) fn write_without_horizon(batch: &BatchSlice<'_>, out: &mut Vec<u8>) {
     header.write_to(&mut head);
     out.extend_from_slice(&head);
     out.extend_from_slice(body);
+}
+
+/// Returns an object's batches with markers in place of the `uncommitted` ones.
+pub(crate) fn without(bytes: &[u8], uncommitted: &Uncommitted, stamp: i32) -> Vec<u8> {
+    let mut kept = Vec::with_capacity(bytes.len());
+    for batch in batches(bytes) {
+        if uncommitted.contains(&batch) {
+            fill_with_markers(
+                batch.header.previous_end().0..batch.header.next_offset().0,
+                stamp,
+                usize::MAX,
+                &mut kept,
+            );
+        } else {
+            kept.extend_from_slice(batch.bytes);
+        }
+    }
+    kept
 }
 
 #[cfg(test)]

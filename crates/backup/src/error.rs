@@ -26,7 +26,7 @@ pub enum BackupError {
     Manifest { url: String, source: ManifestError },
     #[error("{partition}: {source}")]
     Batch { partition: TopicPartition, source: RewriteError },
-    /// A state that may pass, such as an open transaction.
+    /// A state that may pass, such as an election.
     #[error("{0}")]
     Unavailable(String),
     /// Going on could lose or falsify data. The text says what to do.
@@ -36,7 +36,22 @@ pub enum BackupError {
     Interrupted,
 }
 
+/// How many obstacles an error lists.
+const LISTED_MAX: usize = 20;
+
 impl BackupError {
+    /// Refuses a restore that has `obstacles`.
+    pub(crate) fn unless_empty(mut obstacles: Vec<String>) -> Result<(), Self> {
+        if obstacles.is_empty() {
+            return Ok(());
+        }
+        if obstacles.len() > LISTED_MAX {
+            let more = obstacles.split_off(LISTED_MAX).len();
+            obstacles.push(format!("and {more} more"));
+        }
+        Err(Self::Refused(format!("nothing was changed:\n  {}", obstacles.join("\n  "))))
+    }
+
     pub(crate) fn is_transient(&self) -> bool {
         match self {
             // An election can move either end of a log back for a moment. Kafka reports a failed remote read as unknown.

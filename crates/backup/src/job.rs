@@ -29,7 +29,7 @@ pub struct Job {
     pub repository: Repository,
     /// The most bytes of records to transfer in a second.
     pub bytes_per_second_max: Option<NonZeroU64>,
-    /// How long to wait for an open transaction or an unavailable broker.
+    /// How long to wait for an unavailable broker.
     pub wait: Duration,
     /// How far the command has come.
     pub progress: Progress,

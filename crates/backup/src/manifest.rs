@@ -10,13 +10,15 @@ use std::ops::Range;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use klamm_client::TopicPartition;
+use klamm_mirror::parts::Ledger;
 use klamm_protocol::ids::Uuid;
 use klamm_protocol::topics::check_topic_name;
 use serde::{Deserialize, Serialize};
 
 use crate::keys::{BackupId, Hex, Tag, data_key};
 
-const FORMAT: u32 = 1;
+/// Format 1 has no ledgers. An earlier release would restore the uncommitted batches of format 2.
+const FORMAT: u32 = 2;
 /// The most that a manifest's first two lines take.
 pub(crate) const HEAD_BYTES_MAX: u64 = 8 << 10;
 
@@ -30,7 +32,7 @@ pub struct Manifest {
     pub topics: BTreeMap<String, TopicBackup>,
     pub(crate) groups: BTreeMap<String, GroupBackup>,
     /// The schema registry's topic, which was copied last.
-    pub(crate) schemas_topic: String,
+    pub schemas_topic: String,
     /// Whether the run was told to share no object with earlier backups.
     pub(crate) is_full: bool,
     /// The cluster as `klamm export` prints it.
@@ -45,6 +47,34 @@ pub struct Manifest {
     /// By topic, oldest first.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) setbacks: BTreeMap<String, Vec<Setback>>,
+    /// Whether the partitions and the groups agree on which transactions are committed.
+    #[serde(default)]
+    pub transactions: Wholeness,
+    /// What [`choose`](crate::choose) has learned from the backup before this one.
+    #[serde(skip)]
+    pub(crate) earlier: Earlier,
+}
+
+/// Whether a backup has each transaction in all its partitions and groups, or in none.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Wholeness {
+    /// Format 1 does not say.
+    #[default]
+    Unknown,
+    /// It has.
+    Whole,
+    /// It may not have, for this reason.
+    Doubtful(String),
+}
+
+/// What a restore with a time limit lacks, compared with the last backup before that time.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Earlier {
+    /// Whether there is no such backup, so that the groups' positions are from after that time.
+    pub is_missing: bool,
+    /// The offsets that have been deleted since that backup.
+    pub deleted: Vec<(BackupId, TopicPartition, Range<i64>)>,
 }
 
 /// What a listing shows of a backup.
@@ -101,6 +131,9 @@ pub struct PartitionBackup {
     pub(crate) anchor: Option<Anchor>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) compaction: Option<Compaction>,
+    /// The batches that are not committed at `end`. A restore leaves them out, but a later backup may share them.
+    #[serde(default, skip_serializing_if = "has_no_transactions")]
+    pub(crate) ledger: Ledger,
 }
 
 /// Contiguous record batches without producers, in the format of a segment.
@@ -182,7 +215,7 @@ struct Header {
 #[derive(Debug, thiserror::Error)]
 #[allow(missing_docs, reason = "the message describes each variant")]
 pub enum ManifestError {
-    #[error("has format {0}, but this release reads only format {FORMAT}; use a newer release of Klamm")]
+    #[error("has format {0}, but this release reads only those up to {FORMAT}; use a newer release of Klamm")]
     UnknownFormat(u32),
     #[error("has been changed: it does not match its checksum")]
     Checksum,
@@ -278,6 +311,10 @@ impl Manifest {
         Uuid::parse(id).ok().filter(|id| *id != Uuid::ZERO)
     }
 
+    pub(crate) fn has_transactions(&self) -> bool {
+        self.topics.values().any(TopicBackup::has_transactions)
+    }
+
     /// Fills in the numbers of the summary.
     pub(crate) fn summarize(&mut self, read_bytes: u64) {
         self.summary.topic_count = self.topics.len();
@@ -303,6 +340,15 @@ impl Manifest {
     }
 }
 
+impl Wholeness {
+    /// Describes the doubt, if there is one.
+    #[must_use]
+    pub fn doubt(&self) -> Option<String> {
+        let Self::Doubtful(cause) = self else { return None };
+        Some(format!("the backup may have only a part of some transactions, because {cause}"))
+    }
+}
+
 impl Summary {
     /// Parses the beginning of a manifest.
     pub(crate) fn decode(head: &[u8]) -> Result<Self, ManifestError> {
@@ -320,6 +366,12 @@ impl TopicBackup {
     #[must_use]
     pub fn is_tiered(&self) -> bool {
         self.has_flag("remote.storage.enable")
+    }
+
+    /// Returns whether the topic is known to have had transactions.
+    #[must_use]
+    pub fn has_transactions(&self) -> bool {
+        self.partitions.iter().any(|partition| partition.ledger.has_transactions)
     }
 
     /// Returns the size of the topic's objects.
@@ -399,6 +451,10 @@ pub(crate) fn is_short_lived(topic: &str) -> bool {
     topic.ends_with("-repartition")
 }
 
+fn has_no_transactions(ledger: &Ledger) -> bool {
+    !ledger.has_transactions
+}
+
 pub(crate) fn sha256(bytes: &[u8]) -> Hex<32> {
     Hex(digest(&SHA256, bytes).as_ref().try_into().expect("SHA-256 has 32 bytes"))
 }
@@ -407,7 +463,7 @@ pub(crate) fn sha256(bytes: &[u8]) -> Hex<32> {
 fn decode_head(bytes: &[u8]) -> Result<(Header, Summary, &[u8]), ManifestError> {
     let (first, rest) = split_line(bytes);
     let Version { format } = serde_json::from_slice(first)?;
-    if format != FORMAT {
+    if !(1..=FORMAT).contains(&format) {
         return Err(ManifestError::UnknownFormat(format));
     }
 

@@ -65,6 +65,7 @@ async fn verify_one(
     }
 
     let mut faults = manifest.gaps();
+    faults.extend(manifest.transactions.doubt());
     faults.extend(
         manifest
             .declaration

@@ -98,18 +98,20 @@ impl Worker {
             .await
     }
 
-    /// Fetches committed batches.
+    /// Fetches committed batches, or else treats the high watermark as the stable end.
     pub(crate) async fn fetch(
         &self,
         partition: &TopicPartition,
         topic_id: Uuid,
         offset: i64,
         bytes_max: usize,
+        reads_uncommitted: bool,
     ) -> Result<RawFetch, BackupError> {
         let limits = RawFetchLimits {
             wait_ms: FETCH_WAIT_MS,
             bytes_max: bytes_max as i32,
-            ..RawFetchLimits::default()
+            reads_uncommitted,
+            after: None,
         };
         let offsets = singleton((partition.clone(), (topic_id, offset)));
         let fetch =
@@ -119,7 +121,7 @@ impl Worker {
         if fetch.bytes.is_empty() {
             self.leaders.take();
         }
-        Ok(fetch)
+        Ok(if reads_uncommitted { RawFetch { stable_end: fetch.end, ..fetch } } else { fetch })
     }
 
     /// Returns the header of the batch that has `offset`, or else of the next one.
@@ -129,7 +131,7 @@ impl Worker {
         topic_id: Uuid,
         offset: i64,
     ) -> Result<BatchHeader, BackupError> {
-        let fetch = self.fetch(partition, topic_id, offset, 1).await?;
+        let fetch = self.fetch(partition, topic_id, offset, 1, true).await?;
         BatchHeader::parse(&fetch.bytes).map_err(|_| unreadable(partition, offset))
     }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use klamm_client::admin::{ConfigEntry, ConfigResource};
 use klamm_protocol::mirror_link::MIRROR_SETTINGS;
-use klamm_protocol::topics::RESTORE_FROM_SETTING;
+use klamm_protocol::topics::{HIGHEST_SCHEMA_SETTING, RESTORE_FROM_SETTING};
 use klamm_util::ordered::CollectOrdered;
 
 /// Returns the settings that a resource has itself, without secrets and without the state of running operations.
@@ -26,7 +26,9 @@ pub fn own_settings(
 /// Returns whether an operation such as a reassignment sets this key and removes it again.
 #[must_use]
 pub fn is_operation_state(key: &str) -> bool {
-    key.contains(".replication.throttled.") || key == RESTORE_FROM_SETTING || MIRROR_SETTINGS.contains(&key)
+    key.contains(".replication.throttled.")
+        || [RESTORE_FROM_SETTING, HIGHEST_SCHEMA_SETTING].contains(&key)
+        || MIRROR_SETTINGS.contains(&key)
 }
 
 pub(crate) fn is_secret(key: &str) -> bool {

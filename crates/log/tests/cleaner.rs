@@ -552,7 +552,7 @@ fn records_without_a_timestamp_use_the_file_modification_time() {
     let written_ms = RealDisk.metadata(&path).unwrap().modified_ms;
     let cleanable_bytes = |later_ms| {
         let lags = CompactionLags { min_ms: 1_000, max_ms: i64::MAX, now: WallMs(written_ms + later_ms) };
-        CleanableRange::compute(&log.view(), None, &lags).unwrap().cleanable_bytes
+        CleanableRange::compute(&log.view(), None, Offset(i64::MAX), &lags).unwrap().cleanable_bytes
     };
     assert_eq!(cleanable_bytes(999), 0);
     assert!(cleanable_bytes(1_000) > 0);

@@ -3,26 +3,22 @@
 //! A compacted topic on the target lists the ACLs that have come from each source. Only those are ever deleted, so the target keeps its own.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
-use bytes::Bytes;
 use klamm_client::admin::{Acl, AclFilter, PatternType, Permission, ResourceType};
-use klamm_client::{Admin, Error, NewTopic, Position, TopicPartition};
+use klamm_client::{Admin, Error};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::mirror_link::LinkState;
 use klamm_protocol::records::BatchBuilder;
 use klamm_util::ordered::CollectOrdered;
 use klamm_util::sort::SharedSort;
-use tokio::time::{Instant, sleep};
 
 use crate::clusters::{Clusters, Sides, has_code, now_ms};
 use crate::findings::{Finding, Kind};
 use crate::heartbeat;
 use crate::layout::{Layout, Relation};
-use crate::topics::REPLICAS_MIN;
+use crate::own_topics;
 
 const TOPIC: &str = "__klamm_mirror_acls";
-const NEW_TOPIC_WAIT: Duration = Duration::from_secs(5);
 const ACLS_PER_REQUEST: usize = 500;
 
 /// How the ACLs of the two clusters compare.
@@ -177,66 +173,20 @@ fn key_for(acl: &Acl, cluster: &str, prefix: &str) -> String {
 }
 
 async fn read_recorded(target: &Admin) -> Result<BTreeSet<String>, Error> {
-    let partition = TopicPartition::new(TOPIC, 0);
     let mut keys = BTreeSet::new();
-    let end = match target.offsets([partition.clone()], Position::End).await?.one() {
-        Err(error) if has_code(&error, ErrorCode::UnknownTopicOrPartition) => 0,
-        end => end?,
+    let mut apply = |key: &[u8], value: Option<&[u8]>| {
+        let key = String::from_utf8_lossy(key).into_owned();
+        _ = if value.is_some() { keys.insert(key) } else { keys.remove(&key) };
     };
-
-    let mut offset = 0;
-    while offset < end {
-        let (records, next) = target.read_batches(&partition, offset).await?;
-        for record in &records {
-            let key = String::from_utf8_lossy(record.key().unwrap_or_default()).into_owned();
-            if record.value().is_some() {
-                keys.insert(key)
-            } else {
-                keys.remove(&key)
-            };
-        }
-        offset = Some(next)
-            .filter(|next| *next > offset)
-            .ok_or_else(|| Error::Invalid(format!("{TOPIC} cannot be read yet")))?;
-    }
+    own_topics::read(target, TOPIC, &mut apply).await?;
     Ok(keys)
 }
 
 async fn record(target: &Admin, keys: Vec<String>, value: Option<&[u8]>) -> Result<(), Error> {
-    if keys.is_empty() {
-        return Ok(());
-    }
-
-    let replica_count = target.registered_brokers().await?.len().min(REPLICAS_MIN) as i16;
-    let topic = NewTopic::new(TOPIC)
-        .partitions(1)
-        .replication_factor(replica_count)
-        .config("cleanup.policy", "compact");
-    if let Err(error) = target.create_topics([topic]).await?.one()
-        && !has_code(&error, ErrorCode::TopicAlreadyExists)
-    {
-        return Err(error);
-    }
-
     for keys in keys.chunks(ACLS_PER_REQUEST) {
         let mut batch = BatchBuilder::new();
         keys.iter().for_each(|key| batch.push(now_ms(), Some(key.as_bytes()), value, &[]));
-        append(target, batch.build()).await?;
+        own_topics::append(target, TOPIC, batch.build()).await?;
     }
     Ok(())
-}
-
-/// The brokers learn of a new topic a moment after it has been created.
-async fn append(target: &Admin, batch: Bytes) -> Result<(), Error> {
-    let deadline = Instant::now() + NEW_TOPIC_WAIT;
-    loop {
-        match target.append_batch(&TopicPartition::new(TOPIC, 0), batch.clone()).await {
-            Err(error)
-                if has_code(&error, ErrorCode::UnknownTopicOrPartition) && Instant::now() < deadline =>
-            {
-                sleep(NEW_TOPIC_WAIT / 50).await
-            }
-            result => return result,
-        }
-    }
 }

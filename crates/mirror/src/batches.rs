@@ -5,12 +5,26 @@
 use bytes::Bytes;
 use klamm_protocol::ids::{Offset, ProducerEpoch, ProducerId, Uuid};
 use klamm_protocol::records::{
-    BATCH_HEADER_BYTES, BatchBuilder, BatchHeader, BatchSlice, RecordIter, Scratch, TimestampType, crc32c,
-    decompress,
+    BATCH_HEADER_BYTES, BatchBuilder, BatchHeader, BatchSlice, RecordIter, ScannedEntry, Scratch,
+    TimestampType, crc32c, decompress, scan_batches,
 };
 
 /// The same limit as in the broker.
 const DECOMPRESSED_BYTES_MAX: usize = 256 << 20;
+
+/// Returns the complete batches at the beginning of `bytes`.
+pub fn batches(bytes: &[u8]) -> impl Iterator<Item = BatchSlice<'_>> {
+    scan_batches(bytes).map_while(|entry| match entry {
+        Ok(ScannedEntry::Batch(batch)) => Some(batch),
+        _ => None,
+    })
+}
+
+/// Returns the uncompressed records of a batch, or `None` if it is damaged.
+pub(crate) fn body_of(batch: &BatchSlice<'_>, scratch: &mut Scratch) -> Option<Bytes> {
+    let body = Bytes::copy_from_slice(&batch.bytes[BATCH_HEADER_BYTES..]);
+    decompress(batch.header.attributes.compression().ok()?, &body, DECOMPRESSED_BYTES_MAX, scratch).ok()
+}
 
 /// Returns the stamp of the batches that come from a topic. It is never negative, unlike that of a plain producer's batch.
 #[must_use]
@@ -46,8 +60,7 @@ pub(crate) fn rebased(
 ) -> Option<BatchBuilder> {
     let header = &batch.header;
     let codec = header.attributes.compression().ok()?;
-    let body = Bytes::copy_from_slice(&batch.bytes[BATCH_HEADER_BYTES..]);
-    let body = decompress(codec, &body, DECOMPRESSED_BYTES_MAX, scratch).ok()?;
+    let body = body_of(batch, scratch)?;
 
     if header.next_offset().0 - base > i64::from(i32::MAX) {
         return None;

@@ -5,16 +5,23 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::UNIX_EPOCH;
 
 use klamm_client::admin::ConfigKind;
+use klamm_client::wire::{RawFetch, RawFetchLimits};
 use klamm_client::{Admin, Bootstrap, Error, Position, TopicPartition};
 use klamm_protocol::error_code::ErrorCode;
-use klamm_util::ordered::CollectOrdered;
+use klamm_protocol::ids::Uuid;
+use klamm_util::ordered::{CollectOrdered, singleton};
+use tokio::sync::Mutex;
 
+use crate::batches::batches;
 use crate::options::Selection;
+use crate::schemas::SchemaIds;
 
 /// How many partitions or groups are examined at the same time.
 pub(crate) const CONCURRENT_ITEMS_MAX: usize = 16;
 /// A setting that only Klamm's brokers have.
 const KLAMM_SETTING: &str = "klamm.durability";
+const FETCH_BYTES: i32 = 1 << 20;
+const FETCH_WAIT_MS: i32 = 5_000;
 const NOT_KLAMM: &str =
     "the target must be a Klamm cluster of this release, because Kafka cannot append at given offsets";
 
@@ -24,6 +31,8 @@ pub struct Clusters {
     pub(crate) bootstraps: Sides<Bootstrap>,
     pub(crate) ids: Sides<String>,
     pub(crate) selection: Selection,
+    /// What has been read of the two registries.
+    pub(crate) schemas: Mutex<Sides<SchemaIds>>,
 }
 
 /// One value for each cluster.
@@ -53,7 +62,7 @@ impl Clusters {
             source: Admin::connect(source.clone()).await?,
         };
         let ids = Self::identify(&admins).await?;
-        Ok(Self { admins, bootstraps: Sides { source, target }, ids, selection })
+        Ok(Self { admins, bootstraps: Sides { source, target }, ids, selection, schemas: Mutex::default() })
     }
 
     async fn identify(admins: &Sides<Admin>) -> Result<Sides<String>, Error> {
@@ -102,6 +111,43 @@ pub(crate) async fn bounds(
         Ok(Bounds { start: start.min(end), end })
     };
     partitions.iter().map(|partition| (partition.clone(), of(partition))).collect_ordered()
+}
+
+/// Brings `ids` up to date with a registry's topic, and returns the topic's ID if it exists.
+///
+/// # Errors
+/// Fails if the topic cannot be read.
+pub async fn read_schemas(admin: &Admin, topic: &str, ids: &mut SchemaIds) -> Result<Option<String>, Error> {
+    let topic_id = match admin.describe_topics([topic]).await?.one() {
+        Err(error) if has_code(&error, ErrorCode::UnknownTopicOrPartition) => None,
+        described => Some(described?.id),
+    };
+    if ids.topic_id != topic_id {
+        *ids = SchemaIds::of_topic(topic_id.clone());
+    }
+
+    if topic_id.is_some() {
+        let name = TopicPartition::new(topic, 0);
+        let Bounds { start, end } = bounds(admin, vec![name.clone()]).await[&name].clone()?;
+        while ids.end.max(start) < end {
+            ids.add(&fetch(admin, &name, ids.end.max(start), true).await?.bytes);
+        }
+    }
+    Ok(topic_id)
+}
+
+/// Fetches at least one batch.
+pub(crate) async fn fetch(
+    admin: &Admin,
+    name: &TopicPartition,
+    offset: i64,
+    reads_uncommitted: bool,
+) -> Result<RawFetch, Error> {
+    let limits =
+        RawFetchLimits { wait_ms: FETCH_WAIT_MS, bytes_max: FETCH_BYTES, after: None, reads_uncommitted };
+    let fetched = admin.fetch_raw(singleton((name.clone(), (Uuid::ZERO, offset))), limits).await?.one()?;
+    let has_batch = batches(&fetched.bytes).next().is_some();
+    if has_batch { Ok(fetched) } else { Err(Error::Invalid(format!("offset {offset} cannot be read yet"))) }
 }
 
 pub(crate) fn has_code(error: &Error, code: ErrorCode) -> bool {

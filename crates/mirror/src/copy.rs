@@ -53,6 +53,7 @@ pub(crate) struct Cursor {
     pub due_start: Option<(i64, Option<i64>)>,
     /// When a note last asked for a check of the keys.
     pub noted_at_ms: Option<i64>,
+    pub has_noted_transactions: bool,
     /// Set when the partition must be verified again, or has left the lane.
     pub is_stale: bool,
 }
@@ -77,7 +78,7 @@ struct Pending {
     bytes: Bytes,
     end: i64,
     /// What must be recorded before the append.
-    note: Option<Note>,
+    notes: Vec<Note>,
 }
 
 pub(crate) struct Copier<'a> {
@@ -210,7 +211,16 @@ impl Copier<'_> {
             return Err(Kind::Waiting.about(name, "the source's end has moved backwards"));
         }
 
-        let note = self.note_for(cursor, &rewritten);
+        let has_transactions = !rewritten.events.is_empty()
+            || rewritten.batch_count > 0 && partition.pair.source.has_unsettled_transactions();
+        let mut notes = Vec::from_iter(self.note_for(cursor, &rewritten));
+        if has_transactions
+            && !cursor.has_noted_transactions
+            && !partition.pair.target.has_unsettled_transactions()
+        {
+            cursor.has_noted_transactions = true;
+            notes.push(Note::Transactions);
+        }
         if cursor.position.end == 0 {
             cursor.leader_epoch = cursor.leader_epoch.max(rewritten.leader_epoch.unwrap_or(-1));
         }
@@ -220,14 +230,17 @@ impl Copier<'_> {
         self.shared.track(&partition, |progress| {
             progress.record_source_end(fetch.end, sent_at_ms);
             progress.timestamp = rewritten.timestamp.or(progress.timestamp);
-            progress.has_transactions |= rewritten.has_transactions || fetch.stable_end < fetch.end;
+            progress.has_transactions |= has_transactions || fetch.stable_end < fetch.end;
+            if rewritten.is_sparse && partition.pair.source.has_policy("compact") {
+                progress.compacted_at_ms = Some(now_ms());
+            }
         });
 
-        if rewritten.batch_count == 0 && note.is_none() {
+        if rewritten.batch_count == 0 && notes.is_empty() {
             self.record_success(&partition);
             return Ok(None);
         }
-        Ok(Some(Pending { partition, bytes: rewritten.bytes.into(), end: rewritten.position.end, note }))
+        Ok(Some(Pending { partition, bytes: rewritten.bytes.into(), end: rewritten.position.end, notes }))
     }
 
     /// Asks for a check of the keys if the source has removed records that the mirror never saw, and they may include tombstones.
@@ -258,7 +271,7 @@ impl Copier<'_> {
             match alter(
                 &self.shared.clusters.admins.target,
                 &batches.partition.pair.target,
-                adding(batches.note.as_slice()),
+                adding(&batches.notes),
             )
             .await
             {

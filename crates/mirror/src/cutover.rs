@@ -20,10 +20,11 @@ use crate::layout::{Pair, Relation, wrong_keys};
 use crate::links::new_link;
 use crate::notes::{Note, RETENTION_KEYS};
 use crate::options::PROBE_NAME;
+use crate::own_topics::REPLICAS_MIN;
 use crate::promotion::Standby;
 use crate::settings;
 use crate::survey::Survey;
-use crate::topics::{REPLICAS_MIN, copy_settings};
+use crate::topics::copy_settings;
 
 /// A switch that is being prepared.
 pub struct Cutover<'a> {
@@ -108,7 +109,7 @@ impl<'a> Cutover<'a> {
         }
         let mut findings = Standby::of(Admin::connect(&self.clusters.bootstraps.target).await?, topics)
             .await
-            .promote_with(&complete)
+            .promote(&complete)
             .await;
 
         for (name, now) in

@@ -217,6 +217,7 @@ impl Lane {
             source_start: source.start,
             due_start: first_offset.map(|offset| (offset, None)),
             noted_at_ms: None,
+            has_noted_transactions: false,
             is_stale: false,
             partition,
         };

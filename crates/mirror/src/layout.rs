@@ -5,13 +5,15 @@ use std::rc::Rc;
 
 use klamm_client::admin::{Broker, ConfigKind, ConfigResource, PartitionDescription, TopicDescription};
 use klamm_client::{Admin, Error, TopicPartition};
+use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::Uuid;
 use klamm_protocol::mirror_link::{LinkState, MIRROR_SETTINGS, MirrorLink, NOTES_SETTING};
 use klamm_protocol::predecessor::{Lineage, Provenance};
 use klamm_protocol::schedule::{ENABLE_SETTING, MARKER_SETTING, schedule_topic_of};
+use klamm_protocol::topics::SCHEMAS_TOPIC;
 use klamm_util::ordered::CollectOrdered;
 
-use crate::clusters::{Clusters, Sides, now_ms};
+use crate::clusters::{Clusters, Sides, has_code, now_ms, read_schemas};
 use crate::findings::{Finding, Kind};
 use crate::notes::Note;
 use crate::settings::{Configs, is_own};
@@ -157,6 +159,21 @@ impl Topic {
     #[must_use]
     pub fn state(&self) -> Option<LinkState> {
         self.link.as_ref().map(|link| link.state)
+    }
+
+    /// Returns whether it is a read-only copy with records of transactions, which it may have only in part.
+    #[must_use]
+    pub fn has_unsettled_transactions(&self) -> bool {
+        self.notes.contains(&Note::Transactions) && self.state() != Some(LinkState::Promoted)
+    }
+
+    /// Returns the offset up to which a partition was equal to its source when it entered the link's state.
+    pub(crate) fn parted_at(&self, partition: i32) -> Option<i64> {
+        let emptied = self.notes.iter().find_map(|note| match *note {
+            Note::Emptied { partition: index, offset } if index == partition => Some(offset),
+            _ => None,
+        });
+        emptied.or(self.link_offset(partition))
     }
 
     /// Returns the link's epoch, or 0 if there is no link.
@@ -367,6 +384,10 @@ impl Layout {
                 || !matches!(pair.relation, Relation::Original(state) if !state.is_fenced())
         });
 
+        if selection.checks_schemas {
+            layout.hold_back_schema_conflicts(clusters).await?;
+        }
+
         let is_orphan = |topic: &Topic| {
             topic.link.as_ref().is_some_and(|link| {
                 link.source_cluster == ids.source && !source_ids.contains(&link.source_topic)
@@ -374,6 +395,42 @@ impl Layout {
         };
         (layout.orphans, layout.only_on_target) = targets.into_values().flatten().partition(is_orphan);
         Ok(layout)
+    }
+
+    /// Takes out the topics whose records the target's registry would decode with other schemas.
+    async fn hold_back_schema_conflicts(&mut self, clusters: &Clusters) -> Result<(), Error> {
+        let mut schemas = clusters.schemas.lock().await;
+        let reading = async {
+            read_schemas(&clusters.admins.target, SCHEMAS_TOPIC, &mut schemas.target).await?;
+            if !schemas.target.is_empty() {
+                read_schemas(&clusters.admins.source, SCHEMAS_TOPIC, &mut schemas.source).await?;
+            }
+            Ok(())
+        };
+        match reading.await {
+            Err(error) if has_code(&error, ErrorCode::TopicAuthorizationFailed) => {
+                let message =
+                    format!("the schema IDs are not compared, which needs Read on both sides: {error}");
+                self.unreadable.push(Kind::Warning.about(SCHEMAS_TOPIC, message));
+            }
+            read => read?,
+        }
+
+        let conflicts = schemas.source.conflicts_with(&schemas.target);
+        let mut findings = Vec::new();
+        let mut may_copy = |topic: &Topic| {
+            let conflict = conflicts.describe(&topic.name).filter(|_| topic.name != SCHEMAS_TOPIC);
+            conflict.map(|conflict| findings.push(Kind::Stopped.about(&topic.name, conflict))).is_none()
+        };
+        self.only_on_source.retain(&mut may_copy);
+        self.pairs.retain(|pair| pair.is_fenced() || may_copy(&pair.source));
+
+        // A repair may remove the conflict by truncating the topic.
+        if !findings.is_empty() {
+            *schemas = Sides::default();
+        }
+        self.unreadable.append(&mut findings);
+        Ok(())
     }
 
     /// Returns whether the copy would deliver scheduled records that the source has discarded with their topic.

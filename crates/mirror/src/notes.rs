@@ -4,6 +4,7 @@
 
 use std::fmt;
 
+use klamm_protocol::mirror_link::{SETTLED_PREFIX, TRANSACTIONS_NOTE};
 use klamm_protocol::predecessor::COMPLETE_NOTE;
 
 /// The settings that make the target delete records by itself.
@@ -33,6 +34,14 @@ pub enum Note {
     Own(String),
     /// The copy had reached the end of an idle source when it was promoted.
     Complete,
+    /// The copy has records of transactions.
+    Transactions,
+    /// A failover removes nothing before these offsets, so the brokers may compact the partitions up to there.
+    Settled(Vec<i64>),
+    /// A failover has begun to roll the topic back to the point with this time.
+    RolledBack(i64),
+    /// That has removed records from `offset` on, and kept later ones.
+    Emptied { partition: i32, offset: i64 },
 }
 
 impl Note {
@@ -43,6 +52,17 @@ impl Note {
             return Some(Self::Own(key.to_owned()));
         }
 
+        if let Some(offsets) = text.strip_prefix(SETTLED_PREFIX) {
+            return offsets
+                .split(':')
+                .map(|offset| offset.parse().ok())
+                .collect::<Option<_>>()
+                .map(Self::Settled);
+        }
+        if let Some(time) = text.strip_prefix("rolled-back:") {
+            return time.parse().ok().map(Self::RolledBack);
+        }
+
         let mut fields = text.split(':');
         let name = fields.next()?;
         let partition = fields.next().map(str::parse).transpose().ok()?;
@@ -50,6 +70,8 @@ impl Note {
             fields.map(|field| field.parse().ok().filter(|number| *number >= 0)).collect::<Option<_>>()?;
         Some(match (name, partition, &numbers[..]) {
             (COMPLETE_NOTE, None, []) => Self::Complete,
+            (TRANSACTIONS_NOTE, None, []) => Self::Transactions,
+            ("emptied", Some(partition), &[offset]) => Self::Emptied { partition, offset },
             ("begun", None, []) => Self::Begun,
             ("skipped", Some(partition), &[end]) => Self::Skipped { partition, end },
             ("gap", Some(partition), &[start, end]) => Self::Gap { partition, start, end },
@@ -83,6 +105,12 @@ impl fmt::Display for Note {
             Self::WrongKeys { partition, count } => write!(f, "keys:{partition}:{count}"),
             Self::Diverged { partition } => write!(f, "diverged:{partition}"),
             Self::Complete => write!(f, "{COMPLETE_NOTE}"),
+            Self::Transactions => write!(f, "{TRANSACTIONS_NOTE}"),
+            Self::Settled(offsets) => {
+                write!(f, "{SETTLED_PREFIX}{}", Vec::from_iter(offsets.iter().map(i64::to_string)).join(":"))
+            }
+            Self::RolledBack(time_ms) => write!(f, "rolled-back:{time_ms}"),
+            Self::Emptied { partition, offset } => write!(f, "emptied:{partition}:{offset}"),
             Self::Own(key) => write!(f, "own:{key}"),
         }
     }
@@ -99,8 +127,8 @@ mod tests {
 
     #[test]
     fn stored_notes_are_read_and_written_unchanged() {
-        let text =
-            "begun,skipped:0:5,gap:1:10:20,gap,unchecked:2:7,unchecked,keys:3:4,diverged:4,own:retention.ms";
+        let text = "begun,skipped:0:5,gap:1:10:20,gap,unchecked:2:7,unchecked,keys:3:4,diverged:4,own:retention.ms,\
+             transactions,settled:0:7,rolled-back:1799000000000,emptied:1:9";
         let notes: Vec<Note> = text.split(',').filter_map(Note::parse).collect();
         assert_eq!(join(&notes), text);
         assert_eq!(notes[2], Note::Gap { partition: 1, start: 10, end: 20 });

@@ -26,6 +26,8 @@ pub struct Selection {
     pub groups: NameFilter,
     /// What is put before each topic's name on the target.
     pub prefix: String,
+    /// Whether a topic is refused if the target's schema registry has given its schemas' IDs to others.
+    pub checks_schemas: bool,
 }
 
 /// The options of a running mirror.
@@ -76,6 +78,13 @@ impl NameFilter {
     #[must_use]
     pub fn excludes(&self, name: &str) -> bool {
         self.exclude.iter().any(|pattern| pattern.is_match(name))
+    }
+
+    /// Returns a filter that also includes `name`, unless it is left out on purpose.
+    #[must_use]
+    pub fn and(&self, name: &str) -> Self {
+        let include = Regex::new(&format!("(?:{})|^{}$", self.include, regex::escape(name)));
+        Self { include: include.unwrap_or_else(|_| self.include.clone()), exclude: self.exclude.clone() }
     }
 
     /// Describes the loss if the schedule topic of `target` is neither copied nor left out on purpose.

@@ -34,6 +34,8 @@ pub(crate) struct Progress {
     /// The timestamp of the last batch that was copied.
     pub timestamp: Option<i64>,
     pub has_transactions: bool,
+    /// When the source was last found to have compacted records before they were copied.
+    pub compacted_at_ms: Option<i64>,
     /// The source's leader epoch that last caused a verification.
     pub leader_epoch: Option<i32>,
     /// The source's ends that the copy has not reached, each with the last time at which it was seen.

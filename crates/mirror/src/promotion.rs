@@ -1,7 +1,7 @@
 //! Makes copies writable. This needs only the target.
 //!
 //! A topic is first stopped, so that its end offsets stand still, and then promoted with those offsets in its link. An interrupted
-//! promotion can be repeated.
+//! promotion can be repeated. In between, a failover [rolls back](crate::rollback) the topics that have transactions.
 
 use std::collections::BTreeMap;
 
@@ -19,6 +19,7 @@ use crate::layout::Topic;
 use crate::links::{adding, in_state, set_link, wait_for_leaders};
 use crate::notes::Note;
 use crate::options::NameFilter;
+use crate::rollback::{PartialTransactions, Rollback, pinned_ms};
 use crate::topics::explain;
 
 /// The copies on a target.
@@ -28,6 +29,7 @@ pub struct Standby {
     topics: Vec<Topic>,
     heartbeats: Heartbeats,
     omissions: Vec<Finding>,
+    rollback: Rollback,
 }
 
 /// How far a partition has been copied, as far as the target knows.
@@ -37,6 +39,8 @@ pub struct CopyPosition {
     pub partition: TopicPartition,
     /// The first offset that was not copied, unless the partition is unavailable.
     pub end: Option<i64>,
+    /// The number of copied offsets that a failover removes to keep transactions whole.
+    pub removed_count: i64,
     /// The source's end when the mirror last reported it.
     pub source_end: Option<i64>,
     /// The copy has every record that the source had at this time.
@@ -83,6 +87,7 @@ impl Standby {
             target,
             topics,
             omissions: Vec::new(),
+            rollback: Rollback::default(),
         }
     }
 
@@ -112,7 +117,7 @@ impl Standby {
                 )),
                 _ => None,
             }));
-            if topic.state() == Some(LinkState::Rewinding) {
+            if topic.state() == Some(LinkState::Rewinding) && pinned_ms(topic).is_none() {
                 findings.push(Kind::Gaps.about(
                     &topic.name,
                     "its truncation was interrupted, which can leave hanging transactions",
@@ -137,22 +142,26 @@ impl Standby {
         let ends = self.log_ends(self.led(|state| state != LinkState::Promoted)).await;
         let position = |topic: &Topic, index: i32| {
             let partition = TopicPartition::new(&topic.name, index);
+            let rollback = self.rollback.partitions.get(&partition);
             let end = if topic.state() == Some(LinkState::Promoted) {
                 topic.link_offset(index)
             } else {
-                ends.get(&partition).copied()
+                rollback.map(|rollback| rollback.end()).or(ends.get(&partition).copied())
             };
             let heartbeat = self
                 .heartbeats
                 .get(&partition)
-                .filter(|heartbeat| heartbeat.epoch == topic.epoch())
+                .filter(|heartbeat| heartbeat.epoch == topic.epoch() || rollback.is_some())
                 .cloned()
                 .unwrap_or_default();
 
+            let point_ms = rollback.map(|rollback| rollback.at_ms);
             CopyPosition {
                 source_end: heartbeat.source_end.map(|source_end| source_end.max(end.unwrap_or(0))),
-                complete_at_ms: heartbeat.complete_at_ms.filter(|_| end >= Some(heartbeat.target_end)),
-                groups_at_ms: heartbeat.groups_at_ms,
+                removed_count: rollback.map_or(0, |rollback| rollback.removed_count()),
+                complete_at_ms: point_ms
+                    .or(heartbeat.complete_at_ms.filter(|_| end >= Some(heartbeat.target_end))),
+                groups_at_ms: point_ms.or(heartbeat.groups_at_ms),
                 partition,
                 end,
             }
@@ -164,18 +173,66 @@ impl Standby {
             .collect()
     }
 
-    /// Fences the mirror and promotes the copies. Returns the topics and partitions that are not writable afterwards.
-    pub async fn promote(&mut self) -> Vec<Finding> {
-        self.promote_with(&[]).await
+    /// Finds out what a failover removes to keep transactions whole, for [`Standby::positions`].
+    ///
+    /// # Errors
+    /// Fails if they cannot be kept whole, or only at a cost that the operator has not chosen.
+    pub async fn plan(&mut self, choice: PartialTransactions) -> Result<(), Error> {
+        self.rollback = Rollback::plan(&self.target, &self.topics, &self.heartbeats, choice).await?;
+        Ok(())
     }
 
-    /// Like [`Standby::promote`], and notes that the topics in `complete` lack nothing.
-    pub(crate) async fn promote_with(&mut self, complete: &[String]) -> Vec<Finding> {
-        let mut failures = self
-            .change_links(&[], |_, link| {
-                (!link.state.is_fenced()).then(|| in_state(link, LinkState::Stopped, link.offsets.clone()))
-            })
+    /// Fences the mirror and promotes the copies. Returns the topics and partitions that are not writable afterwards.
+    ///
+    /// # Errors
+    /// Fails like [`Standby::plan`], or if the rollback fails. No topic has then been promoted.
+    pub async fn fail_over(&mut self, choice: PartialTransactions) -> Result<Vec<Finding>, Error> {
+        let mut failures = self.stop().await;
+        wait_for_leaders(&self.target, self.led(|state| state == LinkState::Stopped), LinkState::Stopped)
             .await;
+
+        // The mirror may have copied a topic's first transaction just before it was fenced.
+        let described =
+            self.target.describe_topics(self.topics.iter().map(|topic| &topic.name)).await?.successes();
+        let mut current = Topic::read_all(&self.target, described.into_values().collect()).await?;
+        for topic in &mut self.topics {
+            topic
+                .notes
+                .extend(current.remove(&topic.name).into_iter().flatten().flat_map(|current| current.notes));
+        }
+
+        self.plan(choice).await?;
+        if let Some(failure) = failures.first().filter(|_| !self.rollback.partitions.is_empty()) {
+            return Err(Error::Invalid(failure.to_string()));
+        }
+        self.rollback.apply(&self.target, &mut self.topics).await?;
+
+        // The brokers accept the mirror's offsets until the promotion, so a late write is corrected after it.
+        self.rollback.move_groups(&self.target).await?;
+        failures.extend(self.promote_stopped(&[]).await);
+        for id in self.rollback.move_groups(&self.target).await? {
+            failures.push(
+                Kind::Warning.about(id, "the group has members on the target, so it keeps its offsets"),
+            );
+        }
+        Ok(failures)
+    }
+
+    /// Promotes copies that lack nothing of an idle source, and notes that for the topics in `complete`.
+    pub(crate) async fn promote(&mut self, complete: &[String]) -> Vec<Finding> {
+        [self.stop().await, self.promote_stopped(complete).await].concat()
+    }
+
+    /// Leaves an interrupted rollback as it is.
+    async fn stop(&mut self) -> Vec<Finding> {
+        let stopped = |topic: &Topic, link: &MirrorLink| {
+            (!link.state.is_fenced() && pinned_ms(topic).is_none())
+                .then(|| in_state(link, LinkState::Stopped, link.offsets.clone()))
+        };
+        self.change_links(&[], stopped).await
+    }
+
+    async fn promote_stopped(&mut self, complete: &[String]) -> Vec<Finding> {
         let mut stopped = self.led(|state| state == LinkState::Stopped);
         for name in wait_for_leaders(&self.target, stopped.clone(), LinkState::Stopped).await {
             stopped.remove(&name);
@@ -188,7 +245,7 @@ impl Standby {
             });
             (link.state == LinkState::Stopped).then(|| in_state(link, LinkState::Promoted, offsets.collect()))
         };
-        failures.extend(self.change_links(complete, promoted).await);
+        let mut failures = self.change_links(complete, promoted).await;
 
         // A producer gives up if it reaches a leader that has not heard of the promotion.
         let mut late = wait_for_leaders(

@@ -398,7 +398,7 @@ impl TopicPlan {
         let Pair { source, target, relation } = &*self.pair;
         let is_copied_again = self.cuts.iter().any(|cut| cut.record_count.is_none());
         let mut notes = target.notes.clone();
-        notes.retain(|note| matches!(note, Note::Own(_) | Note::Skipped { .. }));
+        notes.retain(|note| matches!(note, Note::Own(_) | Note::Skipped { .. } | Note::Transactions));
         notes.extend((!is_copied_again).then_some(Note::Begun));
         // Compaction may have removed values because of records that are now truncated.
         let is_suspect = self.truncated().next().is_some()
@@ -432,9 +432,9 @@ async fn plan_cut(admins: &Sides<Admin>, partition: &Partition, extent: Extent) 
     };
 
     let parted_at = match pair.relation {
-        Relation::Original(_) => pair.source.link_offset(partition.index),
+        Relation::Original(_) => pair.source.parted_at(partition.index),
         Relation::Linked(LinkState::Rewinding | LinkState::Promoted) => {
-            pair.target.link_offset(partition.index)
+            pair.target.parted_at(partition.index)
         }
         _ if find_divergence(admins, partition, extent).await?.is_some() => None,
         _ if needs_new_copy(admins, partition, extent).await? => {

@@ -17,6 +17,7 @@ use klamm_protocol::records::{
 };
 
 use crate::batches::{gap_marker, marker, rebased, write_stamped};
+use crate::ledger::Event;
 
 /// The most unused offsets that one batch takes up. The offsets within a batch must fit 31 bits.
 const GAP_OFFSETS_MAX: i64 = 1 << 30;
@@ -42,7 +43,8 @@ pub struct Rewritten {
     pub position: Position,
     /// Whether the source has removed records among these.
     pub is_sparse: bool,
-    pub(crate) has_transactions: bool,
+    /// The source's markers, and those batches of its transactions that were copied.
+    pub events: Vec<Event>,
     /// The source's leader epoch and the timestamp of the last batch that was read.
     pub(crate) leader_epoch: Option<i32>,
     pub(crate) timestamp: Option<i64>,
@@ -125,7 +127,6 @@ impl<'a> Rewriter<'a> {
 
             out.is_sparse |=
                 header.base_offset.0 > out.position.next || header.record_count <= header.last_offset_delta;
-            out.has_transactions |= is_control || header.attributes.is_transactional();
             out.leader_epoch = Some(header.leader_epoch.0);
             out.timestamp = Some(header.max_timestamp);
             let has_space = if is_aborted || header.record_count == 0 {
@@ -138,6 +139,7 @@ impl<'a> Rewriter<'a> {
             if !has_space {
                 break;
             }
+            out.events.extend(Event::of(&batch).filter(|_| !is_aborted));
             out.position.next = next;
         }
 

@@ -17,11 +17,9 @@ use crate::layout::{Layout, Pair, Relation, Topic};
 use crate::links::{Changes, adding, alter, new_link, removing, set_link};
 use crate::notes::{Note, RETENTION_KEYS, join};
 use crate::options::{Options, OverrideValue};
+use crate::own_topics::REPLICAS_MIN;
 use crate::settings::{self, has_value};
 use crate::verify::{Usage, extents, find_divergence, usage};
-
-/// The number of replicas that a copy has at least, if the target has that many brokers.
-pub(crate) const REPLICAS_MIN: usize = 3;
 
 /// The result of bringing the topics up to date.
 #[derive(Default)]

@@ -16,25 +16,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use bytes::Bytes;
-use klamm_client::wire::{MirroredDeletion, RawFetch, RawFetchLimits};
+use klamm_client::wire::{MirroredDeletion, RawFetch};
 use klamm_client::{Admin, Error, TopicPartition};
 use klamm_protocol::error_code::ErrorCode;
-use klamm_protocol::ids::Uuid;
 use klamm_protocol::mirror_link::MirrorLink;
-use klamm_protocol::records::{MIRRORED_BATCHES_MAX, ScannedEntry, Scratch, scan_batches};
+use klamm_protocol::records::{MIRRORED_BATCHES_MAX, Scratch};
 use klamm_util::ordered::singleton;
 
-use crate::batches::stamp_of;
-use crate::clusters::{Sides, has_code};
+use crate::batches::{batches, stamp_of};
+use crate::clusters::{Sides, fetch, has_code};
 use crate::layout::Partition;
 use crate::rewrite::{Position, Rewriter};
 use crate::verify::{extent, header_at};
 
 pub(crate) const ONLY_REMOTE: &str = "the records to remove are in remote storage, which cannot be truncated. If you delete the topic on \
     the target, the mirror copies it again; first save all records that the source lacks, including older ones";
-const FETCH_BYTES: i32 = 1 << 20;
-const FETCH_WAIT_MS: i32 = 5_000;
-const APPEND_WAIT_MS: i32 = 10_000;
+pub(crate) const APPEND_WAIT_MS: i32 = 10_000;
 
 pub(crate) async fn truncate(
     admins: &Sides<Admin>,
@@ -126,8 +123,7 @@ async fn read_markers(
     let mut markers = BTreeMap::new();
     while !offsets.is_empty() {
         let fetched = fetch(target, name, offsets.start, true).await?;
-        for entry in scan_batches(&fetched.bytes) {
-            let Ok(ScannedEntry::Batch(batch)) = entry else { break };
+        for batch in batches(&fetched.bytes) {
             let header = &batch.header;
             if header.attributes.is_control() && header.has_producer_id() && header.record_count > 0 {
                 markers.insert(header.base_offset.0, Bytes::copy_from_slice(batch.bytes));
@@ -148,26 +144,11 @@ pub(crate) async fn aborted_starts(
     while !offsets.is_empty() {
         let fetched = fetch(target, name, offsets.start, false).await?;
         starts.extend(fetched.aborted.iter().map(|(first_offset, _)| first_offset));
-        for entry in scan_batches(&fetched.bytes) {
-            let Ok(ScannedEntry::Batch(batch)) = entry else { break };
+        for batch in batches(&fetched.bytes) {
             offsets.start = batch.header.next_offset().0;
         }
     }
     Ok(starts)
-}
-
-/// Fetches at least one batch.
-async fn fetch(
-    admin: &Admin,
-    name: &TopicPartition,
-    offset: i64,
-    reads_uncommitted: bool,
-) -> Result<RawFetch, Error> {
-    let limits =
-        RawFetchLimits { wait_ms: FETCH_WAIT_MS, bytes_max: FETCH_BYTES, after: None, reads_uncommitted };
-    let fetched = admin.fetch_raw(singleton((name.clone(), (Uuid::ZERO, offset))), limits).await?.one()?;
-    let has_batch = matches!(scan_batches(&fetched.bytes).next(), Some(Ok(ScannedEntry::Batch(_))));
-    if has_batch { Ok(fetched) } else { Err(Error::Invalid(format!("offset {offset} cannot be read yet"))) }
 }
 
 fn explain(error: Error) -> Error {

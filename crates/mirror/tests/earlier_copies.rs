@@ -35,7 +35,7 @@ async fn a_copy_with_empty_batches_is_continued_and_becomes_read_only() {
     source.admin().append_batch(&name, with_record(BatchBuilder::new())).await.unwrap();
 
     let all = || NameFilter { include: ".*".parse().unwrap(), exclude: Vec::new() };
-    let selection = Selection { topics: all(), groups: all(), prefix: String::new() };
+    let selection = Selection { topics: all(), groups: all(), prefix: String::new(), checks_schemas: true };
     let clusters =
         Clusters::connect(source.address().into(), target.address().into(), selection).await.unwrap();
     let mirror = Mirror::start(clusters, Options::default()).await.unwrap();

@@ -8,6 +8,7 @@
 
 pub mod address;
 pub mod api_key;
+pub mod commit_hold;
 pub mod cost;
 pub mod error_code;
 mod fetches;

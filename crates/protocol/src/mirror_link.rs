@@ -19,6 +19,20 @@ pub const RESTORE_PREFIX: &str = "backup:";
 /// These are state rather than configuration. Tools that copy or replace a topic's settings neither see nor remove them.
 pub const MIRROR_SETTINGS: [&str; 2] = [LINK_SETTING, NOTES_SETTING];
 
+/// The note of a copy that has records of transactions.
+pub const TRANSACTIONS_NOTE: &str = "transactions";
+/// The note `settled:OFFSET:OFFSET…` has the offset of each partition before which a failover removes nothing.
+pub const SETTLED_PREFIX: &str = "settled:";
+
+/// Returns the offset of each partition from which a failover may still remove records, or `None` if it removes none.
+/// Compaction must not replace a key's value with one of those. A partition that is not listed has the offset 0.
+#[must_use]
+pub fn settled_offsets(notes: &str) -> Option<Vec<i64>> {
+    let latest = notes.rsplit(',').find_map(|note| note.strip_prefix(SETTLED_PREFIX)).unwrap_or_default();
+    let offsets = latest.split_terminator(':').map(|offset| offset.parse().unwrap_or(0));
+    notes.split(',').any(|note| note == TRANSACTIONS_NOTE).then(|| offsets.collect())
+}
+
 /// Who may change a linked topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LinkState {
@@ -129,6 +143,12 @@ mod tests {
         assert_eq!(promoted.to_string(), "promoted/7/12:-1/AAAAAAAAAAAAAAAAAAAAAQ/redpanda.a/b");
         assert_eq!([0, 1, 2].map(|partition| promoted.offset(partition)), [Some(12), None, Some(0)]);
         assert_eq!(link("promoted/7/").offset(0), None);
+    }
+
+    #[test]
+    fn only_a_copy_with_transactions_has_unsettled_records() {
+        let notes = ["begun", "transactions", "settled:1:2,transactions,settled:5:6"];
+        assert_eq!(notes.map(settled_offsets), [None, Some(vec![]), Some(vec![5, 6])]);
     }
 
     #[test]

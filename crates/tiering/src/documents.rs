@@ -34,6 +34,9 @@ pub struct Marker {
     pub written_ms: i64,
     /// The owner's broker processes.
     pub brokers: Vec<Member>,
+    /// How often the owner renews the marker. Releases up to 0.3.0 do not say.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub interval_ms: Option<u64>,
 }
 
 /// How a generation began.

@@ -44,6 +44,8 @@ pub enum IndexKind {
 /// A parsed manifest.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Manifest {
+    /// Whether the segment is known to have records of transactions. Kafka and releases up to 0.3.0 do not note that.
+    pub has_transactions: bool,
     segment_bytes: u32,
     block_bytes: u32,
     /// Where each compressed chunk ends in the object, or `None` if the segment is not compressed.
@@ -91,6 +93,7 @@ impl Manifest {
         broker: NodeId,
         chunk_bytes: u32,
         index_contents: [&[u8]; 5],
+        has_transactions: bool,
     ) -> Bytes {
         let mut indexes = Map::new();
         let mut position = 0;
@@ -131,6 +134,7 @@ impl Manifest {
                 "segmentLeaderEpochs": epochs,
                 "txnIdxEmpty": !segment.may_have_aborts,
                 "klammIndexChecksums": index_contents.map(crc32c),
+                "klammHasTransactions": has_transactions,
             },
         });
         manifest.to_string().into()
@@ -166,10 +170,12 @@ impl Manifest {
 
         let indexes = document.segment_indexes.as_ref().and_then(index_ranges);
         let indexes = indexes.ok_or(ManifestError::Field("segmentIndexes"))?;
-        let checksums =
-            document.remote_log_segment_metadata.as_ref().and_then(|metadata| metadata.klamm_index_checksums);
+        let metadata = document.remote_log_segment_metadata.as_ref();
+        let checksums = metadata.and_then(|metadata| metadata.klamm_index_checksums);
+        let has_transactions = metadata.is_some_and(|metadata| metadata.klamm_has_transactions);
         if !document.compression.ok_or(ManifestError::Field("compression"))? {
             return Ok(Self {
+                has_transactions,
                 segment_bytes,
                 block_bytes: BLOCK_BYTES,
                 chunk_ends: None,
@@ -183,7 +189,14 @@ impl Manifest {
         let count = segment_bytes.div_ceil(block_bytes);
         let chunk_ends = chunks.transformed_chunks.as_ref().and_then(|encoded| chunk_ends(encoded, count));
         let chunk_ends = chunk_ends.ok_or(ManifestError::Field("transformedChunks"))?;
-        Ok(Self { segment_bytes, block_bytes, chunk_ends: Some(chunk_ends), indexes, checksums })
+        Ok(Self {
+            has_transactions,
+            segment_bytes,
+            block_bytes,
+            chunk_ends: Some(chunk_ends),
+            indexes,
+            checksums,
+        })
     }
 
     /// Returns the byte range of an index in the `.indexes` object. It is empty if the segment has no such index.

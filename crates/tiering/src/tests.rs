@@ -194,7 +194,7 @@ fn custom_metadata_replaces_the_prefix_of_a_key() {
 #[test]
 fn a_manifest_locates_indexes_and_compressed_chunks() {
     let segment = RemoteSegment { size_bytes: 600_000, ..segment(1, &[0], 0..1) };
-    let bytes = Manifest::encode(&partition(), &segment, NodeId(1), 262_144, INDEXES);
+    let bytes = Manifest::encode(&partition(), &segment, NodeId(1), 262_144, INDEXES, false);
     let manifest = Manifest::parse(&bytes, 600_000).unwrap();
     assert_eq!(manifest.index(IndexKind::ProducerSnapshot), 20..30);
     assert_eq!(manifest.log_bytes(), 600_000);
@@ -213,7 +213,7 @@ fn a_manifest_locates_indexes_and_compressed_chunks() {
 
 #[test]
 fn a_damaged_manifest_field_is_named_unless_it_is_not_needed() {
-    let bytes = Manifest::encode(&partition(), &segment(1, &[0], 0..1), NodeId(1), 99, INDEXES);
+    let bytes = Manifest::encode(&partition(), &segment(1, &[0], 0..1), NodeId(1), 99, INDEXES, false);
     let parse_with =
         |old, new| Manifest::parse(String::from_utf8_lossy(&bytes).replace(old, new).as_bytes(), 10);
 
@@ -227,7 +227,7 @@ fn a_damaged_manifest_field_is_named_unless_it_is_not_needed() {
 fn a_changed_or_lost_index_fails_its_checksum() {
     let mut indexes = INDEXES;
     indexes[4] = &[5; 34];
-    let bytes = Manifest::encode(&partition(), &segment(1, &[0], 0..1), NodeId(1), 99, indexes);
+    let bytes = Manifest::encode(&partition(), &segment(1, &[0], 0..1), NodeId(1), 99, indexes, false);
     let manifest = Manifest::parse(&bytes, 10).unwrap();
     assert_eq!(manifest.essential_indexes(), Some(20..72));
 
@@ -265,7 +265,7 @@ fn a_manifest_of_release_e8b06434_is_readable_and_lacks_only_the_checksums() {
     assert!(manifest.is_index_intact(IndexKind::LeaderEpoch, b"anything"));
 
     let parse = |bytes: &[u8]| serde_json::from_slice::<serde_json::Value>(bytes).unwrap();
-    let mut new = parse(&Manifest::encode(&partition(), &described, NodeId(1), 99, INDEXES));
+    let mut new = parse(&Manifest::encode(&partition(), &described, NodeId(1), 99, INDEXES, false));
     new["remoteLogSegmentMetadata"].as_object_mut().unwrap().remove("klammIndexChecksums").unwrap();
     assert_eq!(new, parse(old));
 }
@@ -273,7 +273,7 @@ fn a_manifest_of_release_e8b06434_is_readable_and_lacks_only_the_checksums() {
 #[test]
 fn a_segment_is_rebuilt_from_its_manifest_and_keeps_its_keys_in_another_topic() {
     let original = segment(7, &[2, 2, 10, 10], 1..4);
-    let bytes = Manifest::encode(&partition(), &original, NodeId(1), 99, INDEXES);
+    let bytes = Manifest::encode(&partition(), &original, NodeId(1), 99, INDEXES, false);
     let (_, mut rebuilt) = Manifest::parse_alone(&bytes).unwrap();
     assert_eq!(rebuilt, original);
     assert!(!rebuilt.is_foreign());

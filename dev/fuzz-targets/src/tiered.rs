@@ -110,6 +110,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         NodeId(1),
         262_144,
         [&[0; 8], &[0; 12], &[0; 10], &[0; 8], &[0; 34]],
+        true,
     );
     let compressed = String::from_utf8_lossy(&manifest)
         .replace(r#""compression":false"#, r#""compression":true"#)

@@ -10,7 +10,6 @@ use klamm_client::{Position, TopicPartition};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::Uuid;
 use klamm_protocol::records::BatchHeader;
-use klamm_util::ordered::singleton;
 
 use super::cursor::{Cursor, Recount};
 use crate::error::BackupError;
@@ -30,6 +29,8 @@ pub(super) struct Copier<'a> {
     cursor: Cursor,
     has_checked_anchor: bool,
     pass_count: u32,
+    /// Where a transaction was found to stay open. From there on, batches are copied before their outcome is known.
+    unstable_from: i64,
 }
 
 /// An object that is not in the store yet, and the partition's state once it is.
@@ -47,7 +48,16 @@ impl<'a> Copier<'a> {
         topic_id: Uuid,
         cursor: Cursor,
     ) -> Self {
-        Self { job, worker, name, topic_id, cursor, has_checked_anchor: false, pass_count: 1 }
+        Self {
+            job,
+            worker,
+            name,
+            topic_id,
+            cursor,
+            has_checked_anchor: false,
+            pass_count: 1,
+            unstable_from: i64::MAX,
+        }
     }
 
     /// Calls `save` whenever more has reached the store. After a success, the last call has the complete partition.
@@ -150,7 +160,8 @@ impl<'a> Copier<'a> {
         if self.cursor.remaining().start != offset {
             Ok(())
         } else if (0..=offset).contains(&fetch.stable_end) && fetch.stable_end < fetch.end {
-            Err(self.blocked_at(fetch.stable_end).await)
+            self.unstable_from = fetch.stable_end;
+            Ok(())
         } else {
             Err(unreadable(self.name, offset))
         }
@@ -209,7 +220,10 @@ impl<'a> Copier<'a> {
 
     async fn fetch(&self, offset: i64) -> Result<RawFetch, BackupError> {
         let began = self.job.runtime.mono();
-        let fetch = self.worker.fetch(self.name, self.topic_id, offset, self.job.request_bytes()).await?;
+        let fetch = self
+            .worker
+            .fetch(self.name, self.topic_id, offset, self.job.request_bytes(), offset >= self.unstable_from)
+            .await?;
         self.job.pay_for(fetch.bytes.len(), began).await;
         Ok(fetch)
     }
@@ -231,28 +245,5 @@ impl<'a> Copier<'a> {
             self.worker.deleted_topic.replace(Some(self.name.topic.clone()));
         }
         is_unknown && self.worker.deleted_topic.borrow().as_ref() == Some(&self.name.topic)
-    }
-
-    /// Names the transaction that is open at `offset`, as far as the cluster reveals it.
-    async fn blocked_at(&self, offset: i64) -> BackupError {
-        let admin = &self.worker.admin;
-        let owner = async {
-            let producers = admin.describe_producers(singleton(self.name.clone())).await.ok()?.one().ok()?;
-            let id = producers
-                .iter()
-                .find(|producer| producer.transaction_start_offset == Some(offset))?
-                .producer_id;
-            let mut transactions = admin.list_transactions().await.ok()?.successes().into_values().flatten();
-            let listed = transactions.find(|transaction| transaction.producer_id == id);
-            Some(listed.map_or(format!("producer {id}"), |transaction| {
-                format!("{:?}", transaction.transactional_id)
-            }))
-        };
-
-        let owner = owner.await.map_or(String::new(), |owner| format!(" of {owner}"));
-        BackupError::Unavailable(format!(
-            "{} has an open transaction{owner} at offset {offset} (see `klamm transaction`)",
-            self.name
-        ))
     }
 }

@@ -65,6 +65,7 @@ impl Cursor {
         let Range { start, end } = goal.offsets;
         previous.objects.retain(|object| object.end > start);
         previous.gaps.retain(|gap| gap.end > start);
+        previous.ledger.trim(start);
         previous.start = start;
 
         // Superseded values pile up in the copy of a compacted partition.
@@ -223,6 +224,7 @@ impl Cursor {
             counted.add(&wanted.bytes, rewritten.position.next);
         }
         self.backup.anchor = batches(&wanted.bytes).last().map(|batch| Anchor::of(&batch.header));
+        rewritten.events.iter().for_each(|event| self.backup.ledger.apply(*event));
         self.position = rewritten.position;
         if self.position.next >= self.lap_end {
             self.lap_end = self.goal.offsets.end;

@@ -1,8 +1,10 @@
 //! Creates a backup. The order of the steps gives its guarantee:
 //!
-//! 1. Read the groups' offsets. Whatever a group has consumed or produced by then is below the high watermarks.
-//! 2. Read the high watermarks, and copy the committed records up to them.
-//! 3. Do the same for the schema registry's topic, so that it has the schema of every copied record.
+//! 1. Read the groups' offsets, and then the high watermarks, while no transaction commits. Whatever a group has consumed
+//!    or produced by then is below the high watermarks.
+//! 2. Copy the records up to there, and note those whose transactions have no commit marker before that end. Repeat both
+//!    steps if the source was not quiet, or if compaction has forced a copy past its end.
+//! 3. Copy the schema registry's topic up to its current end, so that it has the schema of every copied record.
 //! 4. Check that the store has every object, and write the manifest.
 
 mod base;
@@ -20,7 +22,7 @@ use bytes::Bytes;
 use klamm_client::{Admin, Bootstrap, TopicPartition};
 use klamm_declaration::Export;
 use klamm_mirror::NameFilter;
-use klamm_mirror::parts::feature_levels;
+use klamm_mirror::parts::{Doubt, feature_levels};
 use klamm_util::ordered::CollectOrdered;
 use klamm_util::sort::SharedSort;
 use tokio::sync::SetOnce;
@@ -28,12 +30,12 @@ use tokio::sync::SetOnce;
 use self::base::Base;
 use self::copier::Copier;
 use self::cursor::{Cursor, Goal};
-use self::source::SourceTopic;
+use self::source::{Ends, Reading, SourceTopic};
 use crate::error::BackupError;
 use crate::job::Job;
 use crate::keys::{BackupId, Checkpoint};
 use crate::lease::{Holder, Lease};
-use crate::manifest::{Manifest, PartitionBackup, Summary, TopicBackup, is_short_lived};
+use crate::manifest::{Manifest, PartitionBackup, Summary, TopicBackup, Wholeness, is_short_lived};
 use crate::outline::Outline;
 use crate::workers::{self, Worker};
 
@@ -41,6 +43,8 @@ use crate::workers::{self, Worker};
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
 /// The most bytes per second that saving the progress writes.
 const CHECKPOINT_RATE: u64 = 200_000;
+/// Each round copies only what was written during the previous one, so it soon outruns compaction.
+const ROUNDS_MAX: u32 = 6;
 
 /// What to back up.
 #[derive(Clone, Debug)]
@@ -113,7 +117,6 @@ pub async fn create(job: &Job, source: &Bootstrap, options: &CreateOptions) -> R
 impl Run<'_> {
     async fn copy_cluster(&self, base: Base) -> Result<(), BackupError> {
         let Self { job, admin, options, .. } = self;
-        let began_at_ms = job.now_ms();
         let cluster_id = job.retrying(async || {
             source::check_permissions(admin, &options.topics, &options.groups).await?;
             Ok(admin.describe_cluster().await?.cluster_id)
@@ -124,10 +127,10 @@ impl Run<'_> {
         let listed = job.retrying(async || Ok(admin.list_topics().await?)).await?;
         let mut other_topics: BTreeMap<_, _> =
             listed.into_iter().map(|(name, topic)| (name, topic.id)).collect_ordered();
-        let mut groups = source::read_groups(job, admin, &options.groups).await?;
+        let reading = source::read(job, admin, options, base.manifest.has_transactions()).await?;
         other_topics.retain(|name, _| !options.topics.contains(name) && !name.starts_with("__"));
 
-        let mut topics = self.read_topics(&|_| true).await?;
+        let topics = self.read_topics(&reading.ends).await?;
         self.check_source(&base, &cluster_id, &topics)?;
         job.retrying(async || source::check_schedules(admin, &topics, &options.topics).await).await?;
         let export = job
@@ -139,7 +142,7 @@ impl Run<'_> {
         let mut earlier = base.manifest.topics;
         earlier.retain(|name, _| topics.contains_key(name) && (continues_full_run || !options.is_full));
         self.manifest.replace(Manifest {
-            summary: Summary { id: self.id, cluster_id, began_at_ms, ..Summary::default() },
+            summary: Summary { id: self.id, cluster_id, ..Summary::default() },
             topics: earlier,
             is_full: options.is_full,
             schemas_topic: options.schemas_topic.clone(),
@@ -157,9 +160,13 @@ impl Run<'_> {
             previous.note_restore(name, origin.backup);
         }
 
-        let had_schemas = topics.remove(&options.schemas_topic).is_some();
-        self.copy_topics(topics, &previous).await?;
-        let schemas = self.read_topics(&|name| name == options.schemas_topic).await?;
+        let had_schemas = topics.contains_key(&options.schemas_topic);
+        let Reading { mut groups, began_at_ms, .. } =
+            Box::pin(self.copy_whole(reading, topics, &previous)).await?;
+        let is_schemas_topic = |name: &str| name == options.schemas_topic && options.topics.contains(name);
+        let schemas = self
+            .read_topics(&job.retrying(async || source::read_ends(admin, &is_schemas_topic).await).await?)
+            .await?;
         if had_schemas && schemas.is_empty() {
             return Err(BackupError::Refused(format!(
                 "{} was deleted during the backup; check the schema registry, and run the command again",
@@ -176,6 +183,7 @@ impl Run<'_> {
             !group.offsets.is_empty()
         });
         manifest.groups = groups;
+        manifest.summary.began_at_ms = began_at_ms;
         manifest.declaration = export.declaration.to_string();
         manifest.omissions =
             export.omissions.iter().map(|(what, error)| format!("{what} ({error})")).collect();
@@ -188,12 +196,31 @@ impl Run<'_> {
         Ok(())
     }
 
-    async fn read_topics(
+    /// Copies all topics but the registry's, until they agree on which transactions are committed. Returns the last reading.
+    async fn copy_whole(
         &self,
-        is_due: &dyn Fn(&str) -> bool,
-    ) -> Result<BTreeMap<String, SourceTopic>, BackupError> {
-        let is_selected = |name: &str| is_due(name) && self.options.topics.contains(name);
-        self.job.retrying(async || source::read_topics(&self.admin, &is_selected).await).await
+        mut reading: Reading,
+        mut topics: BTreeMap<String, SourceTopic>,
+        previous: &Outline,
+    ) -> Result<Reading, BackupError> {
+        for round in 1.. {
+            let is_copy = topics.values().any(|topic| topic.is_unsettled);
+            topics.remove(&self.options.schemas_topic);
+            self.copy_topics(topics, previous).await?;
+
+            let (wholeness, may_improve) = judge(&self.manifest.borrow(), &reading, is_copy);
+            self.manifest.borrow_mut().transactions = wholeness;
+            if !may_improve || round == ROUNDS_MAX {
+                break;
+            }
+            reading = source::read(self.job, &self.admin, self.options, true).await?;
+            topics = self.read_topics(&reading.ends).await?;
+        }
+        Ok(reading)
+    }
+
+    async fn read_topics(&self, ends: &Ends) -> Result<BTreeMap<String, SourceTopic>, BackupError> {
+        self.job.retrying(async || source::read_topics(&self.admin, ends).await).await
     }
 
     /// A scheduled backup of an empty cluster or of a drill would become the newest one, and `prune` would remove the others.
@@ -333,5 +360,22 @@ impl Run<'_> {
 
     fn encoded(&self) -> Bytes {
         self.manifest.borrow().encode().into()
+    }
+}
+
+/// Tells whether a copy up to `reading` has its transactions whole, and whether another round may change that.
+fn judge(manifest: &Manifest, reading: &Reading, is_copy: bool) -> (Wholeness, bool) {
+    let overrun = manifest.partitions().find(|(name, partition)| {
+        *name.topic != *manifest.schemas_topic
+            && reading.ends.offsets.get(name).is_some_and(|end| partition.end > *end)
+    });
+    match (reading.doubt, overrun) {
+        _ if is_copy => (Wholeness::Doubtful(Doubt::Copy.to_string()), false),
+        _ if !manifest.has_transactions() => (Wholeness::Whole, false),
+        (Some(doubt), _) => (Wholeness::Doubtful(doubt.to_string()), !reading.has_insisted),
+        (None, Some((name, _))) => {
+            (Wholeness::Doubtful(format!("{name} was compacted faster than it could be copied")), true)
+        }
+        (None, None) => (Wholeness::Whole, false),
     }
 }

@@ -11,13 +11,15 @@ use klamm_client::{Admin, Position, TopicPartition};
 use klamm_declaration::{hides_topics, is_internal, list_topics, own_settings};
 use klamm_mirror::NameFilter;
 use klamm_mirror::parts::{
-    INHERITED_KEYS, RETENTION_KEYS, Snapshot, Topic, hides_groups, stamp_of, with_current_names,
+    Doubt, Group, INHERITED_KEYS, RETENTION_KEYS, Snapshot, Topic, hides_groups, stamp_of, while_quiet,
+    with_current_names,
 };
 use klamm_protocol::ids::Uuid;
 use klamm_protocol::mirror_link::LinkState;
 use klamm_protocol::schedule::{ENABLE_SETTING, schedule_topic_of};
 use klamm_util::ordered::CollectOrdered;
 
+use super::CreateOptions;
 use super::cursor::Goal;
 use crate::error::BackupError;
 use crate::job::Job;
@@ -28,6 +30,8 @@ use crate::origin::Origin;
 const DESCRIBED_MAX: usize = 500;
 /// While a group's coordinator moves, no broker lists it. A second listing after this pause finds it.
 const RELISTING_PAUSE: Duration = Duration::from_millis(100);
+/// How long a run tries to find the source quiet. That outlasts a broker's rest after the longest hold.
+const QUIET_WAIT: Duration = Duration::from_secs(30);
 /// Defaults that a restored topic keeps, although a mirrored one does not.
 const SAFETY_KEYS: [&str; 1] = ["min.insync.replicas"];
 
@@ -40,28 +44,70 @@ pub(super) struct SourceTopic {
     pub predecessor: Option<Uuid>,
     /// The backup that it was restored from.
     pub origin: Option<Origin>,
+    /// Whether it is a mirror's copy that may have transactions in part.
+    pub is_unsettled: bool,
 }
 
-pub(super) async fn read_groups(
+/// Where the selected topics and groups stood.
+pub(super) struct Reading {
+    pub began_at_ms: i64,
+    pub groups: BTreeMap<String, GroupBackup>,
+    pub ends: Ends,
+    /// Why a transaction may have committed during the reading.
+    pub doubt: Option<Doubt>,
+    pub has_insisted: bool,
+}
+
+/// Topics with their high watermarks.
+pub(super) struct Ends {
+    topics: Vec<TopicDescription>,
+    pub offsets: BTreeMap<TopicPartition, i64>,
+}
+
+/// Reads the groups and then the high watermarks. If it `insists`, it tries for a while to do that without a commit in between.
+pub(super) async fn read(
     job: &Job,
     admin: &Admin,
-    selected: &NameFilter,
-) -> Result<BTreeMap<String, GroupBackup>, BackupError> {
-    let mut groups = BTreeMap::new();
-    for pause in [Duration::ZERO, RELISTING_PAUSE] {
-        job.sleep(pause).await;
-        let snapshot = job.retrying(async || read_snapshot(admin, selected).await).await?;
+    options: &CreateOptions,
+    insists: bool,
+) -> Result<Reading, BackupError> {
+    let deadline = job.runtime.deadline_after(job.wait.min(QUIET_WAIT));
+    let mut earlier = job.retrying(async || read_snapshot(admin, &options.groups).await).await?;
+    loop {
+        job.sleep(RELISTING_PAUSE).await;
+        let began_at_ms = job.now_ms();
+        let reading = job.retrying(async || {
+            let snapshot = read_snapshot(admin, &options.groups).await?;
+            Ok((snapshot, read_ends(admin, &|name| options.topics.contains(name)).await?))
+        });
+        let (read, doubt) = while_quiet(admin, &*job.runtime, Box::pin(reading)).await;
+        let (snapshot, ends) = read?;
 
-        for (id, group) in snapshot.groups {
-            let mut backup = GroupBackup { is_share: group.is_share, ..GroupBackup::default() };
-            for (name, committed) in group.offsets {
-                let commit = Commit { offset: committed.offset, metadata: committed.metadata };
-                backup.offsets.entry(name.topic.to_string()).or_default().insert(name.partition, commit);
-            }
-            groups.insert(id, backup);
+        // A group that has vanished was deleted, or its coordinator is moving.
+        earlier.groups.retain(|id, _| !snapshot.groups.contains_key(id));
+        let doubt = doubt.or((!earlier.groups.is_empty()).then_some(Doubt::Busy));
+        if !insists || doubt != Some(Doubt::Busy) || job.runtime.mono() >= deadline {
+            let groups =
+                earlier.groups.into_iter().chain(snapshot.groups).map(|(id, group)| (id, backup_of(group)));
+            return Ok(Reading {
+                began_at_ms,
+                groups: groups.collect_ordered(),
+                ends,
+                doubt,
+                has_insisted: insists,
+            });
         }
+        earlier = snapshot;
     }
-    Ok(groups)
+}
+
+fn backup_of(group: Group) -> GroupBackup {
+    let mut backup = GroupBackup { is_share: group.is_share, ..GroupBackup::default() };
+    for (name, committed) in group.offsets {
+        let commit = Commit { offset: committed.offset, metadata: committed.metadata };
+        backup.offsets.entry(name.topic.to_string()).or_default().insert(name.partition, commit);
+    }
+    backup
 }
 
 async fn read_snapshot(admin: &Admin, selected: &NameFilter) -> Result<Snapshot, BackupError> {
@@ -106,20 +152,27 @@ pub(super) async fn check_permissions(
     Ok(())
 }
 
-/// Reads the selected topics, with the offsets that they have now.
-pub(super) async fn read_topics(
+pub(super) async fn read_ends(
     admin: &Admin,
     is_selected: &dyn Fn(&str) -> bool,
+) -> Result<Ends, BackupError> {
+    let listed = list_topics(admin).await?.into_values();
+    let topics = Vec::from_iter(listed.filter(|topic| !is_internal(topic) && is_selected(&topic.name)));
+    let names = Vec::from_iter(topics.iter().flat_map(TopicDescription::topic_partitions));
+    Ok(Ends { offsets: admin.offsets(names, Position::End).await?.all()?, topics })
+}
+
+/// Reads what else a backup needs of the topics in `ends`, apart from those that have been deleted since.
+pub(super) async fn read_topics(
+    admin: &Admin,
+    ends: &Ends,
 ) -> Result<BTreeMap<String, SourceTopic>, BackupError> {
-    let listed = Vec::from_iter(
-        list_topics(admin)
-            .await?
-            .into_values()
-            .filter(|topic| !is_internal(topic) && is_selected(&topic.name)),
-    );
+    let current = admin.list_topics().await?;
+    let mut listed = ends.topics.clone();
+    listed.retain(|topic| current.get(&topic.name).is_some_and(|current| current.id == topic.id));
     let names = Vec::from_iter(listed.iter().flat_map(TopicDescription::topic_partitions));
-    let ends = admin.offsets(names.clone(), Position::End).await?.all()?;
     let starts = admin.offsets(names, Position::Beginning).await?.all()?;
+    let ends = &ends.offsets;
 
     let mut topics = BTreeMap::new();
     for chunk in listed.chunks(DESCRIBED_MAX) {
@@ -147,13 +200,14 @@ pub(super) async fn read_topics(
             };
             let goals = backup.partitions_as(&name).map(|(partition, _)| goal(partition)).collect();
             let origin = topic.link.as_ref().and_then(Origin::of);
+            let is_unsettled = topic.has_unsettled_transactions();
             let predecessor = topic
                 .restored_from
                 .0
                 .first()
                 .map(|old| old.topic)
                 .or(topic.link.map(|link| link.source_topic));
-            topics.insert(name, SourceTopic { backup, goals, predecessor, origin });
+            topics.insert(name, SourceTopic { backup, goals, predecessor, origin, is_unsettled });
         }
     }
     Ok(topics)

@@ -9,9 +9,10 @@ use klamm_util::ordered::CollectOrdered;
 
 use super::groups::Destinations;
 use super::options::RestoreOptions;
-use super::topics::{Stage, TopicRestore};
+use super::topics::TopicRestore;
 use crate::error::BackupError;
 use crate::manifest::Manifest;
+use crate::plan::Stage;
 
 /// Writable topics that have records of the backup's source, at the same offsets.
 #[derive(Default)]

@@ -8,7 +8,7 @@ use klamm_mirror::NameFilter;
 use super::options::RestoreOptions;
 use crate::error::BackupError;
 use crate::keys::BackupId;
-use crate::manifest::{Commit, Manifest, is_short_lived};
+use crate::manifest::{Commit, Earlier, Manifest, is_short_lived};
 use crate::outline::Outline;
 use crate::repository::Repository;
 
@@ -50,13 +50,11 @@ pub async fn choose(
     if let Some(before) = before {
         let earlier = repository.manifest(before).await?;
         if named.is_none() {
-            check_deletions(&earlier, &manifest, &options.topics)?;
+            manifest.earlier = check_deletions(&earlier, &manifest, &options.topics)?;
         }
         rewind_groups(&mut manifest, &earlier);
-    } else if !manifest.groups.is_empty() {
-        tracing::warn!(
-            "no backup has the groups' positions from before the time in --until, so they will not repeat the work that they did after it"
-        );
+    } else {
+        manifest.earlier.is_missing = true;
     }
     Ok(manifest)
 }
@@ -115,7 +113,11 @@ fn check_changelogs(
 }
 
 /// The time limit is often the moment before a mistaken deletion, which the later backup has followed.
-fn check_deletions(earlier: &Manifest, later: &Manifest, selected: &NameFilter) -> Result<(), BackupError> {
+fn check_deletions(
+    earlier: &Manifest,
+    later: &Manifest,
+    selected: &NameFilter,
+) -> Result<Earlier, BackupError> {
     let [earlier_id, later_id] = [earlier, later].map(|manifest| manifest.summary.id);
     let refuse = |name: &dyn std::fmt::Display| {
         Err(BackupError::Refused(format!(
@@ -124,6 +126,7 @@ fn check_deletions(earlier: &Manifest, later: &Manifest, selected: &NameFilter) 
         )))
     };
 
+    let mut deleted = Vec::new();
     for (name, old) in
         earlier.topics.iter().filter(|(name, _)| selected.contains(name) && !is_short_lived(name))
     {
@@ -132,16 +135,10 @@ fn check_deletions(earlier: &Manifest, later: &Manifest, selected: &NameFilter) 
             if old.start < old.end && old.end <= new.start {
                 return refuse(&name);
             }
-            if old.start < new.start {
-                tracing::warn!(
-                    "{name}: the offsets {} to {} were deleted after the backup {earlier_id}, and are not restored",
-                    old.start,
-                    new.start - 1
-                );
-            }
+            deleted.extend((old.start < new.start).then_some((earlier_id, name, old.start..new.start)));
         }
     }
-    Ok(())
+    Ok(Earlier { is_missing: false, deleted })
 }
 
 /// Gives each group the lower of its two positions, because it may also have been reset or deleted in between.

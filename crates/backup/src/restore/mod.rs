@@ -1,6 +1,6 @@
 //! Restores a backup to a Klamm cluster.
 //!
-//! [`Restore::plan`] checks what it can without changing anything. [`Restore::run`] then creates the topics as read-only,
+//! [`Restore::read`] and [`Restore::plan`] check what they can without changing anything. [`Restore::run`] then creates the topics as read-only,
 //! appends the records, sets the groups' offsets, and only then opens the topics to producers. Every step can be repeated.
 
 mod adopted;
@@ -11,6 +11,7 @@ mod groups;
 mod notes;
 mod options;
 mod records;
+mod schemas;
 mod settings;
 mod topics;
 
@@ -28,26 +29,25 @@ use klamm_util::ordered::CollectOrdered;
 
 use self::adopted::Adopted;
 pub use self::choice::choose;
-use self::damage::Damage;
+use self::damage::{Damage, hole_of};
 use self::declared::Declared;
 use self::groups::Extent;
 pub use self::options::RestoreOptions;
 use self::records::Appender;
-pub use self::topics::{Stage, TopicRestore};
+use self::schemas::Registry;
+pub use self::topics::TopicRestore;
 use crate::error::BackupError;
 use crate::job::Job;
 use crate::manifest::Manifest;
+use crate::plan::{self, ArchivedTopic, Plan, Selection, Stage};
 use crate::repository::REQUESTS_MAX;
 use crate::workers;
-
-/// How many obstacles an error lists.
-const LISTED_MAX: usize = 20;
 
 /// A restore that has been checked, and has not changed anything yet.
 pub struct Restore<'a> {
     /// The selected topics.
     pub topics: Vec<TopicRestore<'a>>,
-    /// What the restore leaves out.
+    /// What else the operator should know.
     pub notes: Vec<String>,
     /// The losses for which an earlier backup is the better choice.
     pub setbacks: Vec<String>,
@@ -56,6 +56,7 @@ pub struct Restore<'a> {
     job: &'a Job,
     target: &'a Bootstrap,
     admin: Admin,
+    manifest: &'a Manifest,
     options: &'a RestoreOptions,
     groups: BTreeMap<String, Group>,
     /// The offsets that groups lack in the `adopted` topics.
@@ -79,11 +80,11 @@ pub struct Restored {
 }
 
 impl<'a> Restore<'a> {
-    /// Checks that the store has the selected topics, and that `target` can take them.
+    /// Finds out what the store and `target` have of the selected topics, and checks that `target` can take them.
     ///
     /// # Errors
-    /// Lists what is in the way, such as a missing object or a topic that is not empty.
-    pub async fn plan(
+    /// Lists what is in the way, such as a topic that is not empty.
+    pub async fn read(
         job: &'a Job,
         target: &'a Bootstrap,
         manifest: &'a Manifest,
@@ -92,8 +93,23 @@ impl<'a> Restore<'a> {
         let admin = workers::connect(target).await?;
         job.retrying(async || Ok(check_is_klamm(&admin).await?)).await?;
 
-        let mut topics = TopicRestore::select(manifest, options, job.now_ms().max(1))?;
+        let registry = job.retrying(async || Registry::read(&admin, manifest).await).await?;
+        let mut names =
+            manifest.topics.keys().chain(manifest.other_topics.keys().filter(|_| options.uses_archive));
+        let brings_schemas = registry.is_vacant() && names.any(|name| options.topics.contains(name));
+        let filter =
+            if brings_schemas { options.topics.and(&manifest.schemas_topic) } else { options.topics.clone() };
+
+        let mut topics = TopicRestore::select(manifest, options, &filter, job.now_ms().max(1))?;
         let mut obstacles = inspect(job, &admin, &mut topics).await?;
+        let mut arriving = Vec::from_iter(unfinished(&topics).into_iter().map(TopicRestore::original_name));
+        let archived =
+            manifest.other_topics.keys().filter(|name| options.uses_archive && options.topics.contains(name));
+        arriving.extend(archived.map(String::as_str));
+        arriving.retain(|name| *name != manifest.schemas_topic);
+        obstacles.extend(Box::pin(registry.obstacles(job, manifest, &arriving, options)).await?);
+        find_damage(job, &mut topics).await?;
+
         let destinations = unfinished(&topics).iter().map(|topic| topic.destination()).collect_ordered();
         let groups = groups::select(manifest, &destinations, options);
         let adopted = job.retrying(async || Adopted::find(&admin, manifest, &topics, options).await).await?;
@@ -112,6 +128,7 @@ impl<'a> Restore<'a> {
         };
         let declaration: Declaration = manifest.declaration.parse().map_err(ApplyError::from)?;
         let mut notes = Vec::from_iter(notes::throttling(&admin).await);
+        notes.extend(registry.denial);
         if is_whole {
             notes.extend(notes::left_out(&admin, manifest, &declaration, options).await);
         }
@@ -131,6 +148,7 @@ impl<'a> Restore<'a> {
             job,
             target,
             admin,
+            manifest,
             options,
             groups,
             late_groups,
@@ -138,18 +156,30 @@ impl<'a> Restore<'a> {
             adopted,
             damage,
         };
-        obstacles.extend(restore.check_backup(manifest).await?);
         if !options.names_groups {
             obstacles.extend(restore.check_finished().await?);
         }
         if !obstacles.is_empty() {
             obstacles.append(&mut restore.setbacks);
         }
-        refuse(obstacles)?;
+        BackupError::unless_empty(obstacles)?;
 
         let rejected = job.retrying(async || restore.check_settings().await).await?;
         restore.notes.extend(rejected);
         Ok(restore)
+    }
+
+    /// Decides where each topic comes from, given what `archive` has of the tiered ones.
+    #[must_use]
+    pub fn plan(&self, archive: &[ArchivedTopic]) -> Plan {
+        let selection = Selection {
+            manifest: self.manifest,
+            topics: self.topics.iter().map(TopicRestore::selected).collect(),
+            is_named: self.options.names_backup,
+            has_acls: self.options.has_acls,
+            sets_positions: self.sets_positions(),
+        };
+        plan::plan(Some(&selection), archive)
     }
 
     /// Returns whether any group gets a position.
@@ -162,11 +192,14 @@ impl<'a> Restore<'a> {
     ///
     /// # Errors
     /// Lists the groups whose positions could not be set.
-    pub async fn check_groups_in(&self, manifest: &Manifest, topics: &[String]) -> Result<(), BackupError> {
+    pub async fn check_groups_in(&self, topics: &[String]) -> Result<(), BackupError> {
+        let manifest = self.manifest;
         let destinations =
             topics.iter().map(|name| (name.clone(), (name.clone(), groups::partition_count(manifest, name))));
         let groups = groups::select(manifest, &destinations.collect_ordered(), self.options);
-        refuse(self.job.retrying(async || groups::obstacles(&self.admin, &groups).await).await?)
+        BackupError::unless_empty(
+            self.job.retrying(async || groups::obstacles(&self.admin, &groups).await).await?,
+        )
     }
 
     /// Carries the restore out.
@@ -175,41 +208,6 @@ impl<'a> Restore<'a> {
     /// Fails if an object is damaged or the target is unavailable. The unfinished topics then stay read-only.
     pub async fn run(&self) -> Result<Restored, BackupError> {
         self.job.unless_interrupted(Box::pin(self.run_steps())).await
-    }
-
-    /// Returns what the backup or the store lacks, unless the operator accepts that.
-    async fn check_backup(&mut self, manifest: &Manifest) -> Result<Vec<String>, BackupError> {
-        let repository = &self.job.repository;
-        let inventory = self.job.retrying(async || repository.inventory().await).await?;
-        let mut losses = Vec::new();
-        for topic in unfinished(&self.topics) {
-            losses.extend(topic.losses(manifest.summary.began_at_ms));
-            // The restore is planned again once the archive is there, which may have the missing records.
-            let awaits_archive =
-                self.options.uses_archive && topic.backup.is_tiered() && topic.archived_end(0).is_none();
-            for (name, partition) in topic.backup.partitions_as(topic.original_name()) {
-                let archived_end = topic.archived_end(name.partition).unwrap_or(0);
-                for object in partition.objects.iter().filter(|object| object.end > archived_end) {
-                    match repository.check_listed(&inventory, &name, object) {
-                        Ok(()) => {}
-                        Err(error) if awaits_archive => {
-                            self.notes.push(format!(
-                                "{name} needs its archive up to offset {}, because {error}",
-                                object.end
-                            ));
-                        }
-                        Err(error) => losses.push(self.damage.add(topic.backup, &name, object, &error)),
-                    }
-                }
-            }
-        }
-
-        let omissions = manifest.omissions.iter().map(|omission| format!("the backup lacks {omission}"));
-        (if self.options.has_acls { &mut losses } else { &mut self.notes }).extend(omissions);
-        if self.options.accepts_missing {
-            self.notes.append(&mut losses);
-        }
-        Ok(losses.iter().map(|loss| damage::with_advice(loss)).collect())
     }
 
     /// Describes the topics that an earlier run has restored, but that no longer have all of those records.
@@ -464,13 +462,18 @@ async fn inspect(
     Ok(obstacles.into_iter().flatten().collect())
 }
 
-fn refuse(mut obstacles: Vec<String>) -> Result<(), BackupError> {
-    if obstacles.is_empty() {
-        return Ok(());
+/// Notes the objects that the store does not list.
+async fn find_damage(job: &Job, topics: &mut [TopicRestore<'_>]) -> Result<(), BackupError> {
+    let inventory = job.retrying(async || job.repository.inventory().await).await?;
+    for topic in topics {
+        let mut damaged = Vec::new();
+        for (name, partition) in topic.backup.partitions_as(topic.original_name()) {
+            damaged.extend(partition.objects.iter().filter_map(|object| {
+                let error = job.repository.check_listed(&inventory, &name, object).err()?;
+                Some((name.partition as usize, hole_of(object, &error)))
+            }));
+        }
+        topic.damaged = damaged;
     }
-    if obstacles.len() > LISTED_MAX {
-        let more = obstacles.split_off(LISTED_MAX).len();
-        obstacles.push(format!("and {more} more"));
-    }
-    Err(BackupError::Refused(format!("nothing was changed:\n  {}", obstacles.join("\n  "))))
+    Ok(())
 }

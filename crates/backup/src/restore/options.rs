@@ -26,6 +26,10 @@ pub struct RestoreOptions {
     pub has_acls: bool,
     /// Whether to go ahead although the backup is known to lack something.
     pub accepts_missing: bool,
+    /// Whether the operator has chosen the backup by its ID.
+    pub names_backup: bool,
+    /// Whether a topic is refused if the target's schema registry has given its schemas' IDs to others.
+    pub checks_schemas: bool,
     /// Whether tiered topics come from remote storage first, where they may begin later than in the backup.
     pub uses_archive: bool,
 }

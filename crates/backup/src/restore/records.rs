@@ -9,14 +9,14 @@ use std::ops::Range;
 use bytes::Bytes;
 use klamm_client::wire::{MirroredDeletion, RawFetch};
 use klamm_client::{Position, TopicPartition};
-use klamm_mirror::parts::{self, Rewriter, fill_with_markers, stamp_of};
+use klamm_mirror::parts::{self, Rewriter, Uncommitted, fill_with_markers, stamp_of};
 use klamm_protocol::ids::Uuid;
 use klamm_protocol::records::{BatchHeader, MIRRORED_BATCHES_MAX, Scratch};
 use klamm_util::ordered::singleton;
 
 use super::damage::Damage;
 use super::topics::TopicRestore;
-use crate::batches::batches;
+use crate::batches::{batches, without};
 use crate::error::BackupError;
 use crate::job::Job;
 use crate::manifest::{Object, PartitionBackup};
@@ -32,6 +32,7 @@ pub(super) struct Appender<'a> {
     topic: &'a TopicRestore<'a>,
     name: &'a TopicPartition,
     backup: &'a PartitionBackup,
+    uncommitted: Uncommitted,
     /// The high watermark on the target.
     end: Cell<i64>,
 }
@@ -44,13 +45,15 @@ impl<'a> Appender<'a> {
         topic: &'a TopicRestore<'a>,
         name: &'a TopicPartition,
     ) -> Self {
+        let backup = &topic.backup.partitions[name.partition as usize];
         Self {
             job,
             worker,
             damage,
             topic,
             name,
-            backup: &topic.backup.partitions[name.partition as usize],
+            backup,
+            uncommitted: backup.ledger.uncommitted(),
             end: Cell::new(0),
         }
     }
@@ -117,6 +120,11 @@ impl<'a> Appender<'a> {
         let Some(object) = object else { return Ok(None) };
         let original = TopicPartition::new(self.topic.original_name(), self.name.partition);
         let intact = self.damage.read(&self.job.repository, self.topic.backup, &original, object).await?;
+        let is_committed =
+            self.uncommitted.first_from(object.start).is_none_or(|offset| offset >= object.end);
+        let intact = intact.map(|bytes| {
+            if is_committed { bytes } else { without(&bytes, &self.uncommitted, self.stamp()).into() }
+        });
         Ok(intact.or_else(|| {
             let mut markers = Vec::new();
             fill_with_markers(object.start..object.end, self.stamp(), usize::MAX, &mut markers);

@@ -19,6 +19,7 @@ use super::options::RestoreOptions;
 use crate::error::BackupError;
 use crate::manifest::{Manifest, PartitionBackup, TopicBackup};
 use crate::origin::Origin;
+use crate::plan::{Hole, SelectedTopic, Stage};
 
 /// The restore of one topic.
 pub struct TopicRestore<'a> {
@@ -34,23 +35,8 @@ pub struct TopicRestore<'a> {
     pub(super) link: MirrorLink,
     /// For each partition, where the records from remote storage end. It is empty if the topic has not come from there.
     archived_ends: Vec<i64>,
-}
-
-/// What the target has of a topic.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Stage {
-    /// Nothing.
-    Absent,
-    /// A topic that has never had a record.
-    Empty,
-    /// The records from remote storage, but the backup has later ones.
-    Behind,
-    /// The records from remote storage, which reach at least as far as the backup's.
-    Archived,
-    /// What an interrupted run has restored.
-    Begun,
-    /// Everything. Applications may have been using the topic since, so it is left alone.
-    Finished,
+    /// The objects that the store does not list, by partition.
+    pub(super) damaged: Vec<(usize, Hole)>,
 }
 
 impl<'a> TopicRestore<'a> {
@@ -58,6 +44,7 @@ impl<'a> TopicRestore<'a> {
     pub(super) fn select(
         manifest: &'a Manifest,
         options: &RestoreOptions,
+        filter: &NameFilter,
         epoch: i64,
     ) -> Result<Vec<Self>, BackupError> {
         let id = manifest.summary.id;
@@ -74,7 +61,7 @@ impl<'a> TopicRestore<'a> {
         let mut topics = Vec::new();
         let mut names = BTreeSet::new();
         for (original, backup) in
-            manifest.topics.iter().filter(|(name, _)| is_selected(manifest, &options.topics, name))
+            manifest.topics.iter().filter(|(name, _)| is_selected(manifest, filter, name))
         {
             let name = new_name(manifest, options, original)?;
             if !names.insert(name.clone()) {
@@ -93,6 +80,7 @@ impl<'a> TopicRestore<'a> {
                 replication_factor,
                 stage: Stage::Absent,
                 archived_ends: Vec::new(),
+                damaged: Vec::new(),
                 link: origin.link(epoch),
                 origin,
             });
@@ -156,29 +144,17 @@ impl<'a> TopicRestore<'a> {
         Ok(set_link(admin, &self.name, &link, singleton((NOTES_SETTING.to_owned(), note))).await?)
     }
 
-    /// Describes what the restored topic would lack.
-    pub(super) fn losses(&self, backup_ms: i64) -> Vec<String> {
-        let mut losses = self.backup.gaps(self.original_name());
-        let missed_at_ms =
-            self.backup.partitions.iter().filter_map(|partition| partition.compaction?.missed_at_ms).max();
-        if self.origin.until_ms.zip(missed_at_ms).is_some_and(|(until, missed_at)| until < missed_at) {
-            losses.push(format!(
-                "{} may lack keys that changed after the time in --until, because compaction had removed their earlier values",
-                self.original_name()
-            ));
+    /// Returns what the plan needs to know.
+    pub(super) fn selected(&self) -> SelectedTopic<'_> {
+        SelectedTopic {
+            name: &self.name,
+            original: self.original_name(),
+            backup: self.backup,
+            stage: self.stage,
+            until_ms: self.origin.until_ms,
+            archived_ends: &self.archived_ends,
+            damaged: &self.damaged,
         }
-
-        let kept_ms =
-            self.backup.setting("delete.retention.ms").and_then(|text| text.parse().ok()).unwrap_or(0);
-        let is_trimmed = self.backup.has_flag(MARKER_SETTING)
-            && self.backup.partitions.iter().any(|partition| partition.start > 0);
-        if is_trimmed && self.origin.until_ms.is_some_and(|until| until < backup_ms.saturating_sub(kept_ms)) {
-            losses.push(format!(
-                "{} may lack records that were pending at the time in --until, because they had been delivered and deleted",
-                self.original_name()
-            ));
-        }
-        losses
     }
 
     /// Looks at the target's topic, and fails unless the restore can use it.

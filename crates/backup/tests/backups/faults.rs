@@ -19,8 +19,9 @@ async fn write_transactions(fixture: &Fixture, committed: &[Cell<i64>; 2], mut r
         loop {
             let transaction = producer.begin().await?;
             let mut offsets = Vec::new();
+            let value = format!("{:2000}", rng.next_u64());
             for partition in 0..2 {
-                let record = Record::to("t").partition(partition).value(format!("{:2000}", rng.next_u64()));
+                let record = Record::to("t").partition(partition).value(value.clone());
                 offsets.push(transaction.enqueue(record).await?.await?.offset);
                 fixture.sleep(rng.below(300)).await;
             }
@@ -112,6 +113,7 @@ fn a_restore_has_everything_that_was_committed_before_its_backup() {
 
             fixture.store.failure_percent.store(0, Ordering::Relaxed);
             assert_eq!(fixture.faults().await, [""; 0]);
+            let mut halves = Vec::new();
             for (index, last) in (0..).zip(promised) {
                 let copy = fixture.read("copy", index).await;
                 let mut original = fixture.read("t", index).await.records;
@@ -121,8 +123,12 @@ fn a_restore_has_everything_that_was_committed_before_its_backup() {
                     "{:?} lacks {last}",
                     copy.offsets
                 );
-                assert_eq!(copy.records, original);
+                // The last transaction may have been committed after the backup.
+                assert!(original.starts_with(&copy.records) && original.len() <= copy.records.len() + 1);
+                assert!(last < 0 || copy.records.iter().any(|(offset, ..)| *offset == last));
+                halves.push(Vec::from_iter(copy.records.into_iter().map(|(.., value)| value)));
             }
+            assert_eq!(halves[0], halves[1], "seed {seed}");
         });
     }
 }

@@ -77,6 +77,8 @@ pub fn named(name: &str) -> RestoreOptions {
         overrides: [].into(),
         has_acls: false,
         accepts_missing: false,
+        names_backup: false,
+        checks_schemas: true,
         uses_archive: false,
     }
 }
@@ -122,7 +124,10 @@ impl Fixture {
 
     pub async fn restore_with(&self, job: Job, options: RestoreOptions) -> Result<Restored, BackupError> {
         let manifest = klamm_backup::choose(&job.repository, None, &options).await?;
-        Box::pin(Restore::plan(&job, &(&self.cluster).into(), &manifest, &options)).await?.run().await
+        let target = (&self.cluster).into();
+        let restore = Box::pin(Restore::read(&job, &target, &manifest, &options)).await?;
+        restore.plan(&[]).check(options.accepts_missing)?;
+        restore.run().await
     }
 
     pub async fn assert_restores_equally(&self) {

@@ -1,7 +1,5 @@
 //! What a source can do between two backups, or during one.
 
-use std::time::Duration;
-
 use klamm_backup::{CreateOptions, Restore, RestoreOptions};
 use klamm_client::{Bootstrap, NewTopic, Producer, Record, TransactionalProducer};
 use klamm_testing::Cluster;
@@ -64,24 +62,32 @@ fn a_killed_run_is_no_backup_and_is_continued() {
 }
 
 #[test]
-fn a_run_waits_for_an_open_transaction_and_then_names_it() {
-    simulate(async |fixture| {
-        let mut producer = patient_producer(&fixture.cluster).await;
-        let transaction = producer.begin().await.unwrap();
-        transaction.enqueue(Record::to("t").partition(0).value("aborted")).await.unwrap().await.unwrap();
-        fixture.produce(0, 1..2).await;
+fn an_open_transaction_is_left_out_until_it_has_been_committed() {
+    for commits in [false, true] {
+        simulate(async |fixture| {
+            let mut producer = patient_producer(&fixture.cluster).await;
+            let transaction = producer.begin().await.unwrap();
+            transaction.enqueue(Record::to("t").partition(0).value("open")).await.unwrap().await.unwrap();
+            fixture.produce(0, 1..2).await;
 
-        let mut job = fixture.job();
-        job.wait = Duration::from_secs(20);
-        assert_fails(
-            fixture.back_up_with(job, everything()).await,
-            "t-0 has an open transaction of \"slow\" at offset 0",
-        );
+            fixture.back_up().await;
+            fixture.restore(named("early")).await.unwrap();
+            assert_eq!(fixture.read("early", 0).await.records, [(1, 1_000, "1".to_owned())]);
 
-        fixture.back_up_during(async { transaction.abort().await.unwrap() }).await.unwrap();
-        fixture.restore(named("copy")).await.unwrap();
-        assert_eq!(fixture.read("copy", 0).await.records, [(1, 1_000, "1".to_owned())]);
-    });
+            if commits {
+                transaction.commit().await.unwrap()
+            } else {
+                transaction.abort().await.unwrap()
+            }
+            fixture.sleep(100).await;
+            assert_eq!(fixture.back_up().await.summary.read_bytes / VALUE_BYTES, 0);
+            fixture.assert_restores_equally().await;
+            assert_eq!(fixture.read("copy", 0).await.records.len(), 1 + usize::from(commits));
+
+            let until = RestoreOptions { until_ms: Some(i64::MAX), ..named("cut") };
+            assert_fails(fixture.restore(until).await, "t has transactions, which --until would cut");
+        });
+    }
 }
 
 #[test]
@@ -222,7 +228,7 @@ fn a_restore_names_the_last_backup_before_each_accident() {
         let setbacks = async || {
             let job = fixture.job();
             let manifest = klamm_backup::choose(&job.repository, None, &named("copy")).await.unwrap();
-            Box::pin(Restore::plan(&job, &(&fixture.cluster).into(), &manifest, &named("copy")))
+            Box::pin(Restore::read(&job, &(&fixture.cluster).into(), &manifest, &named("copy")))
                 .await
                 .unwrap()
                 .setbacks
@@ -253,7 +259,7 @@ fn a_restore_names_the_last_backup_before_each_accident() {
         let job = fixture.job();
         let manifest = job.repository.manifest(before_deletion).await.unwrap();
         let target = (&fixture.cluster).into();
-        Box::pin(Restore::plan(&job, &target, &manifest, &named("t"))).await.unwrap().run().await.unwrap();
+        Box::pin(Restore::read(&job, &target, &manifest, &named("t"))).await.unwrap().run().await.unwrap();
         fixture.back_up().await;
         assert!(!setbacks().await.contains(&expected[1]));
     });

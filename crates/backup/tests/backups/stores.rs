@@ -49,9 +49,9 @@ fn no_command_works_on_a_later_format() {
     simulate(async |fixture| {
         fixture.back_up().await;
         let key = &fixture.store.keys("backups/")[0];
-        fixture.store.edit(key, |bytes| *bytes = b"{\"format\":2}\n".to_vec());
+        fixture.store.edit(key, |bytes| *bytes = b"{\"format\":3}\n".to_vec());
 
-        let expected = format!("{key} has format 2");
+        let expected = format!("{key} has format 3");
         assert_fails(fixture.back_up_with(fixture.job(), everything()).await, &expected);
         assert_fails(fixture.restore(named("copy")).await, &expected);
         assert_fails(fixture.prune(1).await, &expected);

@@ -2,6 +2,7 @@
 //! parts.
 
 pub(crate) mod account;
+pub(crate) mod commit_gate;
 pub(crate) mod conditions;
 pub(crate) mod fetch_sessions;
 mod leader_epochs;
@@ -28,6 +29,7 @@ use klamm_quorum::member::ReplicaKey;
 use klamm_security::quota::Quotas;
 use klamm_util::sync::Poison;
 
+use crate::broker::commit_gate::CommitGate;
 use crate::broker::fetch_sessions::FetchSessions;
 use crate::broker::membership::Membership;
 use crate::broker::producer_ids::ProducerIds;
@@ -93,6 +95,7 @@ pub struct Broker {
     pub(crate) membership: Option<Membership>,
     pub(crate) follower: FollowerHandle,
     pub(crate) producer_ids: ProducerIds,
+    pub(crate) commit_gate: CommitGate,
     pub(crate) fetch_sessions: FetchSessions,
     pub(crate) share_partitions: Arc<SharePartitionManager>,
     pub(crate) schedules: Schedules,

@@ -1,7 +1,7 @@
 //! EndTxn, versions 0 to 5. Commits or aborts a transaction.
 //!
 //! The response is sent once the decision is committed to the transaction log. The markers are written
-//! afterwards.
+//! afterwards. A commit first waits while a backup or a mirror holds the commits.
 //!
 //! - Version 2: `PRODUCER_FENCED` replaces `INVALID_PRODUCER_EPOCH` (KIP-588).
 //! - Version 5: the epoch is bumped for each transaction (KIP-890), and the response has the producer ID and
@@ -64,5 +64,7 @@ async fn end_transaction(
             new_producer_id,
         })
     };
+
+    let _admitted = if request.committed { Some(broker.commit_gate.admit(&broker.host).await) } else { None };
     call_with_fresh_id(broker, &request.transactional_id, command).await
 }

@@ -5,15 +5,19 @@
 //!
 //! Fails with `COORDINATOR_LOAD_IN_PROGRESS` while any of this broker's coordinator partitions is loading,
 //! and with `INVALID_REGULAR_EXPRESSION` for an invalid pattern.
+//!
+//! With Klamm's tagged field `CommitHoldStep`, the request lists nothing, and [holds the commits](klamm_protocol::commit_hold).
 
 use std::collections::BTreeSet;
 
 use klamm_coordinator::transaction::{ListedTransaction, TransactionFilter, TransactionState, requests};
+use klamm_protocol::commit_hold::{HoldState, HoldStep};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::ProducerId;
 use klamm_protocol::messages::list_transactions::{
     ListTransactionsRequest, ListTransactionsResponse, TransactionState as ListedState,
 };
+use klamm_protocol::topics::TRANSACTION_TOPIC;
 use klamm_protocol::wire::WireStr;
 use klamm_util::ordered::CollectOrdered;
 
@@ -24,6 +28,10 @@ use crate::coordinator::CoordinatorUnavailable;
 use klamm_host::Pool;
 
 pub(super) async fn handle(cx: RequestContext, request: ListTransactionsRequest) -> ListTransactionsResponse {
+    if let Some(step) = HoldStep::from_code(request.commit_hold_step) {
+        return hold_commits(&cx.broker, request.commit_hold_id, step).await;
+    }
+
     let parse_state =
         |name: &WireStr| TransactionState::ALL.into_iter().find(|state| state.name() == &**name);
     let (known, unknown): (Vec<_>, Vec<_>) =
@@ -45,6 +53,37 @@ pub(super) async fn handle(cx: RequestContext, request: ListTransactionsRequest)
         Err(error) => response.error_code = error.code(),
     }
     response
+}
+
+/// The response names the partitions that it speaks for, because one without a leader can have a commit that is half written.
+async fn hold_commits(broker: &Broker, id: i64, step: HoldStep) -> ListTransactionsResponse {
+    let mut state = broker.commit_gate.step(id, step, broker.host.mono());
+    let committing = TransactionFilter {
+        producer_ids: BTreeSet::new(),
+        states: Some([TransactionState::PrepareCommit].into()),
+        longer_than_ms: None,
+        pattern: None,
+    };
+
+    let mut coordinated_partitions = Vec::new();
+    for shard in broker.coordinators.transactions.all() {
+        coordinated_partitions.push(shard.partition().index.0);
+        if step == HoldStep::Check
+            && state == HoldState::Quiet
+            && !shard.call(requests::list(committing.clone())).await.is_ok_and(|listed| listed.is_empty())
+        {
+            state = HoldState::Draining;
+        }
+    }
+
+    let partition_count =
+        broker.image.load().topic_by_name(TRANSACTION_TOPIC).map_or(0, |topic| topic.partitions.len());
+    ListTransactionsResponse {
+        commit_hold_state: state as i8,
+        coordinated_partitions,
+        transaction_partition_count: partition_count as i32,
+        ..Default::default()
+    }
 }
 
 /// Returns true if Kafka has a state with this name. Two of Kafka's states never occur in Klamm, but

@@ -19,6 +19,7 @@ use tokio::sync::watch;
 
 use super::{initial_topics, warnings};
 use crate::broker::Broker;
+use crate::broker::commit_gate::CommitGate;
 use crate::broker::fetch_sessions::FetchSessions;
 use crate::broker::membership::Membership;
 use crate::broker::producer_ids::ProducerIds;
@@ -196,6 +197,7 @@ impl Broker {
             membership,
             follower,
             producer_ids: ProducerIds::new(identity),
+            commit_gate: CommitGate::default(),
             read_buffers: Arc::default(),
             share_partitions: Arc::default(),
             schedules: Default::default(),

@@ -157,7 +157,7 @@ impl SegmentCopy {
         }
 
         let keys = self.remote.keys(&self.id, &self.segment);
-        let ExportedIndexes { offsets, timestamps, producers, epochs, transactions } = tokio::select! { biased;
+        let ExportedIndexes { offsets, timestamps, producers, epochs, transactions, has_transactions } = tokio::select! { biased;
             uploaded = self.upload_batches(&keys.log, export) => uploaded?,
             () = self.until_unwanted() => return Err(RemoteError::Changed),
         };
@@ -171,6 +171,7 @@ impl SegmentCopy {
             broker.config.node_id,
             storage.config.chunk_bytes,
             indexes,
+            has_transactions,
         );
         Ok(manifest)
     }

@@ -244,6 +244,7 @@ impl Ownership {
         }
 
         marker.written_ms = broker.host.wall().0;
+        marker.interval_ms = Some(self.remote.interval_ms());
         storage.archive.write(&Marker::key(&broker.cluster_id), &marker).await?;
         self.token = Some((marker.token, self.remote.now()));
         Ok(())

@@ -1,14 +1,16 @@
 //! Reads and writes batches without decoding them, for `klamm mirror`. This module is not covered by semver.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use klamm_protocol::commit_hold::{HoldState, HoldStep};
 use klamm_protocol::ids::Uuid;
 use klamm_protocol::messages::delete_records::{
     DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsTopic,
 };
 use klamm_protocol::messages::fetch::{FetchRequest, PartitionData};
 use klamm_protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
+use klamm_protocol::messages::list_transactions::ListTransactionsRequest;
 use klamm_protocol::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
 use klamm_protocol::wire::Records;
 use klamm_util::ordered::CollectOrdered;
@@ -246,6 +248,30 @@ impl Admin {
                 },
             )
             .await
+        })
+    }
+
+    /// Takes one step of a [hold](klamm_protocol::commit_hold) on all brokers, and returns the least of their states.
+    pub fn hold_commits(&self, id: i64, step: HoldStep) -> Call<'_, HoldState> {
+        Box::pin(async move {
+            // The filter keeps the response of a broker that ignores the tagged fields small.
+            let request = ListTransactionsRequest {
+                commit_hold_id: id,
+                commit_hold_step: step as i8,
+                producer_id_filters: vec![-1],
+                ..Default::default()
+            };
+            let responses = self.call_all_brokers(request, |_, response| Ok(response)).await?.all()?;
+
+            let states = responses.values().map(|response| HoldState::from_code(response.commit_hold_state));
+            let coordinated: BTreeSet<i32> = responses
+                .values()
+                .flat_map(|response| response.coordinated_partitions.clone())
+                .collect_ordered();
+            let is_complete = responses
+                .values()
+                .all(|response| response.transaction_partition_count as usize <= coordinated.len());
+            Ok(states.fold(if is_complete { HoldState::Quiet } else { HoldState::NotHeld }, HoldState::min))
         })
     }
 

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use klamm_protocol::ids::{NodeId, PartitionIndex};
-use klamm_protocol::mirror_link::{LINK_SETTING, LinkState, MirrorLink, NOTES_SETTING};
+use klamm_protocol::ids::{NodeId, Offset, PartitionIndex};
+use klamm_protocol::mirror_link::{LINK_SETTING, LinkState, MirrorLink, NOTES_SETTING, settled_offsets};
 use klamm_protocol::predecessor::Lineage;
 use klamm_protocol::records::BATCH_HEADER_BYTES;
 use klamm_protocol::schedule;
@@ -177,6 +177,8 @@ pub struct TopicConfig {
     pub mirror_link: Option<MirrorLink>,
     /// What restores have written to `klamm.mirror.notes`.
     pub restored_from: Lineage,
+    /// What a mirror has written there about the records that a failover may remove.
+    pub settled_offsets: Option<Vec<i64>>,
     /// `klamm.schedule.enable`.
     pub schedule_enable: bool,
     /// `klamm.schedule.max.delay.ms`.
@@ -264,6 +266,7 @@ impl TopicConfig {
             remote_copy_delay_ms_max: lookup.long("klamm.remote.copy.max.delay.ms").try_into().ok(),
             remote_restore_from: overrides.get(RESTORE_FROM_SETTING).cloned(),
             mirror_link: overrides.get(LINK_SETTING).and_then(|text| MirrorLink::parse(text)),
+            settled_offsets: overrides.get(NOTES_SETTING).and_then(|notes| settled_offsets(notes)),
             restored_from: overrides
                 .get(NOTES_SETTING)
                 .map(|notes| Lineage::parse(notes))
@@ -279,6 +282,12 @@ impl TopicConfig {
     /// Returns whether only a mirror or a restore may write to the topic.
     pub fn is_read_only_copy(&self) -> bool {
         self.mirror_link.as_ref().is_some_and(|link| link.state != LinkState::Promoted)
+    }
+
+    /// Returns the offset from which a failover may still remove a partition's records.
+    pub fn settled_end(&self, partition: PartitionIndex) -> Offset {
+        let offsets = self.settled_offsets.as_ref().filter(|_| self.is_read_only_copy());
+        Offset(offsets.map_or(i64::MAX, |offsets| offsets.get(partition.0 as usize).copied().unwrap_or(0)))
     }
 
     /// Returns how many bytes of uncompressed records the topic is sure to accept in one batch.

@@ -22,7 +22,7 @@ pub(super) struct Create {
     topics: Topics,
     #[command(flatten)]
     groups: Groups,
-    /// The schema registry's topic, which is copied last.
+    /// The schema registry's topic, which is copied last, and with any selection unless it is excluded.
     #[arg(long, value_name = "NAME", default_value = "_schemas")]
     schemas_topic: String,
     /// Copy everything again, so that this backup shares no object with earlier ones.
@@ -38,7 +38,8 @@ pub(super) struct Create {
 pub(super) async fn run(args: Create, open: StoreOpener, session: &mut Session) -> Result<()> {
     let job = args.pace.apply_to(args.store.open(open)?);
     let options = CreateOptions {
-        topics: args.topics.filter()?,
+        // Records are of no use without their schemas.
+        topics: args.topics.filter()?.and(&args.schemas_topic),
         groups: args.groups.filter()?,
         schemas_topic: args.schemas_topic,
         is_full: args.full,
@@ -47,11 +48,9 @@ pub(super) async fn run(args: Create, open: StoreOpener, session: &mut Session) 
 
     let names = Vec::from_iter(session.admin().await?.list_topics().await?.into_keys());
     let unmatched = args.topics.unmatched(&names);
-    let is_any_selected = names.iter().any(|name| options.topics.contains(name));
+    let is_any_selected =
+        args.topics.filter().is_ok_and(|filter| names.iter().any(|name| filter.contains(name)));
     anyhow::ensure!(is_any_selected || options.topics.selects_any_name(), "no topic matches --topics");
-    if names.contains(&options.schemas_topic) && !options.topics.contains(&options.schemas_topic) {
-        tracing::warn!("{} is not selected, so the backup has no schemas", options.schemas_topic);
-    }
 
     // The records may be confidential, so other users must not read a directory of backups.
     umask(umask(Mode::RWXO) | Mode::RWXO);
@@ -63,6 +62,7 @@ pub(super) async fn run(args: Create, open: StoreOpener, session: &mut Session) 
     }
 
     let mut losses = manifest.gaps();
+    losses.extend(manifest.transactions.doubt());
     losses.extend(
         manifest.missed().iter().map(|loss| format!("{loss}; back up more often, or use --exclude-topics")),
     );

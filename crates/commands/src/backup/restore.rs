@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
-use klamm_backup::{BackupId, Job, Manifest, Restore, RestoreOptions, Restored, Stage};
+use klamm_backup::{BackupId, Job, Manifest, Plan, Restore, RestoreOptions, Restored, Source, Stage};
 use klamm_client::Bootstrap;
 use klamm_declaration::is_operation_state;
 use klamm_protocol::topics::check_topic_name;
 use klamm_util::ordered::CollectOrdered;
 
-use super::archive::{ArchiveArgs, Choice};
+use super::archive::{Archive, ArchiveArgs};
 use super::store::{Pace, StoreArgs, watch};
 use crate::inventory::Tool;
-use crate::remote::{Recovery, StoreOpener};
+use crate::remote::{Recovery, StoreOpener, show_losses};
 use crate::support::exit::usage_error;
 use crate::support::name_filters::{Groups, Topics};
 use crate::support::report::{counted, printable, row};
@@ -46,9 +46,12 @@ pub(super) struct RestoreArgs {
     /// A setting of the restored topics, such as remote.storage.enable=false.
     #[arg(long = "topic-config", value_name = "KEY=VALUE", value_parser = setting)]
     overrides: Vec<(String, String)>,
-    /// Go ahead although the backup is known to lack records or ACLs, and pass over damaged objects.
+    /// Go ahead despite the losses in the plan, and pass over damaged objects.
     #[arg(long)]
     accept_missing: bool,
+    /// Restore topics even if the cluster's schema registry has given the IDs of their schemas to others.
+    #[arg(long)]
+    no_schema_check: bool,
     #[command(flatten)]
     archive: ArchiveArgs,
     #[command(flatten)]
@@ -64,15 +67,31 @@ pub(super) async fn run(mut args: RestoreArgs, open: StoreOpener, session: &mut 
     let id = manifest.summary.id;
 
     let target = Bootstrap::from(&session.properties);
-    let mut restore = Box::pin(Restore::plan(&job, &target, &manifest, &options)).await?;
-    let choice = Choice { manifest: &manifest, options: &options, is_named: args.backup.is_some() };
-    let archive = Box::pin(args.archive.plan(choice, &mut restore, open, session)).await?;
-    let archived = archive.as_ref().map(Recovery::unfinished_topics).unwrap_or_default();
+    let mut restore = Box::pin(Restore::read(&job, &target, &manifest, &options)).await?;
+    let archive = Box::pin(args.archive.read(&manifest, &options, &mut restore, open, session)).await?;
     ensure!(
         !restore.topics.is_empty() || args.acls || archive.is_some() || restore.sets_positions(),
         "no topic of the backup {id} is selected; see `klamm backup list`"
     );
-    show_plan(&restore, &archived, session);
+
+    let plan = restore.plan(archive.as_ref().map_or(&[], |archive| &archive.topics));
+    let mut archive = archive.map(|Archive { recovery, .. }| recovery);
+    if let Some(recovery) = &mut archive {
+        let folders =
+            plan.topics.iter().filter(|topic| topic.source != Source::Backup).flat_map(|topic| &topic.folder);
+        for folder in folders {
+            recovery.add(folder).await?;
+        }
+        restore.notes.extend(recovery.notes().into_iter().map(|(topic, note)| format!("{topic}: {note}")));
+    }
+    let archived = archive.as_ref().map(Recovery::unfinished_topics).unwrap_or_default();
+    show_plan(&plan, &restore, &archived, session);
+
+    plan.check(args.accept_missing)?;
+    if let Some(recovery) = &mut archive {
+        restore.check_groups_in(&archived).await?;
+        Box::pin(recovery.check()).await?;
+    }
 
     let others =
         restore.topics.iter().filter(|topic| topic.is_unfinished() && !archived.contains(&topic.name));
@@ -84,7 +103,7 @@ pub(super) async fn run(mut args: RestoreArgs, open: StoreOpener, session: &mut 
 
     if let Some(archive) = &archive {
         Box::pin(archive.execute()).await?;
-        restore = Box::pin(Restore::plan(&job, &target, &manifest, &options))
+        restore = Box::pin(Restore::read(&job, &target, &manifest, &options))
             .await
             .context("the archive is restored, but not the backup")?;
     }
@@ -141,6 +160,8 @@ impl RestoreArgs {
             overrides: self.overrides.iter().cloned().collect_ordered(),
             has_acls: self.acls,
             accepts_missing: self.accept_missing,
+            names_backup: self.backup.is_some(),
+            checks_schemas: !self.no_schema_check,
             uses_archive: self.archive.is_wanted(),
         })
     }
@@ -172,14 +193,15 @@ impl RestoreArgs {
     }
 }
 
-fn show_plan(restore: &Restore<'_>, archived: &[String], session: &mut Session) {
+fn show_plan(plan: &Plan, restore: &Restore<'_>, archived: &[String], session: &mut Session) {
     for setback in &restore.setbacks {
         tracing::warn!("{}", printable(setback));
     }
 
-    let rows = restore.topics.iter().map(|topic| {
-        let action = match topic.stage {
-            _ if archived.contains(&topic.name) => "restore the archive, and add later records",
+    let rows = plan.topics.iter().map(|planned| {
+        let topic = restore.topics.iter().find(|topic| topic.name == planned.name);
+        let action = match topic.map_or(Stage::Archived, |topic| topic.stage) {
+            _ if archived.contains(&planned.name) => "create",
             Stage::Behind => "add the records after the archive",
             Stage::Archived => "set the positions",
             Stage::Absent => "create",
@@ -187,15 +209,22 @@ fn show_plan(restore: &Restore<'_>, archived: &[String], session: &mut Session) 
             Stage::Begun => "continue",
             Stage::Finished => "none, already restored",
         };
+        let source = match planned.source {
+            Source::Backup => "backup",
+            Source::Archive => "archive",
+            Source::ArchiveThenBackup => "archive, then backup",
+        };
         row![
-            topic.name,
-            topic.original_name(),
-            topic.backup.partitions.len(),
-            topic.replication_factor,
-            topic.backup.size_bytes(),
-            action
+            planned.name,
+            topic.map_or(&*planned.name, |topic| topic.original_name()),
+            topic.map(|topic| topic.backup.partitions.len()),
+            topic.map(|topic| topic.replication_factor),
+            topic.map(|topic| topic.backup.size_bytes()),
+            action,
+            source
         ]
     });
-    session.report.table("plan", "topic from partitions replicas size_bytes action", rows);
+    session.report.table("plan", "topic from partitions replicas size_bytes action source", rows);
+    show_losses(plan, session);
     session.report.table("notes", "note", restore.notes.iter().map(|note| row![note]));
 }

@@ -41,7 +41,7 @@ pub(super) struct Pace {
     /// Transfer at most this many bytes per second, such as 50MiB.
     #[arg(long, value_name = "RATE", value_parser = parse_rate)]
     throttle: Option<NonZeroU64>,
-    /// How long to wait for an open transaction or an unavailable partition. A failing store is tried for at most two minutes.
+    /// How long to wait for an unavailable partition. A failing store is tried for at most two minutes.
     #[arg(long, value_name = "DURATION", default_value = "15m", value_parser = spec::duration)]
     wait: Duration,
 }

@@ -12,7 +12,6 @@ use clap::Subcommand;
 use klamm_mirror::RewindScope;
 
 use self::source::Source;
-use crate::support::name_filters::Topics;
 use crate::support::session::{Consent, Session};
 
 pub(crate) const EXAMPLES: &str = "\
@@ -42,13 +41,7 @@ pub enum MirrorCommand {
         options: finish::FinishOptions,
     },
     /// Make the copies writable without the source, lock the mirror out, and show how far each partition got.
-    Failover {
-        #[command(flatten)]
-        topics: Topics,
-        /// Only show how far each partition has got.
-        #[arg(long)]
-        dry_run: bool,
-    },
+    Failover(failover::Failover),
     /// Turn a former source into a copy of the cluster that took over, which --from names. Records that never reached it are removed.
     Reverse {
         #[command(flatten)]
@@ -78,7 +71,7 @@ pub(crate) async fn run(command: MirrorCommand, session: &mut Session) -> Result
             let clusters = status::connect_or_show_target(&source, session).await?;
             Box::pin(finish::run(&clusters, &options, session)).await
         }
-        MirrorCommand::Failover { topics, dry_run } => failover::run(&topics, dry_run, session).await,
+        MirrorCommand::Failover(args) => Box::pin(failover::run(&args, session)).await,
         MirrorCommand::Reverse { source, consent } => {
             rewind::run(&source.connect(session).await?, RewindScope::Originals, consent, session).await
         }

@@ -31,6 +31,9 @@ pub struct Source {
     /// Put this before each topic's name on the target.
     #[arg(long, value_name = "TEXT", value_parser = prefix)]
     prefix: Option<String>,
+    /// Copy topics even if the target's schema registry has given the IDs of their schemas to others.
+    #[arg(long)]
+    no_schema_check: bool,
 }
 
 impl Source {
@@ -53,6 +56,7 @@ impl Source {
             topics: self.selected.filter()?,
             groups: self.groups.filter()?,
             prefix: self.prefix.clone().unwrap_or_default(),
+            checks_schemas: !self.no_schema_check,
         };
         Ok(Clusters::connect((&source).into(), (&session.properties).into(), selection).await?)
     }

@@ -71,10 +71,15 @@ pub(super) fn show_positions(positions: &[CopyPosition], session: &mut Session) 
             position.end,
             missing,
             time(position.complete_at_ms),
-            time(position.groups_at_ms)
+            time(position.groups_at_ms),
+            position.removed_count
         ]
     });
-    session.report.table("positions", "partition copied_to missing_at_least complete_at groups_at", rows);
+    session.report.table(
+        "positions",
+        "partition copied_to missing_at_least complete_at groups_at rolled_back",
+        rows,
+    );
 }
 
 /// Lists the problems in a table, and logs the warnings.

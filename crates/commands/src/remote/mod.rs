@@ -2,6 +2,7 @@
 
 mod catalog;
 mod check;
+mod owners;
 mod plan;
 mod recovery;
 mod restore;
@@ -14,7 +15,8 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand};
 
 pub(crate) use self::catalog::local_starts;
-pub(crate) use self::recovery::{ArchivedTopic, Recovery, RecoveryOptions};
+pub(crate) use self::recovery::{Recovery, RecoveryOptions};
+pub(crate) use self::restore::show_losses;
 pub use self::store::StoreOpener;
 use crate::support::session::{Options, Session};
 

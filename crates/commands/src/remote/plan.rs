@@ -6,6 +6,7 @@ use std::ops::Range;
 use anyhow::{Context, Result};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use klamm_archive::Archive;
+use klamm_backup::{ArchivedPartition, ArchivedTopic, Hole};
 use klamm_protocol::ids::{Offset, PartitionIndex};
 use klamm_protocol::predecessor::Predecessor;
 use klamm_tiering::{Folder, PartitionCatalog, PartitionId};
@@ -19,17 +20,11 @@ pub(super) const RETENTION_SETTINGS: [&str; 2] = ["retention.ms", "retention.byt
 
 /// What the store has of one partition.
 #[derive(Default)]
-pub(crate) struct PartitionPlan {
-    pub(crate) offsets: Range<Offset>,
+pub(super) struct PartitionPlan {
+    pub(super) archived: ArchivedPartition,
     pub(super) segment_count: usize,
     pub(super) size_bytes: u64,
     pub(super) newest_timestamp_ms: Option<i64>,
-    /// The first offsets of the transactions that lack their markers.
-    pub(crate) open_transactions: Vec<Offset>,
-    /// The offsets that are known to have been archived, and that no intact segment has.
-    pub(super) holes: Vec<String>,
-    /// Where the first of those begins, unless it is past the end.
-    pub(crate) first_hole: Option<Offset>,
     /// The reason why each of the other segments cannot be used.
     pub(super) unusable: BTreeMap<String, String>,
     pub(super) inherited: BTreeSet<Folder>,
@@ -37,9 +32,28 @@ pub(crate) struct PartitionPlan {
 
 impl PartitionPlan {
     /// Returns the offsets that were archived after a restore that has resulted in `restored`.
-    pub(super) fn archived_since(&self, restored: Option<&PartitionCatalog>) -> Option<String> {
-        let start = restored.and_then(inherited_end).unwrap_or(self.offsets.start);
-        (start < self.offsets.end).then(|| format!("{start} to {}", self.offsets.end.0 - 1))
+    pub(super) fn archived_since(&self, restored: Option<&PartitionCatalog>) -> Option<Hole> {
+        let Range { start, end } = self.archived.offsets;
+        let start = restored.and_then(inherited_end).map_or(start, |end| end.0);
+        // Once the objects have been taken over, deleting the topic would delete them.
+        let cause = "they were archived after the topic's restore (to get them, delete that topic instead, and run the command again)";
+        (start < end).then(|| Hole { offsets: start..end, cause: cause.to_owned() })
+    }
+}
+
+/// Describes the topic that `source` would become.
+pub(super) fn archived_topic(
+    name: &str,
+    source: &Source,
+    partitions: &[PartitionPlan],
+    is_restored: bool,
+) -> ArchivedTopic {
+    ArchivedTopic {
+        name: name.to_owned(),
+        folder: source.folder.to_string(),
+        partitions: partitions.iter().map(|plan| plan.archived.clone()).collect(),
+        lineage: source.lineage().through(predecessor(source, partitions)),
+        is_restored,
     }
 }
 
@@ -47,7 +61,7 @@ impl PartitionPlan {
 pub(super) fn predecessor(source: &Source, partitions: &[PartitionPlan]) -> Predecessor {
     Predecessor {
         topic: source.folder.topic_id.0,
-        ends: partitions.iter().map(|plan| plan.offsets.end.0).collect(),
+        ends: partitions.iter().map(|plan| plan.archived.offsets.end).collect(),
     }
 }
 
@@ -72,39 +86,40 @@ async fn partition(archive: &Archive, id: PartitionId, source: &Source) -> Resul
     let mut survey = archive.survey(&id, BTreeSet::new(), true).await?;
     let tip = survey.tip().await?;
     let noted_start = Offset(survey.note.start);
-    let mut plan = PartitionPlan { offsets: noted_start..noted_start, ..PartitionPlan::default() };
+    let mut archived =
+        ArchivedPartition { offsets: noted_start.0..noted_start.0, ..ArchivedPartition::default() };
+    let mut plan = PartitionPlan::default();
+    let hole = |offsets: Range<Offset>, cause: &str| Hole {
+        offsets: offsets.start.0..offsets.end.0,
+        cause: cause.to_owned(),
+    };
 
     if let Some(tip) = tip {
         let history = survey.history(&tip, &PartitionCatalog::empty(id)).await?;
-        plan.offsets = history.log_start..history.log_end;
-        plan.open_transactions = tip.state.open_transactions();
-        for extent in history.extents(plan.offsets.clone()) {
+        archived.offsets = history.log_start.0..history.log_end.0;
+        archived.open_transactions = tip.state.open_transactions().iter().map(|first| first.0).collect();
+        for extent in history.extents(history.log_start..history.log_end) {
             plan.segment_count += 1;
             plan.size_bytes += extent.size_bytes();
             plan.newest_timestamp_ms = plan.newest_timestamp_ms.max(Some(extent.segment.max_timestamp_ms));
-            if let Some(problem) = survey.damaged.get(&extent.segment.id) {
-                plan.first_hole.get_or_insert(extent.offsets.start);
-                plan.holes.push(format!(
-                    "{} to {} ({problem})",
-                    extent.offsets.start,
-                    extent.offsets.end.0 - 1
-                ));
-            }
+            archived
+                .holes
+                .extend(survey.damaged.get(&extent.segment.id).map(|problem| hole(extent.offsets, problem)));
         }
 
         // Without notes, nothing tells missing first segments from expired ones.
         let first_listed = survey.listed().next().filter(|_| source.note.is_none());
         let start = first_listed.map_or(noted_start, |(_, base)| base).max(history.first_epoch_start());
-        for hole in history.holes(start..history.log_end) {
-            plan.first_hole = Some(plan.first_hole.map_or(hole.start, |first| first.min(hole.start)));
-            plan.holes.push(format!("{} to {}", hole.start, hole.end.0 - 1));
-        }
+        let missing = history.holes(start..history.log_end).into_iter();
+        archived.holes.extend(missing.map(|offsets| hole(offsets, "no intact segment has them")));
     }
 
-    if !survey.unusable.is_empty() && survey.listed().any(|(_, base)| base >= plan.offsets.end) {
-        plan.holes.push(format!("{} and later", plan.offsets.end));
+    let end = Offset(archived.offsets.end);
+    if !survey.unusable.is_empty() && survey.listed().any(|(_, base)| base >= end) {
+        archived.holes.push(hole(end..end, "their segments cannot be used"));
     }
-    Ok(PartitionPlan { unusable: survey.unusable, inherited: survey.note.inherited, ..plan })
+    archived.has_transactions = survey.has_transactions;
+    Ok(PartitionPlan { archived, unusable: survey.unusable, inherited: survey.note.inherited, ..plan })
 }
 
 /// Returns the settings of the restored topic. Its retention is unlimited, because its records may be older than any limit.

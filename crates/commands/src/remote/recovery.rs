@@ -4,7 +4,7 @@
 //! over that folder's segments. The command then checks their offsets, and removes the setting.
 //!
 //! The objects stay where they are. The new topic deletes them only if they were handed over to it, which is automatic only if this
-//! cluster owns them and no longer has their topic. A drill therefore cannot harm the cluster that it restores from.
+//! cluster owns them and no longer has their topic. Otherwise it takes an option, and an owner that no longer runs.
 
 mod choice;
 mod for_backup;
@@ -18,21 +18,22 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use klamm_archive::Archive;
+use klamm_backup::{ArchivedPartition, ArchivedTopic, Plan};
 use klamm_client::admin::{ConfigChange, ConfigKind, ConfigResource, NewTopic};
 use klamm_client::{Admin, ErrorCode, Position, TopicPartition};
+use klamm_mirror::parts::{CONFLICT_ADVICE, Topic};
 use klamm_protocol::ids::{TopicId, Uuid};
 use klamm_protocol::mirror_link::NOTES_SETTING;
-use klamm_protocol::topics::RESTORE_FROM_SETTING;
+use klamm_protocol::topics::{RESTORE_FROM_SETTING, SCHEMAS_TOPIC};
 use klamm_tiering::Folder;
 use klamm_util::ordered::{CollectOrdered, TryCollectOrdered, singleton};
 
-pub(crate) use self::for_backup::ArchivedTopic;
 use self::placeholder::Placeholder;
+use super::owners::Abandoned;
 use super::plan::{self, PartitionPlan, RETENTION_SETTINGS};
 use super::sources::{self, Source};
 use super::store::{Standing, StoreOpener, ensure_writable, find_store};
 use super::take_over;
-use crate::support::report::abbreviate;
 use crate::support::session::{Session, setting};
 
 /// How long a broker may take to finish the deletions that it has started before a handover.
@@ -40,8 +41,6 @@ const DELETION_WAIT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the offsets are requested. Each request waits for the client's timeout.
 const ATTEMPTS_MAX: u32 = 60;
-/// How many missing ranges an error lists.
-const LISTED_MAX: usize = 10;
 
 #[derive(Args, Default)]
 pub(crate) struct RecoveryOptions {
@@ -57,12 +56,9 @@ pub(crate) struct RecoveryOptions {
     /// The name of the restored topic.
     #[arg(long = "as", value_name = "NAME", requires = "topics")]
     pub name: Option<String>,
-    /// Take the objects away from the cluster that wrote them, so that this one may delete them. Never use it in a drill.
+    /// Take the objects away from the cluster that wrote them, so that this one may delete them. This is refused while that cluster runs.
     #[arg(long)]
     pub take_over: bool,
-    /// Restore a topic although some of its offsets are missing. Consumers get an error there, and can seek past them.
-    #[arg(long)]
-    pub accept_missing: bool,
     /// The number of partitions, if it is higher than the store shows.
     #[arg(short, long, value_name = "N")]
     pub partitions: Option<i32>,
@@ -84,6 +80,7 @@ pub(crate) struct Recovery {
     /// The cluster's topics.
     existing: BTreeMap<String, TopicId>,
     jobs: Vec<Job>,
+    replaced: Abandoned,
 }
 
 /// The restore of one topic.
@@ -95,9 +92,17 @@ struct Job {
     is_finished: bool,
     placeholder: Option<Placeholder>,
     hands_over: bool,
+    /// The ID of the other cluster that it takes the objects from.
+    other_owner: Option<String>,
     /// Whether another topic of this cluster keeps the objects.
     shares: bool,
     partitions: Vec<PartitionPlan>,
+}
+
+impl Job {
+    fn archived_topic(&self) -> ArchivedTopic {
+        plan::archived_topic(&self.name, &self.source, &self.partitions, self.created.is_some())
+    }
 }
 
 impl Recovery {
@@ -134,7 +139,16 @@ impl Recovery {
         let existing = topics
             .map(|(name, topic)| anyhow::Ok((name, TopicId(Uuid::parse(&topic.id)?))))
             .try_collect_ordered::<BTreeMap<_, _>>()?;
-        Ok(Self { args, admin, archive, standing, sources, existing, jobs: Vec::new() })
+        Ok(Self {
+            args,
+            admin,
+            archive,
+            standing,
+            sources,
+            existing,
+            jobs: Vec::new(),
+            replaced: Abandoned::default(),
+        })
     }
 
     /// Returns whether the store belongs to another copy of this cluster.
@@ -142,25 +156,37 @@ impl Recovery {
         self.standing.is_copy()
     }
 
-    /// Checks that the topics are whole, and can be created.
-    pub(crate) async fn check(&self) -> Result<()> {
-        let mut holes = Vec::new();
-        let mut advice = "";
-        for job in self.jobs.iter().filter(|job| job.created.is_none() || job.is_finished) {
-            for (index, plan) in job.partitions.iter().enumerate() {
-                holes.extend(plan.holes.iter().map(|hole| format!("{hole} of {}-{index}", job.name)));
-                // Once the objects have been taken over, deleting the topic would delete them.
-                if job.is_finished && !plan.holes.is_empty() {
-                    advice = "; to get those that were archived after a topic's restore, delete that topic instead, and run the command again";
-                }
-            }
-        }
-        ensure!(
-            holes.is_empty() || self.args.accept_missing,
-            "offsets are missing: {}; if that is acceptable, add --accept-missing{advice}",
-            abbreviate(&holes, LISTED_MAX)
-        );
+    pub(super) fn plan(&self) -> Plan {
+        Plan::of_archive(&Vec::from_iter(self.jobs.iter().map(Job::archived_topic)))
+    }
 
+    /// Fails if a topic comes from another cluster, and this one has schemas of its own. The store has none to compare them with.
+    pub(super) async fn check_schemas(&self) -> Result<()> {
+        let is_foreign =
+            |job: &&Job| job.created.is_none() && job.source.cluster_id() != Some(&self.standing.cluster_id);
+        let Some(job) =
+            self.jobs.iter().find(is_foreign).filter(|_| self.existing.contains_key(SCHEMAS_TOPIC))
+        else {
+            return Ok(());
+        };
+
+        let described = self.admin.describe_topics([SCHEMAS_TOPIC]).await?.one()?;
+        let registry =
+            Topic::read_all(&self.admin, vec![described]).await?.remove(SCHEMAS_TOPIC).transpose()?;
+        let is_copy = registry.and_then(|topic| topic.link).is_some();
+        ensure!(
+            is_copy
+                || self.admin.offsets([TopicPartition::new(SCHEMAS_TOPIC, 0)], Position::End).await?.one()?
+                    == 0,
+            "{} is from another cluster, so its records may have IDs that this cluster's registry has given to other schemas; \
+             {CONFLICT_ADVICE}",
+            job.name
+        );
+        Ok(())
+    }
+
+    /// Checks that the topics can be created, and that no cluster which loses objects to them is running.
+    pub(crate) async fn check(&mut self) -> Result<()> {
         for job in self.jobs.iter().filter(|job| job.created.is_none()) {
             // A placeholder still has the name.
             let name = if job.placeholder.is_some() {
@@ -173,12 +199,18 @@ impl Recovery {
                 outcome => drop(outcome?),
             }
         }
+
+        let original =
+            (self.args.take_over && self.standing.is_copy()).then(|| self.standing.cluster_id.clone());
+        let owners = self.jobs.iter().filter_map(|job| job.other_owner.clone()).chain(original);
+        self.replaced = Abandoned::watch(&self.archive, owners.collect_ordered()).await?;
         Ok(())
     }
 
     /// Restores the topics, and returns their names and IDs.
     pub(crate) async fn execute(&self) -> Result<Vec<(&str, TopicId)>> {
         let jobs = &self.jobs;
+        self.replaced.confirm(&self.archive).await?;
         if self.args.take_over && self.standing.is_copy() {
             take_over::claim(&self.admin, &self.archive).await?;
         }
@@ -288,9 +320,11 @@ impl Recovery {
 
         let starts = self.admin.offsets(names.clone(), Position::Beginning).await?.all()?;
         let has_retention = self.args.settings.iter().any(|(key, _)| RETENTION_SETTINGS.contains(&&**key));
-        for (name, PartitionPlan { offsets, .. }) in names.iter().zip(&job.partitions) {
+        for (name, ArchivedPartition { offsets, .. }) in
+            names.iter().zip(job.partitions.iter().map(|plan| &plan.archived))
+        {
             ensure!(
-                ends[name] >= offsets.end.0 && (starts[name] <= offsets.start.0 || has_retention),
+                ends[name] >= offsets.end && (starts[name] <= offsets.start || has_retention),
                 "{name} has the offsets from {} to {} instead of {} to {}; check that the brokers use this store, and that nothing \
                  deletes its objects, then run the command again",
                 starts[name],

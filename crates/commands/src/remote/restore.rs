@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Result, ensure};
 use clap::Args;
+use klamm_backup::Plan;
 use klamm_protocol::ids::TopicId;
 use klamm_util::sort::SharedSort;
 
@@ -27,6 +28,12 @@ No object is copied. A restored topic has unlimited retention. If the command is
 pub(super) struct Restore {
     #[command(flatten)]
     options: RecoveryOptions,
+    /// Go ahead despite the losses in the plan. Where offsets are missing, consumers get an error, and can seek past them.
+    #[arg(long)]
+    accept_missing: bool,
+    /// Restore another cluster's topics although this cluster's schema registry may have given their schemas' IDs to others.
+    #[arg(long)]
+    no_schema_check: bool,
     #[command(flatten)]
     store: StoreArgs,
     #[command(flatten)]
@@ -57,8 +64,15 @@ pub(super) async fn run(args: Restore, open: StoreOpener, session: &mut Session)
     session.report.table(
         "notes",
         "topic note",
-        recovery.notes().await?.iter().map(|(topic, note)| row![topic, note]),
+        recovery.notes().iter().map(|(topic, note)| row![topic, note]),
     );
+    let plan = recovery.plan();
+    show_losses(&plan, session);
+
+    if !args.no_schema_check {
+        recovery.check_schemas().await?;
+    }
+    plan.check(args.accept_missing)?;
     recovery.check().await?;
     if session.confirm(args.consent, &format!("restore {}", counted(count, "topic")))? {
         let restored = recovery.execute().await?;
@@ -72,6 +86,11 @@ pub(super) async fn run(args: Restore, open: StoreOpener, session: &mut Session)
         }
     }
     Ok(())
+}
+
+pub(crate) fn show_losses(plan: &Plan, session: &mut Session) {
+    let rows = plan.all_losses().map(|loss| row![loss.count, loss.cause.needs_consent(), loss.text]);
+    session.report.table("losses", "offsets needs_accept_missing loss", rows);
 }
 
 fn list(sources: &BTreeMap<TopicId, Source>, session: &mut Session) {

@@ -8,11 +8,12 @@ use clap::Args;
 use klamm_archive::Archive;
 use klamm_client::Admin;
 use klamm_tiering::PartitionId;
-use klamm_tiering::documents::{Handover, Marker};
+use klamm_tiering::documents::{Handover, Marker, TopicNote};
 use klamm_util::ordered::CollectOrdered;
 
 use super::catalog::tiered_partitions;
 use super::check::compare;
+use super::owners::Abandoned;
 use super::store::{Standing, StoreArgs, StoreOpener, ensure_writable, last_seen};
 use crate::support::report::{counted, row};
 use crate::support::session::{Consent, Session};
@@ -27,7 +28,7 @@ Examples:
   klamm remote take-over --config server.properties     use the store and the keys in a broker's file
 
 A cluster that was restored from a backup only reads its store. After this command, its retention and its
-deleted topics delete objects there. Never run it in a restore drill.";
+deleted topics delete objects there. The command refuses while the owner is running.";
 
 #[derive(Args)]
 pub(super) struct TakeOver {
@@ -61,7 +62,7 @@ pub(super) async fn run(args: TakeOver, open: StoreOpener, session: &mut Session
         [row![config.to_string(), owner, standing.marker.as_ref().map(last_seen)]],
     );
 
-    let reclaimed = lost_folders(&admin, &archive).await?;
+    let (reclaimed, mut owners) = lost_folders(&admin, &archive).await?;
     if !reclaimed.is_empty() {
         let rows = reclaimed.iter().map(|handover| {
             row![handover.folder.to_string(), handover.heir.as_ref().map(|heir| &*heir.topic)]
@@ -82,9 +83,13 @@ pub(super) async fn run(args: TakeOver, open: StoreOpener, session: &mut Session
         );
     }
 
+    owners.retain(|id| *id != standing.cluster_id);
+    owners.extend(standing.is_copy().then(|| standing.cluster_id.clone()));
+    let abandoned = Abandoned::watch(&archive, owners).await?;
     if session
         .confirm(args.consent, "let this cluster, and no other copy of it, write and delete in the store")?
     {
+        abandoned.confirm(&archive).await?;
         claim(&admin, &archive).await?;
         for handover in &reclaimed {
             archive.hand_over(handover).await.context("cannot write to the store")?;
@@ -94,15 +99,22 @@ pub(super) async fn run(args: TakeOver, open: StoreOpener, session: &mut Session
     Ok(())
 }
 
-/// Returns the handovers that give this cluster's topics the objects back that a restore elsewhere has taken over.
-async fn lost_folders(admin: &Admin, archive: &Archive) -> Result<Vec<Handover>> {
+/// Returns the handovers that give this cluster's topics the objects back that a restore elsewhere has taken over, and the
+/// clusters that have those objects now.
+async fn lost_folders(admin: &Admin, archive: &Archive) -> Result<(Vec<Handover>, BTreeSet<String>)> {
     let topics =
         tiered_partitions(admin).await?.values().map(PartitionId::folder).collect_ordered::<BTreeSet<_>>();
     let handovers = archive.handovers().await?;
     let mut reclaimed = Vec::new();
+    let mut owners = BTreeSet::new();
     for lost in handovers.iter().filter(|handover| {
         topics.contains(&handover.folder) && handover.heir.as_ref() != Some(&handover.folder)
     }) {
+        if let Some(heir) = &lost.heir {
+            owners.extend(
+                archive.read(&TopicNote::key(heir.topic_id)).await?.map(|note: TopicNote| note.cluster_id),
+            );
+        }
         let taken_together = handovers
             .iter()
             .filter(|other| *other == lost || other.heir.is_some() && other.heir == lost.heir);
@@ -110,7 +122,7 @@ async fn lost_folders(admin: &Admin, archive: &Archive) -> Result<Vec<Handover>>
             taken_together.map(|other| Handover { heir: Some(lost.folder.clone()), ..other.clone() }),
         );
     }
-    Ok(reclaimed)
+    Ok((reclaimed, owners))
 }
 
 /// Writes the marker, and waits until all brokers have read it.
@@ -125,6 +137,7 @@ pub(super) async fn claim(admin: &Admin, archive: &Archive) -> Result<()> {
         taken_over_ms: written_ms,
         written_ms,
         brokers,
+        interval_ms: None,
     };
     wait_for_brokers(admin, archive, Some(&marker)).await
 }

@@ -54,11 +54,12 @@ struct SegmentSummary {
 }
 
 impl CleanableRange {
-    /// Computes the cleanable range of a log that has been cleaned up to `checkpoint`. If a lag is
-    /// configured, this reads a few bytes from each dirty segment.
+    /// Computes the cleanable range of a log that has been cleaned up to `checkpoint`. It does not pass
+    /// `settled_end`. If a lag is configured, this reads a few bytes from each dirty segment.
     pub fn compute(
         view: &PartitionView,
         checkpoint: Option<Offset>,
+        settled_end: Offset,
         lags: &CompactionLags,
     ) -> Result<Self, ReadError> {
         let (limits, segments) = view.load();
@@ -91,7 +92,8 @@ impl CleanableRange {
         }
 
         let active = segments.active().base_offset();
-        let cleanable = compute_range(&summaries, active, limits.last_stable.offset, first_dirty, lags);
+        let cleanable =
+            compute_range(&summaries, active, limits.last_stable.offset.min(settled_end), first_dirty, lags);
         Ok(Self { is_checkpoint_invalid, ..cleanable })
     }
 

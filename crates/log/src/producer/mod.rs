@@ -24,8 +24,8 @@ pub(crate) use marker::read_marker;
 pub use marker::{EndMarker, end_marker};
 pub(crate) use replay::{replay_batches, walk_headers};
 pub(crate) use snapshot::{
-    encode as encode_snapshot, intact_snapshot, is_intact_snapshot, list_snapshots, only_open_transactions,
-    open_transactions, read_snapshot, snapshot_path, write_snapshot,
+    encode as encode_snapshot, has_transactions, intact_snapshot, is_intact_snapshot, list_snapshots,
+    only_open_transactions, open_transactions, read_snapshot, snapshot_path, write_snapshot,
 };
 pub(crate) use state::is_expired;
 pub use state::{ProducerState, UnstableTransaction};

@@ -101,6 +101,13 @@ pub(crate) fn open_transactions(bytes: &[u8]) -> Vec<Offset> {
     decode(bytes).iter().flatten().filter_map(|(_, entry)| entry.current_txn_first_offset).collect()
 }
 
+/// Returns whether any of the producers has written a transaction.
+pub(crate) fn has_transactions(bytes: &[u8]) -> bool {
+    let is_transactional =
+        |entry: &ProducerEntry| entry.coordinator_epoch >= 0 || entry.current_txn_first_offset.is_some();
+    decode(bytes).iter().flatten().any(|(_, entry)| is_transactional(entry))
+}
+
 pub(crate) fn encode(state: &ProducerState) -> Vec<u8> {
     let entries = state.iter().flat_map(|(id, entry)| {
         let batches = match entry.batches() {

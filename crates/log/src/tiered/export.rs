@@ -34,6 +34,8 @@ pub struct ExportedIndexes {
     pub epochs: Vec<u8>,
     /// The transaction index.
     pub transactions: Vec<u8>,
+    /// Whether any batch belongs to a transaction.
+    pub has_transactions: bool,
 }
 
 /// A closed segment that is being read from start to end. All methods may block.
@@ -192,6 +194,8 @@ impl SegmentExport {
 
             self.next_offset = entry.next_offset();
             self.verified_bytes = entry.end();
+            self.indexes.has_transactions |=
+                entry.header.is_some_and(|header| header.attributes.is_transactional());
 
             if entry.max_timestamp > self.max_timestamp {
                 self.max_timestamp = entry.max_timestamp;

@@ -12,7 +12,9 @@ use crate::files::remove_segment;
 use crate::leader_epochs::LeaderEpochs;
 use crate::limits::LogLimits;
 use crate::log::Log;
-use crate::producer::{is_intact_snapshot, only_open_transactions, open_transactions, snapshot_path};
+use crate::producer::{
+    has_transactions, is_intact_snapshot, only_open_transactions, open_transactions, snapshot_path,
+};
 use crate::read::PartitionView;
 use crate::segment::scan_buffer;
 
@@ -44,6 +46,12 @@ impl RemoteState {
     #[must_use]
     pub fn open_transactions(&self) -> Vec<Offset> {
         open_transactions(&self.producers)
+    }
+
+    /// Returns whether a producer that has not expired has written a transaction.
+    #[must_use]
+    pub fn has_transactions(&self) -> bool {
+        has_transactions(&self.producers)
     }
 
     /// Forgets the producers, because this cluster may give their IDs to others. Open transactions stay, so that they can be

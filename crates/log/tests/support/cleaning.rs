@@ -38,7 +38,7 @@ pub fn settings(now_ms: i64, delete_retention_ms: i64) -> CleanSettings {
 
 pub fn cleanable_range(log: &Log, checkpoint: Option<i64>, now_ms: i64) -> CleanableRange {
     let lags = CompactionLags { min_ms: 0, max_ms: i64::MAX, now: WallMs(now_ms) };
-    CleanableRange::compute(&log.view(), checkpoint.map(Offset), &lags).unwrap()
+    CleanableRange::compute(&log.view(), checkpoint.map(Offset), Offset(i64::MAX), &lags).unwrap()
 }
 
 /// Cleans the entire cleanable range, and returns the new checkpoint and the statistics.

@@ -5,6 +5,7 @@ mod assignment;
 mod key_checks;
 mod offsets;
 mod reporting;
+mod settling;
 
 use std::rc::Rc;
 use std::time::Duration;

@@ -5,36 +5,43 @@ use std::rc::Rc;
 
 use klamm_client::Error;
 use klamm_util::ordered::CollectOrdered;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep};
 
+use super::settling::{Reading, Settler};
 use super::{INTERVAL, Mirror, POLL_INTERVAL};
 use crate::clusters::{Bounds, now_ms};
 use crate::findings::{Finding, Kind};
 use crate::group_settings;
-use crate::groups::{Copies, GroupCopier, Mode, Snapshot};
+use crate::groups::{Copies, GroupCopier, Mode};
 use crate::layout::{Pair, Partition};
 use crate::progress::{Activity, thin_out};
 use crate::shared::Reporter;
 
 /// How many readings of the group offsets wait for their records.
-const SNAPSHOTS_MAX: usize = 8;
+const READINGS_MAX: usize = 8;
 /// Group offsets that have waited for this long are reported.
 const HELD_MS_MAX: i64 = 60_000;
 
 impl Mirror {
     pub(super) async fn follow_groups(&self) {
         let mut copier = GroupCopier::default();
-        let mut snapshots = VecDeque::new();
+        let mut settler = Settler::default();
+        let mut readings = VecDeque::new();
         loop {
             let deadline = Instant::now() + INTERVAL;
-            let findings = self.copy_groups(&mut copier, &mut snapshots).await;
+            let findings = self.copy_groups(&mut copier, &mut settler, &mut readings).await;
             self.shared.report(
                 Reporter::Groups,
                 findings.unwrap_or_else(|error| {
                     vec![Kind::Groups.about("groups", format!("cannot copy their offsets: {error}"))]
                 }),
             );
-            sleep_until(deadline).await;
+
+            // Until the first point is recorded, a failover refuses.
+            let had_transactions = self.has_transactions();
+            while Instant::now() < deadline && had_transactions == self.has_transactions() {
+                sleep(POLL_INTERVAL * 2).await;
+            }
         }
     }
 
@@ -43,16 +50,17 @@ impl Mirror {
     async fn copy_groups(
         &self,
         copier: &mut GroupCopier,
-        snapshots: &mut VecDeque<Rc<Snapshot>>,
+        settler: &mut Settler,
+        readings: &mut VecDeque<Rc<Reading>>,
     ) -> Result<Vec<Finding>, Error> {
         let shared = &self.shared;
         let clusters = &shared.clusters;
-        let latest = Rc::new(Snapshot::of_source(clusters).await?);
-        snapshots.push_back(latest.clone());
-        thin_out(snapshots, SNAPSHOTS_MAX, |snapshot| snapshot.read_at_ms);
+        let latest = Rc::new(Box::pin(self.read_source(settler)).await?);
+        readings.push_back(latest.clone());
+        thin_out(readings, READINGS_MAX, |reading| reading.groups.read_at_ms);
 
         // The records may be in a topic that has just been created.
-        let holder = |snapshot: &Snapshot| {
+        let holder = |Reading { groups: snapshot, .. }: &Reading| {
             let partition = shared
                 .progress
                 .borrow()
@@ -71,17 +79,24 @@ impl Mirror {
         }
 
         if shared.layout().mirroring().next().is_none() {
-            snapshots.clear();
+            readings.clear();
             *copier = GroupCopier::default();
+            *settler = Settler::default();
             return Ok(Vec::new());
         }
 
         let copies = self.copies();
         let mut findings = Vec::new();
-        let ready_count = snapshots.partition_point(|snapshot| holder(snapshot).is_none());
-        let ready = snapshots.drain(..ready_count).next_back();
-        if let Some(snapshot) = ready {
-            let report = copier.copy(&clusters.admins.target, &snapshot, &copies, Mode::Follow).await?;
+        let ready_count = readings.partition_point(|reading| holder(reading).is_none());
+        let mut ready = readings.drain(..ready_count).next_back();
+        if let Some(reading) = &ready
+            && !Box::pin(self.record_point(settler, reading)).await
+            && settler.has_recent_point()
+        {
+            ready = None;
+        }
+        if let Some(Reading { groups: snapshot, .. }) = ready.as_deref() {
+            let report = copier.copy(&clusters.admins.target, snapshot, &copies, Mode::Follow).await?;
             shared.groups_at_ms.set(Some(snapshot.begun_at_ms));
             findings = report.failures;
             findings.extend(report.differing.iter().map(|id| {
@@ -92,18 +107,22 @@ impl Mirror {
             }));
         }
 
-        if let Some(oldest) = snapshots.front() {
+        if let Some(oldest) = readings.front() {
             findings.extend(
-                copier.copy(&clusters.admins.target, &latest, &copies, Mode::OnlyMissing).await?.failures,
+                copier
+                    .copy(&clusters.admins.target, &latest.groups, &copies, Mode::OnlyMissing)
+                    .await?
+                    .failures,
             );
-            let cause = holder(oldest).filter(|_| now_ms() - oldest.read_at_ms > HELD_MS_MAX);
+            let cause = holder(oldest).filter(|_| now_ms() - oldest.groups.read_at_ms > HELD_MS_MAX);
             findings.extend(cause.map(|cause| {
                 Kind::Warning.about("groups", format!("their offsets are waiting for the records of {cause}"))
             }));
         }
 
-        findings.extend(group_settings::copy(clusters, &latest, &copies).await?);
-        findings.extend(group_settings::check_visibility(clusters, &latest).await?);
+        findings.extend(self.settle(settler).await?);
+        findings.extend(group_settings::copy(clusters, &latest.groups, &copies).await?);
+        findings.extend(group_settings::check_visibility(clusters, &latest.groups).await?);
         Ok(findings)
     }
 

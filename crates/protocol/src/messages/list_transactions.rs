@@ -16,6 +16,10 @@ pub struct ListTransactionsRequest {
     pub duration_filter: i64,
     /// Versions 2+.
     pub transactional_id_pattern: Option<WireStr>,
+    /// Every version, tag 10000, ignorable.
+    pub commit_hold_id: i64,
+    /// Every version, tag 10001, ignorable.
+    pub commit_hold_step: i8,
 }
 
 impl Default for ListTransactionsRequest {
@@ -25,6 +29,8 @@ impl Default for ListTransactionsRequest {
             producer_id_filters: Vec::new(),
             duration_filter: -1,
             transactional_id_pattern: None,
+            commit_hold_id: 0,
+            commit_hold_step: 0,
         }
     }
 }
@@ -34,13 +40,22 @@ impl Structure for ListTransactionsRequest {
 
     #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
-        let this = Self {
+        let mut this = Self {
             state_filters: d.array(true, version)?,
             producer_id_filters: d.array(true, version)?,
             duration_filter: if version >= 1 { d.i64()? } else { -1 },
             transactional_id_pattern: if version >= 2 { d.nullable_string(true)? } else { None },
+            commit_hold_id: 0,
+            commit_hold_step: 0,
         };
-        d.no_tagged_fields()?;
+        d.tagged_fields(|d, tag| {
+            match tag {
+                10000 => this.commit_hold_id = d.i64()?,
+                10001 => this.commit_hold_step = d.i8()?,
+                _ => return Ok(false),
+            }
+            Ok(true)
+        })?;
         Ok(this)
     }
 
@@ -62,7 +77,14 @@ impl Structure for ListTransactionsRequest {
                 version,
             )?;
         }
-        s.tag_count([]);
+        let present = [self.commit_hold_id != 0, self.commit_hold_step != 0];
+        s.tag_count(present);
+        if present[0] {
+            s.tagged(10000, &self.commit_hold_id, version)?;
+        }
+        if present[1] {
+            s.tagged(10001, &self.commit_hold_step, version)?;
+        }
         Ok(())
     }
 }
@@ -80,6 +102,12 @@ pub struct ListTransactionsResponse {
     pub unknown_state_filters: Vec<WireStr>,
     /// Every version.
     pub transaction_states: Vec<TransactionState>,
+    /// Every version, tag 10000, ignorable.
+    pub commit_hold_state: i8,
+    /// Every version, tag 10001, ignorable.
+    pub coordinated_partitions: Vec<i32>,
+    /// Every version, tag 10002, ignorable.
+    pub transaction_partition_count: i32,
 }
 
 impl Structure for ListTransactionsResponse {
@@ -87,13 +115,24 @@ impl Structure for ListTransactionsResponse {
 
     #[inline(never)]
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
-        let this = Self {
+        let mut this = Self {
             throttle_time_ms: d.i32()?,
             error_code: d.i16()?,
             unknown_state_filters: d.array(true, version)?,
             transaction_states: d.array(true, version)?,
+            commit_hold_state: 0,
+            coordinated_partitions: Vec::new(),
+            transaction_partition_count: 0,
         };
-        d.no_tagged_fields()?;
+        d.tagged_fields(|d, tag| {
+            match tag {
+                10000 => this.commit_hold_state = d.i8()?,
+                10001 => this.coordinated_partitions = d.array(true, version)?,
+                10002 => this.transaction_partition_count = d.i32()?,
+                _ => return Ok(false),
+            }
+            Ok(true)
+        })?;
         Ok(this)
     }
 
@@ -103,7 +142,21 @@ impl Structure for ListTransactionsResponse {
         s.error_code(self.error_code);
         s.array(&self.unknown_state_filters, true, version)?;
         s.array(&self.transaction_states, true, version)?;
-        s.tag_count([]);
+        let present = [
+            self.commit_hold_state != 0,
+            !self.coordinated_partitions.is_empty(),
+            self.transaction_partition_count != 0,
+        ];
+        s.tag_count(present);
+        if present[0] {
+            s.tagged(10000, &self.commit_hold_state, version)?;
+        }
+        if present[1] {
+            s.tagged(10001, &self.coordinated_partitions, version)?;
+        }
+        if present[2] {
+            s.tagged(10002, &self.transaction_partition_count, version)?;
+        }
         Ok(())
     }
 }

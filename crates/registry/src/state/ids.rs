@@ -4,7 +4,10 @@
 //! therefore jump. A jump grows with the time since the last one, so that
 //! a second restore of one backup passes the IDs of the first.
 //!
-//! A topic can also be deleted. A registry that is running then continues after the highest IDs that it has seen.
+//! They also jump once if other topics have come to the cluster without their schemas.
+//!
+//! A topic can also be deleted. A registry that is running then continues after the highest IDs that it has seen. One that
+//! starts later finds the highest ID in the cluster's metadata, and jumps from there.
 
 use imbl::OrdMap;
 use serde_json::{Value, json};
@@ -42,6 +45,24 @@ impl State {
         })
     }
 
+    /// Returns the highest ID that counts as used in any context.
+    pub fn highest_id_of_all(&self) -> i32 {
+        self.highest_ids.values().copied().fold(self.id_skip.floor, i32::max)
+    }
+
+    pub fn has_jumped(&self) -> bool {
+        self.id_skip != IdSkip::default()
+    }
+
+    /// Returns the record that makes the IDs jump past `used_id`, unless the topic knows of that ID.
+    pub fn lost_ids_record(&self, used_id: i32) -> Option<Record> {
+        (used_id > self.highest_id_of_all()).then(|| {
+            let mut raised = self.clone();
+            raised.id_skip.floor = used_id + SKIPPED_IDS.min((i32::MAX - used_id) / 2);
+            raised.highest_ids_record()
+        })
+    }
+
     /// Returns the record that makes the IDs jump, unless they have already jumped for this copy of the topic.
     pub fn id_skip_record(&self, link_epoch: i64, now_ms: i64) -> Option<Record> {
         if self.id_skip.link_epoch == link_epoch {
@@ -64,7 +85,7 @@ impl State {
     pub(super) fn highest_ids_record(&self) -> Record {
         let all = Value::from_iter(self.highest_ids.iter().map(|(context, id)| (context, *id)));
         let mut value = json!({ "highestIds": all });
-        if self.id_skip != IdSkip::default() {
+        if self.has_jumped() {
             value["idSkip"] = json!(self.id_skip);
         }
         self.put(&Key::HighestIds, &value)

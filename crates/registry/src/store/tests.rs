@@ -97,13 +97,30 @@ fn ids_jump_once_after_each_promotion_that_may_have_lost_schemas() {
 }
 
 #[test]
-fn a_running_registry_does_not_assign_the_ids_of_a_deleted_topic_again() {
+fn the_ids_of_a_deleted_topic_are_not_assigned_again() {
     Cluster::builder().simulate(1, async |cluster| {
         let instance = registry(&cluster);
         assert_eq!(register(&instance, 1).await, Ok(1));
         cluster.admin().delete_topics(["_schemas"]).await.unwrap().all().unwrap();
         assert_eq!(register(&instance, 2).await, Ok(2));
         assert_eq!(register(&registry(&cluster), 3).await, Ok(3));
+
+        cluster.admin().delete_topics(["_schemas"]).await.unwrap().all().unwrap();
+        assert_eq!(register(&registry(&cluster), 4).await, Ok(100_004));
+    });
+}
+
+#[test]
+fn ids_jump_once_for_topics_that_have_come_without_their_schemas() {
+    Cluster::builder().simulate(1, async |cluster| {
+        let link = "promoted/1//AAAAAAAAAAAAAAAAAAAAAA/source";
+        let topics = ["a", "b"].map(|name| klamm_client::NewTopic::new(name).config(LINK_SETTING, link));
+        let mut ids = Vec::new();
+        for (number, topic) in (1..).zip(topics) {
+            cluster.admin().create_topics([topic]).await.unwrap().one().unwrap();
+            ids.push(register(&registry(&cluster), number).await.unwrap());
+        }
+        assert!(ids[0] > 100_000 && ids[1] == ids[0] + 1, "{ids:?}");
     });
 }
 

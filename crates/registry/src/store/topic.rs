@@ -3,12 +3,13 @@
 
 use std::sync::Arc;
 
-use klamm_client::admin::{AdminResults, ConfigKind, ConfigResource, TopicDescription};
+use klamm_client::admin::{AdminResults, ConfigChange, ConfigKind, ConfigResource, TopicDescription};
 use klamm_client::runtime::Runtime;
 use klamm_client::{Admin, Bootstrap, Class, ErrorCode, NewTopic, TopicPartition};
-use klamm_protocol::mirror_link::MIRROR_SETTINGS;
+use klamm_protocol::mirror_link::{MIRROR_SETTINGS, MirrorLink};
 use klamm_protocol::predecessor::Provenance;
-use klamm_protocol::topics::OFFSETS_TOPIC;
+use klamm_protocol::topics::{HIGHEST_SCHEMA_SETTING, MIN_INSYNC_CHOSEN_SETTING, OFFSETS_TOPIC};
+use klamm_util::ordered::singleton;
 
 use crate::error::{Code, Error};
 
@@ -16,6 +17,8 @@ const REPLICATION_FACTOR_MAX: usize = 3;
 /// These timeouts abandon an unresponsive broker early enough to try its successor within the same request.
 const CALL_MS_MAX: u64 = 6_000;
 const REQUEST_MS_MAX: u64 = 5_000;
+/// A change of the schemas does not wait longer for a cluster that has no controller.
+const NOTE_MS_MAX: u64 = 1_000;
 /// The protocol type of the group in which Confluent's registries and Karapace elect their writer.
 const PROTOCOL_TYPE: &str = "sr";
 
@@ -106,12 +109,57 @@ impl Topic {
         }
     }
 
-    /// Returns the epoch of the topic's link if it is a copy that may lack the last records of its original.
-    pub(super) async fn lossy_link_epoch(&self, admin: &Admin) -> Result<Option<i64>, StoreError> {
-        let resource = ConfigResource::new(ConfigKind::Topic, &self.name);
-        let entries = admin.describe_config_keys(vec![resource], &MIRROR_SETTINGS).await?.one()?;
-        let Provenance { link, is_complete, .. } = Provenance::of(&|key| entries.get(key)?.value.as_deref());
-        Ok(link.filter(|_| !is_complete).map(|link| link.epoch))
+    /// Returns what the hidden settings of the named topics say, as far as the registry may read them.
+    pub(super) async fn provenances(
+        &self,
+        admin: &Admin,
+        names: Vec<String>,
+    ) -> Result<Vec<Provenance>, StoreError> {
+        let resources = names.into_iter().map(|name| ConfigResource::new(ConfigKind::Topic, name)).collect();
+        let mut provenances = Vec::new();
+        for (resource, entries) in admin.describe_config_keys(resources, &MIRROR_SETTINGS).await?.0 {
+            let entries = if resource.name == self.name { entries? } else { entries.unwrap_or_default() };
+            provenances.push(Provenance::of(&|key| entries.get(key)?.value.as_deref()));
+        }
+        Ok(provenances)
+    }
+
+    /// Returns whether a topic has come from elsewhere, and not together with the registry's, whose link is `own`.
+    pub(super) async fn has_foreign_topics(
+        &self,
+        admin: &Admin,
+        own: Option<&MirrorLink>,
+    ) -> Result<bool, StoreError> {
+        let provenances = self.provenances(admin, admin.list_topics().await?.into_keys().collect()).await?;
+        Ok(provenances.iter().any(|topic| match &topic.link {
+            Some(link) => own.is_none_or(|own| own.source_cluster != link.source_cluster),
+            None => !topic.restored_from.0.is_empty(),
+        }))
+    }
+
+    /// Returns the highest ID that the cluster's metadata has for this topic, or `None` if the cluster cannot keep one.
+    pub(super) async fn noted_id(&self, admin: &Admin) -> Result<Option<i32>, StoreError> {
+        // Only Klamm's brokers return the second setting. Kafka would keep the first as a secret, which nobody can read.
+        let keys = [HIGHEST_SCHEMA_SETTING, MIN_INSYNC_CHOSEN_SETTING];
+        let entries = match admin.describe_config_keys(vec![all_brokers()], &keys).await?.one() {
+            Err(error) if error.class() == Class::Retriable => return Err(error.into()),
+            entries => entries.unwrap_or_default(),
+        };
+        let value = entries.get(HIGHEST_SCHEMA_SETTING).and_then(|entry| entry.value.as_deref());
+        let id = value.and_then(|value| value.strip_prefix(&self.name)?.strip_prefix(':')?.parse().ok());
+        Ok(entries.contains_key(MIN_INSYNC_CHOSEN_SETTING).then_some(id.unwrap_or(0)))
+    }
+
+    /// Repeats the highest ID in the cluster's metadata, which outlasts the topic. The next change makes up for a failure.
+    pub(super) async fn note_id(&self, admin: &Admin, id: i32) {
+        let change =
+            singleton((HIGHEST_SCHEMA_SETTING.to_owned(), ConfigChange::Set(format!("{}:{id}", self.name))));
+        let noting = async { admin.alter_configs(singleton((all_brokers(), change))).await?.one() };
+        if let Some(Err(error)) =
+            self.runtime.timeout_at(self.runtime.mono().plus_ms(NOTE_MS_MAX), noting).await
+        {
+            tracing::debug!(%error, "cannot set {HIGHEST_SCHEMA_SETTING}");
+        }
     }
 
     pub(super) async fn create(&self, admin: &Admin) -> Result<(), StoreError> {
@@ -155,6 +203,10 @@ impl Topic {
             member.host.trim_start_matches('/')
         ))))
     }
+}
+
+fn all_brokers() -> ConfigResource {
+    ConfigResource::new(ConfigKind::Broker, "")
 }
 
 async fn describe_if_exists(

@@ -13,6 +13,7 @@ use klamm_client::Admin;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{ProducerEpoch, ProducerId};
 use klamm_protocol::records::{BatchBuilder, Codec};
+use klamm_protocol::time::MonoMs;
 use serde_json::Value;
 use tokio::sync::Mutex;
 
@@ -27,13 +28,24 @@ const FIRST_PRODUCER_ID: i64 = 1 << 62;
 /// batch otherwise.
 const UNCOMPRESSED_RECORDS_MAX: usize = 500;
 const RETRY_MS: u64 = 20;
+/// Searching thousands of topics for each schema of an import would slow it down, so a pause this many times as long follows.
+const SEARCH_PAUSE_FACTOR: u64 = 10;
+/// Stands for a link's epoch in the jump for such topics.
+const FOREIGN_TOPICS_EPOCH: i64 = -1;
 
 pub struct Writer {
     reader: Reader,
     /// The lock is held for a whole change, because concurrent writes from one process would only conflict
     /// with each other. The writer has its own connections, because a broker does not respond to later
     /// requests on a connection while an append is waiting.
-    connection: Mutex<Option<Admin>>,
+    connection: Mutex<Connection>,
+}
+
+#[derive(Default)]
+struct Connection {
+    admin: Option<Admin>,
+    /// When the cluster's topics may be searched again for those that have come without their schemas.
+    next_search_at: MonoMs,
 }
 
 /// The result of one attempt to write a decision.
@@ -70,20 +82,22 @@ impl Writer {
         decide: impl Fn(Arc<View>) -> F,
     ) -> Result<Value> {
         let topic = &self.reader.topic;
-        let mut connection = self.connection.lock().await;
+        let Connection { admin: connection, next_search_at } = &mut *self.connection.lock().await;
+        let mut noted_id = None;
         let mut was_sent = false;
         let mut is_checked = false;
 
         loop {
             let attempt = async {
-                let admin = topic.admin(&mut connection).await?;
+                let admin = topic.admin(connection).await?;
                 if !is_checked {
                     topic.check_no_other_registry(&admin).await?;
                     if topic.id(&admin).await?.is_none() {
                         topic.create(&admin).await?;
                     }
                     topic.check_policy(&admin).await?;
-                    self.skip_lost_ids(&admin).await?;
+                    noted_id = topic.noted_id(&admin).await?;
+                    self.skip_lost_ids(&admin, noted_id.unwrap_or(0), next_search_at).await?;
                     is_checked = true;
                 }
 
@@ -96,6 +110,10 @@ impl Writer {
                     let may_be_written =
                         was_sent && current.topic_id == view.topic_id && current.end > view.end;
                     if may_be_written && self.is_written_at(&admin, view.end, &decision.records).await? {
+                        let id = current.state.highest_id_of_all();
+                        if noted_id.is_some_and(|noted_id| noted_id < id) {
+                            topic.note_id(&admin, id).await;
+                        }
                         return Ok(Step::Finished);
                     }
                     decision = decide(current.clone()).await?;
@@ -124,16 +142,35 @@ impl Writer {
     }
 
     /// Makes the IDs jump before the first change after a restore, a failover or the deletion of the topic.
-    async fn skip_lost_ids(&self, admin: &Admin) -> Result<(), StoreError> {
+    async fn skip_lost_ids(
+        &self,
+        admin: &Admin,
+        noted_id: i32,
+        next_search_at: &mut MonoMs,
+    ) -> Result<(), StoreError> {
         let topic = &self.reader.topic;
-        let epoch = topic.lossy_link_epoch(admin).await?;
+        let own = topic.provenances(admin, vec![topic.name.clone()]).await?.pop().unwrap_or_default();
+        let mut epoch = own.link.as_ref().filter(|_| !own.is_complete).map(|link| link.epoch);
+
+        if epoch.is_none()
+            && topic.runtime.mono() >= *next_search_at
+            && !self.reader.fresh().await?.state.has_jumped()
+        {
+            let began = topic.runtime.mono();
+            epoch = topic.has_foreign_topics(admin, own.link.as_ref()).await?.then_some(FOREIGN_TOPICS_EPOCH);
+            let pause_ms =
+                if epoch.is_some() { 0 } else { SEARCH_PAUSE_FACTOR * topic.runtime.mono().since_ms(began) };
+            *next_search_at = began.plus_ms(pause_ms);
+        }
+
         loop {
             let view = self.reader.fresh().await?;
             if view.topic_id.is_none() {
                 return Err(StoreError::LeaderChanged);
             }
             let jump = || view.state.id_skip_record(epoch?, topic.runtime.wall().0);
-            let Some(record) = view.state.used_ids_record(&view.used_ids).or_else(jump) else {
+            let lost = || view.state.lost_ids_record(noted_id);
+            let Some(record) = view.state.used_ids_record(&view.used_ids).or_else(jump).or_else(lost) else {
                 return Ok(());
             };
             self.append(admin, view.end, &[record]).await?;

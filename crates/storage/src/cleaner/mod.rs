@@ -171,7 +171,12 @@ async fn choose(storage: &Arc<Storage>, state: &mut SchedulerState) -> Option<Se
                 now,
             };
             let checkpoint = dirs.cleaned_up_to(&partition);
-            let range = CleanableRange::compute(&partition.view, checkpoint, &lags);
+            let range = CleanableRange::compute(
+                &partition.view,
+                checkpoint,
+                config.settled_end(partition.index),
+                &lags,
+            );
             let ratio_min = config.min_cleanable_dirty_ratio;
             drop(config);
             results.push((topic, partition, range.map(|range| Candidate { range, ratio_min })));

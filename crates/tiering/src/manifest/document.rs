@@ -68,6 +68,8 @@ pub(super) struct SegmentMetadata {
     /// The CRC-32C of each index. The plugin skips this part of a manifest, but rejects unknown fields elsewhere.
     #[serde(default, deserialize_with = "or_default")]
     pub klamm_index_checksums: Option<[u32; 5]>,
+    #[serde(default, deserialize_with = "or_default")]
+    pub klamm_has_transactions: bool,
 }
 
 #[derive(Deserialize)]

@@ -19,7 +19,8 @@ impl Simulation {
         // Occasionally ignore the checkpoint, so that the clean part is cleaned again.
         let checkpoint = if rng.below(4) == 0 { None } else { self.cleaned_up_to()? };
         let lags = CompactionLags { min_ms: 0, max_ms: i64::MAX, now: self.now };
-        let range = CleanableRange::compute(&self.log().view(), checkpoint, &lags).map_err(error_text)?;
+        let range = CleanableRange::compute(&self.log().view(), checkpoint, Offset(i64::MAX), &lags)
+            .map_err(error_text)?;
         let settings = CleanSettings {
             // Occasionally the map fills up, so that only some of the dirty segments are cleaned.
             map_bytes: if rng.below(4) == 0 { 1 } else { 1 << 20 },

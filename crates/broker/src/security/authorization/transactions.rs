@@ -153,6 +153,10 @@ impl Guarded for describe_transactions::DescribeTransactionsRequest {
 
 impl Guarded for list_transactions::ListTransactionsRequest {
     fn guard(&mut self, access: Access) -> Verdict<Self> {
+        // The response then looks like that of a broker that cannot hold commits.
+        if self.commit_hold_step != 0 && !access.allows_on_cluster(Describe) {
+            self.commit_hold_step = 0;
+        }
         amend(move |response: &mut Self::Response| {
             response.transaction_states.retain(|state| {
                 access.allows(Describe, ResourceType::TransactionalId, &state.transactional_id)

@@ -73,7 +73,7 @@ impl Recovery {
     }
 
     /// Returns `None` if `--all` has found one of the cluster's own topics.
-    async fn prepare(&self, requested: &str) -> Result<Option<Job>> {
+    pub(super) async fn prepare(&self, requested: &str) -> Result<Option<Job>> {
         let is_requested =
             |source: &&Source| *source.folder.topic == *requested || source.folder.to_string() == requested;
         let mut candidates = Vec::from_iter(
@@ -155,16 +155,29 @@ impl Recovery {
         );
 
         let mut partitions = plan::partitions(&self.archive, &source).await?;
-        for (index, plan) in (0..).zip(&mut partitions).filter(|_| is_finished) {
+        for (index, plan) in (0..).zip(&mut partitions).filter(|_| created.is_some()) {
             let catalog = catalogs.iter().find(|catalog| catalog.id().index.0 == index);
-            plan.holes = Vec::from_iter(
-                plan.archived_since(catalog.map(|catalog| &**catalog))
-                    .filter(|_| hands_over && Some(holder.topic_id) != created),
+            let is_taken_over = is_finished && hands_over && Some(holder.topic_id) != created;
+            plan.archived.holes = Vec::from_iter(
+                plan.archived_since(catalog.map(|catalog| &**catalog)).filter(|_| is_taken_over),
             );
         }
 
+        let other_owner = holder_cluster
+            .filter(|id| hands_over && *id != self.standing.cluster_id && Some(holder.topic_id) != created)
+            .map(str::to_owned);
         let shares = is_in_use && self.standing.is_owner();
-        Ok(Some(Job { name, source, created, is_finished, placeholder, hands_over, shares, partitions }))
+        Ok(Some(Job {
+            name,
+            source,
+            created,
+            is_finished,
+            placeholder,
+            hands_over,
+            other_owner,
+            shares,
+            partitions,
+        }))
     }
 
     /// Keeps the sources from which the existing topic `id` may have been restored.

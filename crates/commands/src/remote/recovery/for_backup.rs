@@ -6,25 +6,13 @@
 use std::collections::BTreeSet;
 
 use anyhow::Result;
-use klamm_backup::{Manifest, TopicBackup};
+use klamm_backup::{ArchivedTopic, Manifest, TopicBackup};
 use klamm_mirror::NameFilter;
-use klamm_protocol::predecessor::Lineage;
-use klamm_tiering::Folder;
 use klamm_util::ordered::CollectOrdered;
 
 use super::Recovery;
-use crate::remote::plan::{self, PartitionPlan};
+use crate::remote::plan;
 use crate::remote::sources::Source;
-
-/// What the store has of a topic.
-pub(crate) struct ArchivedTopic {
-    pub folder: Folder,
-    pub partitions: Vec<PartitionPlan>,
-    /// The topics whose records it has, including itself.
-    pub lineage: Lineage,
-    /// Whether this cluster's topic of that name has come from it.
-    pub is_restored: bool,
-}
 
 impl Recovery {
     /// Returns the selected topics that the source of a backup, or its replacement, had when it was lost.
@@ -77,14 +65,15 @@ impl Recovery {
             self.keep_origins(&mut origins, *id, &self.catalogs_of(*id).await?);
         }
 
+        // Only a job knows what an earlier run has restored of it.
+        let folder = source.folder.to_string();
+        if !origins.is_empty()
+            && let Some(job) = self.prepare(&folder).await?
+        {
+            return Ok(job.archived_topic());
+        }
         let partitions = plan::partitions(&self.archive, source).await?;
-        let lineage = source.lineage().through(plan::predecessor(source, &partitions));
-        Ok(ArchivedTopic {
-            folder: source.folder.clone(),
-            partitions,
-            lineage,
-            is_restored: !origins.is_empty(),
-        })
+        Ok(plan::archived_topic(&source.folder.topic, source, &partitions, false))
     }
 
     /// Tells a replacement from the copy of a drill. One that has been replaced itself is no longer anybody's heir.

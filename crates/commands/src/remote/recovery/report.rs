@@ -2,15 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::Result;
 use klamm_protocol::schedule::ENABLE_SETTING;
-use klamm_tiering::documents::Marker;
 use serde_json::Value;
 
 use super::{Job, Recovery};
 use crate::remote::plan::{self, RETENTION_SETTINGS};
-use crate::remote::store::last_seen;
-use crate::support::report::{counted, row};
+use crate::support::report::row;
 
 impl Recovery {
     pub(crate) fn unfinished_topics(&self) -> Vec<String> {
@@ -42,8 +39,8 @@ impl Recovery {
                 rows.push(row![
                     job.name,
                     index,
-                    plan.offsets.start.0,
-                    plan.offsets.end.0,
+                    plan.archived.offsets.start,
+                    plan.archived.offsets.end,
                     plan.segment_count,
                     plan.size_bytes,
                     newest
@@ -54,18 +51,15 @@ impl Recovery {
     }
 
     /// Returns what the operator should know, with the topic that each note is about.
-    pub(crate) async fn notes(&self) -> Result<Vec<(&str, String)>> {
+    pub(crate) fn notes(&self) -> Vec<(&str, String)> {
         let mut notes = Vec::new();
         for job in &self.jobs {
-            notes.push((&*job.name, self.describe_ownership(job).await?));
-            notes.extend(
-                [self.describe_topic(job), describe_losses(job)]
-                    .concat()
-                    .into_iter()
-                    .map(|note| (&*job.name, note)),
-            );
+            let unusable = job.partitions.iter().flat_map(|plan| &plan.unusable).filter(|_| !job.is_finished);
+            let unusable = unusable.map(|(key, reason)| format!("{key} is left out: {reason}"));
+            let texts = [describe_ownership(job)].into_iter().chain(self.describe_topic(job)).chain(unusable);
+            notes.extend(texts.map(|text| (&*job.name, text)));
         }
-        Ok(notes)
+        notes
     }
 
     fn describe_topic(&self, job: &Job) -> Vec<String> {
@@ -96,49 +90,20 @@ impl Recovery {
         }
         notes
     }
-
-    async fn describe_ownership(&self, job: &Job) -> Result<String> {
-        let folder = &job.source.folder;
-        if job.shares {
-            return Ok(format!(
-                "it shares the objects in {folder}; the other topic's retention applies to them until that topic is deleted"
-            ));
-        }
-        if !job.hands_over {
-            return Ok(format!(
-                "it only reads the objects in {folder}, which their owner can still delete; --take-over changes that"
-            ));
-        }
-
-        let other_cluster =
-            job.source.cluster_id().filter(|id| *id != self.standing.cluster_id || self.standing.is_copy());
-        let mut text = format!("it takes over the objects in {folder}");
-        if let Some(id) = other_cluster
-            && let Some(marker) = self.archive.read::<Marker>(&Marker::key(id)).await?
-        {
-            text += &format!(" from cluster {id}, which was last seen {}", last_seen(&marker));
-        }
-        Ok(text)
-    }
 }
 
-fn describe_losses(job: &Job) -> Vec<String> {
-    let mut notes = Vec::new();
-    for (index, plan) in job.partitions.iter().enumerate() {
-        let holes = plan.holes.iter().map(|hole| format!("partition {index} lacks the offsets {hole}"));
-        if job.is_finished {
-            notes.extend(holes.map(|hole| hole + ", which were archived since"));
-            continue;
-        }
-
-        notes.extend(holes);
-        notes.extend(plan.unusable.iter().map(|(key, reason)| format!("{key} is left out: {reason}")));
-        if let count @ 1.. = plan.open_transactions.len() {
-            notes.push(format!(
-                "partition {index} lacks the end of {}; such a transaction is aborted there, but may be committed in other partitions",
-                counted(count, "transaction")
-            ));
-        }
+fn describe_ownership(job: &Job) -> String {
+    let folder = &job.source.folder;
+    if job.shares {
+        format!(
+            "it shares the objects in {folder}; the other topic's retention applies to them until that topic is deleted"
+        )
+    } else if job.hands_over {
+        let owner = job.other_owner.as_ref().map(|id| format!(" from cluster {id}"));
+        format!("it takes over the objects in {folder}{}", owner.unwrap_or_default())
+    } else {
+        format!(
+            "it only reads the objects in {folder}, which their owner can still delete; --take-over changes that"
+        )
     }
-    notes
 }

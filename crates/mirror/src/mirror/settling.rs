@@ -1,0 +1,262 @@
+//! Reads the source at moments at which no transaction commits, and records each as a [point](crate::points) once the copies
+//! have reached it. A mirror whose topics have no transactions does none of this.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use klamm_client::runtime::TokioRuntime;
+use klamm_client::{Error, Position, TopicPartition};
+use klamm_protocol::commit_hold::HOLD_MS_MAX;
+use tokio::time::{sleep, timeout};
+
+use super::{Mirror, POLL_INTERVAL};
+use crate::batches::batches;
+use crate::clusters::{CONCURRENT_ITEMS_MAX, fetch, now_ms};
+use crate::findings::{Finding, Kind};
+use crate::groups::Snapshot;
+use crate::layout::{Pair, Partition};
+use crate::ledger::{Event, Ledger};
+use crate::links::{adding, alter, removing};
+use crate::notes::Note;
+use crate::points::{self, AGE_MS_MAX, PartitionPoint, Point, TopicPoint};
+use crate::quiet::{Doubt, while_quiet};
+
+/// Kafka cannot hold its commits, so one attempt often fails.
+const ATTEMPTS_MAX: u32 = 5;
+/// How often a compacted topic's settled offsets are raised. Each time is a change of the target's metadata.
+const SETTLING_INTERVAL_MS: i64 = 30_000;
+
+/// The source's groups, and perhaps its partitions at the same moment.
+pub(super) struct Reading {
+    pub groups: Snapshot,
+    /// From the last stable offset to the high watermark. It is `None` unless the source was quiet.
+    unstable: Option<BTreeMap<TopicPartition, Range<i64>>>,
+}
+
+/// What the mirror remembers of its points.
+#[derive(Default)]
+pub(super) struct Settler {
+    latest: Option<Point>,
+    /// Why the last attempt has failed.
+    problem: Option<String>,
+    settled_at_ms: i64,
+}
+
+impl Settler {
+    /// Returns whether a failover would roll back to the latest point. Later group offsets must then not be copied.
+    pub(super) fn has_recent_point(&self) -> bool {
+        self.latest.as_ref().is_some_and(|point| now_ms() - point.at_ms < AGE_MS_MAX)
+    }
+}
+
+impl Mirror {
+    pub(super) fn has_transactions(&self) -> bool {
+        self.shared.progress.borrow().values().any(|progress| progress.has_transactions)
+            || self.shared.layout().mirroring().any(|pair| pair.target.has_unsettled_transactions())
+    }
+
+    pub(super) async fn read_source(&self, settler: &mut Settler) -> Result<Reading, Error> {
+        let clusters = &self.shared.clusters;
+        if !self.has_transactions() {
+            return Ok(Reading { groups: Snapshot::of_source(clusters).await?, unstable: None });
+        }
+
+        let is_copy = self.shared.layout().mirroring().any(|pair| pair.source.has_unsettled_transactions());
+        let mut attempt_count = 0;
+        loop {
+            let reading = async {
+                let groups = Snapshot::of_source(clusters).await?;
+                let unstable = timeout(Duration::from_millis(HOLD_MS_MAX), self.read_unstable()).await;
+                Ok::<_, Error>((groups, unstable.ok().and_then(Result::ok)))
+            };
+            let (read, doubt) =
+                while_quiet(&clusters.admins.source, &TokioRuntime::current(), Box::pin(reading)).await;
+            let (groups, unstable) = read?;
+
+            let is_complete = unstable.is_some() && groups.failures.is_empty();
+            let doubt = doubt.or(is_copy.then_some(Doubt::Copy));
+            attempt_count += 1;
+            if doubt != Some(Doubt::Busy) || attempt_count == ATTEMPTS_MAX {
+                let gap = (!is_complete).then(|| "some of the source's offsets cannot be read".to_owned());
+                settler.problem = doubt.map(|doubt| doubt.to_string()).or(gap);
+                return Ok(Reading { groups, unstable: unstable.filter(|_| settler.problem.is_none()) });
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// A partition without a leader gets an end that no copy reaches.
+    async fn read_unstable(&self) -> Result<BTreeMap<TopicPartition, Range<i64>>, Error> {
+        let clusters = &self.shared.clusters;
+        let source = &clusters.admins.source;
+        let mut unstable = BTreeMap::new();
+        let mut led = Vec::new();
+        for topic in
+            source.list_topics().await?.values().filter(|topic| clusters.selection.has_topic(&topic.name))
+        {
+            for (name, partition) in topic.topic_partitions().zip(&topic.partitions) {
+                led.extend(partition.leader.map(|_| name.clone()));
+                unstable.insert(name, i64::MAX..i64::MAX);
+            }
+        }
+
+        let (stable_ends, ends) =
+            tokio::try_join!(source.stable_offsets(led.clone()), source.offsets(led, Position::End))?;
+        let stable_ends = stable_ends.successes();
+        for (name, end) in ends.successes() {
+            unstable.extend(stable_ends.get(&name).map(|stable_end| (name.clone(), *stable_end..end)));
+        }
+        Ok(unstable)
+    }
+
+    /// Records a reading whose records have arrived, and returns whether it has become a point.
+    pub(super) async fn record_point(&self, settler: &mut Settler, reading: &Reading) -> bool {
+        let Some(unstable) = &reading.unstable else { return false };
+        let clusters = &self.shared.clusters;
+        let selection = &clusters.selection;
+        let key =
+            serde_json::json!([clusters.ids.source, selection.prefix, format!("{:?}", selection.topics)])
+                .to_string();
+
+        let recording = async {
+            let point = self.point_of(&reading.groups, unstable).await?;
+            point.write(&clusters.admins.target, &key).await.map_err(|error| {
+                Error::Invalid(format!(
+                    "the mirror needs Create and Write on the target's topic {}: {error}",
+                    points::TOPIC
+                ))
+            })?;
+            Ok::<_, Error>(point)
+        };
+        match recording.await {
+            Ok(point) => {
+                settler.latest = Some(point);
+                true
+            }
+            Err(error) => {
+                settler.problem = Some(error.to_string());
+                false
+            }
+        }
+    }
+
+    async fn point_of(
+        &self,
+        groups: &Snapshot,
+        unstable: &BTreeMap<TopicPartition, Range<i64>>,
+    ) -> Result<Point, Error> {
+        let layout = self.shared.layout();
+        let mut point = Point { at_ms: groups.begun_at_ms, ..Point::default() };
+        let mut names = BTreeMap::new();
+        for pair in layout.mirroring() {
+            let partitions = stream::iter(pair.partitions()).map(async |partition| {
+                // The source has got this partition since.
+                let offsets = unstable.get(&partition.source).cloned().unwrap_or_default();
+                self.partition_point(&partition, offsets, groups.begun_at_ms).await
+            });
+            let partitions = partitions.buffered(CONCURRENT_ITEMS_MAX).try_collect().await?;
+            point
+                .topics
+                .insert(pair.target.name.clone(), TopicPoint { epoch: pair.target.epoch(), partitions });
+            names.insert(&*pair.source.name, &pair.target.name);
+        }
+
+        for (id, group) in groups.groups.iter().filter(|(_, group)| !group.is_share) {
+            let commits = group.offsets.iter().filter_map(|(name, commit)| {
+                Some((
+                    String::clone(names.get(&*name.topic)?),
+                    name.partition,
+                    commit.offset,
+                    commit.metadata.clone(),
+                ))
+            });
+            point.groups.insert(id.clone(), commits.collect());
+        }
+        point.groups.retain(|_, commits| !commits.is_empty());
+        Ok(point)
+    }
+
+    /// The copy's batches have no producers, so the open transactions are found by reading the unstable offsets again.
+    async fn partition_point(
+        &self,
+        partition: &Partition,
+        mut unstable: Range<i64>,
+        at_ms: i64,
+    ) -> Result<PartitionPoint, Error> {
+        let is_behind = self.shared.track(partition, |progress| {
+            let has_transactions =
+                progress.has_transactions || partition.pair.target.has_unsettled_transactions();
+            has_transactions
+                && (progress.target_end < unstable.end || progress.compacted_at_ms >= Some(at_ms))
+        });
+        if is_behind != Some(false) {
+            return Err(Error::Invalid(format!("the copy of {} is behind", partition.source)));
+        }
+
+        let mut ledger = Ledger::default();
+        while !unstable.is_empty() {
+            let fetched =
+                fetch(&self.shared.clusters.admins.source, &partition.source, unstable.start, true).await?;
+            for batch in batches(&fetched.bytes) {
+                Event::of(&batch)
+                    .into_iter()
+                    .filter(|_| batch.header.base_offset.0 < unstable.end)
+                    .for_each(|event| ledger.apply(event));
+                unstable.start = batch.header.next_offset().0;
+            }
+        }
+        // The copy does not have the aborted records anyway.
+        ledger.aborted.clear();
+        Ok(PartitionPoint { end: unstable.end, uncommitted: ledger.uncommitted() })
+    }
+
+    /// Lets the brokers compact what a failover no longer removes, and warns if a failover could not keep transactions whole.
+    pub(super) async fn settle(&self, settler: &mut Settler) -> Result<Option<Finding>, Error> {
+        let is_waiting = now_ms() - self.started_at_ms < AGE_MS_MAX;
+        let has_recent_point = settler.has_recent_point();
+        if !self.has_transactions() || !has_recent_point && is_waiting {
+            return Ok(None);
+        }
+
+        if now_ms() - settler.settled_at_ms >= SETTLING_INTERVAL_MS {
+            settler.settled_at_ms = now_ms();
+            let layout = self.shared.layout();
+            for pair in layout.mirroring().filter(|pair| pair.target.has_policy("compact")) {
+                self.settle_topic(pair, settler.latest.as_ref().filter(|_| has_recent_point)).await?;
+            }
+        }
+
+        let cause = settler.problem.as_deref().unwrap_or("the copy is behind");
+        let message = format!(
+            "a failover would refuse, because there is no recent state in which all are whole: {cause}"
+        );
+        Ok((!has_recent_point).then(|| Kind::Warning.about("transactions", message)))
+    }
+
+    /// Without a point, everything counts as settled, or the copy would grow for ever.
+    async fn settle_topic(&self, pair: &Rc<Pair>, point: Option<&Point>) -> Result<(), Error> {
+        let copy = &pair.target;
+        let offsets = pair.partitions().into_iter().map(|partition| match point {
+            Some(point) => {
+                let topic = point.topics.get(&copy.name).filter(|topic| topic.epoch == copy.epoch());
+                topic
+                    .and_then(|topic| topic.partitions.get(partition.index as usize))
+                    .map(PartitionPoint::first_removed)
+            }
+            None => self.shared.track(&partition, |progress| progress.target_end),
+        });
+        let note = Note::Settled(offsets.map(|offset| offset.unwrap_or(0)).collect());
+        if !copy.has_unsettled_transactions() || copy.notes.contains(&note) {
+            return Ok(());
+        }
+
+        let target = &self.shared.clusters.admins.target;
+        let earlier =
+            Vec::from_iter(copy.notes.iter().filter(|note| matches!(note, Note::Settled(_))).cloned());
+        alter(target, copy, adding(&[note])).await?;
+        alter(target, copy, removing(&earlier)).await
+    }
+}
