@@ -11,7 +11,7 @@ const INVENTORY: &str = include_str!("inventory.txt");
 const APPLICATION_STEPS: [&str; 4] = [
     "Delete the local state of stream processors, such as Kafka Streams' state.dir, or their results will be wrong.",
     "Move offsets that are stored outside the cluster back to at most the ends in `klamm topic offsets`. postgres-sink does that itself.",
-    "Restart all clients. Consumers and queues repeat the work after their restored positions, so its results can appear twice.",
+    "Restart all clients. Consumers and queues repeat the work after their restored positions, so results that are not part of a transaction can appear twice.",
     "Check `klamm connector status`. A source whose last changes are lost needs a snapshot.",
 ];
 

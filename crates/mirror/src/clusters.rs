@@ -9,6 +9,7 @@ use klamm_client::wire::{RawFetch, RawFetchLimits};
 use klamm_client::{Admin, Bootstrap, Error, Position, TopicPartition};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::Uuid;
+use klamm_protocol::topics::SCHEMAS_TOPIC;
 use klamm_util::ordered::{CollectOrdered, singleton};
 use tokio::sync::Mutex;
 
@@ -32,7 +33,7 @@ pub struct Clusters {
     pub(crate) ids: Sides<String>,
     pub(crate) selection: Selection,
     /// What has been read of the two registries.
-    pub(crate) schemas: Mutex<Sides<SchemaIds>>,
+    schemas: Mutex<Sides<SchemaIds>>,
 }
 
 /// One value for each cluster.
@@ -40,6 +41,17 @@ pub struct Clusters {
 pub(crate) struct Sides<T> {
     pub source: T,
     pub target: T,
+}
+
+/// How the schema registries of the two clusters compare.
+pub(crate) enum Registries {
+    /// The target has no schemas.
+    Vacant,
+    /// No ID has two schemas so far.
+    Agree,
+    Conflict(String),
+    /// The user may not read one of them.
+    Hidden(String),
 }
 
 /// The offsets between which a partition has records.
@@ -63,6 +75,37 @@ impl Clusters {
         };
         let ids = Self::identify(&admins).await?;
         Ok(Self { admins, bootstraps: Sides { source, target }, ids, selection, schemas: Mutex::default() })
+    }
+
+    /// Compares the two schema registries, and reads only what is new in them.
+    pub(crate) async fn compare_schemas(&self) -> Result<Registries, Error> {
+        let mut schemas = self.schemas.lock().await;
+        let mut denial = None;
+        let Sides { source, target } = &mut *schemas;
+        let sides = [
+            (&self.admins.target, target, Registries::Vacant),
+            (&self.admins.source, source, Registries::Agree),
+        ];
+        for (admin, ids, if_empty) in sides {
+            match read_schemas(admin, SCHEMAS_TOPIC, ids).await {
+                Err(error) if has_code(&error, ErrorCode::TopicAuthorizationFailed) => denial = Some(error),
+                Err(error) => return Err(error),
+                Ok(_) if ids.is_empty() => return Ok(if_empty),
+                Ok(_) => {}
+            }
+        }
+        if let Some(error) = denial {
+            return Ok(Registries::Hidden(format!(
+                "the schema IDs cannot be compared; allow Read on {SCHEMAS_TOPIC} in both clusters, or add --no-schema-check: {error}"
+            )));
+        }
+
+        let Some(conflict) = schemas.source.conflict_with(&schemas.target) else {
+            return Ok(Registries::Agree);
+        };
+        // A repair may remove the conflict by truncating the topic.
+        *schemas = Sides::default();
+        Ok(Registries::Conflict(conflict))
     }
 
     async fn identify(admins: &Sides<Admin>) -> Result<Sides<String>, Error> {

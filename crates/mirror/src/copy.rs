@@ -17,7 +17,7 @@ use klamm_util::ordered::CollectOrdered;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::clusters::{Sides, now_ms};
+use crate::clusters::{Registries, Sides, now_ms};
 use crate::findings::{Finding, Kind};
 use crate::layout::Partition;
 use crate::links::{adding, alter};
@@ -265,6 +265,12 @@ impl Copier<'_> {
 
     /// Returns the partitions that have failed.
     async fn append(&self, pending: Vec<Pending>) -> Vec<(TopicPartition, Error)> {
+        if !pending.is_empty()
+            && let Err(error) = self.check_schemas().await
+        {
+            return pending.into_iter().map(|batches| (batches.partition.source, error.clone())).collect();
+        }
+
         let mut failed = Vec::new();
         let mut ready = BTreeMap::new();
         for batches in pending {
@@ -299,6 +305,16 @@ impl Copier<'_> {
             }
         }
         failed
+    }
+
+    /// A schema is registered before its first record is written, so this finds the conflicts of everything that has been fetched.
+    async fn check_schemas(&self) -> Result<(), Error> {
+        if self.shared.layout().has_own_schemas
+            && let Registries::Conflict(conflict) = Box::pin(self.shared.clusters.compare_schemas()).await?
+        {
+            return Err(Error::Invalid(conflict));
+        }
+        Ok(())
     }
 
     fn record_success(&self, partition: &Partition) {

@@ -5,7 +5,6 @@ use std::rc::Rc;
 
 use klamm_client::admin::{Broker, ConfigKind, ConfigResource, PartitionDescription, TopicDescription};
 use klamm_client::{Admin, Error, TopicPartition};
-use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::Uuid;
 use klamm_protocol::mirror_link::{LinkState, MIRROR_SETTINGS, MirrorLink, NOTES_SETTING};
 use klamm_protocol::predecessor::{Lineage, Provenance};
@@ -13,7 +12,7 @@ use klamm_protocol::schedule::{ENABLE_SETTING, MARKER_SETTING, schedule_topic_of
 use klamm_protocol::topics::SCHEMAS_TOPIC;
 use klamm_util::ordered::CollectOrdered;
 
-use crate::clusters::{Clusters, Sides, has_code, now_ms, read_schemas};
+use crate::clusters::{Clusters, Registries, Sides, now_ms};
 use crate::findings::{Finding, Kind};
 use crate::notes::Note;
 use crate::settings::{Configs, is_own};
@@ -81,6 +80,8 @@ pub(crate) struct Layout {
     /// The topics whose scheduled records are not copied.
     pub missing_schedules: Vec<Finding>,
     pub brokers: Sides<Vec<Broker>>,
+    /// Whether the target's registry has schemas that are not being copied, so that any new one of the source may conflict.
+    pub has_own_schemas: bool,
 }
 
 impl Topic {
@@ -399,37 +400,26 @@ impl Layout {
 
     /// Takes out the topics whose records the target's registry would decode with other schemas.
     async fn hold_back_schema_conflicts(&mut self, clusters: &Clusters) -> Result<(), Error> {
-        let mut schemas = clusters.schemas.lock().await;
-        let reading = async {
-            read_schemas(&clusters.admins.target, SCHEMAS_TOPIC, &mut schemas.target).await?;
-            if !schemas.target.is_empty() {
-                read_schemas(&clusters.admins.source, SCHEMAS_TOPIC, &mut schemas.source).await?;
+        let (problem, stops_copies) = match clusters.compare_schemas().await? {
+            Registries::Vacant => return Ok(()),
+            Registries::Agree => {
+                let has_copy = self.mirroring().any(|pair| pair.target.name == SCHEMAS_TOPIC);
+                self.has_own_schemas = !has_copy;
+                return Ok(());
             }
-            Ok(())
+            Registries::Conflict(conflict) => (conflict, true),
+            // A standby must not fall behind because the mirror was upgraded before its ACLs.
+            Registries::Hidden(denial) => (denial, false),
         };
-        match reading.await {
-            Err(error) if has_code(&error, ErrorCode::TopicAuthorizationFailed) => {
-                let message =
-                    format!("the schema IDs are not compared, which needs Read on both sides: {error}");
-                self.unreadable.push(Kind::Warning.about(SCHEMAS_TOPIC, message));
-            }
-            read => read?,
-        }
 
-        let conflicts = schemas.source.conflicts_with(&schemas.target);
-        let mut findings = Vec::new();
-        let mut may_copy = |topic: &Topic| {
-            let conflict = conflicts.describe(&topic.name).filter(|_| topic.name != SCHEMAS_TOPIC);
-            conflict.map(|conflict| findings.push(Kind::Stopped.about(&topic.name, conflict))).is_none()
-        };
-        self.only_on_source.retain(&mut may_copy);
-        self.pairs.retain(|pair| pair.is_fenced() || may_copy(&pair.source));
-
-        // A repair may remove the conflict by truncating the topic.
-        if !findings.is_empty() {
-            *schemas = Sides::default();
-        }
-        self.unreadable.append(&mut findings);
+        self.has_own_schemas = stops_copies && self.mirroring().all(|pair| pair.target.name != SCHEMAS_TOPIC);
+        self.only_on_source.clear();
+        self.pairs.retain(|pair| {
+            pair.source.name == SCHEMAS_TOPIC
+                || pair.is_fenced()
+                || !stops_copies && pair.relation != Relation::Unlinked
+        });
+        self.unreadable.push(Kind::Stopped.about("the mirror", problem));
         Ok(())
     }
 

@@ -168,9 +168,11 @@ impl Authorizer {
             return if is_read_only { Ok(()) } else { Err(None) };
         }
         if client.principal == ClientIdentity::REGISTRY {
-            use Operation::{Create, Describe, DescribeConfigs, Read, Write};
+            use Operation::{AlterConfigs, Create, Describe, DescribeConfigs, Read, Write};
             let is_needed = operation == Describe
                 || kind == ResourceType::Topic && matches!(operation, DescribeConfigs | Read | Write)
+                // The registry repeats its highest ID in a setting of the cluster.
+                || kind == ResourceType::Cluster && matches!(operation, DescribeConfigs | AlterConfigs)
                 || operation == Create;
             return if is_needed { Ok(()) } else { Err(None) };
         }

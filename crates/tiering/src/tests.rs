@@ -266,7 +266,9 @@ fn a_manifest_of_release_e8b06434_is_readable_and_lacks_only_the_checksums() {
 
     let parse = |bytes: &[u8]| serde_json::from_slice::<serde_json::Value>(bytes).unwrap();
     let mut new = parse(&Manifest::encode(&partition(), &described, NodeId(1), 99, INDEXES, false));
-    new["remoteLogSegmentMetadata"].as_object_mut().unwrap().remove("klammIndexChecksums").unwrap();
+    for field in ["klammIndexChecksums", "klammHasTransactions"] {
+        new["remoteLogSegmentMetadata"].as_object_mut().unwrap().remove(field).unwrap();
+    }
     assert_eq!(new, parse(old));
 }
 

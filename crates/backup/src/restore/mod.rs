@@ -102,12 +102,12 @@ impl<'a> Restore<'a> {
 
         let mut topics = TopicRestore::select(manifest, options, &filter, job.now_ms().max(1))?;
         let mut obstacles = inspect(job, &admin, &mut topics).await?;
-        let mut arriving = Vec::from_iter(unfinished(&topics).into_iter().map(TopicRestore::original_name));
-        let archived =
-            manifest.other_topics.keys().filter(|name| options.uses_archive && options.topics.contains(name));
-        arriving.extend(archived.map(String::as_str));
-        arriving.retain(|name| *name != manifest.schemas_topic);
-        obstacles.extend(Box::pin(registry.obstacles(job, manifest, &arriving, options)).await?);
+        let mut arriving = unfinished(&topics).into_iter().map(TopicRestore::original_name);
+        if options.checks_schemas
+            && (options.uses_archive || arriving.any(|name| name != manifest.schemas_topic))
+        {
+            obstacles.extend(Box::pin(registry.obstacle(job, manifest)).await?);
+        }
         find_damage(job, &mut topics).await?;
 
         let destinations = unfinished(&topics).iter().map(|topic| topic.destination()).collect_ordered();
@@ -128,7 +128,6 @@ impl<'a> Restore<'a> {
         };
         let declaration: Declaration = manifest.declaration.parse().map_err(ApplyError::from)?;
         let mut notes = Vec::from_iter(notes::throttling(&admin).await);
-        notes.extend(registry.denial);
         if is_whole {
             notes.extend(notes::left_out(&admin, manifest, &declaration, options).await);
         }

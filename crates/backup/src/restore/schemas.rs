@@ -4,7 +4,6 @@ use klamm_client::Admin;
 use klamm_mirror::parts::{CONFLICT_ADVICE, SchemaIds, Topic, read_schemas};
 use klamm_protocol::error_code::ErrorCode;
 
-use super::options::RestoreOptions;
 use crate::error::BackupError;
 use crate::job::Job;
 use crate::manifest::Manifest;
@@ -19,7 +18,7 @@ pub(super) struct Registry {
     /// Whether a restore of this backup has begun to fill it.
     is_begun: bool,
     /// Why it cannot be read.
-    pub denial: Option<String>,
+    denial: Option<String>,
 }
 
 impl Registry {
@@ -33,7 +32,7 @@ impl Registry {
         match read_schemas(admin, name, &mut registry.ids).await.map_err(BackupError::from) {
             Err(error) if error.has_code(ErrorCode::TopicAuthorizationFailed) => {
                 registry.denial = Some(format!(
-                    "the schemas are neither compared nor restored, which needs Read on {name}: {error}"
+                    "the schema IDs cannot be compared; allow Read on {name}, or add --no-schema-check: {error}"
                 ));
             }
             Err(error) => return Err(error),
@@ -60,23 +59,23 @@ impl Registry {
         self.denial.is_none() && (self.ids.is_empty() || self.is_begun)
     }
 
-    /// Describes those of `topics` whose records this registry may decode with other schemas.
-    pub(super) async fn obstacles(
+    /// Describes why this registry may decode the backup's records with other schemas.
+    pub(super) async fn obstacle(
         &self,
         job: &Job,
         manifest: &Manifest,
-        topics: &[&str],
-        options: &RestoreOptions,
-    ) -> Result<Vec<String>, BackupError> {
+    ) -> Result<Option<String>, BackupError> {
         let name = &manifest.schemas_topic;
-        if !options.checks_schemas || self.is_vacant() || self.denial.is_some() || topics.is_empty() {
-            return Ok(Vec::new());
+        if self.is_vacant() || self.denial.is_some() {
+            return Ok(self.denial.clone());
         }
         let Some(backup) = manifest.topics.get(name) else {
-            let obstacle = format!(
-                "the backup lacks {name}, so its records may have IDs that the target's registry has given to other schemas; {CONFLICT_ADVICE}"
-            );
-            return Ok(Vec::from_iter((!self.is_same).then_some(obstacle)));
+            return Ok((!self.is_same).then(|| {
+                format!(
+                    "the backup lacks {name}, so its records may have IDs that the target's registry has given to other schemas; \
+                     {CONFLICT_ADVICE}"
+                )
+            }));
         };
 
         let mut ids = SchemaIds::default();
@@ -85,10 +84,6 @@ impl Registry {
                 ids.add(&job.retrying(async || job.repository.object(&partition, object).await).await?);
             }
         }
-        let conflicts = ids.conflicts_with(&self.ids);
-        Ok(topics
-            .iter()
-            .filter_map(|topic| Some(format!("{topic}: {}", conflicts.describe(topic)?)))
-            .collect())
+        Ok(ids.conflict_with(&self.ids))
     }
 }

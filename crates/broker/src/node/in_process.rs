@@ -40,7 +40,7 @@ const MONITOR_APIS: [ApiKey; 13] = [
     ApiKey::OffsetFetch,
     ApiKey::DescribeShareGroupOffsets,
 ];
-const REGISTRY_APIS: [ApiKey; 13] = [
+const REGISTRY_APIS: [ApiKey; 14] = [
     ApiKey::ApiVersions,
     ApiKey::Metadata,
     ApiKey::ListOffsets,
@@ -48,6 +48,7 @@ const REGISTRY_APIS: [ApiKey; 13] = [
     ApiKey::Produce,
     ApiKey::CreateTopics,
     ApiKey::DescribeConfigs,
+    ApiKey::IncrementalAlterConfigs,
     ApiKey::FindCoordinator,
     ApiKey::ListGroups,
     ApiKey::DescribeGroups,

@@ -10,11 +10,12 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use klamm_client::runtime::TokioRuntime;
 use klamm_client::{Error, Position, TopicPartition};
 use klamm_protocol::commit_hold::HOLD_MS_MAX;
+use klamm_protocol::error_code::ErrorCode;
 use tokio::time::{sleep, timeout};
 
 use super::{Mirror, POLL_INTERVAL};
 use crate::batches::batches;
-use crate::clusters::{CONCURRENT_ITEMS_MAX, fetch, now_ms};
+use crate::clusters::{CONCURRENT_ITEMS_MAX, fetch, has_code, now_ms};
 use crate::findings::{Finding, Kind};
 use crate::groups::Snapshot;
 use crate::layout::{Pair, Partition};
@@ -42,6 +43,8 @@ pub(super) struct Settler {
     latest: Option<Point>,
     /// Why the last attempt has failed.
     problem: Option<String>,
+    /// Whether a missing permission is the cause. A busy Kafka or a first copy is no fault of the mirror.
+    is_denied: bool,
     settled_at_ms: i64,
 }
 
@@ -81,6 +84,7 @@ impl Mirror {
             attempt_count += 1;
             if doubt != Some(Doubt::Busy) || attempt_count == ATTEMPTS_MAX {
                 let gap = (!is_complete).then(|| "some of the source's offsets cannot be read".to_owned());
+                settler.is_denied = doubt == Some(Doubt::Hidden);
                 settler.problem = doubt.map(|doubt| doubt.to_string()).or(gap);
                 return Ok(Reading { groups, unstable: unstable.filter(|_| settler.problem.is_none()) });
             }
@@ -123,12 +127,7 @@ impl Mirror {
 
         let recording = async {
             let point = self.point_of(&reading.groups, unstable).await?;
-            point.write(&clusters.admins.target, &key).await.map_err(|error| {
-                Error::Invalid(format!(
-                    "the mirror needs Create and Write on the target's topic {}: {error}",
-                    points::TOPIC
-                ))
-            })?;
+            point.write(&clusters.admins.target, &key).await?;
             Ok::<_, Error>(point)
         };
         match recording.await {
@@ -137,7 +136,9 @@ impl Mirror {
                 true
             }
             Err(error) => {
-                settler.problem = Some(error.to_string());
+                settler.is_denied = has_code(&error, ErrorCode::TopicAuthorizationFailed);
+                let advice = format!("; allow Create and Write on the target's topic {}", points::TOPIC);
+                settler.problem = Some(format!("{error}{}", if settler.is_denied { &advice } else { "" }));
                 false
             }
         }
@@ -233,7 +234,8 @@ impl Mirror {
         let message = format!(
             "a failover would refuse, because there is no recent state in which all are whole: {cause}"
         );
-        Ok((!has_recent_point).then(|| Kind::Warning.about("transactions", message)))
+        let kind = if settler.is_denied { Kind::Groups } else { Kind::Warning };
+        Ok((!has_recent_point).then(|| kind.about("transactions", message)))
     }
 
     /// Without a point, everything counts as settled, or the copy would grow for ever.

@@ -158,7 +158,7 @@ impl Topic {
         if let Some(Err(error)) =
             self.runtime.timeout_at(self.runtime.mono().plus_ms(NOTE_MS_MAX), noting).await
         {
-            tracing::debug!(%error, "cannot set {HIGHEST_SCHEMA_SETTING}");
+            tracing::warn!(%error, "cannot set {HIGHEST_SCHEMA_SETTING}; the next change of the schemas tries again");
         }
     }
 

@@ -66,6 +66,15 @@ command("cluster", "health")
 archive(1)
 broker.stop()
 
+# Nothing is taken from an owner that runs.
+owner = start("copy")
+broker = start("rival")
+refused = command("remote", "restore", "--all", "--take-over", "--yes", check=False)
+assert refused.returncode == 1 and "a cluster that is running" in refused.stdout, refused
+assert not list(pathlib.Path("remote/klamm/topics").glob("*/handover.json"))
+broker.stop()
+owner.stop()
+
 # A drill on a new cluster, whose default retention would delete everything.
 before = segments()
 broker = start("new", {"log.retention.ms": 1, "log.segment.delete.delay.ms": 100})
