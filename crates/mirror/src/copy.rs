@@ -224,7 +224,7 @@ impl Copier<'_> {
         if cursor.position.end == 0 {
             cursor.leader_epoch = cursor.leader_epoch.max(rewritten.leader_epoch.unwrap_or(-1));
         }
-        cursor.position = rewritten.position;
+        let fetched_from = std::mem::replace(&mut cursor.position, rewritten.position).next;
         cursor.source_start = cursor.source_start.max(fetch.start);
         *batches_left -= rewritten.batch_count;
         self.shared.track(&partition, |progress| {
@@ -232,7 +232,7 @@ impl Copier<'_> {
             progress.timestamp = rewritten.timestamp.or(progress.timestamp);
             progress.has_transactions |= has_transactions || fetch.stable_end < fetch.end;
             if rewritten.is_sparse && partition.pair.source.has_policy("compact") {
-                progress.compacted_at_ms = Some(now_ms());
+                progress.record_compaction(fetched_from, now_ms());
             }
         });
 

@@ -34,8 +34,8 @@ pub(crate) struct Progress {
     /// The timestamp of the last batch that was copied.
     pub timestamp: Option<i64>,
     pub has_transactions: bool,
-    /// When the source was last found to have compacted records before they were copied.
-    pub compacted_at_ms: Option<i64>,
+    /// The offset and the time of the fetches in which the source had compacted records before they were copied.
+    pub compactions: VecDeque<(i64, i64)>,
     /// The source's leader epoch that last caused a verification.
     pub leader_epoch: Option<i32>,
     /// The source's ends that the copy has not reached, each with the last time at which it was seen.
@@ -60,6 +60,22 @@ impl Progress {
         let reached_count = self.samples.partition_point(|(source_end, _)| *source_end <= end);
         let reached_at = self.samples.drain(..reached_count).map(|(_, at_ms)| at_ms).max();
         self.complete_at_ms = self.complete_at_ms.max(reached_at);
+    }
+
+    pub(crate) fn record_compaction(&mut self, offset: i64, at_ms: i64) {
+        self.compactions.push_back((offset, at_ms));
+        if self.compactions.len() > SAMPLES_MAX
+            && let Some((first_offset, _)) = self.compactions.pop_front()
+        {
+            self.compactions[0].0 = first_offset;
+        }
+    }
+
+    /// Returns whether the copy up to `end` is what the source had at this time. A later compaction may have replaced a value
+    /// with one after `end`.
+    pub(crate) fn had_state(&self, end: i64, at_ms: i64) -> bool {
+        self.target_end >= end
+            && self.compactions.iter().all(|(offset, found_at_ms)| *offset >= end || *found_at_ms < at_ms)
     }
 
     pub(crate) fn lag_offsets(&self) -> i64 {
@@ -118,6 +134,14 @@ mod tests {
             progress.record_target_end((now - 1_000).max(0));
             assert!(now < 1_000 || (1_000..1_100).contains(&progress.lag_ms(now)), "at {now}");
         }
+    }
+
+    #[test]
+    fn only_a_later_compaction_of_earlier_offsets_changes_a_state() {
+        let mut progress = Progress { target_end: 100, ..Progress::default() };
+        (50..100).for_each(|offset| progress.record_compaction(offset, offset));
+        let states = [(50, 0), (51, 50), (100, 100), (101, 100)];
+        assert_eq!(states.map(|(end, at_ms)| progress.had_state(end, at_ms)), [true, false, true, false]);
     }
 
     #[test]

@@ -44,7 +44,7 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
 /// The most bytes per second that saving the progress writes.
 const CHECKPOINT_RATE: u64 = 200_000;
 /// Each round copies only what was written during the previous one, so it soon outruns compaction.
-const ROUNDS_MAX: u32 = 6;
+const ROUNDS_MAX: u32 = 10;
 
 /// What to back up.
 #[derive(Clone, Debug)]
@@ -257,7 +257,8 @@ impl Run<'_> {
             work.extend((0..).map(|index| TopicPartition::new(&name, index)).zip(goals));
         }
 
-        work.shared_sort_by_key(|(name, _)| !is_short_lived(&name.topic));
+        // These lose records soonest.
+        work.shared_sort_by_key(|(name, goal)| (!is_short_lived(&name.topic), goal.tombstone_ms.is_none()));
         for (_, goal) in &work {
             self.job.progress.add_work(goal.offsets.end - goal.offsets.start);
         }

@@ -55,7 +55,8 @@ impl Mirror {
     ) -> Result<Vec<Finding>, Error> {
         let shared = &self.shared;
         let clusters = &shared.clusters;
-        let latest = Rc::new(Box::pin(self.read_source(settler)).await?);
+        let pending_count = readings.iter().filter(|reading| reading.partitions.is_some()).count();
+        let latest = Rc::new(Box::pin(self.read_source(settler, pending_count)).await?);
         readings.push_back(latest.clone());
         thin_out(readings, READINGS_MAX, |reading| reading.groups.read_at_ms);
 
@@ -73,8 +74,18 @@ impl Mirror {
         };
 
         shared.refresh.notify_one();
-        let deadline = Instant::now() + INTERVAL / 2;
-        while holder(&latest).is_some() && Instant::now() < deadline {
+        let deadline = Instant::now() + if self.has_transactions() { INTERVAL * 7 / 8 } else { INTERVAL / 2 };
+        let mut ready = None;
+        loop {
+            // A point is recorded at once, because a failover loses whatever follows the last one.
+            while let Some(reading) = readings.pop_front_if(|reading| holder(reading).is_none()) {
+                if Box::pin(self.record_point(settler, &reading)).await || !settler.has_recent_point() {
+                    ready = Some(reading);
+                }
+            }
+            if readings.is_empty() || Instant::now() >= deadline {
+                break;
+            }
             sleep(POLL_INTERVAL).await;
         }
 
@@ -87,14 +98,6 @@ impl Mirror {
 
         let copies = self.copies();
         let mut findings = Vec::new();
-        let ready_count = readings.partition_point(|reading| holder(reading).is_none());
-        let mut ready = readings.drain(..ready_count).next_back();
-        if let Some(reading) = &ready
-            && !Box::pin(self.record_point(settler, reading)).await
-            && settler.has_recent_point()
-        {
-            ready = None;
-        }
         if let Some(Reading { groups: snapshot, .. }) = ready.as_deref() {
             let report = copier.copy(&clusters.admins.target, snapshot, &copies, Mode::Follow).await?;
             shared.groups_at_ms.set(Some(snapshot.begun_at_ms));

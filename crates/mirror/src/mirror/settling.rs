@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use klamm_client::runtime::TokioRuntime;
-use klamm_client::{Error, Position, TopicPartition};
+use klamm_client::{Admin, Error, Position, TopicPartition};
 use klamm_protocol::commit_hold::HOLD_MS_MAX;
 use klamm_protocol::error_code::ErrorCode;
 use tokio::time::{sleep, timeout};
@@ -18,7 +18,7 @@ use crate::batches::batches;
 use crate::clusters::{CONCURRENT_ITEMS_MAX, fetch, has_code, now_ms};
 use crate::findings::{Finding, Kind};
 use crate::groups::Snapshot;
-use crate::layout::{Pair, Partition};
+use crate::layout::Pair;
 use crate::ledger::{Event, Ledger};
 use crate::links::{adding, alter, removing};
 use crate::notes::Note;
@@ -27,14 +27,18 @@ use crate::quiet::{Doubt, while_quiet};
 
 /// Kafka cannot hold its commits, so one attempt often fails.
 const ATTEMPTS_MAX: u32 = 5;
+/// While the copy has yet to reach this many points, the source is not disturbed for another.
+const PENDING_MAX: usize = 4;
+/// A transaction that has been open for a long time can have any number of records after it.
+const SCAN_TIME_MAX: Duration = Duration::from_secs(10);
 /// How often a compacted topic's settled offsets are raised. Each time is a change of the target's metadata.
 const SETTLING_INTERVAL_MS: i64 = 30_000;
 
 /// The source's groups, and perhaps its partitions at the same moment.
 pub(super) struct Reading {
     pub groups: Snapshot,
-    /// From the last stable offset to the high watermark. It is `None` unless the source was quiet.
-    unstable: Option<BTreeMap<TopicPartition, Range<i64>>>,
+    /// It is `None` unless the source was quiet.
+    pub partitions: Option<BTreeMap<TopicPartition, PartitionPoint>>,
 }
 
 /// What the mirror remembers of its points.
@@ -61,10 +65,14 @@ impl Mirror {
             || self.shared.layout().mirroring().any(|pair| pair.target.has_unsettled_transactions())
     }
 
-    pub(super) async fn read_source(&self, settler: &mut Settler) -> Result<Reading, Error> {
+    pub(super) async fn read_source(
+        &self,
+        settler: &mut Settler,
+        pending_count: usize,
+    ) -> Result<Reading, Error> {
         let clusters = &self.shared.clusters;
-        if !self.has_transactions() {
-            return Ok(Reading { groups: Snapshot::of_source(clusters).await?, unstable: None });
+        if !self.has_transactions() || pending_count >= PENDING_MAX {
+            return Ok(Reading { groups: Snapshot::of_source(clusters).await?, partitions: None });
         }
 
         let is_copy = self.shared.layout().mirroring().any(|pair| pair.source.has_unsettled_transactions());
@@ -79,20 +87,27 @@ impl Mirror {
                 while_quiet(&clusters.admins.source, &TokioRuntime::current(), Box::pin(reading)).await;
             let (groups, unstable) = read?;
 
-            let is_complete = unstable.is_some() && groups.failures.is_empty();
             let doubt = doubt.or(is_copy.then_some(Doubt::Copy));
             attempt_count += 1;
-            if doubt != Some(Doubt::Busy) || attempt_count == ATTEMPTS_MAX {
-                let gap = (!is_complete).then(|| "some of the source's offsets cannot be read".to_owned());
-                settler.is_denied = doubt == Some(Doubt::Hidden);
-                settler.problem = doubt.map(|doubt| doubt.to_string()).or(gap);
-                return Ok(Reading { groups, unstable: unstable.filter(|_| settler.problem.is_none()) });
+            if doubt == Some(Doubt::Busy) && attempt_count < ATTEMPTS_MAX {
+                sleep(POLL_INTERVAL).await;
+                continue;
             }
-            sleep(POLL_INTERVAL).await;
+
+            let partitions = match (doubt, unstable.filter(|_| groups.failures.is_empty())) {
+                (Some(doubt), _) => Err(doubt.to_string()),
+                (None, None) => Err("some of the source's offsets cannot be read".to_owned()),
+                (None, Some(unstable)) => {
+                    self.find_uncommitted(unstable).await.map_err(|error| error.to_string())
+                }
+            };
+            settler.is_denied = doubt == Some(Doubt::Hidden);
+            settler.problem = partitions.as_ref().err().cloned();
+            return Ok(Reading { groups, partitions: partitions.ok() });
         }
     }
 
-    /// A partition without a leader gets an end that no copy reaches.
+    /// Returns the offsets from each last stable offset to the high watermark. A partition without a leader gets an end that no copy reaches.
     async fn read_unstable(&self) -> Result<BTreeMap<TopicPartition, Range<i64>>, Error> {
         let clusters = &self.shared.clusters;
         let source = &clusters.admins.source;
@@ -118,7 +133,7 @@ impl Mirror {
 
     /// Records a reading whose records have arrived, and returns whether it has become a point.
     pub(super) async fn record_point(&self, settler: &mut Settler, reading: &Reading) -> bool {
-        let Some(unstable) = &reading.unstable else { return false };
+        let Some(partitions) = &reading.partitions else { return false };
         let clusters = &self.shared.clusters;
         let selection = &clusters.selection;
         let key =
@@ -126,7 +141,7 @@ impl Mirror {
                 .to_string();
 
         let recording = async {
-            let point = self.point_of(&reading.groups, unstable).await?;
+            let point = self.point_of(&reading.groups, partitions)?;
             point.write(&clusters.admins.target, &key).await?;
             Ok::<_, Error>(point)
         };
@@ -144,21 +159,27 @@ impl Mirror {
         }
     }
 
-    async fn point_of(
+    fn point_of(
         &self,
         groups: &Snapshot,
-        unstable: &BTreeMap<TopicPartition, Range<i64>>,
+        partitions: &BTreeMap<TopicPartition, PartitionPoint>,
     ) -> Result<Point, Error> {
         let layout = self.shared.layout();
         let mut point = Point { at_ms: groups.begun_at_ms, ..Point::default() };
         let mut names = BTreeMap::new();
         for pair in layout.mirroring() {
-            let partitions = stream::iter(pair.partitions()).map(async |partition| {
-                // The source has got this partition since.
-                let offsets = unstable.get(&partition.source).cloned().unwrap_or_default();
-                self.partition_point(&partition, offsets, groups.begun_at_ms).await
+            let reached = pair.partitions().into_iter().map(|partition| {
+                // The source may have got the partition since.
+                let found = partitions.get(&partition.source).cloned().unwrap_or_default();
+                let is_reached = self.shared.track(&partition, |progress| {
+                    let has_transactions =
+                        progress.has_transactions || pair.target.has_unsettled_transactions();
+                    !has_transactions || progress.had_state(found.end, point.at_ms)
+                });
+                let is_behind = || Error::Invalid(format!("the copy of {} is behind", partition.source));
+                (is_reached == Some(true)).then_some(found).ok_or_else(is_behind)
             });
-            let partitions = partitions.buffered(CONCURRENT_ITEMS_MAX).try_collect().await?;
+            let partitions = reached.collect::<Result<_, _>>()?;
             point
                 .topics
                 .insert(pair.target.name.clone(), TopicPoint { epoch: pair.target.epoch(), partitions });
@@ -180,38 +201,18 @@ impl Mirror {
         Ok(point)
     }
 
-    /// The copy's batches have no producers, so the open transactions are found by reading the unstable offsets again.
-    async fn partition_point(
+    /// The copy's batches have no producers, so the open transactions are found by reading the unstable offsets once more.
+    async fn find_uncommitted(
         &self,
-        partition: &Partition,
-        mut unstable: Range<i64>,
-        at_ms: i64,
-    ) -> Result<PartitionPoint, Error> {
-        let is_behind = self.shared.track(partition, |progress| {
-            let has_transactions =
-                progress.has_transactions || partition.pair.target.has_unsettled_transactions();
-            has_transactions
-                && (progress.target_end < unstable.end || progress.compacted_at_ms >= Some(at_ms))
-        });
-        if is_behind != Some(false) {
-            return Err(Error::Invalid(format!("the copy of {} is behind", partition.source)));
-        }
-
-        let mut ledger = Ledger::default();
-        while !unstable.is_empty() {
-            let fetched =
-                fetch(&self.shared.clusters.admins.source, &partition.source, unstable.start, true).await?;
-            for batch in batches(&fetched.bytes) {
-                Event::of(&batch)
-                    .into_iter()
-                    .filter(|_| batch.header.base_offset.0 < unstable.end)
-                    .for_each(|event| ledger.apply(event));
-                unstable.start = batch.header.next_offset().0;
-            }
-        }
-        // The copy does not have the aborted records anyway.
-        ledger.aborted.clear();
-        Ok(PartitionPoint { end: unstable.end, uncommitted: ledger.uncommitted() })
+        unstable: BTreeMap<TopicPartition, Range<i64>>,
+    ) -> Result<BTreeMap<TopicPartition, PartitionPoint>, Error> {
+        let source = &self.shared.clusters.admins.source;
+        let scans = stream::iter(unstable)
+            .map(async |(name, offsets)| scan(source, &name, offsets).await.map(|point| (name, point)));
+        let scans = timeout(SCAN_TIME_MAX, scans.buffer_unordered(CONCURRENT_ITEMS_MAX).try_collect()).await;
+        scans.map_err(|_| {
+            Error::Invalid("a transaction on the source has been open for a long time".to_owned())
+        })?
     }
 
     /// Lets the brokers compact what a failover no longer removes, and warns if a failover could not keep transactions whole.
@@ -261,4 +262,30 @@ impl Mirror {
         alter(target, copy, adding(&[note])).await?;
         alter(target, copy, removing(&earlier)).await
     }
+}
+
+async fn scan(
+    source: &Admin,
+    name: &TopicPartition,
+    mut offsets: Range<i64>,
+) -> Result<PartitionPoint, Error> {
+    let mut ledger = Ledger::default();
+    while !offsets.is_empty() {
+        for batch in batches(&fetch(source, name, offsets.start, true).await?.bytes) {
+            let header = &batch.header;
+            if offsets.is_empty() {
+                break;
+            }
+            // The copy may have a batch that the source has removed by now.
+            if header.base_offset.0 > offsets.start || header.record_count == 0 {
+                return Err(Error::Invalid(format!("{name} is compacted faster than it can be read")));
+            }
+            Event::of(&batch).into_iter().for_each(|event| ledger.apply(event));
+            offsets.start = header.next_offset().0;
+        }
+    }
+
+    // The copy does not have the aborted records anyway.
+    ledger.aborted.clear();
+    Ok(PartitionPoint { end: offsets.end, uncommitted: ledger.uncommitted() })
 }
