@@ -29,12 +29,15 @@ pub type PartitionOffsets = BTreeMap<TopicPartition, i64>;
 pub type SinkPositions = BTreeMap<TopicPartition, SinkPosition>;
 
 /// Where a sink continues in a partition.
+#[derive(Default)]
 pub struct SinkPosition {
     pub offset: i64,
     /// `None` if a user or an earlier release has stored the offset.
     pub topic_id: Option<String>,
     /// The offset and the timestamp of one of the last records that the target has received.
     pub landmark: Option<(i64, i64)>,
+    /// Whether no sink, not even a Java one, is known to have written the partition's records to this target.
+    pub is_fresh: bool,
 }
 
 pub enum Connector {

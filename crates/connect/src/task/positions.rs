@@ -150,9 +150,11 @@ impl Locator {
             };
             let is_unchanged = |own: &&SinkPosition| own.offset == offset && own.topic_id.is_some();
             let landmark = own.filter(is_unchanged).and_then(|own| own.landmark);
+            let is_fresh = own.is_none()
+                && evidence.committed.is_none_or(|committed| committed.metadata == COMMIT_METADATA);
             positions.insert(
                 partition.clone(),
-                SinkPosition { offset, topic_id: Some(topic_id.clone()), landmark },
+                SinkPosition { offset, topic_id: Some(topic_id.clone()), landmark, is_fresh },
             );
         }
 
@@ -332,8 +334,8 @@ mod tests {
 
     #[test]
     fn only_a_foreign_offset_is_adopted_or_moved_past_a_marker() {
-        let current = SinkPosition { offset: 5, topic_id: Some("id".to_owned()), landmark: None };
-        let earlier = SinkPosition { offset: 5, topic_id: None, landmark: None };
+        let current = SinkPosition { offset: 5, topic_id: Some("id".to_owned()), ..SinkPosition::default() };
+        let earlier = SinkPosition { offset: 5, ..SinkPosition::default() };
         let foreign = CommittedOffset::from(7);
         let own = CommittedOffset { metadata: COMMIT_METADATA.to_owned(), ..foreign.clone() };
         for (stored, committed, log, expected) in [
@@ -367,7 +369,11 @@ mod tests {
 
     #[test]
     fn a_copy_is_continued_within_the_common_records() {
-        let stored = Some(&SinkPosition { offset: 5, topic_id: Some("original".to_owned()), landmark: None });
+        let stored = Some(&SinkPosition {
+            offset: 5,
+            topic_id: Some("original".to_owned()),
+            ..SinkPosition::default()
+        });
         for (common_end, expected) in
             [(Some(7), Start::At(5)), (Some(3), Start::At(3)), (None, Start::Recreated)]
         {

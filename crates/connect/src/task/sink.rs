@@ -20,7 +20,7 @@ use super::dead_letters::{DeadLetters, Rejection};
 use super::pipeline::Pipeline;
 use super::positions::{COMMIT_METADATA, Locator};
 use super::progress::Attempt;
-use crate::data::{Header, Origin, Record};
+use crate::data::{Datum, Header, Origin, Record};
 use crate::error::{TaskError, TaskResult};
 use crate::settings::{Settings, check_topic_name};
 
@@ -215,7 +215,7 @@ impl Reader<'_> {
                     tracing::warn!("{partition} has been truncated; resuming from offset {offset}");
                     self.start(
                         consumer,
-                        singleton((partition, SinkPosition { offset, topic_id: None, landmark: None })),
+                        singleton((partition, SinkPosition { offset, ..SinkPosition::default() })),
                     )
                     .await?;
                 }
@@ -412,6 +412,8 @@ impl Reader<'_> {
             value: value.map(Bytes::copy_from_slice),
             datum: None,
         });
+        let source = value.change_operation().and_then(|_| value.member("source"));
+        let source = source.map(|(schema, source)| Datum { schema: schema.cloned(), value: source.clone() });
         let mut record = Record {
             topic: topic.clone(),
             partition: None,
@@ -423,6 +425,7 @@ impl Reader<'_> {
                 partition: original.topic_partition().clone(),
                 offset: original.offset(),
                 timestamp_ms: original.timestamp(),
+                source,
             }),
         };
 

@@ -73,6 +73,11 @@ class Copy:
         assert through.flush(60) == 0
         self.ends[partition] += 1
 
+    def truncate(self):
+        value = {"schema": struct("t.Envelope", {"op": "string"}), "payload": {"op": "t"}}
+        broker.produce(self.topic, [{"value": json.dumps(value)}])
+        self.ends[0] += 1
+
     def store_range(self, value):
         producer.produce("klamm-connect-configs", value and json.dumps(value), f"klamm-snapshot-{self.topic}")
         assert producer.flush(60) == 0
@@ -111,6 +116,11 @@ class Copy:
         return wait_until(
             lambda: f"{self.name} reports {pattern}: {self.traces()}", lambda: re.search(pattern, self.traces())
         )
+
+    def follow_advice(self, pattern):
+        """Runs the SQL that the pattern finds in a failure, and restarts the sink."""
+        self.sql(self.reports(f"FAILED .*{pattern}")[1])
+        worker.call("POST", f"/connectors/{self.name}/restart")
 
     def stop(self):
         worker.stop_connector(self.name)
@@ -181,12 +191,33 @@ def nothing_is_removed_from_a_shared_table():
     first.send([1])
     second.send([2], headers={"__klamm.snapshot": "1"})
     first.start()
+    first.expect("1")
     second.start({"table.name.format": "first.t"})
     first.expect("1 2")
     second.reports("another group of workers")
     first.snapshot([1])
     first.reports("connect-second also writes")
+    first.truncate()
+    first.reports("FAILED .*was truncated.*connect-second also writes")
     first.expect("1 2")
+    second.stop()
+    first.follow_advice(r"run: (.*)\. To keep")
+    first.expect("")
+
+
+def two_topics_share_a_table_only_on_request():
+    copy = Copy("twice")
+    copy.send([1])
+    copy.start()
+    copy.expect("1")
+    copy.topic = "us.twice.t"
+    copy.create_topic(1)
+    copy.send([2])
+    copy.start({"topics": "twice.t,us.twice.t"})
+    copy.reports("FAILED .*us.twice.t would replace.*also writes the topic twice.t")
+    copy.expect("1")
+    copy.start({"topics": "twice.t,us.twice.t", "table.name.format": "t"})
+    copy.expect("1 2")
 
 
 def a_user_with_few_rights_gets_the_fix():
@@ -254,9 +285,9 @@ def a_restored_copy_replays_or_fails():
     copy.start()
     copy.expect("1")
     copy.stop()
-    copy.sql("drop table t, klamm_offsets")
+    copy.sql("drop table klamm_offsets; update t set id = 2")
     copy.resume()
-    copy.expect("1")
+    copy.expect("1 2")
     copy.stop()
     copy.sql("drop table t, klamm_offsets")
     copy.trim()
@@ -294,6 +325,7 @@ def debezium_s_sink_is_taken_over():
     copy.send([2])
     copy.types |= {"Status": "status"}
     copy.send([3, "paid"])
+    copy.sql("create table java_t (id int primary key); insert into java_t values (0)")
     offsets = confluent_kafka.ConsumerGroupTopicPartitions(
         "connect-java", [confluent_kafka.TopicPartition(copy.topic, 0, 1)]
     )
@@ -304,7 +336,7 @@ def debezium_s_sink_is_taken_over():
         "schema.evolution": "basic",
     }
     copy.start(own | dict.fromkeys(["pk.mode", "auto.create", "auto.evolve"]))
-    copy.expect("2|open 3|paid", "select id, status from java_t order by id")
+    copy.expect("0|open 2|open 3|paid", "select id, status from java_t order by id")
 
 
 def rows_without_a_key_are_found_by_their_values():
@@ -350,6 +382,56 @@ def shapes_and_times_of_a_real_source_arrive():
     copy.expect(database.sql("table shapes.t", "original"), "select id, a, b, c, d, e, f, g, h, i from t")
 
 
+def a_sink_does_not_write_to_its_source_s_table():
+    def start(more):
+        worker.create(copy.name, database.sink("own.public.t", {"klamm.adopt.tables": "true"} | more, "own"))
+
+    def expect(table, expected):
+        def actual():
+            return database.psql(f"table {table}", "own").stdout.strip()
+
+        wait_until(lambda: f"{table} has {expected}: {actual()} {copy.traces()}", lambda: actual() == expected)
+
+    copy = Copy("own")
+    database.sql("create database own")
+    database.sql(
+        """create table t (id int primary key) partition by hash (id);
+        create table leaf partition of t for values with (modulus 1, remainder 0); insert into t values (1);
+        create schema copy; create table copy.t (id int primary key)""",
+        "own",
+    )
+    worker.create(
+        "own-source", database.source("own", {"connector.class": "postgres-source", "database.dbname": "own"})
+    )
+    broker.reader("own.public.t").read(1)
+    database.sql("delete from t; insert into t values (2)", "own")
+
+    start({})
+    copy.reports("FAILED .*come from public.t in this database")
+    start({"table.name.format": "leaf", "transforms": "u", "transforms.u.type": "ExtractNewRecordState"})
+    copy.reports("FAILED .*come from public.leaf in this database")
+    expect("t", "2")
+
+    # The copy is published too, and starts a chain.
+    start({"table.name.format": "copy.t"})
+    expect("copy.t", "2")
+
+    # Records without an envelope have only their names. An unused table cannot be their original.
+    worker.stop_connector("own-source")
+    for table in "unused", "used":
+        database.sql(
+            f"create table copy.{table} (id int primary key); alter publication own add table copy.{table}", "own"
+        )
+        broker.produce(f"other.copy.{table}", [{"key": '{"id": 3}', "value": '{"id": 3}'}])
+    database.sql("insert into copy.used values (1); delete from copy.used", "own")
+    start({"topics": "other.copy.unused"})
+    expect("copy.unused", "3")
+    start({"topics": "other.copy.used"})
+    database.sql(copy.reports("FAILED .*come from copy.used .*run: (.*)")[1], "own")
+    worker.call("POST", "/connectors/own/restart")
+    expect("copy.used", "3")
+
+
 def a_locked_table_does_not_hold_up_the_others():
     locked, free = Copy("locked"), Copy("locked_not")
     locked.sql("create table t (id int primary key); begin; lock table t; prepare transaction 'lock'")
@@ -387,10 +469,39 @@ def a_java_class_removes_stale_rows_only_on_request():
 def a_table_that_the_sink_has_not_created_keeps_other_rows():
     copy = Copy("given")
     copy.sql("create table t (id int primary key); insert into t values (9)")
-    copy.snapshot([1])
+    # A first offset above 0 does not show that another sink has written the rows.
+    copy.send([0])
+    copy.trim()
+    copy.send(None, [9])
     copy.start()
+    copy.reports("FAILED given.t has rows that this sink has not written")
+    copy.expect("9")
+
+    copy.sql("insert into t values (8)")
+    copy.snapshot([1])
+    copy.start({"klamm.adopt.tables": "true"})
     copy.reports("given.t may have stale rows, because klamm.remove.stale.rows")
-    copy.expect("1 9")
+    copy.expect("1 8")
+
+    # Earlier releases have stored no claim.
+    copy.stop()
+    copy.sql("delete from klamm_offsets where group_id like 'note claim %'")
+    copy.truncate()
+    copy.send([2])
+    copy.start()
+    copy.resume()
+    copy.reports("FAILED .*was truncated.*klamm.remove.stale.rows is not set")
+    copy.start({"klamm.remove.stale.rows": "false"})
+    copy.expect("1 2 8")
+
+
+def a_snapshot_without_records_does_not_empty_a_table_of_others():
+    copy = Copy("emptied", has_key=False)
+    copy.sql("create table t (id int); insert into t values (9)")
+    copy.snapshot()
+    copy.start({"klamm.remove.stale.rows": "true"})
+    copy.reports("FAILED emptied.t has rows that this sink has not written")
+    copy.expect("9")
 
 
 def only_keys_without_an_effect_in_java_are_tolerated():
@@ -410,7 +521,7 @@ def rows_of_related_tables_are_not_stale():
         create view viewed.t as table child.t""")
     for number, copy in enumerate([parent, child, view]):
         copy.send([number])
-        copy.start()
+        copy.start({"klamm.adopt.tables": "true"})
     parent.expect("0 1 2")
     parent.snapshot([0])
     view.snapshot([2])
@@ -508,7 +619,8 @@ def a_sweep_reports_a_lock_and_outlasts_the_statement_timeout():
         create trigger pause after delete on t execute function pause()""")
     session = database.session("select from slow.t for update")
     copy.snapshot([2])
-    copy.start({"connection.user": "slow", "connection.password": "tardy", "klamm.remove.stale.rows": "true"})
+    user = {"connection.user": "slow", "connection.password": "tardy"}
+    copy.start(user | {"klamm.remove.stale.rows": "true", "klamm.adopt.tables": "true"})
     copy.reports("stale rows of slow.t .* lock")
     session.close()
     copy.expect("2")
@@ -552,10 +664,12 @@ def a_sink_moves_to_other_workers_and_back():
 SCENARIOS = [
     a_restore_of_the_disks_is_noticed,
     a_sink_moves_to_other_workers_and_back,
+    a_sink_does_not_write_to_its_source_s_table,
     snapshots_remove_stale_rows,
     a_replay_is_swept_again_and_a_cancelled_snapshot_is_not,
     nothing_is_removed_after_a_gap,
     nothing_is_removed_from_a_shared_table,
+    two_topics_share_a_table_only_on_request,
     a_user_with_few_rights_gets_the_fix,
     columns_follow_their_fields,
     a_chosen_column_stays_while_values_fit,
@@ -569,6 +683,7 @@ SCENARIOS = [
     a_locked_table_does_not_hold_up_the_others,
     a_java_class_removes_stale_rows_only_on_request,
     a_table_that_the_sink_has_not_created_keeps_other_rows,
+    a_snapshot_without_records_does_not_empty_a_table_of_others,
     only_keys_without_an_effect_in_java_are_tolerated,
     rows_of_related_tables_are_not_stale,
     an_older_record_keeps_a_new_column_s_default,

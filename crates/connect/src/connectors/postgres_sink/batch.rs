@@ -7,14 +7,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use klamm_client::{Partitions, TopicPartition};
-use klamm_util::ordered::{CollectOrdered, singleton};
+use klamm_util::ordered::CollectOrdered;
 use serde_json::json;
 
 use super::catalog::{BEGIN, DDL_LOCK, NO_TIMEOUT, OWN_COMMENT, Table};
 use super::changes::{Change, interpret};
-use super::notes::{FIELDS, LANDMARK, SNAPSHOT, TABLES, WARNING};
+use super::notes::{FIELDS, LANDMARK, SNAPSHOT, WARNING};
 use super::offsets::{self, Move};
-use super::options::Options;
+use super::options::{Options, Truncations};
+use super::ownership::Ownership;
 use super::snapshot_keys::{self, SnapshotKeys};
 use super::snapshots::{Coverages, Snapshots, Stage};
 use super::statements::{self, Action, Cells, RowChange};
@@ -43,7 +44,7 @@ pub struct State {
     pub has_warnings: bool,
     /// The notes about each topic's fields.
     pub fields: BTreeMap<Arc<str>, BTreeSet<FieldType>>,
-    /// The topics and tables that have been noted.
+    /// The topics and tables that have been claimed.
     tables: BTreeSet<(Arc<str>, String)>,
 }
 
@@ -245,14 +246,25 @@ impl<'a> Batch<'a> {
 
         let table = Table::load(self.connection, &name.sql).await?;
         let pair = (topic.clone(), table.full_name.clone());
-        if table.exists() && !self.state.tables.contains(&pair) {
-            TABLES
-                .add(self.connection, &self.options.group, topic, &singleton(table.full_name.clone()))
-                .await?;
+        let needs_claim = table.exists() && !self.state.tables.contains(&pair);
+        self.current = Some(self.targets.len());
+        self.targets.push((topic.clone(), Target::new(name, table)));
+
+        // A missing table is claimed when the batch starts again, after its creation.
+        if needs_claim {
+            self.connection.execute(BEGIN).await?;
+            let outcome = Box::pin(self.ownership().claim(Some(record))).await?;
+            self.connection.execute("commit").await?;
+            outcome.map_err(|conflict| TaskError::Fatal(conflict.to_string()))?;
             self.state.tables.insert(pair);
         }
-        self.targets.push((topic.clone(), Target::new(name, table)));
-        Ok(Some(self.targets.len() - 1))
+        Ok(self.current)
+    }
+
+    fn ownership(&mut self) -> Ownership<'_> {
+        let (topic, target) = &self.targets[self.current.expect("a target has been selected")];
+        let Self { options, environment, .. } = *self;
+        Ownership { connection: self.connection, options, environment, topic, table: &target.table }
     }
 
     fn target(&self) -> &Target {
@@ -304,6 +316,9 @@ impl<'a> Batch<'a> {
                  snapshot SOURCE TABLE --wait",
             ));
         }
+        if change.action == Action::Truncate {
+            Box::pin(self.check_truncation()).await?;
+        }
         if has_other_key {
             return Err(Box::pin(self.change_key(change, topic)).await?);
         }
@@ -322,6 +337,22 @@ impl<'a> Batch<'a> {
                 Err(bad_record(format!("{reason}. To allow it, run: {sql}")))
             }
         }
+    }
+
+    /// The error is fatal, because `errors.tolerance=all` would keep the rows without a trace.
+    async fn check_truncation(&mut self) -> BatchResult<()> {
+        let is_requested = self.options.truncations == Truncations::Requested;
+        if !self.target().table.exists() {
+            return Ok(());
+        }
+        let Some(sharing) = self.ownership().sharing(is_requested).await? else { return Ok(()) };
+        Err(TaskError::Fatal(format!(
+            "the original of {} was truncated, but the sink does not empty that table, because {sharing}. To keep its rows \
+             and pass over truncations, set {}=false",
+            self.target().table.full_name,
+            if is_requested { "truncate.enabled" } else { "klamm.remove.stale.rows" },
+        ))
+        .into())
     }
 
     async fn has_one_partition(&mut self, topic: &Arc<str>) -> BatchResult<bool> {

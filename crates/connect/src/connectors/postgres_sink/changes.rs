@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::sync::LazyLock;
 
 use super::naming::Dialect;
-use super::options::Options;
+use super::options::{Options, Truncations};
 use super::statements::Action;
 use super::values::is_placeholder;
 use crate::data::{EXACT_TEXT_HEADER, Kind, Record, Schema, SchemaRef, Value};
@@ -71,8 +71,8 @@ pub fn interpret<'a>(record: &'a Record, options: &'a Options) -> Result<Vec<Cha
     let operation = record.value.change_operation();
     let (schema, row) = match operation {
         None if options.has_topic_pattern && is_metadata(record) => return Ok(Vec::new()),
-        Some("t") if options.truncates => return Ok(without_row(Action::Truncate, Vec::new())),
-        Some("t") => return Ok(Vec::new()),
+        Some("t") if options.truncations == Truncations::Ignore => return Ok(Vec::new()),
+        Some("t") => return Ok(without_row(Action::Truncate, Vec::new())),
         Some(_) if record.value.schema.is_none() => return Err(ChangeError::NoSchema),
         Some(operation) if record.key.value.is_null() && options.deletes => {
             return keyless(record, operation, options);

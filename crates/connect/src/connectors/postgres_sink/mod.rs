@@ -9,6 +9,7 @@ mod naming;
 mod notes;
 mod offsets;
 mod options;
+mod ownership;
 mod sink;
 mod snapshot_keys;
 mod snapshots;
@@ -16,6 +17,5 @@ mod spatial;
 mod statements;
 mod target;
 mod values;
-mod writers;
 
 pub use self::sink::PostgresSink;

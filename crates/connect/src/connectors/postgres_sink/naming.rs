@@ -58,6 +58,10 @@ impl Naming {
         Self { dialect, format, folds_case }
     }
 
+    pub fn depends_on_topic(&self) -> bool {
+        self.format.contains("${topic}") || self.format.contains("${table}")
+    }
+
     pub fn depends_on_value(&self) -> bool {
         self.format.contains("${source.")
     }

@@ -28,6 +28,10 @@ pub const SNAPSHOT: Notes = Notes("snapshot");
 pub const WARNING: Notes = Notes("warning");
 /// Each table that a topic has been written to.
 pub const TABLES: Notes = Notes("table");
+/// Each table that has passed the check of ownership for a topic.
+pub const CLAIMS: Notes = Notes("claim");
+/// Marks a partition whose first offset was not taken over from another sink.
+pub const FRESH: Notes = Notes("fresh");
 /// Each type that a field of a topic has had.
 pub const FIELDS: Notes = Notes("field");
 

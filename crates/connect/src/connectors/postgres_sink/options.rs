@@ -25,8 +25,10 @@ pub struct Options {
     included_fields: Vec<String>,
     excluded_fields: Vec<String>,
     pub deletes: bool,
-    pub truncates: bool,
+    pub truncations: Truncations,
     pub stale_rows: StaleRows,
+    /// Whether the sink may write to a table that already has rows of others.
+    pub adopts_tables: bool,
     pub creates_tables: bool,
     pub alters_tables: bool,
     pub is_replica: bool,
@@ -43,6 +45,15 @@ pub enum StaleRows {
     /// `Remove` in a table that a sink has created, and otherwise `Report`.
     RemoveIfOwn,
     Report,
+    Ignore,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Truncations {
+    /// The user has asked for them with `truncate.enabled`.
+    Requested,
+    /// They are applied where stale rows are removed.
+    LikeStaleRows,
     Ignore,
 }
 
@@ -97,6 +108,12 @@ impl Options {
             settings.problem("delete.enabled", format!("needs {mode_key}=record_key"));
         }
         let evolves = is_debezium && settings.choice("schema.evolution", &["none", "basic"]) == "basic";
+        let stale_rows = stale_rows(settings, deletes && insert_mode != "update");
+        let truncations = match is_debezium {
+            true if settings.flag("truncate.enabled", false) => Truncations::Requested,
+            false if stale_rows != StaleRows::Ignore => Truncations::LikeStaleRows,
+            _ => Truncations::Ignore,
+        };
 
         Self {
             endpoint: Endpoint::from_url_settings(settings, &environment.providers),
@@ -109,8 +126,10 @@ impl Options {
             included_fields: settings.list(include_key),
             excluded_fields: if is_debezium { settings.list("field.exclude.list") } else { Vec::new() },
             deletes,
-            truncates: if is_debezium { settings.flag("truncate.enabled", false) } else { deletes },
-            stale_rows: stale_rows(settings, deletes && insert_mode != "update"),
+            truncations,
+            stale_rows,
+            // Updates are meant for rows that others have inserted.
+            adopts_tables: settings.flag("klamm.adopt.tables", insert_mode == "update"),
             creates_tables: settings.flag("auto.create", false) || evolves,
             alters_tables: settings.flag("auto.evolve", false) || evolves,
             is_replica: settings.choice("klamm.session.replication.role", &["origin", "replica"])

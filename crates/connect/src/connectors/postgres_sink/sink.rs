@@ -10,7 +10,7 @@ use klamm_util::ordered::CollectOrdered;
 
 use super::batch::{Batch, Interruption, State};
 use super::catalog::DDL_LOCK;
-use super::notes::{LANDMARK, SNAPSHOT, TOPIC_ID, WARNING};
+use super::notes::{FRESH, LANDMARK, SNAPSHOT, TOPIC_ID, WARNING};
 use super::offsets::{self, Move};
 use super::options::{Options, StaleRows};
 use super::snapshots::{Snapshot, Stage, Sweeper, warning};
@@ -128,7 +128,7 @@ impl PostgresSink {
             let topic_id = ids.remove(&partition);
             let fields = landmarks.get(&partition).and_then(|text| text.split_once(' '));
             let landmark = fields.and_then(|(offset, time)| offset.parse().ok().zip(time.parse().ok()));
-            (partition, SinkPosition { offset, topic_id, landmark })
+            (partition, SinkPosition { offset, topic_id, landmark, is_fresh: false })
         });
         Ok(Some(positions.collect_ordered()))
     }
@@ -139,6 +139,7 @@ impl PostgresSink {
         let mut moves = Vec::new();
         let mut ids = Vec::new();
         let mut unmarked = Vec::new();
+        let mut fresh = Vec::new();
         for (partition, position) in positions {
             moves.push((
                 partition,
@@ -147,6 +148,7 @@ impl PostgresSink {
             ));
             ids.extend(position.topic_id.clone().map(|id| (partition.clone(), id)));
             unmarked.extend(position.landmark.is_none().then(|| (partition.clone(), String::new())));
+            fresh.extend(position.is_fresh.then(|| (partition.clone(), position.offset.to_string())));
             state.snapshots.remove(&partition.topic);
         }
         state.has_warnings = true;
@@ -157,6 +159,7 @@ impl PostgresSink {
         }
         TOPIC_ID.set(connection, &options.group, &ids).await?;
         LANDMARK.set(connection, &options.group, &unmarked).await?;
+        FRESH.set(connection, &options.group, &fresh).await?;
         connection.execute("commit").await?;
 
         // A range may have been removed while no task was running.

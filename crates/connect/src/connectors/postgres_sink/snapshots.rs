@@ -21,9 +21,10 @@ use serde_json::json;
 
 use super::catalog::{BEGIN, NO_TIMEOUT, Table};
 use super::notes::{SNAPSHOT, WARNING};
+use super::offsets;
 use super::options::{Options, StaleRows};
+use super::ownership::{Ownership, Sharing, table_of};
 use super::snapshot_keys::{self, SnapshotKeys};
-use super::{offsets, writers};
 use crate::error::{TaskError, TaskResult};
 use crate::postgres::{Connection, PgError, PgResult, quote};
 use crate::store::SnapshotRange;
@@ -89,18 +90,14 @@ enum Sweep {
 /// The reason why stale rows cannot be removed safely. The message follows the word "because".
 #[derive(Debug, thiserror::Error)]
 enum Refusal {
-    #[error("klamm.remove.stale.rows is not set. It can be true if nothing else adds rows to the table")]
-    NotEnabled,
+    #[error("{0}")]
+    Shared(Sharing),
     #[error("some records of the snapshot were skipped, or were written without noting their keys")]
     NotCovered,
-    #[error("it is a view or a foreign table, whose other writers are unknown")]
-    NotOrdinary,
     #[error("the table's name depends on each record")]
     VariableTable,
     #[error("the sink's transforms can drop or reroute records")]
     Transforms,
-    #[error("{description}")]
-    OtherWriter { description: String },
     #[error("its topic has been created again since the last snapshot")]
     TopicRecreated,
     #[error("its key or klamm_snapshot_keys has changed during the snapshot")]
@@ -121,7 +118,7 @@ enum StepError {
     #[error(transparent)]
     Database(#[from] PgError),
     #[error(transparent)]
-    Kafka(#[from] TaskError),
+    Task(#[from] TaskError),
 }
 
 impl Snapshot {
@@ -205,7 +202,7 @@ impl Sweeper<'_> {
                 _ = self.connection.execute("rollback").await?
             }
             Err(StepError::Database(error)) => return Err(error.into()),
-            Err(StepError::Kafka(error)) => return Err(error),
+            Err(StepError::Task(error)) => return Err(error),
         }
         Ok(())
     }
@@ -280,7 +277,7 @@ impl Sweeper<'_> {
             return Ok(Stage::Noting(None));
         }
 
-        let name = writers::table_of(self.connection, self.options, self.topic).await?;
+        let name = table_of(self.connection, self.options, self.topic).await?;
         self.connection.execute("savepoint sweeping; set constraints all immediate").await?;
         let outcome = match &name {
             Some(name) => {
@@ -333,22 +330,24 @@ impl Sweeper<'_> {
             return Ok(Sweep::Clean);
         }
 
+        let Self { options, environment, topic, .. } = *self;
+        let mut ownership =
+            Ownership { connection: self.connection, options, environment, topic, table: &table };
+        ownership.claim(None).await?.map_err(|conflict| TaskError::Fatal(conflict.to_string()))?;
+        let sharing = ownership.sharing(false).await?;
+
         let is_covered = match (coverages, partition_count) {
             (Some(coverages), _) => coverages.reach(offsets),
             (None, Some(count)) => self.is_unread(range, offsets, count).await?,
             (None, None) => false,
         };
-        let configs = self.environment.configs.subscribe().borrow().clone();
-        let obstacle =
-            match writers::other_writer(self.connection, self.options, &configs, self.topic, &table).await? {
-                Some(description) => Some(Refusal::OtherWriter { description }),
-                None if !table.is_ordinary => Some(Refusal::NotOrdinary),
-                None if !self.options.removes_stale_rows(&table) => Some(Refusal::NotEnabled),
-                None if partition_count.is_none() => Some(Refusal::TopicRecreated),
-                None if !is_covered => Some(Refusal::NotCovered),
-                None if range.has_key => self.missing_privileges().await?,
-                None => None,
-            };
+        let obstacle = match sharing {
+            Some(sharing) => Some(Refusal::Shared(sharing)),
+            None if partition_count.is_none() => Some(Refusal::TopicRecreated),
+            None if !is_covered => Some(Refusal::NotCovered),
+            None if range.has_key => self.missing_privileges().await?,
+            None => None,
+        };
         if let Some(obstacle) = obstacle {
             let is_empty = self.connection.execute(&format!("select from {name} limit 1")).await?.is_empty();
             return Ok(if is_empty { Sweep::Clean } else { Sweep::Refused(obstacle) });
