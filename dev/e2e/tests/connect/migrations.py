@@ -455,6 +455,8 @@ def create_connectors():
             "connector.class": "postgres-source",
             "table.include.list": ",".join(f"public.{table}" for table in tables),
             "slot.failover": "true",
+            # One source repairs its tables by itself, and the other only names them.
+            "klamm.stale.tables": "snapshot" if has_key == bool(SEED % 2) else "report",
             "incremental.snapshot.chunk.size": "40",
             "topic.creation.default.partitions": "3" if has_key else "1",
             "topic.creation.default.replication.factor": "1",

@@ -114,7 +114,7 @@ def what_came_and_went_during_a_pause_is_found():
         create table calm (id int primary key, v varchar(5), w int) partition by list (id);
         create table calm_1 partition of calm for values in (1); insert into calm values (1);
         create table gone (id int primary key, v int); alter table gone replica identity full""",
-        {"connector.class": "postgres-source"},
+        {"connector.class": "postgres-source", "klamm.stale.tables": "report"},
     )
     shop.run("pause")
     shop.sql(
@@ -204,7 +204,6 @@ def a_copy_gets_odd_values_and_repairs_itself():
         {
             "connector.class": "postgres-source",
             "table.include.list": "public.t",
-            "klamm.stale.tables": "snapshot",
             "heartbeat.interval.ms": "500",
             "heartbeat.action.query": "insert into beats values (now())",
         },
@@ -217,6 +216,14 @@ def a_copy_gets_odd_values_and_repairs_itself():
             lambda rows=expected: database.psql("table t order by id").stdout.strip() == rows,
         )
     wait_until("the heartbeat has run", lambda: shop.sql("table beats"))
+
+
+def an_outbox_is_not_sent_again():
+    router = {"connector.class": "postgres-source", "transforms": "outbox", "transforms.outbox.type": "EventRouter"}
+    columns = "id int primary key, aggregatetype text, aggregateid text, payload text"
+    shop = Shop("box", f"create table outbox ({columns}); insert into outbox values (1, 'a', 'b', 'c')", router)
+    shop.sql("alter table outbox add state text default 'open'")
+    shop.reports("A snapshot would repeat an outbox's events")
 
 
 def a_snapshot_that_skips_a_row_leaves_its_table_stale():
@@ -258,4 +265,5 @@ signals_take_snapshots_that_never_go_back_in_time()
 a_snapshot_waits_for_a_transaction_that_is_streamed_but_not_visible()
 a_long_snapshot_gives_way_to_a_migration()
 a_copy_gets_odd_values_and_repairs_itself()
+an_outbox_is_not_sent_again()
 wait_until("the paused source's WAL is measured", lambda: paused.metric("retained_wal_bytes") > 20_000_000)

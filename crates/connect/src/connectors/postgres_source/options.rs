@@ -123,6 +123,14 @@ impl Options {
         let (signal_tables, signal_topic) = signal_channels(settings, &topic_prefix);
         let heartbeat_ms = settings.number("heartbeat.interval.ms", 0, 0..=i64::MAX) as u64;
 
+        // A snapshot would repeat an outbox's events, and Debezium's consumers do not expect one.
+        let effects = Effects::from_settings(settings);
+        let stale_modes = if is_native && !effects.has_outbox_router {
+            ["snapshot", "report", "ignore"]
+        } else {
+            ["report", "snapshot", "ignore"]
+        };
+
         Self {
             endpoint: Endpoint::from_database_settings(settings, &environment.providers),
             is_native,
@@ -144,7 +152,7 @@ impl Options {
             },
             chunk_rows_max: settings.number("incremental.snapshot.chunk.size", 4_096, 1..=i32::MAX.into())
                 as usize,
-            stale_tables: settings.choice("klamm.stale.tables", &["report", "snapshot", "ignore"]),
+            stale_tables: settings.choice("klamm.stale.tables", &stale_modes),
             signal_tables,
             signal_topic,
             messages: Some(messages).filter(|filter| {
@@ -158,7 +166,7 @@ impl Options {
                 .optional("heartbeat.action.query")
                 .filter(|_| heartbeat_ms > 0)
                 .map(|sql| (sql.to_owned(), heartbeat_ms)),
-            effects: Effects::from_settings(settings),
+            effects,
             tolerates_errors: settings.unrecorded().choice("errors.tolerance", &["none", "all"]) == "all",
             logs_errors: settings.unrecorded().flag("errors.log.enable", false),
             skips_unchanged_rows: settings.flag("skip.messages.without.change", false),
