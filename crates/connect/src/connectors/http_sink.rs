@@ -120,18 +120,10 @@ impl HttpSink {
         content_type: &str,
         body: &[u8],
     ) -> Vec<(&'static str, String)> {
-        let id = |record: &Record| {
-            record
-                .origin
-                .as_ref()
-                .map(|origin| format!("{}-{}", origin.partition, origin.offset))
-                .unwrap_or_default()
-        };
-
         let mut headers =
             vec![("content-type", content_type.to_owned()), ("user-agent", "klamm-connect".to_owned())];
         if let [record] = records {
-            headers.push(("idempotency-key", id(record)));
+            headers.push(("idempotency-key", record_id(record)));
             let key = record.key.value.as_str().map(str::to_owned).or_else(|| json(&record.key).ok());
             let key = key.filter(|key| !record.key.value.is_null() && key.len() <= KEY_BYTES_MAX);
             headers
@@ -139,7 +131,7 @@ impl HttpSink {
             headers.push(("kafka-topic", utf8_percent_encode(&record.topic, ESCAPED_IN_KEY).to_string()));
         } else {
             // A retry can group the records differently, so the key must identify all of them.
-            let ids: Vec<String> = records.iter().map(|record| id(record)).collect();
+            let ids: Vec<String> = records.iter().map(|record| record_id(record)).collect();
             let hash = xxhash_rust::xxh3::xxh3_64(ids.join(" ").as_bytes());
             headers.push(("idempotency-key", format!("{}+{hash:016x}", ids[0])));
         }
@@ -202,6 +194,12 @@ impl Sink for HttpSink {
     ) -> BoxFuture<'a, TaskResult<()>> {
         Box::pin(self.post(records))
     }
+}
+
+/// A restored topic reuses offsets, and a producer can repeat a timestamp. A topic's ID would change in a move.
+fn record_id(record: &Record) -> String {
+    let origin = record.origin.as_ref().expect("a sink's record has an origin");
+    format!("{}-{}-{}-{:016x}", origin.partition, origin.offset, origin.timestamp_ms, origin.fingerprint)
 }
 
 fn retried_statuses(settings: &Settings<'_>) -> Vec<u16> {

@@ -52,6 +52,8 @@ pub struct Origin {
     pub partition: TopicPartition,
     pub offset: i64,
     pub timestamp_ms: i64,
+    /// A hash of the stored key, value and headers.
+    pub fingerprint: u64,
     /// The field `source` of a change event, which names the original table.
     pub source: Option<Datum>,
 }

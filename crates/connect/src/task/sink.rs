@@ -14,6 +14,7 @@ use klamm_client::{
 use klamm_schema::{KEY_SCHEMA_ID_HEADER, VALUE_SCHEMA_ID_HEADER};
 use klamm_util::ordered::{CollectOrdered, singleton};
 use regex::Regex;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::connector::{PartitionOffsets, Sink, SinkPosition, SinkPositions};
 use super::dead_letters::{DeadLetters, Rejection};
@@ -425,6 +426,7 @@ impl Reader<'_> {
                 partition: original.topic_partition().clone(),
                 offset: original.offset(),
                 timestamp_ms: original.timestamp(),
+                fingerprint: fingerprint(original),
                 source,
             }),
         };
@@ -514,6 +516,13 @@ impl Reader<'_> {
         self.attempt.count_skipped(&error, self.pipeline.logs_errors);
         Ok(())
     }
+}
+
+/// Webhooks store this as a part of their keys, so it must not change between releases.
+fn fingerprint(record: ConsumedRecord<'_>) -> u64 {
+    let headers = record.headers().flat_map(|(name, value)| [Some(name), value]);
+    let parts = [record.key(), record.value()].into_iter().chain(headers);
+    parts.fold(0, |hash, part| xxh3_64_with_seed(part.unwrap_or_default(), hash ^ u64::from(part.is_some())))
 }
 
 /// Returns the next offset that the consumer will read, if it is known.

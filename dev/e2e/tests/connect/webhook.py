@@ -46,8 +46,9 @@ CONFIG = {
     "http.header.Authorization": TOKEN,
     "http.signing.secret": SIGNING_SECRET,
 }
-broker = Broker()
-broker.produce("events", [{"key": "k 1", "value": '{"n": 1}'}, {"value": "text"}])
+FIRST = {"key": "k 1", "value": '{"n": 1}', "timestamp": 1_000}
+broker = Broker({"log.retention.ms": -1})
+broker.produce("events", [FIRST, {"value": "text"}])
 worker = KlammWorker(broker, files=[write_properties("hook.properties", CONFIG)])
 
 
@@ -66,7 +67,7 @@ def records_arrive_signed_and_in_order():
     assert (headers["authorization"], headers["kafka-key"], headers["idempotency-key"]) == (
         TOKEN,
         "k%201",
-        "events-0-0",
+        "events-0-0-1000-2b0d2d484199da7d",
     ), headers
     seconds, signature = re.fullmatch(r"t=(\d+),v1=(\w+)", headers["klamm-signature"]).groups()
     assert signature == hmac.new(SIGNING_SECRET.encode(), f"{seconds}.".encode() + body, hashlib.sha256).hexdigest()
@@ -126,6 +127,19 @@ def a_reset_sends_everything_again_in_batches():
     assert [item for body in bodies(5)[4:] for item in json.loads(body)] == [{"n": 1}, "text", "late", "bad", "after"]
 
 
+def a_key_is_repeated_only_for_the_same_record():
+    """A restore can put any of these records at the first one's offset, so the rest of their keys must differ."""
+    count = len(Webhook.accepted)
+    changes = [{}, {"timestamp": 1_001}, {"key": "k 2"}, {"value": "other"}, {"headers": {"id": "2"}}]
+    broker.produce("reused", [FIRST | change for change in changes])
+    worker.create("reused", CONFIG | {"topics": "reused"})
+    bodies(count + len(changes))
+    first, *keys = [
+        headers["idempotency-key"].split("-", 3)[3] for headers, _ in Webhook.accepted[:1] + Webhook.accepted[count:]
+    ]
+    assert keys[0] == first and len(set(keys)) == len(changes), keys
+
+
 def a_retry_does_not_skip_to_the_latest_offset():
     Webhook.status = 503
     broker.produce("fresh", [{"value": "old"}])
@@ -183,6 +197,7 @@ records_arrive_signed_and_in_order()
 an_outage_is_shown_and_only_delays()
 a_rejected_record_fails_the_task_or_becomes_a_dead_letter()
 a_reset_sends_everything_again_in_batches()
+a_key_is_repeated_only_for_the_same_record()
 a_retry_does_not_skip_to_the_latest_offset()
 bad_requests_are_refused()
 callers_have_their_rights_on_the_config_topic()
