@@ -218,12 +218,16 @@ def a_copy_gets_odd_values_and_repairs_itself():
     wait_until("the heartbeat has run", lambda: shop.sql("table beats"))
 
 
-def an_outbox_is_not_sent_again():
+def an_outbox_is_neither_sent_again_nor_published_late():
     router = {"connector.class": "postgres-source", "transforms": "outbox", "transforms.outbox.type": "EventRouter"}
     columns = "id int primary key, aggregatetype text, aggregateid text, payload text"
     shop = Shop("box", f"create table outbox ({columns}); insert into outbox values (1, 'a', 'b', 'c')", router)
     shop.sql("alter table outbox add state text default 'open'")
     shop.reports("A snapshot would repeat an outbox's events")
+
+    early = shop.config | {"name": "box", "table.include.list": "public.outbox,public.later"}
+    assert "Create the table first" in worker.errors(early)["table.include.list"]
+    assert not worker.errors(early | {"publication.autocreate.mode": "no_tables"})
 
 
 def a_snapshot_that_skips_a_row_leaves_its_table_stale():
@@ -243,6 +247,17 @@ def a_retried_snapshot_includes_the_rows_that_were_added_meanwhile():
     shop.reports("is_wanted() does not exist")
     shop.sql("insert into t select generate_series(2, 9); create function is_wanted() returns bool return true")
     assert shop.rows("t", 18)[9:] == [("r", key) for key in range(1, 10)]
+    return shop
+
+
+def a_later_table_does_not_share_a_topic(shop):
+    shop.sql(
+        'create table "a b" (id int primary key); create table a_b (id int primary key); insert into "a b" values (1)'
+    )
+    assert "would share the topic" in worker.wait_for(shop.name, "FAILED")["trace"]
+    shop.sql("insert into a_b values (2)")
+    worker.create(shop.name, shop.config | {"table.exclude.list": "public.a b"})
+    assert {key for _, key in shop.rows("a_b", 1)} == {2}
 
 
 def a_table_that_is_created_while_the_slot_waits_is_read():
@@ -257,7 +272,8 @@ def a_table_that_is_created_while_the_slot_waits_is_read():
 
 a_table_that_is_created_while_the_slot_waits_is_read()
 a_snapshot_that_skips_a_row_leaves_its_table_stale()
-a_retried_snapshot_includes_the_rows_that_were_added_meanwhile()
+retried = a_retried_snapshot_includes_the_rows_that_were_added_meanwhile()
+a_later_table_does_not_share_a_topic(retried)
 paused = the_applications_writes_keep_working()
 tables_may_be_created_later_and_locks_stop_no_other()
 what_came_and_went_during_a_pause_is_found()
@@ -265,5 +281,5 @@ signals_take_snapshots_that_never_go_back_in_time()
 a_snapshot_waits_for_a_transaction_that_is_streamed_but_not_visible()
 a_long_snapshot_gives_way_to_a_migration()
 a_copy_gets_odd_values_and_repairs_itself()
-an_outbox_is_not_sent_again()
+an_outbox_is_neither_sent_again_nor_published_late()
 wait_until("the paused source's WAL is measured", lambda: paused.metric("retained_wal_bytes") > 20_000_000)

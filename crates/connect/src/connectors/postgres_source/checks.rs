@@ -3,7 +3,7 @@
 use super::catalog::Catalog;
 use super::inventory::Inventory;
 use super::obstacles::{
-    expected, harm, hazard, publishing_obstacle, reading_obstacle, record_flaws, shortfalls,
+    expected, harm, hazard, late_outbox, publishing_obstacle, reading_obstacle, record_flaws, shortfalls,
     with_wanted_identity,
 };
 use super::options::Options;
@@ -200,7 +200,8 @@ fn table_problems(inventory: &Inventory, options: &Options) -> Vec<String> {
             reading_obstacle(table, options).filter(|_| options.takes_snapshot_of(&table.full_name())),
         );
     }
-    messages.extend(record_flaws(&tables, options));
+    messages.extend(record_flaws(&tables, inventory, options));
+    messages.extend(late_outbox(inventory, options));
 
     if inventory.publication.is_none() && options.publication_mode == "all_tables" {
         let others = inventory.tables.iter().filter(|table| !table.is_selected && !table.is_partitioned);

@@ -69,6 +69,11 @@ const COLUMNS: &str = "
     from pg_attribute a
     where a.attrelid = any ($1::text[]::oid[]) and a.attnum > 0 and not a.attisdropped
     order by a.attrelid, a.attnum";
+const CURRENCY: &str = "
+    with recursive types (id) as (
+        select 'money'::regtype::oid union select oid from pg_type join types on id in (typelem, typbasetype)
+    )
+    select scale(0::money::numeric) as digits, array(select id::int8 from types) as types";
 const FINGERPRINT: &str = "
     select sum(hashtext(xmin::text)) from (
         select xmin from pg_class where oid >= 16384 and relpersistence = 'p'
@@ -84,8 +89,17 @@ const FINGERPRINT: &str = "
 pub struct Inventory {
     pub server_version: u32,
     pub publication: Option<Publication>,
+    pub currency: Currency,
     /// All tables that can be replicated, in the order of their names.
     pub tables: Vec<TableInfo>,
+}
+
+#[derive(Deserialize)]
+pub struct Currency {
+    /// The decimal places of `money` in the database's own locale.
+    pub digits: i16,
+    /// The OIDs of `money`, and of its arrays and domains.
+    pub types: Vec<u32>,
 }
 
 #[derive(Deserialize)]
@@ -183,10 +197,14 @@ impl TableInfo {
 impl Inventory {
     pub async fn read(connection: &mut Connection, server_version: u32, options: &Options) -> PgResult<Self> {
         let name = [Text(&options.publication)];
-        connection.execute("begin isolation level repeatable read read only").await?;
+        connection
+            .execute("begin isolation level repeatable read read only; set local lc_monetary to default")
+            .await?;
+        let currency =
+            objects(connection, CURRENCY, &[]).await?.pop().ok_or_else(|| PgError::malformed("result"))?;
         let publication = objects(connection, PUBLICATION, &name).await?.pop();
         let tables = objects(connection, &for_version(TABLES, server_version), &name).await?;
-        let mut inventory = Self { server_version, publication, tables };
+        let mut inventory = Self { server_version, publication, currency, tables };
         let indexes: BTreeMap<u32, usize> =
             inventory.tables.iter().map(|table| table.oid).zip(0..).collect_ordered();
         (0..inventory.tables.len()).for_each(|index| inventory.resolve(index, &indexes, options));

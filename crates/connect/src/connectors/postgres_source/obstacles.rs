@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use klamm_util::ordered::CollectOrdered;
 
-use super::inventory::{GENERATED_COLUMNS_VERSION_MIN, Inventory, TableInfo};
+use super::inventory::{Currency, GENERATED_COLUMNS_VERSION_MIN, Inventory, TableInfo};
 use super::options::Options;
 use crate::postgres::quote;
+use crate::settings::Pattern;
 
 /// Returns why PostgreSQL rejects the application's updates and deletes while a table is published.
 pub fn hazard(table: &TableInfo, inventory: &Inventory, options: &Options) -> Option<String> {
@@ -109,8 +110,10 @@ pub fn reading_obstacle(table: &TableInfo, options: &Options) -> Option<String> 
     })
 }
 
-/// Returns the reasons why the records of some tables would have wrong keys or topics.
-pub fn record_flaws(tables: &[&TableInfo], options: &Options) -> Vec<String> {
+/// Returns the reasons why the records of some tables would have wrong keys, values or topics.
+pub fn record_flaws(tables: &[&TableInfo], inventory: &Inventory, options: &Options) -> Vec<String> {
+    let Currency { digits, types } = &inventory.currency;
+    let misreads_money = *digits != 2 && !options.types.reads_money_as_cents;
     let mut flaws = Vec::new();
     let mut names_by_topic = BTreeMap::new();
     for table in tables {
@@ -127,6 +130,16 @@ pub fn record_flaws(tables: &[&TableInfo], options: &Options) -> Vec<String> {
                  accept that, use the class postgres-source. Otherwise run: ALTER TABLE {name} REPLICA IDENTITY FULL;"
             ));
         }
+        if misreads_money
+            && let Some(column) = table.shape.columns.iter().find(|column| types.contains(&column.type_oid))
+        {
+            flaws.push(format!(
+                "the column {} of {name} has money with {digits} decimal places, but would be read with 2. Change its type \
+                 to numeric, or add it to column.exclude.list. To count 100 of the currency's smallest units as 1, set \
+                 money.fraction.digits=2",
+                column.name
+            ));
+        }
 
         let topic = options.topic_of(&table.schema, &table.name);
         if let Some(other) = names_by_topic.insert(topic.clone(), name.clone()) {
@@ -136,6 +149,23 @@ pub fn record_flaws(tables: &[&TableInfo], options: &Options) -> Vec<String> {
         }
     }
     flaws
+}
+
+/// Returns why an outbox that does not exist yet would lose the events that are deleted before it is published.
+pub fn late_outbox(inventory: &Inventory, options: &Options) -> Option<String> {
+    let has_all_tables = inventory.publication.as_ref().is_some_and(|publication| publication.has_all_tables);
+    if !options.effects.has_outbox_router || options.publication_mode != "filtered" || has_all_tables {
+        return None;
+    }
+
+    let is_missing =
+        |pattern: &Pattern| inventory.tables.iter().all(|table| !pattern.matches(&table.full_name()));
+    (options.tables.included.iter().any(is_missing) || inventory.selected().next().is_none()).then(|| {
+        "a table does not exist yet, and an outbox loses the events that are deleted before the source has published it. \
+         Create the table first. Otherwise set publication.autocreate.mode=no_tables, and let the migration that creates \
+         each table add it to the publication"
+            .to_owned()
+    })
 }
 
 /// Returns the warnings about published tables that the application cannot update.

@@ -13,7 +13,7 @@ use super::obstacles::{expected, harm, hazard, record_flaws, shortfalls};
 use super::session::{Baseline, Session};
 use super::shape::LOST_PARTITION;
 use super::{checks, publishing, ranges};
-use crate::error::TaskResult;
+use crate::error::{TaskError, TaskResult};
 use crate::postgres::pgoutput::{Relation, RelationColumn};
 
 /// The limits for the time between two full reviews while the fingerprint is unchanged.
@@ -37,11 +37,16 @@ pub async fn review(session: &mut Session<'_>) -> TaskResult<()> {
         inventory.selected().filter(|table| table.is_published()).map(|table| table.oid).collect_ordered();
     let failures = publishing::maintain(session, &mut inventory).await?;
 
+    // The stream cannot leave a table's changes for later, so it must not pass them.
     let mut tables = expected(&inventory, options);
+    let streamed: Vec<&TableInfo> = tables.iter().copied().filter(|table| table.is_published()).collect();
+    if let Some(flaw) = record_flaws(&streamed, &inventory, options).into_iter().next() {
+        return Err(TaskError::Fatal(flaw));
+    }
+
     let warnings = [
         harm(&inventory, options),
         failures,
-        record_flaws(&tables, options),
         shortfalls(&inventory, options),
         Vec::from_iter(checks::omitted_operations(&inventory, options)),
         Vec::from_iter(checks::failover_warning(&mut session.catalog, options).await?),

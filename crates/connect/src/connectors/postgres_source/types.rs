@@ -24,6 +24,8 @@ pub struct TypeOptions {
     intervals: &'static str,
     hstores: &'static str,
     money_scale: i16,
+    /// Whether the user has confirmed that `money` has two decimal places, whatever the database's locale says.
+    pub reads_money_as_cents: bool,
     /// Whether uncommon types are mapped as in Debezium, instead of being written as text.
     follows_debezium: bool,
     includes_unknown: bool,
@@ -50,17 +52,20 @@ pub struct Constraints<'a> {
 
 impl TypeOptions {
     pub fn from_settings(settings: &Settings<'_>, prefers_text: bool) -> Self {
+        const MONEY_KEY: &str = "money.fraction.digits";
         let mappings = if prefers_text { ["text", "debezium"] } else { ["debezium", "text"] };
         let follows_debezium = settings.choice("klamm.uncommon.types", &mappings) == "debezium";
         let times =
             ["adaptive", "adaptive_time_microseconds", "connect", "isostring", "microseconds", "nanoseconds"];
+        let money_scale = settings.number(MONEY_KEY, 2, 0..=38) as i16;
         Self {
             decimals: settings.choice("decimal.handling.mode", &["precise", "double", "string"]),
             times: settings.choice("time.precision.mode", &times),
             binaries: settings.choice("binary.handling.mode", &["bytes", "base64", "base64-url-safe", "hex"]),
             intervals: settings.choice("interval.handling.mode", &["numeric", "string"]),
             hstores: settings.choice("hstore.handling.mode", &["json", "map"]),
-            money_scale: settings.number("money.fraction.digits", 2, 0..=38) as i16,
+            money_scale,
+            reads_money_as_cents: money_scale == 2 && settings.unrecorded().optional(MONEY_KEY).is_some(),
             follows_debezium,
             includes_unknown: settings.flag("include.unknown.datatypes", !follows_debezium),
         }
