@@ -235,38 +235,39 @@ impl Ownership<'_> {
         // A sink with another search path has its own offsets.
         let sql = "select oid::regclass from pg_class where relname = 'klamm_offsets' and relkind = 'r'
             and has_schema_privilege(relnamespace, 'usage') and has_table_privilege(oid, 'select')";
-        let mut writers = Vec::new();
+        let mut readers = Vec::new();
         for offsets in self.connection.execute(sql).await? {
             let offsets = offsets.text(0);
             let sql = format!(
-                "select distinct reader.group_id, reader.topic, note.topic from {offsets} reader
+                "select distinct $2::text, reader.group_id, reader.topic, note.topic from {offsets} reader
                 left join {offsets} note on note.group_id = format($1, reader.topic, reader.group_id)
                 where reader.next_offset > 0 or note.topic is not null"
             );
-            let mut readers = self.connection.query(&sql, &[Text(&TABLES.id("%s", "%s"))]).await?;
-            readers.retain(|row| {
-                [offsets, row.text(0), row.text(1)] != ["klamm_offsets", &self.options.group, self.topic]
+            readers
+                .extend(self.connection.query(&sql, &[Text(&TABLES.id("%s", "%s")), Text(offsets)]).await?);
+        }
+        readers.retain(|row| {
+            [row.text(0), row.text(1), row.text(2)] != ["klamm_offsets", &self.options.group, self.topic]
+        });
+
+        // Earlier releases do not note their tables.
+        let guess = |row: &Row| self.with_settings_of(row.text(1), row.text(2), configured_table);
+        let tables: Vec<Option<String>> =
+            readers.iter().map(|row| row.optional(3).map(str::to_owned).or_else(|| guess(row))).collect();
+        let names = tables.iter().map(|name| name.as_deref().filter(|name| !name.ends_with("\"\"")));
+        let parameters = [Text(&self.table.full_name), Texts(names.collect())];
+
+        let mut writers = Vec::new();
+        for found in self.connection.query(&format!("{RELATIVES} {NAMED_RELATIVES}"), &parameters).await? {
+            let Some(reader) = readers.get(found.number::<usize>(0)?) else { continue };
+            writers.push(Writer {
+                offsets: reader.text(0).to_owned(),
+                group: reader.text(1).to_owned(),
+                topic: reader.text(2).to_owned(),
+                is_same_table: found.flag(1),
+                is_guess: reader.optional(3).is_none(),
+                is_directed: self.with_settings_of(reader.text(1), reader.text(2), is_directed),
             });
-
-            // Earlier releases do not note their tables.
-            let guess = |row: &Row| self.with_settings_of(row.text(0), row.text(1), configured_table);
-            let tables: Vec<Option<String>> =
-                readers.iter().map(|row| row.optional(2).map(str::to_owned).or_else(|| guess(row))).collect();
-
-            let names = tables.iter().map(|name| name.as_deref().filter(|name| !name.ends_with("\"\"")));
-            let parameters = [Text(&self.table.full_name), Texts(names.collect())];
-            for found in self.connection.query(&format!("{RELATIVES} {NAMED_RELATIVES}"), &parameters).await?
-            {
-                let Some(reader) = readers.get(found.number::<usize>(0)?) else { continue };
-                writers.push(Writer {
-                    offsets: offsets.to_owned(),
-                    group: reader.text(0).to_owned(),
-                    topic: reader.text(1).to_owned(),
-                    is_same_table: found.flag(1),
-                    is_guess: reader.optional(2).is_none(),
-                    is_directed: self.with_settings_of(reader.text(0), reader.text(1), is_directed),
-                });
-            }
         }
         Ok(writers)
     }
