@@ -556,6 +556,10 @@ fn records_without_a_timestamp_use_the_file_modification_time() {
     };
     assert_eq!(cleanable_bytes(999), 0);
     assert!(cleanable_bytes(1_000) > 0);
+
+    let lags = CompactionLags { min_ms: 0, max_ms: i64::MAX, now: WallMs(written_ms) };
+    let unsettled = CleanableRange::compute(&log.view(), None, Offset(0), &lags).unwrap();
+    assert_eq!(unsettled.cleanable_bytes, 0);
 }
 
 #[test]

@@ -89,7 +89,10 @@ fn check_acls(is_kafka: bool) {
         let _running = config.first_start(Product::Kafka(&shell.tools));
         run("", "standalone --command-config own; rights; two_standalone_at_once");
     } else {
-        run(&config.start(Product::Klamm).registry(), "rights");
+        run(
+            &config.start(Product::Klamm).registry(),
+            "rights; klamm config get broker default | grep _schemas:",
+        );
     }
 }
 

@@ -80,8 +80,12 @@ fn groups_and_queues_stay_within_a_shortened_log() {
         fixture.back_up().await;
 
         let copy = TopicPartition::new("copy", 0);
-        let restored =
-            fixture.restore(RestoreOptions { until_ms: Some(5_000), ..named("copy") }).await.unwrap();
+        let options = RestoreOptions { until_ms: Some(5_000), ..named("copy") };
+        assert_fails(
+            fixture.restore(options.clone()).await,
+            "no backup has the groups' positions from before",
+        );
+        let restored = fixture.restore(RestoreOptions { accepts_missing: true, ..options }).await.unwrap();
         assert_eq!(restored.cuts, [(copy.clone(), 6..10)].into());
         assert_eq!(fixture.read("copy", 0).await.offsets, 3..6);
         for (group, offset) in [("behind", 3), ("within", 4), ("ahead", 6)] {
@@ -279,7 +283,10 @@ fn a_changelog_belongs_only_to_the_group_with_the_longest_matching_name() {
 
         let options = RestoreOptions { until_ms: Some(5), ..named("copy") };
         assert_fails(fixture.restore(options.clone()).await, "the aggregates of \"g-stats\"");
-        fixture.restore(RestoreOptions { groups: names("g"), ..options }).await.unwrap();
+        fixture
+            .restore(RestoreOptions { groups: names("g"), accepts_missing: true, ..options })
+            .await
+            .unwrap();
     });
 }
 
@@ -301,5 +308,32 @@ fn groups_start_at_the_beginning_of_a_partition_that_only_the_archive_has() {
             let position = |index| offsets.get(&TopicPartition::new(name, index)).map(|commit| commit.offset);
             assert_eq!([0, 1, 2].map(position), [Some(1), None, Some(0)], "{name}");
         }
+    });
+}
+
+#[test]
+fn a_topic_brings_its_schemas_and_avoids_a_registry_that_has_given_their_ids_away() {
+    simulate(async |fixture| {
+        let register = async |schema: &str| {
+            fixture.create_topic(NewTopic::new("_schemas")).await;
+            let value = format!(r#"{{"subject":"s","id":1,"schema":"{schema}"}}"#);
+            fixture.producer.send(Record::to("_schemas").value(value)).await.unwrap();
+        };
+        register("own").await;
+        fixture
+            .back_up_with(fixture.job(), CreateOptions { topics: names(".*"), ..everything() })
+            .await
+            .unwrap();
+        let schemas = fixture.read("_schemas", 0).await;
+
+        fixture.delete_topic("_schemas").await;
+        fixture.restore(named("first")).await.unwrap();
+        assert_eq!(fixture.read("_schemas", 0).await, schemas);
+        fixture.restore(named("second")).await.unwrap();
+
+        fixture.delete_topic("_schemas").await;
+        register("other").await;
+        assert_fails(fixture.restore(named("third")).await, "the schema ID 1");
+        fixture.restore(RestoreOptions { checks_schemas: false, ..named("third") }).await.unwrap();
     });
 }
