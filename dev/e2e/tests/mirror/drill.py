@@ -12,16 +12,22 @@ from klamm_nodes import Process, wait_until
 from support import KlammCluster, client, is_refused, read
 
 PARTITIONS = [("orders", 0), ("orders", 1), ("invoices", 0), ("audit", 0)]
+KEEP = ["--partial-transactions", "keep"]
 steps = manual_commands("operate/standby-cluster.md", "The drill")
 
 
-def next_step(verb):
+def next_step(verb, *options):
     addresses = {"main:9092": main.address, "standby:9092": standby.address}
     words = [addresses.get(word, word) for word in steps.pop(0)[1:]]
     assert words[1] == verb, words
     if verb == "run":
         return Process(f"mirror-{len(steps)}", [KLAMM, *words]).start()
-    return json.loads(klamm(*words, "--output", "json").stdout)
+    return json.loads(klamm(*words, *options, "--output", "json").stdout)
+
+
+def audit_position(*options):
+    report = standby.run("mirror", "failover", "--dry-run", *options, "--output", "json").stdout
+    return json.loads(report)["positions"][0]
 
 
 def transactional(cluster, name):
@@ -93,15 +99,7 @@ second.commit_transaction(60)
 third.produce("invoices", "open")
 assert third.flush(60) == 0
 wait_until("the copy has reached the open transaction", lambda: standby.end("audit") == 3)
-wait_until(
-    "the mirror has reported that",
-    lambda: (
-        json.loads(standby.run("mirror", "failover", "--dry-run", "--output", "json").stdout)["positions"][0][
-            "missing_at_least"
-        ]
-        == 2
-    ),
-)
+wait_until("the mirror has reported that", lambda: audit_position(*KEEP)["missing_at_least"] == 2)
 # This gives the mirror time to copy offsets that it must not.
 time.sleep(5)
 
@@ -111,7 +109,9 @@ third.commit_transaction(60)
 application.wait_for_progress()
 for process in main.nodes + application.workers:
     process.kill()
-positions = {row["partition"]: row for row in next_step("failover")["positions"]}
+# A rollback would remove the second transaction's record. Keeping it makes the reversal reopen that transaction.
+assert audit_position()["rolled_back"] > 0
+positions = {row["partition"]: row for row in next_step("failover", *KEEP)["positions"]}
 assert (positions["audit-0"]["copied_to"], positions["audit-0"]["missing_at_least"]) == (3, 2), positions
 arrived = contents(standby)
 check_nothing_is_skipped(standby)

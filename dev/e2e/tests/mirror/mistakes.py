@@ -35,6 +35,7 @@ main.start()
 producer.commit_transaction(60)
 mirror = Mirror(main, standby, selection)
 mirror.wait_for(lambda: standby.end("orders") == 22)
+mirror.wait_for(lambda: standby.run("mirror", "failover", "--dry-run", check=False).returncode == 0)
 main.nodes[0].kill()
 code, report = mirror.call("status")
 assert (code, [row["copied_to"] for row in report["positions"]]) == (3, [0, 22]), report

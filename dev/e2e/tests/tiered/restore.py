@@ -22,8 +22,17 @@ def command(*arguments, check=True):
     return klamm(*arguments, "-b", broker.address, check=check)
 
 
+def restore(*arguments, check=True):
+    """Accepts that the archive may have a part of the workload's transactions."""
+    return command("remote", "restore", *arguments, "--accept-missing", "--yes", check=check)
+
+
 def segments():
     return set(pathlib.Path("remote").glob("*/0/*.log"))
+
+
+def handovers():
+    return {path: path.stat().st_mtime_ns for path in pathlib.Path("remote/klamm/topics").glob("*/handover.json")}
 
 
 def archive(megabytes):
@@ -48,9 +57,10 @@ assert "--as" in command("remote", "restore", "t", "--yes", check=False).stderr
 # A deletion by mistake.
 before = segments()
 command("topic", "delete", "t", "--yes")
-command("remote", "restore", "t", "--as", "peek", "--yes")
+assert "t has transactions" in command("remote", "restore", "t", "--yes", check=False).stderr
+restore("t", "--as", "peek")
 command("topic", "delete", "peek", "--yes")
-assert "takes over" in command("remote", "restore", "t", "--yes").stdout
+assert "takes over" in restore("t").stdout
 assert "already" in command("remote", "restore", "t", "--yes").stdout
 assert segments() == before
 archive(1)
@@ -69,9 +79,10 @@ broker.stop()
 # Nothing is taken from an owner that runs.
 owner = start("copy")
 broker = start("rival")
-refused = command("remote", "restore", "--all", "--take-over", "--yes", check=False)
-assert refused.returncode == 1 and "a cluster that is running" in refused.stdout, refused
-assert not list(pathlib.Path("remote/klamm/topics").glob("*/handover.json"))
+before = handovers()
+refused = restore("--all", "--take-over", check=False)
+assert refused.returncode == 1 and "a cluster that is running" in refused.stderr, refused
+assert handovers() == before
 broker.stop()
 owner.stop()
 
@@ -83,19 +94,19 @@ second.rename("hidden")
 refused = command("remote", "restore", "--all", "--yes", check=False)
 assert refused.returncode == 1 and f"lacks the offsets {int(second.name[:20])} to" in refused.stdout, refused
 pathlib.Path("hidden").rename(second)
-assert "only reads" in command("remote", "restore", "--all", "--yes").stdout
+assert "only reads" in restore("--all").stdout
 workload.check()
 delete_topic("t")
 assert segments() == before
 
 # The same cluster replaces the lost one.
-command("remote", "restore", "--all", "--take-over", "--yes")
+restore("--all", "--take-over")
 archive(1)
 workload.check()
 
 # A topic that shares another's objects keeps them when that one is deleted.
 before = segments()
-assert "shares" in command("remote", "restore", "t", "--as", "renamed", "--yes").stdout
+assert "shares" in restore("t", "--as", "renamed").stdout
 delete_topic("t", len(before))
 assert segments() == before
 delete_topic("renamed")
