@@ -134,6 +134,9 @@ pub struct PartitionBackup {
     /// The batches that are not committed at `end`. A restore leaves them out, but a later backup may share them.
     #[serde(default, skip_serializing_if = "has_no_transactions")]
     pub(crate) ledger: Ledger,
+    /// The end of the objects from a backup in format 1, of whose transactions the ledger knows nothing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) unknown_end: Option<i64>,
 }
 
 /// Contiguous record batches without producers, in the format of a segment.

@@ -93,6 +93,7 @@ pub fn run(args: RegistryArgs) -> Result<ExitCode> {
 
         let registry = Registry::new(settings, cluster.into(), authenticator.clone());
         registry.load().await?;
+        registry.note_highest_id();
         let banner_line = listener.serve(&registry, &authenticator).await?;
 
         // Standard output may be closed. The registry keeps running regardless.
@@ -169,6 +170,7 @@ impl PreparedRegistry {
         let cluster =
             in_process_bootstrap(Handle::current(), move |name, port| connector.clone().open(name, port));
         let registry = Registry::new(self.settings, cluster, authenticator.clone());
+        registry.note_highest_id();
         let banner_line = match listener.serve(&registry, &authenticator).await {
             Ok(banner_line) => banner_line,
             Err(_) if is_default => return off(default_port_in_use_message()),

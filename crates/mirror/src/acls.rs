@@ -174,11 +174,11 @@ fn key_for(acl: &Acl, cluster: &str, prefix: &str) -> String {
 
 async fn read_recorded(target: &Admin) -> Result<BTreeSet<String>, Error> {
     let mut keys = BTreeSet::new();
-    let mut apply = |key: &[u8], value: Option<&[u8]>| {
+    let apply = |key: &[u8], value: Option<&[u8]>| {
         let key = String::from_utf8_lossy(key).into_owned();
         _ = if value.is_some() { keys.insert(key) } else { keys.remove(&key) };
     };
-    own_topics::read(target, TOPIC, &mut apply).await?;
+    own_topics::read(target, TOPIC, apply).await?;
     Ok(keys)
 }
 

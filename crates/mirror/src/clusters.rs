@@ -4,12 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::UNIX_EPOCH;
 
-use klamm_client::admin::ConfigKind;
+use klamm_client::admin::{ConfigKind, ConfigResource};
 use klamm_client::wire::{RawFetch, RawFetchLimits};
 use klamm_client::{Admin, Bootstrap, Error, Position, TopicPartition};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::Uuid;
-use klamm_protocol::topics::SCHEMAS_TOPIC;
+use klamm_protocol::mirror_link::NOTES_SETTING;
+use klamm_protocol::predecessor::SchemaOrigin;
+use klamm_protocol::topics::{HIGHEST_SCHEMA_SETTING, SCHEMAS_TOPIC};
 use klamm_util::ordered::{CollectOrdered, singleton};
 use tokio::sync::Mutex;
 
@@ -45,13 +47,14 @@ pub(crate) struct Sides<T> {
 
 /// How the schema registries of the two clusters compare.
 pub(crate) enum Registries {
-    /// The target has no schemas.
-    Vacant,
     /// No ID has two schemas so far.
-    Agree,
+    Agree {
+        source: Option<SchemaOrigin>,
+        is_target_empty: bool,
+    },
     Conflict(String),
-    /// The user may not read one of them.
-    Hidden(String),
+    /// One of them cannot be read.
+    Unknown(String),
 }
 
 /// The offsets between which a partition has records.
@@ -81,27 +84,24 @@ impl Clusters {
     pub(crate) async fn compare_schemas(&self) -> Result<Registries, Error> {
         let mut schemas = self.schemas.lock().await;
         let mut denial = None;
+        let mut is_any_empty = false;
         let Sides { source, target } = &mut *schemas;
-        let sides = [
-            (&self.admins.target, target, Registries::Vacant),
-            (&self.admins.source, source, Registries::Agree),
-        ];
-        for (admin, ids, if_empty) in sides {
+        for (admin, ids) in [(&self.admins.target, target), (&self.admins.source, source)] {
             match read_schemas(admin, SCHEMAS_TOPIC, ids).await {
                 Err(error) if has_code(&error, ErrorCode::TopicAuthorizationFailed) => denial = Some(error),
-                Err(error) => return Err(error),
-                Ok(_) if ids.is_empty() => return Ok(if_empty),
-                Ok(_) => {}
+                read => is_any_empty |= read?.is_none() || ids.is_empty(),
             }
         }
-        if let Some(error) = denial {
-            return Ok(Registries::Hidden(format!(
+        if let Some(error) = denial.filter(|_| !is_any_empty) {
+            return Ok(Registries::Unknown(format!(
                 "the schema IDs cannot be compared; allow Read on {SCHEMAS_TOPIC} in both clusters, or add --no-schema-check: {error}"
             )));
         }
 
         let Some(conflict) = schemas.source.conflict_with(&schemas.target) else {
-            return Ok(Registries::Agree);
+            let registry = schemas.source.topic_id.as_deref().map(|id| Uuid::parse(id).unwrap_or(Uuid::ZERO));
+            let source = registry.and_then(|registry| schemas.source.origin(registry));
+            return Ok(Registries::Agree { source, is_target_empty: schemas.target.is_empty() });
         };
         // A repair may remove the conflict by truncating the topic.
         *schemas = Sides::default();
@@ -163,6 +163,9 @@ pub(crate) async fn bounds(
 pub async fn read_schemas(admin: &Admin, topic: &str, ids: &mut SchemaIds) -> Result<Option<String>, Error> {
     let topic_id = match admin.describe_topics([topic]).await?.one() {
         Err(error) if has_code(&error, ErrorCode::UnknownTopicOrPartition) => None,
+        Ok(described) if described.partitions.iter().any(|partition| partition.leader.is_none()) => {
+            return Err(Error::Invalid(format!("{topic} has no leader")));
+        }
         described => Some(described?.id),
     };
     if ids.topic_id != topic_id {
@@ -177,6 +180,25 @@ pub async fn read_schemas(admin: &Admin, topic: &str, ids: &mut SchemaIds) -> Re
         }
     }
     Ok(topic_id)
+}
+
+/// Returns whether a cluster's records may have the IDs of other registries than the one whose topic has the ID `registry`.
+/// What the user may not describe does not count.
+///
+/// # Errors
+/// Fails if the cluster cannot be reached.
+pub async fn has_other_schema_ids(admin: &Admin, registry: Uuid) -> Result<bool, Error> {
+    let topics =
+        admin.list_topics().await?.into_keys().map(|name| ConfigResource::new(ConfigKind::Topic, name));
+    let resources = topics.chain([ConfigResource::new(ConfigKind::Broker, "")]).collect();
+    let described =
+        admin.describe_config_keys(resources, &[NOTES_SETTING, HIGHEST_SCHEMA_SETTING]).await?.successes();
+
+    let values = described.values().flat_map(BTreeMap::values).filter_map(|entry| entry.value.as_deref());
+    let mut origins = values.flat_map(|value| value.split(',')).filter_map(|item| {
+        SchemaOrigin::from_note(item).or_else(|| Some(SchemaOrigin::from_setting(item)?.1))
+    });
+    Ok(origins.any(|origin| origin.registry != registry && origin.highest_id > 0))
 }
 
 /// Fetches at least one batch.

@@ -7,14 +7,15 @@ use klamm_client::admin::{Broker, ConfigKind, ConfigResource, PartitionDescripti
 use klamm_client::{Admin, Error, TopicPartition};
 use klamm_protocol::ids::Uuid;
 use klamm_protocol::mirror_link::{LinkState, MIRROR_SETTINGS, MirrorLink, NOTES_SETTING};
-use klamm_protocol::predecessor::{Lineage, Provenance};
+use klamm_protocol::predecessor::{Lineage, Provenance, SchemaOrigin};
 use klamm_protocol::schedule::{ENABLE_SETTING, MARKER_SETTING, schedule_topic_of};
 use klamm_protocol::topics::SCHEMAS_TOPIC;
 use klamm_util::ordered::CollectOrdered;
 
-use crate::clusters::{Clusters, Registries, Sides, now_ms};
+use crate::clusters::{Clusters, Registries, Sides, has_other_schema_ids, now_ms};
 use crate::findings::{Finding, Kind};
 use crate::notes::Note;
+use crate::schemas::OTHER_IDS;
 use crate::settings::{Configs, is_own};
 
 /// A topic of either cluster.
@@ -82,6 +83,8 @@ pub(crate) struct Layout {
     pub brokers: Sides<Vec<Broker>>,
     /// Whether the target's registry has schemas that are not being copied, so that any new one of the source may conflict.
     pub has_own_schemas: bool,
+    /// The source's registry, if its topic is not being copied. The target's registry must not assign its IDs.
+    pub absent_schemas: Option<SchemaOrigin>,
 }
 
 impl Topic {
@@ -166,6 +169,21 @@ impl Topic {
     #[must_use]
     pub fn has_unsettled_transactions(&self) -> bool {
         self.notes.contains(&Note::Transactions) && self.state() != Some(LinkState::Promoted)
+    }
+
+    /// Returns the time of the point to which a failover has begun to roll the topic back.
+    pub(crate) fn rolled_back_to(&self) -> Option<i64> {
+        self.notes
+            .iter()
+            .find_map(|note| if let Note::RolledBack(at_ms) = note { Some(*at_ms) } else { None })
+    }
+
+    /// Returns whether it is the topic with this ID, or was copied from it.
+    #[must_use]
+    pub fn descends_from(&self, id: Uuid) -> bool {
+        self.id == id
+            || self.restored_from.find(id).is_some()
+            || self.link.as_ref().is_some_and(|link| link.source_topic == id)
     }
 
     /// Returns the offset up to which a partition was equal to its source when it entered the link's state.
@@ -274,6 +292,9 @@ impl Pair {
         let stopped = |message: &str| Some(Kind::Stopped.about(&self.source.name, message));
         match self.relation {
             Relation::Linked(LinkState::Promoted) => None,
+            Relation::Linked(LinkState::Rewinding) if self.target.rolled_back_to().is_some() => {
+                stopped("`klamm mirror failover` has not completed; if it was interrupted, run it again")
+            }
             Relation::Linked(LinkState::Rewinding) => stopped(
                 "`klamm mirror reverse` or `repair` has not completed; if it was interrupted, run it again",
             ),
@@ -400,16 +421,15 @@ impl Layout {
 
     /// Takes out the topics whose records the target's registry would decode with other schemas.
     async fn hold_back_schema_conflicts(&mut self, clusters: &Clusters) -> Result<(), Error> {
-        let (problem, stops_copies) = match clusters.compare_schemas().await? {
-            Registries::Vacant => return Ok(()),
-            Registries::Agree => {
-                let has_copy = self.mirroring().any(|pair| pair.target.name == SCHEMAS_TOPIC);
-                self.has_own_schemas = !has_copy;
-                return Ok(());
+        let unreadable =
+            |error| Registries::Unknown(format!("the schema IDs cannot be compared yet: {error}"));
+        let (problem, stops_copies) = match clusters.compare_schemas().await.unwrap_or_else(unreadable) {
+            Registries::Agree { source, is_target_empty } => {
+                return self.place_schemas(clusters, source, is_target_empty).await;
             }
             Registries::Conflict(conflict) => (conflict, true),
-            // A standby must not fall behind because the mirror was upgraded before its ACLs.
-            Registries::Hidden(denial) => (denial, false),
+            // A standby must not fall behind for lack of one partition or ACL.
+            Registries::Unknown(denial) => (denial, false),
         };
 
         self.has_own_schemas = stops_copies && self.mirroring().all(|pair| pair.target.name != SCHEMAS_TOPIC);
@@ -420,6 +440,32 @@ impl Layout {
                 || !stops_copies && pair.relation != Relation::Unlinked
         });
         self.unreadable.push(Kind::Stopped.about("the mirror", problem));
+        Ok(())
+    }
+
+    /// Finds out whether the source's schemas come along, and keeps them from a target whose records have other IDs.
+    async fn place_schemas(
+        &mut self,
+        clusters: &Clusters,
+        source: Option<SchemaOrigin>,
+        is_target_empty: bool,
+    ) -> Result<(), Error> {
+        if self.mirroring().any(|pair| pair.target.name == SCHEMAS_TOPIC) {
+            return Ok(());
+        }
+        self.has_own_schemas = !is_target_empty;
+        self.absent_schemas = source;
+
+        let Some(origin) = source.filter(|_| is_target_empty) else { return Ok(()) };
+        if clusters.selection.prefix.is_empty() && clusters.selection.has_topic(SCHEMAS_TOPIC) {
+            if has_other_schema_ids(&clusters.admins.target, origin.registry).await? {
+                self.only_on_source.retain(|topic| topic.name != SCHEMAS_TOPIC);
+                self.pairs.retain(|pair| pair.source.name != SCHEMAS_TOPIC);
+                self.unreadable.push(Kind::Stopped.about(SCHEMAS_TOPIC, OTHER_IDS));
+            } else {
+                self.absent_schemas = None;
+            }
+        }
         Ok(())
     }
 

@@ -5,7 +5,7 @@
 use std::fmt;
 
 use klamm_protocol::mirror_link::{SETTLED_PREFIX, TRANSACTIONS_NOTE};
-use klamm_protocol::predecessor::COMPLETE_NOTE;
+use klamm_protocol::predecessor::{COMPLETE_NOTE, SchemaOrigin};
 
 /// The settings that make the target delete records by itself.
 pub const RETENTION_KEYS: [&str; 3] = ["cleanup.policy", "retention.bytes", "retention.ms"];
@@ -34,6 +34,8 @@ pub enum Note {
     Own(String),
     /// The copy had reached the end of an idle source when it was promoted.
     Complete,
+    /// The records may have the schema IDs of a registry that has not been copied.
+    Schemas(SchemaOrigin),
     /// The copy has records of transactions.
     Transactions,
     /// A failover removes nothing before these offsets, so the brokers may compact the partitions up to there.
@@ -52,6 +54,9 @@ impl Note {
             return Some(Self::Own(key.to_owned()));
         }
 
+        if let Some(origin) = SchemaOrigin::from_note(text) {
+            return Some(Self::Schemas(origin));
+        }
         if let Some(offsets) = text.strip_prefix(SETTLED_PREFIX) {
             return offsets
                 .split(':')
@@ -105,6 +110,7 @@ impl fmt::Display for Note {
             Self::WrongKeys { partition, count } => write!(f, "keys:{partition}:{count}"),
             Self::Diverged { partition } => write!(f, "diverged:{partition}"),
             Self::Complete => write!(f, "{COMPLETE_NOTE}"),
+            Self::Schemas(origin) => write!(f, "{}", origin.to_note()),
             Self::Transactions => write!(f, "{TRANSACTIONS_NOTE}"),
             Self::Settled(offsets) => {
                 write!(f, "{SETTLED_PREFIX}{}", Vec::from_iter(offsets.iter().map(i64::to_string)).join(":"))

@@ -17,7 +17,7 @@ const NEW_TOPIC_WAIT: Duration = Duration::from_secs(5);
 pub(crate) async fn read(
     target: &Admin,
     topic: &str,
-    visit: &mut dyn FnMut(&[u8], Option<&[u8]>),
+    mut visit: impl FnMut(&[u8], Option<&[u8]>),
 ) -> Result<(), Error> {
     let partition = TopicPartition::new(topic, 0);
     let end = match target.offsets([partition.clone()], Position::End).await?.one() {

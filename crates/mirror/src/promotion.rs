@@ -19,7 +19,7 @@ use crate::layout::Topic;
 use crate::links::{adding, in_state, set_link, wait_for_leaders};
 use crate::notes::Note;
 use crate::options::NameFilter;
-use crate::rollback::{PartialTransactions, Rollback, pinned_ms};
+use crate::rollback::{PartialTransactions, Rollback};
 use crate::topics::explain;
 
 /// The copies on a target.
@@ -117,7 +117,7 @@ impl Standby {
                 )),
                 _ => None,
             }));
-            if topic.state() == Some(LinkState::Rewinding) && pinned_ms(topic).is_none() {
+            if topic.state() == Some(LinkState::Rewinding) && topic.rolled_back_to().is_none() {
                 findings.push(Kind::Gaps.about(
                     &topic.name,
                     "its truncation was interrupted, which can leave hanging transactions",
@@ -226,7 +226,7 @@ impl Standby {
     /// Leaves an interrupted rollback as it is.
     async fn stop(&mut self) -> Vec<Finding> {
         let stopped = |topic: &Topic, link: &MirrorLink| {
-            (!link.state.is_fenced() && pinned_ms(topic).is_none())
+            (!link.state.is_fenced() && topic.rolled_back_to().is_none())
                 .then(|| in_state(link, LinkState::Stopped, link.offsets.clone()))
         };
         self.change_links(&[], stopped).await

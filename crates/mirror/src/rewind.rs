@@ -398,7 +398,9 @@ impl TopicPlan {
         let Pair { source, target, relation } = &*self.pair;
         let is_copied_again = self.cuts.iter().any(|cut| cut.record_count.is_none());
         let mut notes = target.notes.clone();
-        notes.retain(|note| matches!(note, Note::Own(_) | Note::Skipped { .. } | Note::Transactions));
+        notes.retain(|note| {
+            matches!(note, Note::Own(_) | Note::Skipped { .. } | Note::Transactions | Note::Schemas(_))
+        });
         notes.extend((!is_copied_again).then_some(Note::Begun));
         // Compaction may have removed values because of records that are now truncated.
         let is_suspect = self.truncated().next().is_some()

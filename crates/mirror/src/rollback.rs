@@ -13,13 +13,13 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use klamm_client::wire::{MirroredDeletion, RawFetch};
-use klamm_client::{Admin, Error, TopicPartition};
+use klamm_client::{Admin, Error, Offsets, TopicPartition};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::mirror_link::{LinkState, MirrorLink};
 use klamm_protocol::records::{BatchBuilder, MIRRORED_BATCHES_MAX, Scratch};
@@ -92,43 +92,56 @@ impl Rollback {
                 || beats(topic).iter().any(|heartbeat| heartbeat.has_transactions)
         };
         let due = Vec::from_iter(topics.iter().filter(|topic| {
-            pinned_ms(topic).is_some() || choice != PartialTransactions::Keep && has_transactions(topic)
+            topic.rolled_back_to().is_some() || choice != PartialTransactions::Keep && has_transactions(topic)
         }));
         if due.is_empty() {
             return Ok(Self::default());
         }
 
-        let pinned = Vec::from_iter(topics.iter().filter_map(|topic| pinned_ms(topic)));
+        let pinned = Vec::from_iter(topics.iter().filter_map(|topic| topic.rolled_back_to()));
         let mut rollback = Self { points: Point::read(target, &pinned).await?, ..Self::default() };
         for topic in &topics {
-            let is_suitable = |point: &Point| match (point.topics.get(&topic.name), pinned_ms(topic)) {
-                (Some(_), Some(at_ms)) => point.at_ms == at_ms,
-                (found, _) => found.is_some_and(|found| found.epoch == topic.epoch()),
+            let is_suitable = |point: &Point| match topic.rolled_back_to() {
+                Some(at_ms) => point.at_ms == at_ms,
+                None => point.covers(topic),
             };
             let suitable = rollback.points.iter().enumerate().filter(|(_, point)| is_suitable(point));
-            let best = suitable.max_by_key(|(_, point)| pinned.contains(&point.at_ms));
+            let best = suitable.max_by_key(|(_, point)| {
+                (pinned.contains(&point.at_ms), point.topics.contains_key(&topic.name), point.at_ms)
+            });
             rollback.point_indexes.extend(best.map(|(index, _)| (topic.name.clone(), index)));
         }
 
+        // An outdated point's groups may need input that the source has deleted since, also in topics without transactions.
+        for topic in topics.iter().filter(|_| pinned.is_empty()) {
+            let point = rollback.point_indexes.get(&topic.name).map(|index| &rollback.points[*index]);
+            if let Some(point) = point.filter(|point| point.is_outdated) {
+                check_input(target, topic, point).await?;
+            }
+        }
+
         for topic in due {
-            let is_begun = pinned_ms(topic).is_some();
+            let is_begun = topic.rolled_back_to().is_some();
             let complete_at_ms = beats(topic).iter().filter_map(|heartbeat| heartbeat.complete_at_ms).max();
             let checks_age = choice == PartialTransactions::DropIfRecent && pinned.is_empty();
-            rollback.add(target, topic, complete_at_ms.filter(|_| checks_age)).await.map_err(|cause| {
-                let advice = if is_begun {
-                    "its rollback has begun, so run the command again when that is fixed"
-                } else {
-                    "to promote the copies as they are, add --partial-transactions keep"
-                };
-                Error::Invalid(format!(
-                    "{} may have only a part of some transactions, and {cause}; {advice}",
-                    topic.name
-                ))
-            })?;
+            rollback.add(target, topic, checks_age.then_some(complete_at_ms.unwrap_or(0))).await.map_err(
+                |cause| {
+                    let advice = if is_begun {
+                        "its rollback has begun, so run the command again when that is fixed"
+                    } else {
+                        "to promote the copies as they are, add --partial-transactions keep"
+                    };
+                    Error::Invalid(format!(
+                        "{} may have only a part of some transactions, and {cause}; {advice}",
+                        topic.name
+                    ))
+                },
+            )?;
         }
         Ok(rollback)
     }
 
+    /// With `complete_at_ms`, this refuses a point that is much older.
     async fn add(
         &mut self,
         target: &Admin,
@@ -139,30 +152,24 @@ impl Rollback {
             .point_indexes
             .get(&topic.name)
             .ok_or("the mirror has recorded no state in which all are whole")?;
-        let Point { at_ms, topics, .. } = &self.points[*index];
+        let whole @ Point { at_ms, is_outdated, .. } = &self.points[*index];
         if let Some(leaderless) = topic.partitions.iter().find(|partition| partition.leader.is_none()) {
             return Err(format!("its partition {} has no leader", leaderless.partition));
         }
 
         for (name, log) in bounds(target, names(topic).collect()).await {
             let log = log.map_err(|error| format!("{name} cannot be read: {error}"))?;
-            let point =
-                topics[&topic.name].partitions.get(name.partition as usize).cloned().unwrap_or_default();
-            let is_compacted_past = |note: &Note| matches!(note, Note::Settled(offsets) if offsets.get(name.partition as usize) > Some(&point.first_removed()));
-            if pinned_ms(topic).is_none()
-                && (log.end < point.end || topic.notes.iter().any(is_compacted_past))
-            {
+            let point = whole.partition(&name);
+            if topic.rolled_back_to().is_none() && !has_state(topic, whole, &name, log) {
                 return Err(format!("{name} no longer has the last state in which all were whole"));
             }
 
             let partition = PartitionRollback { at_ms: *at_ms, point, log };
             let age_ms = complete_at_ms.map_or(0, |complete_at_ms| complete_at_ms - at_ms);
-            if age_ms > AGE_MS_MAX && partition.is_needed() {
-                return Err(format!(
-                    "the last state in which all were whole is {} s older than the copy; --partial-transactions drop removes \
-                     the later records",
-                    age_ms / 1_000
-                ));
+            if complete_at_ms.is_some() && (*is_outdated || age_ms > AGE_MS_MAX) && partition.is_needed() {
+                return Err("the last state in which all were whole is over a minute older than the copy; \
+                    --partial-transactions drop removes the later records"
+                    .to_owned());
             }
             self.partitions.insert(name, partition);
         }
@@ -174,7 +181,7 @@ impl Rollback {
         let mut saved = Saved::new();
         if topics
             .iter()
-            .any(|topic| topic.state() == Some(LinkState::Rewinding) && pinned_ms(topic).is_some())
+            .any(|topic| topic.state() == Some(LinkState::Rewinding) && topic.rolled_back_to().is_some())
         {
             self.read_saved(target, &mut saved).await?;
         }
@@ -183,7 +190,7 @@ impl Rollback {
             let partitions =
                 Vec::from_iter(names(topic).filter_map(|name| self.partitions.get_key_value(&name)));
             let is_rewinding = topic.state() == Some(LinkState::Rewinding);
-            if partitions.is_empty() || pinned_ms(topic).is_some() && !is_rewinding {
+            if partitions.is_empty() || topic.rolled_back_to().is_some() && !is_rewinding {
                 continue;
             }
 
@@ -243,7 +250,7 @@ impl Rollback {
 
     /// A partition counts only if all its parts are there.
     async fn read_saved(&self, target: &Admin, saved: &mut Saved) -> Result<(), Error> {
-        let mut add = |key: &[u8], value: Option<&[u8]>| {
+        let add = |key: &[u8], value: Option<&[u8]>| {
             let Ok((at_ms, topic, index, end)) = serde_json::from_slice::<(i64, String, i32, i64)>(key)
             else {
                 return;
@@ -253,7 +260,7 @@ impl Rollback {
                 saved.entry(name).or_default().insert(end, Bytes::copy_from_slice(value.unwrap_or_default()));
             }
         };
-        own_topics::read(target, SAVED_TOPIC, &mut add).await?;
+        own_topics::read(target, SAVED_TOPIC, add).await?;
         saved.retain(|name, parts| parts.contains_key(&self.partitions[name].end()));
         Ok(())
     }
@@ -267,9 +274,14 @@ impl Rollback {
 
         let existing = Snapshot::read(target, "target", &|_| true).await?;
         for (index, point) in self.points.iter().enumerate() {
-            for id in point.groups.keys() {
+            let ids: BTreeSet<_> = point.groups.keys().chain(existing.groups.keys()).collect_ordered();
+            for id in ids {
                 let group = existing.groups.get(id).cloned().unwrap_or_default();
-                let mut offsets = point.offsets_of(id);
+                // The mirror has gone past an outdated point, so a position that it lacks may be that of removed output.
+                let later = group.offsets.keys().filter(|_| point.is_outdated && !group.is_share);
+                let mut offsets: Offsets =
+                    later.map(|name| (name.clone(), point.partition(name).start.into())).collect_ordered();
+                offsets.extend(point.offsets_of(id));
                 offsets.retain(|name, offset| {
                     self.point_indexes.get(&*name.topic) == Some(&index)
                         && group.offsets.get(name) != Some(offset)
@@ -300,20 +312,20 @@ impl PartitionRollback {
         self.removed_count() > 0 || self.log.end < self.end()
     }
 
-    /// At least one batch is appended again if possible, because its acknowledgement shows that the followers have truncated too.
-    fn first_rewritten(&self) -> i64 {
-        self.point.first_removed().min(self.end() - 1).max(self.log.start)
-    }
-
     async fn save(&self, target: &Admin, name: &TopicPartition) -> Result<BTreeMap<i64, Bytes>, Error> {
         let mut parts = BTreeMap::new();
-        let mut next = self.first_rewritten();
+        // The last batch is appended again in any case, because its acknowledgement shows that the followers have truncated too.
+        let mut next = self.point.first_removed().min(self.end() - 1).max(self.log.start);
         while !parts.contains_key(&self.end()) {
             let mut kept = Vec::new();
             if next < self.end() {
                 for batch in batches(&fetch(target, name, next, false).await?.bytes) {
                     next = batch.header.next_offset().0;
-                    if next <= self.end() && !self.point.uncommitted.contains(&batch) {
+                    // A batch with a producer is from the time when this cluster was the source, and must stay as it is.
+                    if next <= self.end()
+                        && !batch.header.has_producer_id()
+                        && !self.point.uncommitted.contains(&batch)
+                    {
                         kept.extend_from_slice(batch.bytes);
                     }
                 }
@@ -353,7 +365,10 @@ impl PartitionRollback {
         link: &MirrorLink,
         parts: &BTreeMap<i64, Bytes>,
     ) -> Result<(), Error> {
-        let removal = singleton((name.clone(), (link.epoch, MirroredDeletion::From(self.first_rewritten()))));
+        let first_saved =
+            parts.values().find_map(|bytes| Some(batches(bytes).next()?.header.last_offset().0));
+        let first = self.point.first_removed().max(self.log.start).min(first_saved.unwrap_or(i64::MAX));
+        let removal = singleton((name.clone(), (link.epoch, MirroredDeletion::From(first))));
         let end = target.delete_mirrored(removal).await?.one()?;
 
         let mut scratch = Scratch::new();
@@ -382,11 +397,31 @@ impl PartitionRollback {
     }
 }
 
-fn names(topic: &Topic) -> impl Iterator<Item = TopicPartition> {
-    topic.partitions.iter().map(|partition| TopicPartition::new(&topic.name, partition.partition))
+/// Returns whether a partition still has the records of a point, and compaction has not replaced any with later ones.
+fn has_state(topic: &Topic, point: &Point, name: &TopicPartition, log: Bounds) -> bool {
+    let point = point.partition(name);
+    let mut settled = topic.notes.iter().filter_map(|note| match note {
+        Note::Settled(offsets) => offsets.get(name.partition as usize),
+        _ => None,
+    });
+    log.end >= point.end && settled.all(|offset| *offset <= point.first_removed())
 }
 
-/// Returns the time of the point to which a rollback of the topic has begun.
-pub(crate) fn pinned_ms(topic: &Topic) -> Option<i64> {
-    topic.notes.iter().find_map(|note| if let Note::RolledBack(at_ms) = note { Some(*at_ms) } else { None })
+/// Fails if a topic has lost records that a group would have to read again after a rollback.
+async fn check_input(target: &Admin, topic: &Topic, point: &Point) -> Result<(), Error> {
+    let positions = Vec::from_iter(point.groups.keys().map(|id| point.offsets_of(id)));
+    for (name, log) in bounds(target, names(topic).collect()).await {
+        let needed = positions.iter().filter_map(|offsets| Some(offsets.get(&name)?.offset)).min();
+        if needed.unwrap_or(0).max(point.partition(&name).start) < log?.start {
+            return Err(Error::Invalid(format!(
+                "{name} has deleted records since the last state in which all transactions were whole, so they could not be \
+                 processed again; to promote the copies as they are, add --partial-transactions keep"
+            )));
+        }
+    }
+    Ok(())
+}
+
+fn names(topic: &Topic) -> impl Iterator<Item = TopicPartition> {
+    topic.partitions.iter().map(|partition| TopicPartition::new(&topic.name, partition.partition))
 }

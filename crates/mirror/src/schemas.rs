@@ -5,6 +5,8 @@
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
+use klamm_protocol::ids::Uuid;
+use klamm_protocol::predecessor::SchemaOrigin;
 use klamm_protocol::records::{RecordIter, Scratch};
 use serde::Deserialize;
 use serde_json::Value;
@@ -14,6 +16,10 @@ use crate::batches::{batches, body_of};
 /// What a message about a conflict advises.
 pub const CONFLICT_ADVICE: &str = "use a cluster whose registry is empty, or add --no-schema-check if these records have no \
     schemas or their consumers use another registry";
+
+/// Why a registry's topic is not copied to a cluster that [has other IDs](crate::clusters::has_other_schema_ids).
+pub const OTHER_IDS: &str = "the target has records with the IDs of another registry, or of one that it has lost, and would \
+    decode them with these schemas; leave the topic out with --exclude-topics, or add --no-schema-check if it no longer has any";
 
 /// The schemas in a registry's topic. Deleted ones count too, because records may still have their IDs.
 #[derive(Debug, Default)]
@@ -44,6 +50,13 @@ impl SchemaIds {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.end == 0
+    }
+
+    /// Returns what a topic that comes without these schemas must note, given the ID of their topic.
+    #[must_use]
+    pub fn origin(&self, registry: Uuid) -> Option<SchemaOrigin> {
+        let highest_id = self.schemas.keys().map(|(_, id)| *id).max()?;
+        Some(SchemaOrigin { registry, highest_id: highest_id.try_into().unwrap_or(i32::MAX) })
     }
 
     /// Takes in the next batches of the topic.

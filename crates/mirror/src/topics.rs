@@ -66,7 +66,12 @@ pub(crate) async fn update(clusters: &Clusters, layout: &Layout, options: &Optio
                 let pause = [(ENABLE_SETTING.to_owned(), ConfigChange::Delete)];
                 alter(&clusters.admins.target, &pair.target, pause.into()).await
             }
-            _ if pair.is_mirroring() => follow(&clusters.admins.target, pair, options, &mut update).await,
+            _ if pair.is_mirroring() => {
+                match note_schemas(&clusters.admins.target, &pair.target, layout).await {
+                    Ok(()) => follow(&clusters.admins.target, pair, options, &mut update).await,
+                    failed => failed,
+                }
+            }
             _ => Ok(()),
         };
         update.findings.extend(result.err().map(|error| Kind::Waiting.about(&pair.source.name, error)));
@@ -186,6 +191,21 @@ async fn skipped_records(source: &Admin, topic: &Topic, options: &Options) -> Re
         (end > 0).then_some(Note::Skipped { partition: name.partition, end })
     });
     Ok(notes.collect())
+}
+
+/// Tells the target's registry which IDs the copy's records may have.
+async fn note_schemas(target: &Admin, copy: &Topic, layout: &Layout) -> Result<(), Error> {
+    let Some(origin) = layout.absent_schemas else { return Ok(()) };
+    let noted = copy
+        .notes
+        .iter()
+        .filter(|note| matches!(note, Note::Schemas(noted) if noted.registry == origin.registry));
+    let noted = Vec::from_iter(noted.cloned());
+    if noted.last() < Some(&Note::Schemas(origin)) {
+        alter(target, copy, adding(&[Note::Schemas(origin)])).await?;
+        alter(target, copy, removing(&noted)).await?;
+    }
+    Ok(())
 }
 
 async fn follow(target: &Admin, pair: &Pair, options: &Options, update: &mut Update) -> Result<(), Error> {

@@ -10,6 +10,10 @@ use crate::mirror_link::{LINK_SETTING, LinkState, MirrorLink, NOTES_SETTING};
 pub const COMPLETE_NOTE: &str = "complete";
 /// The note of a restored topic has the form `restored:TOPIC_ID:END:END…`.
 const RESTORED_PREFIX: &str = "restored:";
+/// The note of a topic whose schemas are in another cluster's registry has the form `schemas:TOPIC_ID:HIGHEST_ID`.
+const SCHEMAS_PREFIX: &str = "schemas:";
+/// Such a note rounds the ID up to a multiple of this, so that it seldom changes.
+const SCHEMA_ID_STEP: i32 = 1_000;
 const SETTING_BYTES_MAX: usize = i16::MAX as usize;
 
 /// The topic whose records another one has at the same offsets.
@@ -25,6 +29,15 @@ pub struct Predecessor {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Lineage(pub Vec<Predecessor>);
 
+/// The schema registry whose IDs some records may have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SchemaOrigin {
+    /// The ID of the registry's topic.
+    pub registry: Uuid,
+    /// No schema ID is higher.
+    pub highest_id: i32,
+}
+
 /// What a topic's settings say about where its records came from.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Provenance {
@@ -34,6 +47,41 @@ pub struct Provenance {
     pub restored_from: Lineage,
     /// Whether `klamm mirror finish` has promoted the topic.
     pub is_complete: bool,
+    /// The registries that did not come along with it.
+    pub schemas: Vec<SchemaOrigin>,
+}
+
+impl SchemaOrigin {
+    /// Reads a topic's note.
+    #[must_use]
+    pub fn from_note(note: &str) -> Option<Self> {
+        Self::parse(note.strip_prefix(SCHEMAS_PREFIX)?)
+    }
+
+    /// Returns the note for a topic.
+    #[must_use]
+    pub fn to_note(self) -> String {
+        let highest_id = self.highest_id.saturating_add(SCHEMA_ID_STEP - 1) / SCHEMA_ID_STEP * SCHEMA_ID_STEP;
+        format!("{SCHEMAS_PREFIX}{}:{}", self.registry, highest_id.max(self.highest_id))
+    }
+
+    /// Reads the [cluster's setting](crate::topics::HIGHEST_SCHEMA_SETTING), and also returns the name of the registry's topic.
+    #[must_use]
+    pub fn from_setting(value: &str) -> Option<(&str, Self)> {
+        let (topic, rest) = value.split_once(':')?;
+        Some((topic, Self::parse(rest)?))
+    }
+
+    /// Returns the value of that setting.
+    #[must_use]
+    pub fn to_setting(self, topic: &str) -> String {
+        format!("{topic}:{}:{}", self.registry, self.highest_id)
+    }
+
+    fn parse(text: &str) -> Option<Self> {
+        let (registry, highest_id) = text.split_once(':')?;
+        Some(Self { registry: Uuid::parse(registry).ok()?, highest_id: highest_id.parse().ok()? })
+    }
 }
 
 impl Predecessor {
@@ -90,7 +138,15 @@ impl Lineage {
     /// Returns the list of notes, without the oldest ones that do not fit in a setting.
     #[must_use]
     pub fn to_notes(&self) -> String {
-        let mut notes = Vec::from_iter(self.0.iter().map(Predecessor::to_note)).join(",");
+        self.to_notes_with(None)
+    }
+
+    /// Like [`Lineage::to_notes`], for a topic that has come without its `schemas`.
+    #[must_use]
+    pub fn to_notes_with(&self, schemas: Option<SchemaOrigin>) -> String {
+        let mut notes = Vec::from_iter(self.0.iter().map(Predecessor::to_note));
+        notes.extend(schemas.map(SchemaOrigin::to_note));
+        let mut notes = notes.join(",");
         while notes.len() > SETTING_BYTES_MAX {
             notes.truncate(notes.rfind(',').unwrap_or(0));
         }
@@ -107,6 +163,7 @@ impl Provenance {
             link: setting(LINK_SETTING).and_then(MirrorLink::parse),
             restored_from: Lineage::parse(notes),
             is_complete: notes.split(',').any(|note| note == COMPLETE_NOTE),
+            schemas: notes.split(',').filter_map(SchemaOrigin::from_note).collect(),
         }
     }
 
@@ -130,6 +187,14 @@ impl Provenance {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_note_never_has_a_lower_schema_id_than_the_registry() {
+        let (topic, origin) = SchemaOrigin::from_setting("_schemas:AAAAAAAAAAAAAAAAAAAAAQ:1001").unwrap();
+        assert_eq!((topic, &*origin.to_note()), ("_schemas", "schemas:AAAAAAAAAAAAAAAAAAAAAQ:2000"));
+        let last = SchemaOrigin { highest_id: i32::MAX, ..origin };
+        assert_eq!(SchemaOrigin::from_note(&last.to_note()), Some(last));
+    }
 
     #[test]
     fn a_second_restore_shares_with_the_original_only_what_both_have_kept() {

@@ -22,7 +22,7 @@ pub const REMOTE_LOG_METADATA_RETENTION: [(&str, &str); 3] =
 pub const RESTORE_FROM_SETTING: &str = "klamm.remote.restore.from";
 /// Says whether an operator has set the cluster's default `min.insync.replicas`. It is described only on request.
 pub const MIN_INSYNC_CHOSEN_SETTING: &str = "klamm.min.insync.replicas.chosen";
-/// The setting of all brokers in which the schema registry repeats its highest ID, as `TOPIC:ID`.
+/// The setting of all brokers in which the schema registry repeats its highest ID, as `TOPIC:TOPIC_ID:ID`.
 pub const HIGHEST_SCHEMA_SETTING: &str = "klamm.schemas.highest.id";
 
 /// The longest topic name. Kafka's limit keeps the name of a partition's directory within 255 bytes.

@@ -88,6 +88,16 @@ impl Registry {
         Self(Arc::new(Server::new(topic, authenticator, settings.has_authorizer)))
     }
 
+    /// Makes sure in the background that the cluster's metadata has the highest ID, even if no schema is registered any more.
+    pub fn note_highest_id(&self) {
+        let server = self.0.clone();
+        tokio::spawn(async move {
+            if let Err(error) = Box::pin(server.writer.note_first_id()).await {
+                tracing::debug!(%error, "cannot note the highest schema ID; the next change of the schemas does");
+            }
+        });
+    }
+
     /// Reads the topic immediately instead of at the first request. Logs what the topic contains, and warns
     /// if another registry is active.
     ///

@@ -77,6 +77,9 @@ pub struct TopicNote {
     /// The notes on the topics that it was restored from.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub restored_from: String,
+    /// The note on the cluster's schema registry, if that is Klamm's and has schemas.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub schemas: String,
 }
 
 /// Where a partition's log starts. A partition without this document starts at its first segment.

@@ -8,7 +8,7 @@ use klamm_protocol::ids::Uuid;
 use super::source::SourceTopic;
 use crate::error::BackupError;
 use crate::keys::{BackupId, Checkpoint};
-use crate::manifest::{Manifest, ManifestError, PartitionBackup};
+use crate::manifest::{Manifest, ManifestError, PartitionBackup, Wholeness};
 use crate::outline::Outline;
 use crate::repository::Repository;
 
@@ -35,6 +35,11 @@ impl Base {
             newest_readable(repository, later.map(|saved| (saved.key(), saved.run)).collect()).await?
         {
             manifest = progress;
+        }
+
+        if manifest.transactions == Wholeness::Unknown {
+            let partitions = manifest.topics.values_mut().flat_map(|topic| &mut topic.partitions);
+            partitions.for_each(|partition| partition.unknown_end = Some(partition.end));
         }
 
         let mut base = Self { manifest, backups, checkpoints, previous };

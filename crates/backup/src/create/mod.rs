@@ -145,6 +145,8 @@ impl Run<'_> {
             summary: Summary { id: self.id, cluster_id, ..Summary::default() },
             topics: earlier,
             is_full: options.is_full,
+            // A checkpoint must not look like one in format 1.
+            transactions: Wholeness::Doubtful("the run has not finished".to_owned()),
             schemas_topic: options.schemas_topic.clone(),
             other_topics,
             features,

@@ -155,6 +155,11 @@ fn before_time(manifest: &Manifest, topic: &SelectedTopic<'_>, until_ms: i64) ->
             "{name} has transactions, which --until would cut; to keep them whole, name an earlier --backup instead"
         );
         losses.push(Cause::PartialTransactions.of(None, text));
+    } else if backup.partitions.iter().any(|partition| partition.unknown_end > Some(partition.start)) {
+        let text = format!(
+            "an earlier release has copied the older records of {name}; if they have transactions, --until cuts those"
+        );
+        losses.push(Cause::Unasked.of(None, text));
     }
     losses
 }
@@ -197,8 +202,10 @@ pub(super) fn only_in_archive(
     } else {
         Cause::LeftOut
     };
+    let is_lossy = topic.has_transactions() || !holes_in(topic).is_empty();
+    let option = if is_lossy { " --accept-missing" } else { "" };
     let text = format!(
-        "{name} comes from the backup alone, because {obstacle}; `klamm remote restore {folder} --as NAME` gets the {count} \
+        "{name} comes from the backup alone, because {obstacle}; `klamm remote restore {folder} --as NAME{option}` gets the {count} \
          offsets that only the archive has"
     );
     (count > 0).then(|| cause.of(count, text))

@@ -81,7 +81,7 @@ proptest! {
             PartitionBackup { start: backup.start, end: backup.end, ..PartitionBackup::default() }
         });
         let backup = TopicBackup { id: Uuid(7).to_string(), partitions: backups.collect(), ..TopicBackup::default() };
-        let damaged = Vec::from_iter(partitions.iter().enumerate().filter_map(|(index, it)| Some((index, hole_at(it.damaged?)))));
+        let damaged = Vec::from_iter(partitions.iter().enumerate().filter_map(|(index, partition)| Some((index, hole_at(partition.damaged?)))));
         let topic = SelectedTopic {
             name: "t", original: "t", backup: &backup, stage: Stage::Absent, until_ms: None, archived_ends: &[], damaged: &damaged,
         };

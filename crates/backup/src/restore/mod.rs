@@ -25,6 +25,7 @@ use klamm_declaration::{ApplyError, Declaration};
 use klamm_mirror::parts::{Group, check_is_klamm, probe_leaders};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::mirror_link::LinkState;
+use klamm_protocol::predecessor::SchemaOrigin;
 use klamm_util::ordered::CollectOrdered;
 
 use self::adopted::Adopted;
@@ -64,6 +65,8 @@ pub struct Restore<'a> {
     declared: Declared,
     adopted: Adopted,
     damage: Damage,
+    /// The registry whose IDs the records have, if the target lacks its schemas.
+    absent_schemas: Option<SchemaOrigin>,
 }
 
 /// The result of a restore.
@@ -93,7 +96,8 @@ impl<'a> Restore<'a> {
         let admin = workers::connect(target).await?;
         job.retrying(async || Ok(check_is_klamm(&admin).await?)).await?;
 
-        let registry = job.retrying(async || Registry::read(&admin, manifest).await).await?;
+        let registry =
+            job.retrying(async || Registry::read(&admin, manifest, options.checks_schemas).await).await?;
         let mut names =
             manifest.topics.keys().chain(manifest.other_topics.keys().filter(|_| options.uses_archive));
         let brings_schemas = registry.is_vacant() && names.any(|name| options.topics.contains(name));
@@ -102,11 +106,15 @@ impl<'a> Restore<'a> {
 
         let mut topics = TopicRestore::select(manifest, options, &filter, job.now_ms().max(1))?;
         let mut obstacles = inspect(job, &admin, &mut topics).await?;
-        let mut arriving = unfinished(&topics).into_iter().map(TopicRestore::original_name);
-        if options.checks_schemas
-            && (options.uses_archive || arriving.any(|name| name != manifest.schemas_topic))
-        {
-            obstacles.extend(Box::pin(registry.obstacle(job, manifest)).await?);
+        let arriving = Vec::from_iter(unfinished(&topics).into_iter().map(|topic| &topic.name));
+        let mut absent_schemas = None;
+        if arriving.contains(&&manifest.schemas_topic) {
+            obstacles.extend(registry.obstacle_to_schemas(&manifest.schemas_topic));
+        } else if options.checks_schemas && (options.uses_archive || !arriving.is_empty()) {
+            match Box::pin(registry.admit(job, manifest)).await? {
+                Ok(origin) => absent_schemas = origin,
+                Err(obstacle) => obstacles.push(obstacle),
+            }
         }
         find_damage(job, &mut topics).await?;
 
@@ -154,6 +162,7 @@ impl<'a> Restore<'a> {
             declared,
             adopted,
             damage,
+            absent_schemas,
         };
         if !options.names_groups {
             obstacles.extend(restore.check_finished().await?);
@@ -286,9 +295,8 @@ impl<'a> Restore<'a> {
         }
 
         let promote = async |topic: &&TopicRestore<'_>| {
-            topic
-                .promote(admin, topic.partitions().map(|(name, _)| extents[&name].offsets.end).collect())
-                .await
+            let ends = topic.partitions().map(|(name, _)| extents[&name].offsets.end).collect();
+            topic.promote(admin, ends, self.absent_schemas).await
         };
         self.for_each(&topics, promote).await?;
         self.wait_for_leaders(&topics, LinkState::Promoted).await?;

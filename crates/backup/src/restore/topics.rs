@@ -11,7 +11,7 @@ use klamm_mirror::NameFilter;
 use klamm_mirror::parts::{Topic, in_state, set_link};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::mirror_link::{LINK_SETTING, LinkState, MirrorLink, NOTES_SETTING};
-use klamm_protocol::predecessor::Predecessor;
+use klamm_protocol::predecessor::{Lineage, Predecessor, SchemaOrigin};
 use klamm_protocol::schedule::{MARKER_SETTING, schedule_topic_of, target_of};
 use klamm_util::ordered::singleton;
 
@@ -132,7 +132,12 @@ impl<'a> TopicRestore<'a> {
     }
 
     /// Makes the topic writable, and notes how far it has the records of its original.
-    pub(super) async fn promote(&self, admin: &Admin, mut ends: Vec<i64>) -> Result<(), BackupError> {
+    pub(super) async fn promote(
+        &self,
+        admin: &Admin,
+        mut ends: Vec<i64>,
+        schemas: Option<SchemaOrigin>,
+    ) -> Result<(), BackupError> {
         ends.resize(ends.len().max(self.archived_ends.len()), 0);
         for (end, archived_end) in ends.iter_mut().zip(&self.archived_ends) {
             *end = (*end).max(*archived_end);
@@ -140,7 +145,9 @@ impl<'a> TopicRestore<'a> {
 
         // The brokers compare these ends with the scheduled records that count as delivered.
         let link = in_state(&self.link, LinkState::Promoted, ends.clone());
-        let note = ConfigChange::Set(Predecessor { topic: self.backup.uuid(), ends }.to_note());
+        let note = ConfigChange::Set(
+            Lineage(vec![Predecessor { topic: self.backup.uuid(), ends }]).to_notes_with(schemas),
+        );
         Ok(set_link(admin, &self.name, &link, singleton((NOTES_SETTING.to_owned(), note))).await?)
     }
 

@@ -7,8 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use klamm_cluster::image::ConfigResource;
 use klamm_protocol::ids::TopicId;
 use klamm_protocol::mirror_link::MIRROR_SETTINGS;
+use klamm_protocol::predecessor::SchemaOrigin;
 use klamm_protocol::time::MonoMs;
-use klamm_protocol::topics::RESTORE_FROM_SETTING;
+use klamm_protocol::topics::{HIGHEST_SCHEMA_SETTING, RESTORE_FROM_SETTING};
 use klamm_tiering::Folder;
 use klamm_tiering::documents::TopicNote;
 use klamm_util::ordered::CollectOrdered;
@@ -91,6 +92,11 @@ impl Remote {
 
     fn current_notes(&self) -> BTreeMap<TopicId, TopicNote> {
         let image = self.broker.image.load();
+        let registry =
+            dynamic_configs(&image, &ConfigResource::broker_default()).remove(HIGHEST_SCHEMA_SETTING);
+        let schemas = registry
+            .and_then(|value| Some(SchemaOrigin::from_setting(&value)?.1.to_note()))
+            .unwrap_or_default();
         let mut notes = BTreeMap::new();
         for topic in self.broker.topics.load().topics() {
             let config = topic.config.load();
@@ -122,6 +128,7 @@ impl Remote {
                 settings,
                 is_deleted: false,
                 restored_from: config.restored_from.to_notes(),
+                schemas: schemas.clone(),
             };
             notes.insert(topic.id, note);
         }

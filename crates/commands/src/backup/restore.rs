@@ -90,6 +90,9 @@ pub(super) async fn run(mut args: RestoreArgs, open: StoreOpener, session: &mut 
     plan.check(args.accept_missing)?;
     if let Some(recovery) = &mut archive {
         restore.check_groups_in(&archived).await?;
+        if options.checks_schemas {
+            recovery.check_schemas().await?;
+        }
         Box::pin(recovery.check()).await?;
     }
 

@@ -24,6 +24,7 @@ use klamm_client::{Admin, ErrorCode, Position, TopicPartition};
 use klamm_mirror::parts::{CONFLICT_ADVICE, Topic};
 use klamm_protocol::ids::{TopicId, Uuid};
 use klamm_protocol::mirror_link::NOTES_SETTING;
+use klamm_protocol::predecessor::Predecessor;
 use klamm_protocol::topics::{RESTORE_FROM_SETTING, SCHEMAS_TOPIC};
 use klamm_tiering::Folder;
 use klamm_util::ordered::{CollectOrdered, TryCollectOrdered, singleton};
@@ -160,29 +161,44 @@ impl Recovery {
         Plan::of_archive(&Vec::from_iter(self.jobs.iter().map(Job::archived_topic)))
     }
 
-    /// Fails if a topic comes from another cluster, and this one has schemas of its own. The store has none to compare them with.
-    pub(super) async fn check_schemas(&self) -> Result<()> {
-        let is_foreign =
-            |job: &&Job| job.created.is_none() && job.source.cluster_id() != Some(&self.standing.cluster_id);
-        let Some(job) =
-            self.jobs.iter().find(is_foreign).filter(|_| self.existing.contains_key(SCHEMAS_TOPIC))
-        else {
+    /// Fails if this cluster's schemas are not those of a topic's registry. The store has none to compare them with.
+    pub(crate) async fn check_schemas(&self) -> Result<()> {
+        let mut arriving = self.jobs.iter().filter(|job| job.created.is_none()).peekable();
+        if arriving.peek().is_none()
+            || !self.existing.contains_key(SCHEMAS_TOPIC)
+            || self.admin.offsets([TopicPartition::new(SCHEMAS_TOPIC, 0)], Position::End).await?.one()? == 0
+        {
             return Ok(());
-        };
+        }
 
         let described = self.admin.describe_topics([SCHEMAS_TOPIC]).await?.one()?;
-        let registry =
-            Topic::read_all(&self.admin, vec![described]).await?.remove(SCHEMAS_TOPIC).transpose()?;
-        let is_copy = registry.and_then(|topic| topic.link).is_some();
-        ensure!(
-            is_copy
-                || self.admin.offsets([TopicPartition::new(SCHEMAS_TOPIC, 0)], Position::End).await?.one()?
-                    == 0,
-            "{} is from another cluster, so its records may have IDs that this cluster's registry has given to other schemas; \
-             {CONFLICT_ADVICE}",
-            job.name
-        );
+        let registry = Topic::read_all(&self.admin, vec![described])
+            .await?
+            .remove(SCHEMAS_TOPIC)
+            .context("it has no settings")??;
+        for job in arriving {
+            let is_own =
+                self.standing.is_owner() && job.source.cluster_id() == Some(&self.standing.cluster_id);
+            // Only Klamm's registry is noted in the store.
+            let is_same = job
+                .source
+                .schemas()
+                .map_or(is_own || registry.link.is_some(), |origin| registry.descends_from(origin.registry));
+            ensure!(
+                is_same,
+                "{} is from another cluster, so its records may have IDs that this cluster's registry has given to other \
+                 schemas; {CONFLICT_ADVICE}",
+                job.name
+            );
+        }
         Ok(())
+    }
+
+    /// Returns the notes of a restored topic.
+    fn notes_of(&self, source: &Source, predecessor: Predecessor) -> String {
+        let own_registry = self.existing.get(SCHEMAS_TOPIC).map(|id| id.0);
+        let schemas = source.schemas().filter(|origin| Some(origin.registry) != own_registry);
+        source.lineage().through(predecessor).to_notes_with(schemas)
     }
 
     /// Checks that the topics can be created, and that no cluster which loses objects to them is running.
@@ -253,10 +269,7 @@ impl Recovery {
             .iter()
             .fold(topic, |topic, (key, value)| topic.config(key, value))
             .config(RESTORE_FROM_SETTING, &source.folder)
-            .config(
-                NOTES_SETTING,
-                source.lineage().through(plan::predecessor(source, &job.partitions)).to_notes(),
-            )
+            .config(NOTES_SETTING, self.notes_of(source, plan::predecessor(source, &job.partitions)))
     }
 
     async fn create(&self, job: &Job) -> Result<TopicId> {
@@ -348,10 +361,7 @@ impl Recovery {
 
         let change = BTreeMap::from([
             (RESTORE_FROM_SETTING.to_owned(), ConfigChange::Delete),
-            (
-                NOTES_SETTING.to_owned(),
-                ConfigChange::Set(job.source.lineage().through(predecessor).to_notes()),
-            ),
+            (NOTES_SETTING.to_owned(), ConfigChange::Set(self.notes_of(&job.source, predecessor))),
         ]);
         Ok(self
             .admin

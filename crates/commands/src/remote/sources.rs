@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use anyhow::{Context, Result};
 use klamm_archive::Archive;
 use klamm_protocol::ids::{TopicId, Uuid};
-use klamm_protocol::predecessor::Lineage;
+use klamm_protocol::predecessor::{Lineage, SchemaOrigin};
 use klamm_tiering::Folder;
 use klamm_tiering::documents::{self, Handover, TopicNote};
 
@@ -34,6 +34,10 @@ impl Source {
 
     pub(super) fn lineage(&self) -> Lineage {
         self.note.as_ref().map(|note| Lineage::parse(&note.restored_from)).unwrap_or_default()
+    }
+
+    pub(super) fn schemas(&self) -> Option<SchemaOrigin> {
+        SchemaOrigin::from_note(&self.note.as_ref()?.schemas)
     }
 
     pub(super) fn cluster_id(&self) -> Option<&str> {

@@ -79,7 +79,7 @@ impl Mirror {
         loop {
             // A point is recorded at once, because a failover loses whatever follows the last one.
             while let Some(reading) = readings.pop_front_if(|reading| holder(reading).is_none()) {
-                if Box::pin(self.record_point(settler, &reading)).await || !settler.has_recent_point() {
+                if Box::pin(self.record(settler, &reading)).await? {
                     ready = Some(reading);
                 }
             }

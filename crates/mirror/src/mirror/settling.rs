@@ -11,6 +11,7 @@ use klamm_client::runtime::TokioRuntime;
 use klamm_client::{Admin, Error, Position, TopicPartition};
 use klamm_protocol::commit_hold::HOLD_MS_MAX;
 use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::mirror_link::LinkState;
 use tokio::time::{sleep, timeout};
 
 use super::{Mirror, POLL_INTERVAL};
@@ -18,11 +19,11 @@ use crate::batches::batches;
 use crate::clusters::{CONCURRENT_ITEMS_MAX, fetch, has_code, now_ms};
 use crate::findings::{Finding, Kind};
 use crate::groups::Snapshot;
-use crate::layout::Pair;
+use crate::layout::{Pair, Relation};
 use crate::ledger::{Event, Ledger};
 use crate::links::{adding, alter, removing};
 use crate::notes::Note;
-use crate::points::{self, AGE_MS_MAX, PartitionPoint, Point, TopicPoint};
+use crate::points::{self, AGE_MS_MAX, PartitionPoint, Point, Scope, TopicPoint};
 use crate::quiet::{Doubt, while_quiet};
 
 /// Kafka cannot hold its commits, so one attempt often fails.
@@ -45,6 +46,8 @@ pub(super) struct Reading {
 #[derive(Default)]
 pub(super) struct Settler {
     latest: Option<Point>,
+    /// Whether `latest` considers the points of earlier runs.
+    is_loaded: bool,
     /// Why the last attempt has failed.
     problem: Option<String>,
     /// Whether a missing permission is the cause. A busy Kafka or a first copy is no fault of the mirror.
@@ -54,8 +57,8 @@ pub(super) struct Settler {
 
 impl Settler {
     /// Returns whether a failover would roll back to the latest point. Later group offsets must then not be copied.
-    pub(super) fn has_recent_point(&self) -> bool {
-        self.latest.as_ref().is_some_and(|point| now_ms() - point.at_ms < AGE_MS_MAX)
+    fn has_recent_point(&self) -> bool {
+        self.latest.as_ref().is_some_and(|point| !point.is_outdated && now_ms() - point.at_ms < AGE_MS_MAX)
     }
 }
 
@@ -131,18 +134,54 @@ impl Mirror {
         Ok(unstable)
     }
 
-    /// Records a reading whose records have arrived, and returns whether it has become a point.
-    pub(super) async fn record_point(&self, settler: &mut Settler, reading: &Reading) -> bool {
-        let Some(partitions) = &reading.partitions else { return false };
-        let clusters = &self.shared.clusters;
-        let selection = &clusters.selection;
-        let key =
-            serde_json::json!([clusters.ids.source, selection.prefix, format!("{:?}", selection.topics)])
-                .to_string();
+    /// Takes in a reading whose records have arrived, and returns whether its group offsets may be copied.
+    pub(super) async fn record(&self, settler: &mut Settler, reading: &Reading) -> Result<bool, Error> {
+        if !self.has_transactions() {
+            return Ok(true);
+        }
 
+        let clusters = &self.shared.clusters;
+        let target = &clusters.admins.target;
+        if !settler.is_loaded {
+            let points = match Point::read(target, &[]).await {
+                Err(error) if has_code(&error, ErrorCode::TopicAuthorizationFailed) => Vec::new(),
+                points => points?,
+            };
+            let scope = Scope::of(clusters);
+            settler.latest = points.into_iter().rfind(|point| point.scope == scope);
+            settler.is_loaded = true;
+        }
+
+        if self.record_point(settler, reading).await {
+            return Ok(true);
+        }
+        if settler.has_recent_point() {
+            return Ok(false);
+        }
+        if let Some(point) = settler.latest.as_mut().filter(|point| !point.is_outdated) {
+            Point { is_outdated: true, ..point.clone() }.write(target, None).await?;
+            point.is_outdated = true;
+        }
+        Ok(true)
+    }
+
+    /// Returns whether the reading has become a point.
+    async fn record_point(&self, settler: &mut Settler, reading: &Reading) -> bool {
+        let Some(partitions) = &reading.partitions else { return false };
+        let target = &self.shared.clusters.admins.target;
+        let layout = self.shared.layout();
         let recording = async {
             let point = self.point_of(&reading.groups, partitions)?;
-            point.write(&clusters.admins.target, &key).await?;
+            // A copy stays when its original is deleted, and a failover then needs its last point.
+            let is_promoted =
+                |name: &String| layout.pairs.iter().any(|pair| pair.target.name == *name && pair.is_fenced());
+            if let Some(earlier) = &settler.latest
+                && let Some(name) =
+                    earlier.topics.keys().find(|name| !point.topics.contains_key(*name) && !is_promoted(name))
+            {
+                earlier.write(target, Some(name)).await?;
+            }
+            point.write(target, None).await?;
             Ok::<_, Error>(point)
         };
         match recording.await {
@@ -152,7 +191,8 @@ impl Mirror {
             }
             Err(error) => {
                 settler.is_denied = has_code(&error, ErrorCode::TopicAuthorizationFailed);
-                let advice = format!("; allow Create and Write on the target's topic {}", points::TOPIC);
+                let advice =
+                    format!("; allow Create, Read and Write on the target's topic {}", points::TOPIC);
                 settler.problem = Some(format!("{error}{}", if settler.is_denied { &advice } else { "" }));
                 false
             }
@@ -165,13 +205,26 @@ impl Mirror {
         partitions: &BTreeMap<TopicPartition, PartitionPoint>,
     ) -> Result<Point, Error> {
         let layout = self.shared.layout();
-        let mut point = Point { at_ms: groups.begun_at_ms, ..Point::default() };
+        // A failover that has been interrupted needs a point that has all its topics.
+        let is_changing = |pair: &&Rc<Pair>| {
+            matches!(pair.relation, Relation::Linked(LinkState::Stopped | LinkState::Rewinding))
+        };
+        if let Some(pair) = layout.pairs.iter().find(is_changing) {
+            return Err(Error::Invalid(format!(
+                "the failover or the repair of {} has not finished",
+                pair.target.name
+            )));
+        }
+
+        let clusters = &self.shared.clusters;
+        let mut point = Point { at_ms: groups.begun_at_ms, scope: Scope::of(clusters), ..Point::default() };
         let mut names = BTreeMap::new();
         for pair in layout.mirroring() {
             let reached = pair.partitions().into_iter().map(|partition| {
                 // The source may have got the partition since.
-                let found = partitions.get(&partition.source).cloned().unwrap_or_default();
+                let mut found = partitions.get(&partition.source).cloned().unwrap_or_default();
                 let is_reached = self.shared.track(&partition, |progress| {
+                    found.start = progress.target_start;
                     let has_transactions =
                         progress.has_transactions || pair.target.has_unsettled_transactions();
                     !has_transactions || progress.had_state(found.end, point.at_ms)
@@ -198,6 +251,9 @@ impl Mirror {
             point.groups.insert(id.clone(), commits.collect());
         }
         point.groups.retain(|_, commits| !commits.is_empty());
+
+        let uncopied = partitions.keys().filter(|name| !names.contains_key(&*name.topic));
+        point.uncopied.extend(uncopied.map(|name| clusters.selection.target_name(&name.topic)));
         Ok(point)
     }
 
@@ -243,12 +299,7 @@ impl Mirror {
     async fn settle_topic(&self, pair: &Rc<Pair>, point: Option<&Point>) -> Result<(), Error> {
         let copy = &pair.target;
         let offsets = pair.partitions().into_iter().map(|partition| match point {
-            Some(point) => {
-                let topic = point.topics.get(&copy.name).filter(|topic| topic.epoch == copy.epoch());
-                topic
-                    .and_then(|topic| topic.partitions.get(partition.index as usize))
-                    .map(PartitionPoint::first_removed)
-            }
+            Some(point) => point.covers(copy).then(|| point.partition(&partition.target).first_removed()),
             None => self.shared.track(&partition, |progress| progress.target_end),
         });
         let note = Note::Settled(offsets.map(|offset| offset.unwrap_or(0)).collect());
@@ -287,5 +338,5 @@ async fn scan(
 
     // The copy does not have the aborted records anyway.
     ledger.aborted.clear();
-    Ok(PartitionPoint { end: offsets.end, uncommitted: ledger.uncommitted() })
+    Ok(PartitionPoint { start: 0, end: offsets.end, uncommitted: ledger.uncommitted() })
 }

@@ -8,7 +8,7 @@ use klamm_testing::Cluster;
 use super::*;
 use crate::heartbeat::Heartbeat;
 
-const POINT: &str = r#"{"at_ms":5,"topics":{"t":{"epoch":1,"partitions":[{"end":4,"uncommitted":[{"start":1,"end":2}]}]}},"groups":{"g":[["t",0,1,""]]}}"#;
+const POINT: &str = r#"{"at_ms":5,"scope":{"cluster":"source","prefix":"","include":"t","exclude":[]},"is_outdated":false,"uncopied":[],"topics":{"t":{"epoch":1,"partitions":[{"start":0,"end":4,"uncommitted":[{"start":1,"end":2}]}]}},"groups":{"g":[["t",0,1,""]]}}"#;
 
 async fn topics(target: &Admin) -> Vec<Topic> {
     let described = target.describe_topics(["t"]).await.unwrap().one().unwrap();
@@ -43,9 +43,16 @@ async fn a_rollback_keeps_what_was_committed_at_the_point_even_if_it_is_interrup
         Rollback::plan(target, &topics(target).await, &singleton((name.clone(), heartbeat)), choice).await
     };
     assert!(plan(5, PartialTransactions::Drop).await.is_err(), "there is no point");
-    serde_json::from_str::<Point>(POINT).unwrap().write(target, "mirror").await.unwrap();
+    serde_json::from_str::<Point>(POINT).unwrap().write(target, None).await.unwrap();
     assert!(plan(AGE_MS_MAX + 6, PartialTransactions::DropIfRecent).await.is_err(), "the point is too old");
     assert!(plan(5, PartialTransactions::Keep).await.unwrap().partitions.is_empty());
+
+    let mut late = topics(target).await.remove(0);
+    late.link = MirrorLink::parse("mirroring/6/0/AAAAAAAAAAAAAAAAAAAAAQ/source");
+    let mut earlier = Point { topics: BTreeMap::new(), ..serde_json::from_str(POINT).unwrap() };
+    assert!(earlier.covers(&late), "a topic that was created later is empty");
+    earlier.uncopied.insert("t".to_owned());
+    assert!(!earlier.covers(&late));
 
     // The first run ends after its truncation, and the mirror's last point arrives late.
     let first = plan(AGE_MS_MAX + 6, PartialTransactions::Drop).await.unwrap();
@@ -59,7 +66,7 @@ async fn a_rollback_keeps_what_was_committed_at_the_point_even_if_it_is_interrup
         .unwrap()
         .one()
         .unwrap();
-    Point { at_ms: 9, ..serde_json::from_str(POINT).unwrap() }.write(target, "mirror").await.unwrap();
+    Point { at_ms: 9, ..serde_json::from_str(POINT).unwrap() }.write(target, None).await.unwrap();
 
     let second = plan(5, PartialTransactions::Keep).await.unwrap();
     second.apply(target, &mut topics(target).await).await.unwrap();

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use klamm_client::admin::{AdminResults, ConfigChange, ConfigKind, ConfigResource, TopicDescription};
 use klamm_client::runtime::Runtime;
 use klamm_client::{Admin, Bootstrap, Class, ErrorCode, NewTopic, TopicPartition};
+use klamm_protocol::ids::Uuid;
 use klamm_protocol::mirror_link::{MIRROR_SETTINGS, MirrorLink};
-use klamm_protocol::predecessor::Provenance;
+use klamm_protocol::predecessor::{Provenance, SchemaOrigin};
 use klamm_protocol::topics::{HIGHEST_SCHEMA_SETTING, MIN_INSYNC_CHOSEN_SETTING, OFFSETS_TOPIC};
 use klamm_util::ordered::singleton;
 
@@ -124,17 +125,21 @@ impl Topic {
         Ok(provenances)
     }
 
-    /// Returns whether a topic has come from elsewhere, and not together with the registry's, whose link is `own`.
-    pub(super) async fn has_foreign_topics(
+    /// Returns whether a topic has come from elsewhere without the registry's, whose link is `own`. Also returns the highest ID
+    /// that the records of such topics are known to need.
+    pub(super) async fn find_foreign_topics(
         &self,
         admin: &Admin,
         own: Option<&MirrorLink>,
-    ) -> Result<bool, StoreError> {
+    ) -> Result<(bool, i32), StoreError> {
         let provenances = self.provenances(admin, admin.list_topics().await?.into_keys().collect()).await?;
-        Ok(provenances.iter().any(|topic| match &topic.link {
+        let is_foreign = |topic: &Provenance| match &topic.link {
             Some(link) => own.is_none_or(|own| own.source_cluster != link.source_cluster),
             None => !topic.restored_from.0.is_empty(),
-        }))
+        };
+        let highest_id =
+            provenances.iter().flat_map(|topic| &topic.schemas).map(|origin| origin.highest_id).max();
+        Ok((provenances.iter().any(is_foreign), highest_id.unwrap_or(0)))
     }
 
     /// Returns the highest ID that the cluster's metadata has for this topic, or `None` if the cluster cannot keep one.
@@ -146,14 +151,16 @@ impl Topic {
             entries => entries.unwrap_or_default(),
         };
         let value = entries.get(HIGHEST_SCHEMA_SETTING).and_then(|entry| entry.value.as_deref());
-        let id = value.and_then(|value| value.strip_prefix(&self.name)?.strip_prefix(':')?.parse().ok());
+        let noted = value.and_then(SchemaOrigin::from_setting).filter(|(topic, _)| *topic == self.name);
+        let id = noted.map(|(_, origin)| origin.highest_id);
         Ok(entries.contains_key(MIN_INSYNC_CHOSEN_SETTING).then_some(id.unwrap_or(0)))
     }
 
     /// Repeats the highest ID in the cluster's metadata, which outlasts the topic. The next change makes up for a failure.
-    pub(super) async fn note_id(&self, admin: &Admin, id: i32) {
-        let change =
-            singleton((HIGHEST_SCHEMA_SETTING.to_owned(), ConfigChange::Set(format!("{}:{id}", self.name))));
+    pub(super) async fn note_id(&self, admin: &Admin, topic_id: Option<&str>, highest_id: i32) {
+        let registry = topic_id.and_then(|id| Uuid::parse(id).ok()).unwrap_or(Uuid::ZERO);
+        let value = SchemaOrigin { registry, highest_id }.to_setting(&self.name);
+        let change = singleton((HIGHEST_SCHEMA_SETTING.to_owned(), ConfigChange::Set(value)));
         let noting = async { admin.alter_configs(singleton((all_brokers(), change))).await?.one() };
         if let Some(Err(error)) =
             self.runtime.timeout_at(self.runtime.mono().plus_ms(NOTE_MS_MAX), noting).await

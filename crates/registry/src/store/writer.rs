@@ -70,6 +70,17 @@ impl Writer {
         }
     }
 
+    /// Notes the highest ID of a topic that an earlier release has written, or that has been restored.
+    pub async fn note_first_id(&self) -> Result<(), StoreError> {
+        let topic = &self.reader.topic;
+        let admin = topic.admin(&mut None).await?;
+        if topic.id(&admin).await?.is_some() && topic.noted_id(&admin).await? == Some(0) {
+            let view = self.reader.fresh().await?;
+            topic.note_id(&admin, view.topic_id.as_deref(), view.state.highest_id_of_all()).await;
+        }
+        Ok(())
+    }
+
     /// Writes `decision`, which was made on `view`. If the topic has advanced since then, writes what
     /// `decide` returns for the newer view instead.
     ///
@@ -112,7 +123,7 @@ impl Writer {
                     if may_be_written && self.is_written_at(&admin, view.end, &decision.records).await? {
                         let id = current.state.highest_id_of_all();
                         if noted_id.is_some_and(|noted_id| noted_id < id) {
-                            topic.note_id(&admin, id).await;
+                            topic.note_id(&admin, current.topic_id.as_deref(), id).await;
                         }
                         return Ok(Step::Finished);
                     }
@@ -150,27 +161,25 @@ impl Writer {
     ) -> Result<(), StoreError> {
         let topic = &self.reader.topic;
         let own = topic.provenances(admin, vec![topic.name.clone()]).await?.pop().unwrap_or_default();
-        let mut epoch = own.link.as_ref().filter(|_| !own.is_complete).map(|link| link.epoch);
+        let epoch = own.link.as_ref().filter(|_| !own.is_complete).map(|link| link.epoch);
 
-        if epoch.is_none()
-            && topic.runtime.mono() >= *next_search_at
-            && !self.reader.fresh().await?.state.has_jumped()
-        {
-            let began = topic.runtime.mono();
-            epoch = topic.has_foreign_topics(admin, own.link.as_ref()).await?.then_some(FOREIGN_TOPICS_EPOCH);
-            let pause_ms =
-                if epoch.is_some() { 0 } else { SEARCH_PAUSE_FACTOR * topic.runtime.mono().since_ms(began) };
-            *next_search_at = began.plus_ms(pause_ms);
-        }
+        let began = topic.runtime.mono();
+        let is_searched = began >= *next_search_at;
+        let (has_foreign_topics, foreign_id) =
+            if is_searched { topic.find_foreign_topics(admin, own.link.as_ref()).await? } else { (false, 0) };
+        let pause_ms = SEARCH_PAUSE_FACTOR * topic.runtime.mono().since_ms(began);
 
         loop {
             let view = self.reader.fresh().await?;
             if view.topic_id.is_none() {
                 return Err(StoreError::LeaderChanged);
             }
+            let epoch =
+                epoch.or((has_foreign_topics && !view.state.has_jumped()).then_some(FOREIGN_TOPICS_EPOCH));
             let jump = || view.state.id_skip_record(epoch?, topic.runtime.wall().0);
-            let lost = || view.state.lost_ids_record(noted_id);
+            let lost = || view.state.lost_ids_record(noted_id.max(foreign_id));
             let Some(record) = view.state.used_ids_record(&view.used_ids).or_else(jump).or_else(lost) else {
+                *next_search_at = if is_searched { began.plus_ms(pause_ms) } else { *next_search_at };
                 return Ok(());
             };
             self.append(admin, view.end, &[record]).await?;

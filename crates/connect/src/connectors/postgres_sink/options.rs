@@ -140,6 +140,10 @@ impl Options {
         }
     }
 
+    pub fn is_native(&self) -> bool {
+        self.naming.dialect == Dialect::Klamm
+    }
+
     /// Returns whether a record can replace or delete the row of an earlier one.
     pub fn keeps_rows_current(&self) -> bool {
         self.deletes || self.insert_mode != "insert"

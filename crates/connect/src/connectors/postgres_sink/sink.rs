@@ -148,7 +148,10 @@ impl PostgresSink {
             ));
             ids.extend(position.topic_id.clone().map(|id| (partition.clone(), id)));
             unmarked.extend(position.landmark.is_none().then(|| (partition.clone(), String::new())));
-            fresh.extend(position.is_fresh.then(|| (partition.clone(), position.offset.to_string())));
+            // Only a sink with Java's class name is taken for its successor.
+            let is_fresh = position.is_fresh
+                || options.is_native() && moves.last().is_some_and(|(_, stored, _)| stored.is_none());
+            fresh.extend(is_fresh.then(|| (partition.clone(), position.offset.to_string())));
             state.snapshots.remove(&partition.topic);
         }
         state.has_warnings = true;
@@ -352,7 +355,16 @@ impl Sink for PostgresSink {
 
             let mut connection = self.connect_with_offsets().await?;
             connection.execute("begin").await?;
+            // Offsets that are set by hand are no sign that a table's rows are this sink's. A move keeps Java's class name.
+            let stored = offsets::read(&mut connection, &self.options.group).await?;
+            let first = changes
+                .iter()
+                .filter(|(partition, _)| !stored.contains_key(partition) && self.options.is_native());
+            let fresh = Vec::from_iter(
+                first.filter_map(|(partition, offset)| Some((partition.clone(), (*offset)?.to_string()))),
+            );
             offsets::overwrite(&mut connection, &self.options.group, &moves).await?;
+            FRESH.set(&mut connection, &self.options.group, &fresh).await?;
             TOPIC_ID.set(&mut connection, &self.options.group, &Vec::from_iter(ids)).await?;
             Ok(connection.execute("commit").await.map(drop)?)
         })
