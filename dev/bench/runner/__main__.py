@@ -15,9 +15,21 @@ import suites
 import tools
 from klamm_nodes import NodeError
 
-DEFAULT_GROUPS = ["start", "node", "cluster", "partitions"]
+DEFAULT_GROUPS = ["start", "node", "cluster", "capacity", "partitions"]
 GROUPS = [*DEFAULT_GROUPS, "scaling"]
-PRODUCTS = ["flushed", "page-cache", "kafka"]
+PRODUCTS = ["flushed", "page-cache", "kafka", "kafka-flushed"]
+SUMMARY_DEFAULTS = {
+    "group": ["node", "cluster", "capacity"],
+    "product": ["flushed", "kafka"],
+    "rounds": 2,
+    "seconds": 2,
+    "warm_up_minutes": 1,
+}
+SUMMARY_WORKLOADS = {
+    "node": ["java", "java-spread", "java-100b", "java-lz4"],
+    "cluster": ["java", "java-spread"],
+    "capacity": ["capacity-full", "capacity-small"],
+}
 WARM_UP_MINUTES = 10
 SECONDS_MAX = 300
 FLUSH_MS = 2
@@ -37,6 +49,7 @@ def parse_options() -> argparse.Namespace:
     add("--baseline", type=Path, metavar="FILE", help="also run this Klamm binary, flushed, and compare with it")
     add("--directory", type=Path, metavar="DIR", help="keep the data here (default: target/bench)")
     add("--quick", action="store_true", help="use fewer rounds, less data and fewer partitions")
+    add("--summary", action="store_true", help="run the nine main rows briefly, and print only their ratios")
     add("--rounds", type=count, metavar="N", help="the measured rounds (default: 5, 3 if quick, 1 for scaling)")
     add("--seconds", type=count, metavar="S", help="the length of a Java produce run (default: 30, 3 if quick)")
     add("--warm-up-minutes", type=minutes, metavar="M", help=f"limit Kafka's warm-up (default: {WARM_UP_MINUTES})")
@@ -47,16 +60,19 @@ def parse_options() -> argparse.Namespace:
     add("--flush-ms", type=flush_time, metavar="MS", help=f"the flush time in the group scaling (default: {FLUSH_MS})")
     add("--set", action="append", metavar="KEY=VALUE", help="change a setting of Klamm")
     add("--chart", type=Path, metavar="FILE", help="also draw the Java client's CPU rows, as SVG")
+    add("--perf", type=Path, metavar="DIR", help="keep a `perf record` of Klamm for each row here")
     add("suite", nargs="?", choices=["brokers", *suites.SUITES], default="brokers", metavar="SUITE")
     add("arguments", nargs=argparse.REMAINDER, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.suite == "brokers" and options.arguments:
         parser.error("put the options before `brokers`, or leave that word out")
     for_brokers = ["quick", "rounds", "group", "product", "workload", "partitions", "flush_ms", "set", "chart"]
-    for_brokers += ["baseline", "seconds", "warm_up_minutes"]
+    for_brokers += ["baseline", "seconds", "warm_up_minutes", "summary", "perf"]
     for name in for_brokers if options.suite != "brokers" else []:
         if getattr(options, name):
             parser.error(f"--{name.replace('_', '-')} is an option of `brokers`; a suite's options follow its name")
+    if options.summary:
+        apply_summary_defaults(options)
     options.group = options.group or DEFAULT_GROUPS
     if options.flush_ms and "scaling" not in options.group:
         parser.error("--flush-ms needs --group scaling")
@@ -74,6 +90,12 @@ def parse_options() -> argparse.Namespace:
         parser.error(f"--seconds must be at most {SECONDS_MAX}")
     options.warm_up_minutes = options.warm_up_minutes or WARM_UP_MINUTES
     return options
+
+
+def apply_summary_defaults(options: argparse.Namespace) -> None:
+    for name, value in SUMMARY_DEFAULTS.items():
+        setattr(options, name, getattr(options, name) or value)
+    options.workload = options.workload or [name for it in options.group for name in SUMMARY_WORKLOADS.get(it, [])]
 
 
 def count(text: str) -> int:

@@ -9,6 +9,8 @@ from contextlib import ExitStack, closing
 from functools import cache, partial
 from pathlib import Path
 
+import capacity
+import machine
 import nodes
 import partitions
 import scaling
@@ -18,16 +20,32 @@ from confluent_kafka import KafkaException
 from java_client import JavaClient
 from java_workloads import JavaBulk, JavaLatency, Rates
 from load import Admin, Input
-from nodes import SIZE_NAMES
-from report import CPU, JAVA, Results, Row, number
+from nodes import KAFKA_TOPIC_SETTINGS, SIZE_NAMES
+from report import CPU, JAVA, RATE, Results, Row, number
 from tools import BenchmarkError
-from workloads import DISK_P99, P99, RATE, Bulk, Samples, Steady, Workload
+from workloads import DISK_P99, P99, Bulk, Samples, Steady, Workload
 
-JAVA_WORKLOADS = ["java", "java-tls", "java-spread", "java-latency"]
+JAVA_WORKLOADS = ["java", "java-tls", "java-spread", "java-100b", "java-lz4", "java-latency"]
 NODE_WORKLOADS = [*JAVA_WORKLOADS, "1k", "100b", "unbatched", "spread", "lz4", "zstd", "tls", "nagle"]
 NODE_WORKLOADS += ["steady", "beside"]
 CLUSTER_WORKLOADS = ["java", "java-spread", "java-latency", "1k", "100b", "spread", "idempotent", "idempotent-spread"]
-WORKLOADS = {"node": NODE_WORKLOADS, "cluster": CLUSTER_WORKLOADS, "scaling": scaling.WORKLOADS}
+WORKLOADS = {
+    "node": NODE_WORKLOADS,
+    "cluster": CLUSTER_WORKLOADS,
+    "capacity": list(capacity.SHAPES),
+    "scaling": scaling.WORKLOADS,
+}
+ONE_CORE = "One core"
+SUMMARY_ROWS = [
+    "One node, Java: produce 1 KiB",
+    "One node, Java: produce 1 KiB to 100 partitions",
+    "One node, Java: produce 100 B to 100 partitions",
+    "One node, Java: produce 1 KiB to 100 partitions, lz4",
+    "Three nodes, Java: produce 1 KiB",
+    "Three nodes, Java: produce 1 KiB to 100 partitions",
+    *(f"{ONE_CORE}: {shape.name}" for shape in capacity.SHAPES.values()),
+    "One node, Java: consume 1 KiB from 100 partitions",
+]
 SPREAD_SETTINGS = ["batch.size=16384", "sticky.partitioning.linger.ms=0"]
 IDEMPOTENT = "enable.idempotence=true"
 # With more partitions only the first product runs, because each takes ten minutes or longer.
@@ -47,6 +65,11 @@ def check(options: argparse.Namespace) -> None:
     tools.require("openssl", "openssl")
     if options.baseline and not (options.baseline.is_file() and os.access(options.baseline, os.X_OK)):
         raise BenchmarkError(f"--baseline needs a Klamm binary, but {options.baseline} is not an executable file")
+    if options.perf:
+        tools.require("perf", "linux-perf")
+        options.perf.mkdir(parents=True, exist_ok=True)
+    if "capacity" in options.group:
+        tools.require("taskset", "util-linux")
     if "scaling" in options.group:
         tools.require("rustc", "rustup")
         tools.require("prlimit", "util-linux")
@@ -65,8 +88,12 @@ def check(options: argparse.Namespace) -> None:
     selected = set(options.workload or known)
     if options.chart and selected.isdisjoint(JAVA_WORKLOADS):
         raise BenchmarkError(f"--chart needs one of the workloads {', '.join(JAVA_WORKLOADS)}")
-    if "kafka" in options.product or not selected.isdisjoint([*JAVA_WORKLOADS, "window"]):
+    if has_kafka(options) or not selected.isdisjoint([*JAVA_WORKLOADS, "window"]):
         tools.kafka_libraries()
+
+
+def has_kafka(options: argparse.Namespace) -> bool:
+    return any(product in KAFKA_TOPIC_SETTINGS for product in options.product)
 
 
 def run(options: argparse.Namespace, klamm: Path, directory: Path) -> None:
@@ -74,6 +101,8 @@ def run(options: argparse.Namespace, klamm: Path, directory: Path) -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
     suite = Suite(options, klamm, directory)
     started_s = time.monotonic()
+    flush_before_ms = machine.flush_ms(directory)
+    tools.progress(f"one flush of the disk takes {number(flush_before_ms, 2)} ms")
     try:
         if "start" in options.group:
             suite.measure_start()
@@ -82,6 +111,8 @@ def run(options: argparse.Namespace, klamm: Path, directory: Path) -> None:
                 suite.measure_rounds(1, NODE_WORKLOADS)
             if "cluster" in options.group:
                 suite.measure_rounds(3, CLUSTER_WORKLOADS)
+        if "capacity" in options.group:
+            suite.measure_rounds(1, WORKLOADS["capacity"], capacity.broker_core())
         if "partitions" in options.group:
             suite.measure_partitions()
         if "scaling" in options.group:
@@ -91,11 +122,17 @@ def run(options: argparse.Namespace, klamm: Path, directory: Path) -> None:
     finally:
         # The rows that were measured before a failure are still worth having.
         suite.add_quotients()
-        print(suite.results.table(), *suite.notes, sep="\n\n")
+        table = suite.results.table()
+        if options.summary:
+            tools.progress(f"\n{table}\n")
+            table = suite.results.ratio_table(SUMMARY_ROWS)
+        print(table, *suite.notes, sep="\n\n")
+    flushes = f"{number(flush_before_ms, 2)} ms before the run and {number(machine.flush_ms(directory), 2)} ms after it"
+    print(f"\nOne flush of the disk took {flushes}.")
     minutes = (time.monotonic() - started_s) / 60
-    machine = f"{os.cpu_count()} cores, Linux {platform.release()}"
-    peer = f", Kafka {tools.KAFKA_VERSION}" if "kafka" in options.product else ""
-    print(f"\n{options.rounds} rounds in {minutes:.0f} minutes, {machine}{peer}")
+    host = f"{os.cpu_count()} cores, Linux {platform.release()}"
+    peer = f", Kafka {tools.KAFKA_VERSION}" if has_kafka(options) else ""
+    print(f"\n{options.rounds} rounds in {minutes:.0f} minutes, {host}{peer}")
     if options.chart:
         options.chart.write_text(suite.results.chart())
 
@@ -119,12 +156,14 @@ class Suite:
         return Input.create(self.directory, count // (2 if self.options.quick else 1), record_bytes)
 
     def workloads(self, names: list[str], node_count: int, duration_s: float, latency_count: int) -> list[Workload]:
-        return [
-            self.java_workload(name, node_count, duration_s, latency_count)
-            if name in JAVA_WORKLOADS
-            else self.librdkafka_workload(name, node_count)
-            for name in names
-        ]
+        def workload(name: str) -> Workload:
+            if shape := capacity.SHAPES.get(name):
+                return capacity.Capacity(self.rates, duration_s, f"{ONE_CORE}: {shape.name}", shape)
+            if name in JAVA_WORKLOADS:
+                return self.java_workload(name, node_count, duration_s, latency_count)
+            return self.librdkafka_workload(name, node_count)
+
+        return [workload(name) for name in names]
 
     def java_workload(self, name: str, node_count: int, duration_s: float, latency_count: int) -> Workload:
         prefix = f"{SIZE_NAMES[node_count]}, {JAVA}"
@@ -138,6 +177,10 @@ class Suite:
             case "java-spread":
                 consume_label = f"{prefix}: consume 1 KiB from 100 partitions" if node_count == 1 else None
                 return bulk(f"{prefix}: produce 1 KiB to 100 partitions", 100, consume_label)
+            case "java-100b":
+                return bulk(f"{prefix}: produce 100 B to 100 partitions", 100, record_bytes=100)
+            case "java-lz4":
+                return bulk(f"{prefix}: produce 1 KiB to 100 partitions, lz4", 100, settings=["compression.type=lz4"])
             case _:
                 assert name == "java-latency"
                 return JavaLatency(self.java, f"{prefix}: one record at a time", latency_count)
@@ -193,6 +236,9 @@ class Suite:
         label = "One node: first start"
         for round_number in range(self.options.rounds):
             for product in self.turns(round_number):
+                # A setting of topics does not change the start.
+                if product == "kafka-flushed":
+                    continue
                 with nodes.prepare(product, self.programs[product], self.directory, 1) as cluster:
                     os.sync()
                     started_s = time.monotonic()
@@ -203,33 +249,43 @@ class Suite:
                     samples[Row(label, "Memory without mapped files, MiB")] = cluster.resident_mib("RssAnon")
                     self.record(product, samples)
 
-    def measure_rounds(self, node_count: int, names: list[str]) -> None:
+    def measure_rounds(self, node_count: int, names: list[str], core: int | None = None) -> None:
         names = [it for it in names if it in (self.options.workload or names)]
         if not names:
             return
         seconds = self.options.seconds
         workloads = self.workloads(names, node_count, seconds, LATENCY_COUNT)
         certificate = self.certificate if node_count == 1 else None
+        size_name = SIZE_NAMES[node_count] if core is None else ONE_CORE
         with ExitStack() as stack:
+            clusters = {}
             admins = {}
             for product in self.options.product:
-                prepared = nodes.prepare(product, self.programs[product], self.directory, node_count, certificate)
-                cluster = stack.enter_context(prepared)
-                cluster.start()
-                admins[product] = Admin(cluster)
+                name = "kafka" if product in KAFKA_TOPIC_SETTINGS else product
+                if name not in clusters:
+                    program = self.programs[product]
+                    prepared = nodes.prepare(name, program, self.directory, node_count, certificate, core)
+                    clusters[name] = stack.enter_context(prepared)
+                    clusters[name].start()
+                admins[product] = Admin(clusters[name], product)
 
             # Kafka's warm-up also warms the client, so the short pass after it estimates the rates well.
-            if kafka := admins.get("kafka"):
+            kafka = clusters.get("kafka")
+            if kafka:
                 tools.progress(f"warming Kafka up for at most {self.options.warm_up_minutes:g} minutes")
                 warm_up = self.workloads(names, node_count, min(seconds, WARM_UP_RUN_S), LATENCY_COUNT)
-                outcome = warmth.warm_up(kafka, warm_up, self.options.warm_up_minutes)
-                self.notes.append(f"{SIZE_NAMES[node_count]}: {outcome}")
+                columns = [admin for admin in admins.values() if admin.cluster is kafka]
+                outcome = warmth.warm_up(columns, warm_up, self.options.warm_up_minutes)
+                self.notes.append(f"{size_name}: {outcome}")
             tools.progress("running an unmeasured pass")
             for workload in self.workloads(names, node_count, min(seconds, SHORT_PASS_S), SHORT_LATENCY_COUNT):
                 for admin in admins.values():
-                    workload(admin)
+                    if admin.cluster is not kafka:
+                        workload(admin)
 
-            meter = warmth.CompilerMeter(kafka.cluster) if kafka else None
+            for cluster in clusters.values():
+                cluster.profiles = None if cluster is kafka else self.options.perf
+            meter = warmth.CompilerMeter(kafka) if kafka else None
             for round_number in range(self.options.rounds):
                 for workload in workloads:
                     for product in self.turns(round_number):
@@ -237,13 +293,13 @@ class Suite:
             if meter:
                 self.notes[-1] += f" They used {meter.share():.1%} in the measured rounds."
 
-            label = f"{SIZE_NAMES[node_count]}: after all workloads"
-            for product, admin in admins.items():
-                self.record(product, {Row(label, "Memory per node, MiB"): admin.cluster.resident_mib()})
+            label = f"{size_name}: after all workloads"
+            for product, cluster in clusters.items():
+                self.record(product, {Row(label, "Memory per node, MiB"): cluster.resident_mib()})
 
     def measure_partitions(self) -> None:
         # Three Kafka nodes with thousands of partitions overload a small machine, which says little about Kafka.
-        products = [product for product in self.options.product if product != "kafka"]
+        products = [product for product in self.options.product if product not in KAFKA_TOPIC_SETTINGS]
         for count in self.options.partitions or ([1_000] if self.options.quick else [3_000, 30_000]):
             for product in products:
                 if product != products[0] and count > COMPARED_PARTITIONS_MAX:

@@ -51,9 +51,11 @@ class JavaClient:
             self.process.communicate()
             self.process = None
 
-    def produce(self, bootstrap: str, topic: str, count: int, settings: Sequence[str] = ()) -> Production:
+    def produce(
+        self, bootstrap: str, topic: str, count: int, settings: Sequence[str] = (), record_bytes: int = RECORD_BYTES
+    ) -> Production:
         """Send records at full speed. Each setting has the form KEY=VALUE."""
-        arguments = ["--record-size", RECORD_BYTES, "--throughput", -1, "--print-metrics"]
+        arguments = ["--record-size", record_bytes, "--throughput", -1, "--print-metrics"]
         if settings:
             arguments += ["--command-property", *settings]
         output = self.run("ProducerPerformance", *target(bootstrap, topic, count), *arguments)

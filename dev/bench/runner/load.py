@@ -17,7 +17,7 @@ from pathlib import Path
 
 from confluent_kafka import KafkaError, KafkaException, Message, Producer
 from confluent_kafka.admin import AdminClient, NewTopic, PartitionMetadata
-from nodes import STEP_TIMEOUT_S, MeasuredCluster, knows
+from nodes import KAFKA_TOPIC_SETTINGS, STEP_TIMEOUT_S, MeasuredCluster, knows
 from tools import BenchmarkError
 
 BULK_SETTINGS = ["acks=all", "linger.ms=5", "batch.size=65536", "socket.nagle.disable=true"]
@@ -58,10 +58,11 @@ class Input:
 
 
 class Admin:
-    """Creates, deletes and describes topics."""
+    """Creates, deletes and describes topics for one column of the table, which is the cluster's by default."""
 
-    def __init__(self, cluster: MeasuredCluster) -> None:
+    def __init__(self, cluster: MeasuredCluster, product: str | None = None) -> None:
         self.cluster = cluster
+        self.product = product or cluster.product
         self.client = AdminClient({"bootstrap.servers": cluster.running_bootstrap(), "log_level": 0})
         cluster.wait_until("all brokers are listed", lambda: self.broker_count() == len(cluster.running()), 0.05)
 
@@ -83,7 +84,7 @@ class Admin:
         return int(self.client.list_topics(topic, STEP_TIMEOUT_S).topics[topic].partitions[0].leader)
 
     def create(self, topic: str, partition_count: int) -> None:
-        request = [NewTopic(topic, partition_count)]
+        request = [NewTopic(topic, partition_count, config=KAFKA_TOPIC_SETTINGS.get(self.product, {}))]
         timeouts = {"operation_timeout": STEP_TIMEOUT_S, "request_timeout": STEP_TIMEOUT_S}
         self.client.create_topics(request, **timeouts)[topic].result()
 

@@ -9,6 +9,7 @@ import struct
 import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from functools import cache
 from pathlib import Path
 
@@ -18,6 +19,8 @@ from klamm_nodes import CLUSTER_ID, Cluster, Kafka, Klamm, Node, Settings, free_
 # No step takes nearly this long, so a step that does has stalled.
 STEP_TIMEOUT_S = 900
 DURABILITIES = {"flushed": "flushed", "page-cache": "page_cache", "baseline": "flushed"}
+# The settings of the topics of each column that runs on Kafka. These columns share the same warm nodes.
+KAFKA_TOPIC_SETTINGS = {"kafka": {}, "kafka-flushed": {"flush.messages": "1"}}
 SIZE_NAMES = {1: "One node", 3: "Three nodes"}
 # These are the options of Kafka's own start scripts.
 JAVA_TUNING = ["-XX:+UseG1GC", "-XX:MaxGCPauseMillis=20"]
@@ -31,13 +34,16 @@ COMPILER_NAMES = ("C1 CompilerThre", "C2 CompilerThre")
 class MeasuredCluster(Cluster):
     """The nodes of one product, which is `kafka` or a key of `DURABILITIES`. Each is both broker and controller."""
 
-    def __init__(self, product: str, klamm: Klamm, directory: Path, size: int) -> None:
-        program = Kafka(tools.java(*JAVA_OPTIONS)) if product == "kafka" else klamm
+    def __init__(self, product: str, klamm: Klamm, directory: Path, size: int, core: int | None) -> None:
+        pin = [] if core is None else ["taskset", "--cpu-list", str(core)]
+        klamm = replace(klamm, wrapper=[*pin, *klamm.wrapper])
+        program = Kafka([*pin, *tools.java(*JAVA_OPTIONS)]) if product == "kafka" else klamm
         nodes = [Node(directory / f"{product}-{node_id}", program, node_id) for node_id in range(1, size + 1)]
         super().__init__(nodes, STEP_TIMEOUT_S)
         self.product = product
         self.directory = directory
         self.tls_port = free_port()
+        self.profiles: Path | None = None
 
     def running_bootstrap(self) -> str:
         return ",".join(node.address for node in self.running())
@@ -129,10 +135,10 @@ def under_test(binary: Path, settings: Sequence[str] = ()) -> Klamm:
 
 @contextmanager
 def prepare(
-    product: str, klamm: Klamm, parent: Path, size: int, certificate: Path | None = None
+    product: str, klamm: Klamm, parent: Path, size: int, certificate: Path | None = None, core: int | None = None
 ) -> Iterator[MeasuredCluster]:
     """Configure a cluster without starting it. It is killed and deleted at the end of the block."""
-    cluster = MeasuredCluster(product, klamm, parent / product, size)
+    cluster = MeasuredCluster(product, klamm, parent / product, size, core)
 
     def settings_of(node: Node) -> Settings:
         settings = common_settings(size)

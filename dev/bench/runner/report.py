@@ -2,6 +2,7 @@
 
 import statistics
 from collections import defaultdict
+from collections.abc import Sequence
 from html import escape
 from typing import NamedTuple
 
@@ -10,9 +11,15 @@ HEADINGS = {
     "page-cache": "Klamm, page cache",
     "baseline": "Baseline, flushed",
     "kafka": "Kafka",
+    "kafka-flushed": "Kafka, flushed",
 }
 JAVA = "Java"
 CPU = "CPU per record, us"
+TOTAL_CPU = "CPU per record with the kernel's write-back, us"
+RATE = "Thousand records/s"
+SUMMARY_METRICS = {RATE: "Rate", CPU: "CPU", TOTAL_CPU: "CPU with write-back"}
+# The colour of each bar of the chart, by product and peer.
+BARS = {("flushed", "kafka"): "#1f6f8b", ("page-cache", "kafka"): "#e0a030", ("flushed", "kafka-flushed"): "#7fb7a4"}
 
 
 class Row(NamedTuple):
@@ -30,6 +37,7 @@ class Comparison(NamedTuple):
 
 COMPARISONS = [
     Comparison("Ratios to Kafka", ("flushed", "page-cache", "baseline"), "kafka"),
+    Comparison("Flushed to flushed Kafka", ("flushed",), "kafka-flushed"),
     Comparison("Flushed to baseline", ("flushed",), "baseline"),
 ]
 
@@ -78,27 +86,46 @@ class Results:
                 cells = [summary(self.samples[row].get(product, [])) for product in products]
                 cells += [self.ratio_cell(row, column) for column in comparisons]
                 lines.append([workload if index == 0 else "", row.metric, *cells])
-        return "\n".join(f"| {' | '.join(line)} |" for line in lines)
+        return markdown(lines)
+
+    def ratio_table(self, workloads: Sequence[str]) -> str:
+        """Return a Markdown table with one line for each of these workloads that ran, and only the ratios."""
+        measured = [workload for workload in workloads if Row(workload, RATE) in self.samples]
+        columns = [
+            (comparison, metric)
+            for comparison in COMPARISONS
+            for metric in SUMMARY_METRICS
+            if any(self.ratio_cell(Row(workload, metric), comparison) for workload in measured)
+        ]
+        headings = ["Workload", *(f"{comparison.heading}: {SUMMARY_METRICS[metric]}" for comparison, metric in columns)]
+
+        lines = [headings, ["---"] * len(headings)]
+        for workload in measured:
+            cells = [self.ratio_cell(Row(workload, metric), comparison) for comparison, metric in columns]
+            lines.append([workload, *cells])
+        return markdown(lines)
 
     def chart(self) -> str:
         """Return an SVG bar chart of Klamm's CPU time per record as a share of Kafka's, with the Java client."""
-        colours = {"flushed": "#1f6f8b", "page-cache": "#e0a030"}
-        rows = [it for it in self.samples if it.metric == CPU and JAVA in it.workload and self.median(it, "kafka")]
-        left, top, step = 360, 64, 32
-        ratio_max = max([1.0, *(self.ratio(row, product) or 0 for row in rows for product in colours)])
+        metric = TOTAL_CPU if any(row.metric == TOTAL_CPU for row in self.samples) else CPU
+        rows = [it for it in self.samples if it.metric == metric and JAVA in it.workload and self.median(it, "kafka")]
+        pairs = [pair for pair in BARS if any(self.ratio(row, *pair) for row in rows)]
+        left, top, step = 360, 80, 13 * len(pairs) + 6
+        ratio_max = max([1.0, *(self.ratio(row, *pair) or 0 for row in rows for pair in pairs)])
         scale = round(380 / ratio_max)
         bottom = top + step * len(rows)
-        parts = [text(16, 24, "CPU time per record, as a share of Kafka's", 'font-weight="bold"')]
-        for index, (product, colour) in enumerate(colours.items()):
-            parts.append(bar(16 + 150 * index, 36, 12, colour))
-            parts.append(text(34 + 150 * index, 46, HEADINGS[product]))
+        parts = [text(16, 24, f"{metric.removesuffix(', us')}, as a share of Kafka's", 'font-weight="bold"')]
+        for index, (product, peer) in enumerate(pairs):
+            colour = BARS[product, peer]
+            parts.append(bar(16 + 230 * index, 36, 12, colour))
+            parts.append(text(34 + 230 * index, 46, f"{HEADINGS[product]} / {HEADINGS[peer]}"))
             for position, row in enumerate(rows):
-                if (ratio := self.ratio(row, product)) is not None:
+                if (ratio := self.ratio(row, product, peer)) is not None:
                     y = top + step * position + 13 * index
                     width = round(scale * ratio)
                     parts += [bar(left, y, width, colour), text(left + width + 5, y + 10, number(ratio, 2))]
         for position, row in enumerate(rows):
-            parts.append(text(left - 8, top + step * position + 17, row.workload, 'text-anchor="end"'))
+            parts.append(text(left - 8, top + step * position + step // 2 + 1, row.workload, 'text-anchor="end"'))
         parts.append(f'<path d="M{left + scale} {top - 8}V{bottom}" stroke="#666"/>')
         parts.append(text(left + scale, top - 14, "Kafka", 'text-anchor="middle"'))
         return "\n".join([
@@ -107,6 +134,10 @@ class Results:
             *parts,
             "</svg>\n",
         ])
+
+
+def markdown(lines: list[list[str]]) -> str:
+    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
 def bar(x: int, y: int, width: int, colour: str) -> str:

@@ -24,13 +24,14 @@ class CompilerMeter:
         return compiler_s / (compiler_s + self.cluster.cpu_s() - self.other_before_s)
 
 
-def warm_up(kafka: Admin, workloads: Sequence[Workload], minutes_max: float) -> str:
-    """Run at least one whole pass of the workloads, and return a sentence that says how warm Kafka is."""
+def warm_up(columns: Sequence[Admin], workloads: Sequence[Workload], minutes_max: float) -> str:
+    """Run at least one whole pass for each of Kafka's columns, and return a sentence that says how warm Kafka is."""
     started_s = time.monotonic()
     while True:
-        meter = CompilerMeter(kafka.cluster)
+        meter = CompilerMeter(columns[0].cluster)
         for workload in workloads:
-            workload(kafka)
+            for admin in columns:
+                workload(admin)
         share = meter.share()
 
         minutes = (time.monotonic() - started_s) / 60

@@ -1,6 +1,5 @@
 """The workloads that run librdkafka in rounds, on one node or on three. Each returns one sample per row."""
 
-import mmap
 import os
 import time
 from collections.abc import Callable, Sequence
@@ -10,11 +9,12 @@ from itertools import count
 from pathlib import Path
 
 import load
+import machine
 from load import Admin, Input
+from meter import measuring_cpu
 from nodes import DURABILITIES
-from report import CPU, Row, percentile_ms
+from report import CPU, RATE, Row, percentile_ms
 
-RATE = "Thousand records/s"
 P99 = "p99 latency, ms"
 DISK_P99 = "p99 of a bare flush loop at the same time, ms"
 WRITTEN = "Bytes written to the device per replica byte"
@@ -44,12 +44,11 @@ class Bulk:
             security = ["security.protocol=ssl", f"ssl.ca.location={self.certificate}"]
 
         def measure(label: str, work: Callable[[], None]) -> Samples:
-            cpu_before_s = cluster.cpu_s()
-            started_s = time.monotonic()
-            work()
-            rate = self.records.count / (time.monotonic() - started_s) / 1000
-            cpu_us = (cluster.cpu_s() - cpu_before_s) * 1e6 / self.records.count
-            return {Row(label, CPU): cpu_us, Row(label, RATE): rate}
+            with measuring_cpu(cluster, label, self.records.count) as samples:
+                started_s = time.monotonic()
+                work()
+                rate = self.records.count / (time.monotonic() - started_s) / 1000
+            return samples | {Row(label, RATE): rate}
 
         with admin.topic(f"bulk-{next(TOPIC_NUMBERS)}", self.partition_count) as topic:
             settle(len(cluster.nodes) * self.records.count * self.records.record_bytes)
@@ -59,7 +58,6 @@ class Bulk:
             written_bytes = cluster.written_bytes() - written_before
             samples[Row(self.label, WRITTEN)] = written_bytes / cluster.replica_bytes(topic)
             if self.fetch_label:
-                os.sync()
                 total = self.records.count + self.partition_count
                 samples |= measure(self.fetch_label, lambda: load.fetch(bootstrap, topic, total, security))
         return samples
@@ -102,6 +100,4 @@ def settle(written_bytes: int) -> None:
     # The brokers delete the previous topic in the background.
     time.sleep(0.4)
     os.sync()
-    # In a virtual machine, the first use of a page is slow. The page cache is about to need these.
-    flags = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | mmap.MAP_POPULATE
-    mmap.mmap(-1, written_bytes + (128 << 20), flags).close()
+    machine.touch_memory(written_bytes + (128 << 20))

@@ -119,8 +119,9 @@ def read_find_coordinator(response: Reader) -> tuple[int, int]:
     return error, response.int32()
 
 
-def init_producer_id(transactional_id: str) -> Request:
-    return Request(22, 1, string(transactional_id) + int32(TRANSACTION_TIMEOUT_MS))
+def init_producer_id(transactional_id: str | None) -> Request:
+    head = string(transactional_id) if transactional_id else NULL_STRING
+    return Request(22, 1, head + int32(TRANSACTION_TIMEOUT_MS))
 
 
 def read_init_producer_id(response: Reader) -> tuple[int, ProducerState]:

@@ -103,7 +103,7 @@ class Producer:
         return messages.read_add_partitions(self.call(request))
 
     def write(self) -> set[int]:
-        batch = wire.batch(bytes(RECORD_BYTES), self.state)
+        batch = wire.batch(bytes(RECORD_BYTES), self.state, attributes=wire.TRANSACTIONAL_ATTRIBUTE)
         for leader in self.unwritten:
             request = messages.produce([self.partitions[leader]], batch, transactional_id=self.name)
             self.client.connection(leader).send(request)

@@ -4,8 +4,8 @@ from java_client import JavaClient
 from java_workloads import record_count
 from load import Admin
 from nodes import SIZE_NAMES
-from report import Row
-from workloads import RATE, Samples
+from report import RATE, Row
+from workloads import Samples
 
 from .disk import SlowDisk
 

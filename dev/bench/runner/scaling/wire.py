@@ -13,6 +13,7 @@ from nodes import STEP_TIMEOUT_S
 
 NULL_STRING = struct.pack(">h", -1)
 TRANSACTIONAL_ATTRIBUTE = 0x10
+BATCH_HEADER_BYTES = 61
 CRC32C_POLYNOMIAL = 0x82F63B78
 
 T = TypeVar("T")
@@ -75,8 +76,7 @@ class Connection:
         self.socket.close()
 
     def send(self, request: Request) -> None:
-        header = struct.pack(">hhi", request.api_key, request.version, 0) + string("bench")
-        self.socket.sendall(int32(len(header) + len(request.body)) + header + request.body)
+        self.socket.sendall(frame(request))
 
     def receive(self) -> Reader:
         response = Reader(self.read(Reader(self.read(4)).int32()))
@@ -92,6 +92,11 @@ class Connection:
         if len(data) < length:
             raise ConnectionResetError("the node closed the connection")
         return data
+
+
+def frame(request: Request) -> bytes:
+    header = struct.pack(">hhi", request.api_key, request.version, 0) + string("bench")
+    return int32(len(header) + len(request.body)) + header + request.body
 
 
 def int32(value: int) -> bytes:
@@ -117,14 +122,17 @@ def varint(value: int) -> bytes:
     return bytes([*encoded, rest])
 
 
-def batch(value: bytes, transactional: ProducerState | None = None) -> bytes:
-    """Return a batch with one record that has no key."""
-    # The attributes, the timestamp delta and the offset delta are zero, and there are no headers.
-    record = bytes(3) + varint(-1) + varint(len(value)) + value + varint(0)
+def batch(value: bytes, producer: ProducerState | None = None, count: int = 1, attributes: int = 0) -> bytes:
+    """Return a batch with `count` records that have the same value and no key."""
+    records = b""
+    for offset_delta in range(count):
+        # The attributes and the timestamp delta are zero, and there are no headers.
+        record = bytes(2) + varint(offset_delta) + varint(-1) + varint(len(value)) + value + varint(0)
+        records += varint(len(record)) + record
+
     now_ms = time.time_ns() // 1_000_000
-    attributes = TRANSACTIONAL_ATTRIBUTE if transactional else 0
-    producer = transactional or ProducerState(-1, -1, -1)
-    checked = struct.pack(">hiqqqhii", attributes, 0, now_ms, now_ms, *producer, 1) + varint(len(record)) + record
+    producer = producer or ProducerState(-1, -1, -1)
+    checked = struct.pack(">hiqqqhii", attributes, count - 1, now_ms, now_ms, *producer, count) + records
     # The leader epoch, the format's version and the checksum follow the base offset and the length.
     content = struct.pack(">ibI", -1, 2, crc32c(checked)) + checked
     return struct.pack(">qi", 0, len(content)) + content
