@@ -370,9 +370,9 @@ fn send_region(
     count: usize,
 ) -> io::Result<usize> {
     #[cfg(all(target_os = "linux", not(feature = "portable")))]
-    if let Some(file) = region.fd() {
+    if let Some((file, len_bytes)) = region.fd() {
         let mut position = region.position;
-        let sent = rustix::fs::sendfile(stream, file, Some(&mut position), count)?;
+        let sent = rustix::fs::sendfile(stream, file, Some(&mut position), count.min(len_bytes))?;
         if sent == 0 {
             return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the segment ends before the region"));
         }

@@ -35,6 +35,18 @@ pub enum LogError {
         /// A description of the problem.
         reason: String,
     },
+    /// A commit journal is damaged, or was written by a later version.
+    #[error(
+        "cannot restore records from {}: {reason}. If a later version of Klamm wrote it, start and stop that version. Otherwise, \
+         move the file out of the directory to start without its records, which other replicas may still have",
+        path.display()
+    )]
+    UnreadableJournal {
+        /// The journal.
+        path: PathBuf,
+        /// A description of the problem.
+        reason: String,
+    },
     /// The directory belongs to a broker whose metadata is in ZooKeeper.
     #[error(
         "{} was written by Kafka in ZooKeeper mode, and Klamm cannot read ZooKeeper; start Klamm with an empty \
@@ -132,6 +144,7 @@ impl LogError {
             Self::Poisoned { .. } => true,
             Self::Corrupt { .. }
             | Self::Malformed { .. }
+            | Self::UnreadableJournal { .. }
             | Self::ZooKeeperMode { .. }
             | Self::TopicIdMismatch { .. }
             | Self::CaseCollision { .. }

@@ -195,6 +195,21 @@ impl FlushJob {
         Ok(())
     }
 
+    /// Writes the segments' tails. Call this before the sync that [`FlushJob::finish_after_syncfs`] relies on.
+    ///
+    /// # Errors
+    /// See [`FlushJob::run`].
+    pub fn write_tails(&self) -> Result<(), LogError> {
+        let flush = &self.view.flush;
+        for (index, file) in self.files.iter().enumerate().filter(|(_, file)| file.used_tail().is_some()) {
+            let _guard = flush.lock()?;
+            // Only the last file may still grow into its allocated space.
+            let written = if index + 1 < self.files.len() { file.settle_tail() } else { file.write_tail() };
+            written.map_err(|error| flush.fail_write(file, error))?;
+        }
+        Ok(())
+    }
+
     /// Syncs the files one by one and publishes exactly the target as flushed.
     ///
     /// # Errors
@@ -202,6 +217,7 @@ impl FlushJob {
     /// [running out of file descriptors](LogError::lacks_descriptors), in which case the next flush does all
     /// the work.
     pub fn run(self) -> Result<LogPosition, LogError> {
+        self.write_tails()?;
         let flush = &self.view.flush;
         let _guard = flush.lock()?;
         self.sync().inspect_err(|error| match error {
@@ -212,8 +228,8 @@ impl FlushJob {
         Ok(self.publish())
     }
 
-    /// Like [`FlushJob::run`], but relies on a sync of the log directory's file system that began after this job was
-    /// created. `outcome` is the result of that sync. Files that it has not covered are synced one by one.
+    /// Like [`FlushJob::run`], but relies on a sync of the log directory's file system that began after
+    /// [`FlushJob::write_tails`]. `outcome` is the result of that sync. Files that it has not covered are synced one by one.
     ///
     /// # Errors
     /// See [`FlushJob::run`].
@@ -329,6 +345,9 @@ impl FlushJob {
     }
 
     fn publish(&self) -> LogPosition {
+        let tail_start = self.files.last().map_or(u64::MAX, |file| file.tail_start());
+        assert!(tail_start >= self.target.position.into(), "a flush writes the tail first");
+
         self.view.flush.dir_changes.mark_durable(self.dir_changes);
         self.view.flush.epoch_changes.mark_durable(self.epoch_changes);
         if !self.files.is_empty() {

@@ -109,6 +109,11 @@ impl FlushState {
         }
     }
 
+    /// Records that a segment's tail could not be written, which counts as a failed flush.
+    pub(crate) fn fail_write(&self, file: &SegmentFile, error: std::io::Error) -> LogError {
+        self.poison(LogError::io("append to", file.path())(error).to_string())
+    }
+
     pub(crate) fn poison(&self, reason: String) -> LogError {
         let reason = self.failure.get_or_init(|| reason).clone();
         LogError::Poisoned { path: self.dir.clone(), reason }

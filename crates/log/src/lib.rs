@@ -63,8 +63,8 @@ pub use copy::LogCopy;
 pub use error::{AppendError, LogError, ReadError};
 pub use flush::FlushJob;
 pub use journal::{
-    CommitJournal, FullHalf, JOURNAL, JournalRound, JournaledBatches, JournaledTails, read_journal,
-    remove_journal, rewrite_journal,
+    CommitJournal, FullHalf, JOURNAL, JournalRound, JournaledBatches, JournaledTails, KAFKA_GUARD,
+    read_journal, remove_journal, rewrite_journal,
 };
 pub use leader_epochs::{EpochEnd, EpochStart, LeaderEpochs};
 pub use limits::{LogLimits, LogPosition};
@@ -81,6 +81,6 @@ pub use refill::Refill;
 pub use removal::Removal;
 pub use reserve::Reserve;
 pub use retention::{HeadTruncation, RetentionLimits};
-pub use segment::{AbortedTransaction, FileRegion, Segment, SegmentFile};
+pub use segment::{AbortedTransaction, FileRegion, Segment, SegmentFile, TailBudget};
 pub use start::{CorruptLocation, OpenLogOptions, RecoveryReport, Tail, Truncation};
 pub use tail::{Kind as TailKind, examine as examine_tail};

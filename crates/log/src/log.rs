@@ -60,6 +60,8 @@ pub struct Log {
 impl Drop for Log {
     fn drop(&mut self) {
         self.pending_removals.close();
+        // The files may be opened again. After a failure, no flush succeeds, so the commit journal keeps its copies.
+        let _ = self.settle_tails();
     }
 }
 
@@ -184,6 +186,19 @@ impl Log {
         self.begin_flush()?.run().map(drop)
     }
 
+    /// Writes the segments' tails, and releases the disk space that was allocated for them. This waits for a running flush.
+    ///
+    /// # Errors
+    /// A failure counts as a failed flush.
+    pub fn settle_tails(&self) -> Result<(), LogError> {
+        for segment in self.view.segments().iter().filter(|segment| segment.file().used_tail().is_some()) {
+            let _guard = self.view.flush.lock()?;
+            let file = segment.file();
+            file.settle_tail().map_err(|error| self.view.flush.fail_write(file, error))?;
+        }
+        Ok(())
+    }
+
     /// Writes a durable snapshot of the producer state at the log end offset, so that recovery can start
     /// there.
     pub fn snapshot_producers(&mut self) -> Result<(), LogError> {
@@ -196,6 +211,7 @@ impl Log {
     /// This does not write `.kafka_cleanshutdown`, which belongs to the log directory.
     pub fn close(mut self) -> Result<(), LogError> {
         self.check_not_poisoned()?;
+        self.settle_tails()?;
         self.view.begin_flush().run()?;
         self.write_shutdown_files(true)?;
         files::sync_indexes(&*self.disk, &self.dir, self.active.segment.base_offset())?;
@@ -214,6 +230,7 @@ impl Log {
             self.close()?;
         } else {
             self.check_not_poisoned()?;
+            self.settle_tails()?;
             self.write_shutdown_files(false)?;
         }
         Ok(view.begin_flush())
@@ -356,6 +373,8 @@ impl Log {
             self.flush()?;
         }
 
+        let file = self.active.segment.file();
+        file.write_tail().map_err(LogError::io("append to", file.path()))?;
         self.active
             .finish(&*self.disk, &self.dir)
             .map_err(LogError::io("write the indexes of", self.active.segment.file().path()))?;

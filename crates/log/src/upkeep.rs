@@ -10,6 +10,7 @@ use crate::error::LogError;
 use crate::files::remove_if_exists;
 use crate::log::Log;
 use crate::producer::snapshot_path;
+use crate::read::PartitionView;
 
 /// The number of bytes that may be appended before another producer snapshot is taken. Recovery scans the
 /// headers of this much data in about a millisecond.
@@ -18,6 +19,23 @@ const SNAPSHOT_BYTES: u64 = 4 << 20;
 const SNAPSHOT_BYTES_PER_PRODUCER: u64 = 512;
 /// A copied producer is kept for at least this long, because it may be backfilling old records right now.
 const COPIED_PRODUCER_MS_MIN: i64 = 900_000;
+
+impl PartitionView {
+    /// Returns the disk space that is allocated ahead of the log's end.
+    #[must_use]
+    pub fn spare_bytes(&self) -> u64 {
+        self.segments().active().file().used_tail().map_or(0, |tail| tail.spare_bytes())
+    }
+
+    /// Returns whether [`Log::settle_tails`] is due, because a segment has more space allocated than was appended to it since
+    /// the last call.
+    #[must_use]
+    pub fn review_tails(&self) -> bool {
+        let segments = self.segments();
+        let tails = segments.iter().filter_map(|segment| segment.file().optional_tail());
+        tails.fold(false, |is_due, tail| tail.review() || is_due)
+    }
+}
 
 impl Log {
     /// Closes the files that have not been used since the last call.

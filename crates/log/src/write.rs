@@ -1,4 +1,5 @@
-//! Performs a planned append, with one vectored write for all batches that go to the same segment.
+//! Performs a planned append, with at most one vectored write for all batches that go to the same segment. Their last bytes may
+//! stay in the segment's tail instead.
 //!
 //! The order is: write the batches, update the indexes, update the producer state, and publish the log end.
 //! If the write fails, nothing is published and the file is truncated to its previous size. If that also
@@ -13,22 +14,44 @@ use std::sync::Arc;
 use klamm_protocol::records::BATCH_HEADER_BYTES;
 use klamm_protocol::time::WallMs;
 
-use crate::disk::{DiskFile, write_all_vectored_at};
+use crate::disk::DiskFile;
 use crate::error::{AppendError, LogError};
 use crate::limits::{LogLimits, LogPosition};
 use crate::log::Log;
 use crate::plan::{AppendPlan, BatchAppendInfo, PlanStep, PlannedBatch};
-use crate::segment::{AbortedTransaction, Entry};
+use crate::segment::{AbortedTransaction, Entry, TailBudget};
 
 impl Log {
-    /// Performs the append described by `plan`, and returns one result per batch, in order.
+    /// Performs the append described by `plan`, and returns one result per batch, in order. The batches survive a kill.
     pub fn write(&mut self, plan: AppendPlan) -> Vec<Result<BatchAppendInfo, AppendError>> {
+        self.write_with_tail(plan, None)
+    }
+
+    /// Returns whether [`Log::write_with_tail`] would only copy the batches to memory, so that it cannot block.
+    #[must_use]
+    pub fn fits_tail(&self, plan: &AppendPlan) -> bool {
+        let latest_epoch = self.epochs.latest().map(|entry| entry.leader_epoch);
+        let mut len_bytes = 0;
+        let is_plain = plan.steps.iter().filter_map(PlanStep::planned).all(|batch| {
+            len_bytes += u64::from(batch.header.batch_bytes);
+            !batch.rolls && batch.marker.is_none() && Some(batch.header.leader_epoch) == latest_epoch
+        });
+        let has_stored_epochs = !self.has_unwritten_epoch && !self.has_stale_checkpoint;
+        is_plain && has_stored_epochs && self.active.segment.file().tail().fits(len_bytes)
+    }
+
+    /// Like [`Log::write`]. With a `budget`, a kill may lose the batches until they are durable.
+    pub fn write_with_tail(
+        &mut self,
+        plan: AppendPlan,
+        budget: Option<&Arc<TailBudget>>,
+    ) -> Vec<Result<BatchAppendInfo, AppendError>> {
         if plan.version != self.version || plan.end != self.view.limits().end.offset {
             let stale = || Err(AppendError::StalePlan(self.name.clone()));
             return plan.steps.iter().map(|_| stale()).collect();
         }
 
-        let failure = self.write_runs(&plan).err().map(|error| AppendError::Storage(Arc::new(error)));
+        let failure = self.write_runs(&plan, budget).err().map(|error| AppendError::Storage(Arc::new(error)));
 
         // A failure does not affect the runs before it, whose batches are below the new log end offset.
         let end = self.view.limits().end.offset;
@@ -49,16 +72,21 @@ impl Log {
     }
 
     /// Writes the plan's batches in runs, each of which goes to one segment. Stops at the first failure.
-    fn write_runs(&mut self, plan: &AppendPlan) -> Result<(), LogError> {
+    fn write_runs(&mut self, plan: &AppendPlan, budget: Option<&Arc<TailBudget>>) -> Result<(), LogError> {
         let rolls = |step: &PlanStep| step.planned().is_some_and(|batch| batch.rolls);
         for steps in plan.steps.chunk_by(|_, next| !rolls(next)) {
             let run: Vec<&PlannedBatch> = steps.iter().filter_map(PlanStep::planned).collect();
-            self.write_run(&run, plan)?;
+            self.write_run(&run, plan, budget)?;
         }
         Ok(())
     }
 
-    fn write_run(&mut self, run: &[&PlannedBatch], plan: &AppendPlan) -> Result<(), LogError> {
+    fn write_run(
+        &mut self,
+        run: &[&PlannedBatch],
+        plan: &AppendPlan,
+        budget: Option<&Arc<TailBudget>>,
+    ) -> Result<(), LogError> {
         let Some(first) = run.first() else { return Ok(()) };
         self.check_not_poisoned()?;
 
@@ -77,10 +105,6 @@ impl Log {
                 .map_err(LogError::io("read the .txnindex of", segment.file().path()))?;
         }
 
-        let file = Arc::clone(segment.file());
-        let handle = file.get_for_writing().map_err(LogError::io("open", file.path()))?;
-        let position = self.active.size;
-
         // Each header has a slice of its own, so that assigning offsets needs no copy of the records.
         let mut slices = Vec::with_capacity(run.len() * 2);
         for batch in run {
@@ -88,9 +112,15 @@ impl Log {
             slices.push(IoSlice::new(&batch.bytes[BATCH_HEADER_BYTES..]));
         }
 
-        if let Err(error) = write_all_vectored_at(&*handle, &mut slices, u64::from(position)) {
-            self.undo_write(&*handle, position, &error);
-            return Err(LogError::io("append to", file.path())(error));
+        let file = segment.file();
+        let position = self.active.size;
+        if budget.is_none() || !file.tail().copy(&slices, position.into()) {
+            let handle = file.get_for_writing().map_err(LogError::io("open", file.path()))?;
+            if let Err(error) = file.append(&*handle, &slices, position, budget) {
+                let path = file.path().to_owned();
+                self.undo_write(&*handle, position, &error);
+                return Err(LogError::io("append to", &path)(error));
+            }
         }
 
         file.record_write(plan.now);

@@ -9,7 +9,7 @@ use crate::support::{EPOCH, NOW, append, create, open_params, plain_batch, small
 use klamm_log::disk::{Disk, DiskFile, DiskOperation, Fault, MemoryDisk, OpenMode, RealDisk, write_all_at};
 use klamm_log::{
     AppendContext, AppendOrigin, CommitJournal, JournalRound, JournaledBatches, LeaderEpochs, Log, LogConfig,
-    OpenLogOptions, read_journal, remove_journal, rewrite_journal,
+    LogError, OpenLogOptions, read_journal, remove_journal, rewrite_journal,
 };
 use klamm_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, TopicId, Uuid};
 use proptest::prelude::*;
@@ -195,7 +195,7 @@ fn journaled_batches_of_an_older_epoch_are_not_restored_after_a_newer_epoch() {
 }
 
 proptest! {
-    /// Any journal content is either parsed as valid rounds or ignored.
+    /// Any journal content is parsed as valid rounds, ignored or refused.
     #[test]
     fn damaged_journal_yields_a_prefix_of_its_batches(
         flips in prop::collection::vec((0..2 * HALF_BYTES, 1..=255u8), 1..4),
@@ -218,10 +218,38 @@ proptest! {
         if half_len < HALF_BYTES {
             DiskFile::set_len(&*file, u64::from(half_len) * 2).unwrap();
         }
+        if matches!(read_journal(&disk, log_dir()), Err(LogError::UnreadableJournal { .. })) {
+            return Ok(());
+        }
         let damaged = format!("{:?}", journaled_batches(&disk));
         let prefix = damaged.trim_end_matches(['}', ')']);
         prop_assert!(original.starts_with(prefix), "{damaged} is not a prefix of {original}");
     }
+}
+
+#[test]
+fn a_journal_whose_defect_no_crash_explains_is_refused() {
+    let is_refused = |damage: &dyn Fn(&dyn DiskFile, &[usize])| {
+        let disk = MemoryDisk::new();
+        let (mut log, journal) = log_with_journal(&disk);
+        for timestamp in 2..8 {
+            append(&mut log, &[plain_batch(&[timestamp])]);
+            assert!(commit(&mut log, &journal));
+        }
+
+        let path = log_dir().join("klamm-commit-journal");
+        let bytes = disk.read_file(&path, u64::MAX).unwrap();
+        let starts = Vec::from_iter((0..bytes.len()).filter(|at| bytes[*at..].starts_with(b"KCJ1")));
+        damage(&*disk.open(&path, OpenMode::Write).unwrap(), &starts);
+        matches!(read_journal(&disk, log_dir()), Err(LogError::UnreadableJournal { .. }))
+    };
+    let overwrite = |file: &dyn DiskFile, position: usize| write_all_at(file, b"2", position as u64).unwrap();
+
+    assert!(is_refused(&|file, _| file.set_len((128 << 20) + 2).unwrap()), "too large");
+    assert!(is_refused(&|file, _| overwrite(file, 3)), "a later version");
+    assert!(is_refused(&|file, starts| overwrite(file, starts[1] + 100)), "four rounds follow");
+    assert!(!is_refused(&|file, starts| overwrite(file, starts[2] + 100)), "all four may have been running");
+    assert!(!is_refused(&|file, _| overwrite(file, 100)), "the half may have been cleared");
 }
 
 #[test]

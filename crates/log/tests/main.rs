@@ -26,6 +26,7 @@ mod prefill;
 mod quarantine;
 mod repair;
 mod retention;
+mod tails;
 mod tiered;
 mod transactions;
 mod transactions_model;

@@ -4,15 +4,18 @@
 //! A file is idle if it was not appended to or read between two checks, which are [`INTERVAL_MS`] apart. While files
 //! or connections take more than half of their descriptors, they are only [`SHORT_INTERVAL_MS`] apart.
 //!
+//! The same checks release the disk space that was allocated ahead for a partition that has become quiet.
+//!
 //! This module does not cap the number of open files. Beyond that half, a read or an append closes the file that it has opened,
 //! and this task makes room for the files that are in use now.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use klamm_host::Host;
 use tokio::sync::watch;
 
-use crate::partition::Readers;
+use crate::partition::{Partition, Readers};
 use crate::storage::Storage;
 
 /// The interval between checks of every partition.
@@ -48,17 +51,28 @@ pub async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) {
         let is_urgent = has_lacked_descriptor
             || disk.has_many_open_files()
             || storage.dirs.node.is_short_of_descriptors.load(Ordering::Relaxed);
-        if now.since_ms(checked_at) < INTERVAL_MS && !is_urgent {
+        let is_due = now.since_ms(checked_at) >= INTERVAL_MS;
+        if is_due {
+            checked_at = now;
+        } else if !is_urgent {
             continue;
         }
 
-        checked_at = now;
         for topic in storage.topics.load_full().topics() {
             for partition in topic.partitions.load_full().iter().flatten() {
+                if is_due && partition.view.review_tails() {
+                    storage.host.spawn("settle tails", settle_tails(storage.host.clone(), partition.clone()));
+                }
                 // Take exclusive access to the log, so that no append is using a handle that is dropped here.
                 partition.submit(&storage.host, Readers::LeaveWaiting, |log| log.close_idle_files());
                 tokio::task::coop::consume_budget().await;
             }
         }
+    }
+}
+
+async fn settle_tails(host: Host, partition: Arc<Partition>) {
+    if let Some(Err(error)) = partition.with_log_blocking(&host, |log| log.settle_tails()).await {
+        partition.dir().fail(&error);
     }
 }

@@ -334,8 +334,8 @@ fn kafka_4_3_continues_a_formatted_directory_that_klamm_used_first() {
 }
 
 /// With a `format --standalone` quorum, several directories and a non-default node ID: Kafka formats the
-/// directories without starting. Then Klamm runs and is killed, Kafka runs and is killed, Klamm runs again,
-/// and Kafka runs again.
+/// directories without starting. Then Klamm runs and is killed, so that Kafka refuses the directories until Klamm
+/// has stopped cleanly. Kafka runs and is killed, Klamm runs again, and Kafka runs again.
 fn start_with_klamm_and_alternate(name: &str, version: &str) {
     let Some(tools) = Tools::require_version(name, version) else { return };
     if node::external_address().is_some() {
@@ -357,6 +357,11 @@ fn start_with_klamm_and_alternate(name: &str, version: &str) {
     produce(&bootstrap, "first", 100);
     produce_until_journal_exists(&bootstrap, &folder.path().join("one").join("klamm-commit-journal"));
     klamm.kill_9();
+
+    let refused = tools.run("kafka.Kafka", &[&path_of("server.properties")], b"");
+    assert!(!refused.status.success());
+    assert!(format!("{refused:?}").contains("start-and-stop-klamm-before-kafka"), "{refused:?}");
+    config.start(Product::Klamm).stop();
 
     let kafka = config.start(Product::Kafka(&tools));
     produce(&bootstrap, "kafka", 100);

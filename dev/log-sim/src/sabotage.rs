@@ -150,6 +150,14 @@ impl DiskFile for SaboteurFile {
         self.file.write_vectored_at(slices, position)
     }
 
+    fn allocate(&self, position: u64, len_bytes: u64) -> io::Result<()> {
+        self.file.allocate(position, len_bytes)
+    }
+
+    fn release_spare_space(&self) -> io::Result<()> {
+        self.file.release_spare_space()
+    }
+
     fn write_out(&self, position: u64, len_bytes: u64) -> io::Result<()> {
         apply_to_flush_result(self.file.write_out(position, len_bytes), self.sabotage)
     }

@@ -19,10 +19,11 @@ mod truncation;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use klamm_log::directory::LogDirectory;
 use klamm_log::disk::{Fault, MemoryDisk};
-use klamm_log::{CommitJournal, Log, LogConfig};
+use klamm_log::{CommitJournal, Log, LogConfig, TailBudget};
 use klamm_protocol::time::WallMs;
 
 use self::corruption::Damage;
@@ -79,6 +80,8 @@ pub(crate) struct Simulation {
     sabotage: Sabotage,
     config: LogConfig,
     is_flushed_mode: bool,
+    /// In flushed mode, appends may stay in their segment's tail.
+    tails: Option<Arc<TailBudget>>,
     has_producers: bool,
     directory: Option<LogDirectory>,
     log: Option<Log>,
@@ -118,6 +121,7 @@ impl Simulation {
                 ..LogConfig::default()
             },
             is_flushed_mode: case.is_flushed_mode,
+            tails: case.is_flushed_mode.then(|| TailBudget::new(u32::MAX)),
             has_producers: case.has_producers,
             directory: None,
             log: None,

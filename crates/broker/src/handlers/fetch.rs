@@ -61,8 +61,7 @@ use crate::security::authorization;
 use klamm_host::{OutPart, Pool};
 use klamm_storage::partition::waiters::{FetchWait, WakeList};
 use klamm_storage::read::plan::{
-    self, COPY_BYTES_MAX, FetchKey, FetchParams, Isolation, PartitionRead, ReadLimits, ReadResult,
-    ServingReplicas,
+    self, FetchKey, FetchParams, Isolation, PartitionRead, ReadLimits, ReadResult, ServingReplicas,
 };
 
 /// The value of `isolation_level` that hides open transactions.
@@ -598,7 +597,7 @@ fn partition_data(key: &FetchKey, read: PartitionRead, regions: &mut VecDeque<Ou
     let mut error = read.error;
     let records = match read.region {
         None => Records::Inline(read.bytes.unwrap_or_default()),
-        Some(region) if read.bytes.is_none() && region.len_bytes <= COPY_BYTES_MAX => match region.read() {
+        Some(region) if read.bytes.is_none() && plan::is_worth_copying(&region) => match region.read() {
             Ok(copy) => Records::Inline(copy.into()),
             Err(failure) => {
                 tracing::error!(topic = %key.topic, partition = %key.partition, error = %failure, "cannot read records for a fetch");

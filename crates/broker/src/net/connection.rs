@@ -29,6 +29,7 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use klamm_protocol::time::MonoMs;
+use klamm_storage::log_dir::flusher::Urgency;
 use tokio::sync::watch;
 
 use self::budget::DeferredRequest;
@@ -334,7 +335,7 @@ impl Connection {
 
             // Commit after all appends, so that the requests of one read share a flush.
             while let Some(dir) = self.uncommitted.pop() {
-                dir.commit(&self.broker.host, self.window.urgency()).await;
+                dir.commit(&self.broker.host, Urgency::Waiter).await;
             }
             if let Some(partition) = self.group.awaiting_eviction.take() {
                 Box::pin(partition.wait_for_eviction(&self.broker.host, self.broker.host.mono())).await;

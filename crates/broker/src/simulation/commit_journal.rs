@@ -120,21 +120,26 @@ fn power_cut_at_any_step_loses_no_record_that_was_only_in_the_journal() {
 
 #[test]
 fn journal_is_removed_by_a_clean_stop_or_by_the_next_start_after_a_kill() {
-    let journal = Path::new("/data/klamm-commit-journal");
+    let has_journal = |disk: &MemoryDisk| {
+        let [has_file, has_guard] = [klamm_log::JOURNAL, klamm_log::KAFKA_GUARD]
+            .map(|name| disk.exists(&Path::new("/data").join(name)).expect("the disk should be powered on"));
+        assert_eq!(has_file, has_guard, "Kafka should refuse exactly the directories with a journal");
+        has_file
+    };
     for is_clean in [true, false] {
         let disk = Arc::new(MemoryDisk::default());
         let run_disk = disk.clone();
         sim::run_on(1, disk.clone(), |host| async move {
             let running = start(&host).await;
             produce_concurrently(&host, &running, &run_disk, None).await;
-            assert!(run_disk.exists(journal).expect("the disk should be powered on"));
+            assert!(has_journal(&run_disk));
             if is_clean {
                 assert!(running.stop().await);
             }
         });
-        assert_eq!(disk.exists(journal).expect("the disk should be powered on"), !is_clean);
+        assert_eq!(has_journal(&disk), !is_clean);
         sim::run_on(2, disk.clone(), |host| async move { drop(start(&host).await) });
-        assert!(!disk.exists(journal).expect("the disk should be powered on"));
+        assert!(!has_journal(&disk));
     }
 }
 

@@ -38,6 +38,7 @@ mod retention;
 mod share;
 mod shutdown;
 mod stored_limits;
+mod tails;
 mod tiered;
 mod transaction_versions;
 mod transactional_client;

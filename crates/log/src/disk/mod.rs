@@ -216,6 +216,11 @@ pub trait DiskFile: ReadAt {
     fn read_direct(&self, buf: &mut [u8], position: u64) -> io::Result<usize>;
     /// Writes up to [`IO_SLICES_MAX`] slices with one system call. The write may be partial.
     fn write_vectored_at(&self, slices: &[IoSlice<'_>], position: u64) -> io::Result<usize>;
+    /// Allocates disk space for a range without changing the file's size, so that no write to that range can fail for lack of
+    /// space. Fails with `Unsupported` if the file system cannot promise that. Truncating the file frees the space.
+    fn allocate(&self, position: u64, len_bytes: u64) -> io::Result<()>;
+    /// Frees the space that is allocated beyond the end of the file. Nothing may change the file's size in the meantime.
+    fn release_spare_space(&self) -> io::Result<()>;
     /// Writes the dirty pages in the range back to the device and waits for that. This makes nothing durable,
     /// but leaves less work for a later sync. A failure is reported only once, either here or by a sync, and
     /// means the same in both cases.

@@ -202,6 +202,21 @@ impl DiskFile for RealFile {
         }
     }
 
+    fn allocate(&self, position: u64, len_bytes: u64) -> io::Result<()> {
+        system::allocate(&self.file, position, len_bytes)
+    }
+
+    fn release_spare_space(&self) -> io::Result<()> {
+        const STAT_BLOCK_BYTES: u64 = 512;
+        let metadata = self.file.metadata()?;
+        if metadata.blocks() * STAT_BLOCK_BYTES > metadata.len().next_multiple_of(metadata.blksize().max(1)) {
+            self.file.set_len(metadata.len())?;
+            // Retention may depend on the time of the last write.
+            self.file.set_modified(metadata.modified()?)?;
+        }
+        Ok(())
+    }
+
     fn write_out(&self, position: u64, len_bytes: u64) -> io::Result<()> {
         system::write_out(&self.file, position, len_bytes)
     }

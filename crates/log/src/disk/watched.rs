@@ -160,6 +160,14 @@ impl DiskFile for Watched<dyn DiskFile> {
         self.watch.run(|| self.inner.write_vectored_at(slices, position))
     }
 
+    fn allocate(&self, position: u64, len_bytes: u64) -> io::Result<()> {
+        self.watch.run(|| self.inner.allocate(position, len_bytes))
+    }
+
+    fn release_spare_space(&self) -> io::Result<()> {
+        self.watch.run(|| self.inner.release_spare_space())
+    }
+
     fn write_out(&self, position: u64, len_bytes: u64) -> io::Result<()> {
         self.watch.run(|| self.inner.write_out(position, len_bytes))
     }

@@ -1,4 +1,4 @@
-//! The commit journal of a log directory. It holds copies of small appends, so that one flush makes them
+//! The commit journal of a log directory. It holds copies of appends, so that one flush makes them
 //! durable for all partitions.
 //!
 //! Flushing segments takes time in proportion to the number of partitions. A round of group commit instead
@@ -46,6 +46,10 @@ pub use round::JournalRound;
 /// The journal's file name. It sits next to the partition directories, where Kafka ignores everything but
 /// directories.
 pub const JOURNAL: &str = "klamm-commit-journal";
+
+/// An empty directory that exists as long as the journal does. Kafka does not read the journal, and refuses to start with a
+/// directory that is not a partition's. Its error shows this name.
+pub const KAFKA_GUARD: &str = "start-and-stop-klamm-before-kafka";
 
 /// The size of the direct writes that fill a journal with zeros. Other I/O waits for one of them.
 const FILL_BYTES: usize = 256 << 10;
@@ -120,6 +124,7 @@ impl CommitJournal {
             write_all_at(&*file, &AlignedBuffer::zeroed(block_bytes), u64::from(half_bytes))?;
 
             file.sync_all()?;
+            disk.create_dir_all(&dir.join(KAFKA_GUARD))?;
             disk.sync_dir(dir)?;
             io::Result::Ok(Self {
                 files: (0..Self::FLUSHES_MAX).map(|_| disk.open(&path, mode)).collect::<io::Result<_>>()?,
@@ -139,7 +144,7 @@ impl CommitJournal {
             ErrorKind::Unsupported | ErrorKind::InvalidInput => create(OpenMode::Write, DIRECT_ALIGN_BYTES),
             _ => Err(error),
         });
-        created.map_err(LogError::io("create", &path)).inspect_err(|_| drop(disk.remove_file(&path)))
+        created.map_err(LogError::io("create", &path)).inspect_err(|_| drop(remove_journal(disk, dir)))
     }
 
     /// Writes and empties a round, which the next [`CommitJournal::flush`] makes durable. Calls may overlap.
@@ -157,6 +162,9 @@ impl CommitJournal {
         if let Some(Writer { half, generation, round_count, position, last_write }) = reserved {
             let position = self.half_start(half) + u64::from(position);
             let written = write_all_at(&*self.files[0], round.finish(generation, round_count), position);
+            if written.is_err() {
+                self.close_half(generation);
+            }
             // Recovery reads a round only if all earlier ones are complete.
             *is_written = last_write.is_none_or(|earlier| *earlier.lock().unpoisoned()) && written.is_ok();
         }
@@ -263,6 +271,14 @@ impl CommitJournal {
         Some(before)
     }
 
+    /// Stops further rounds in the half of this generation. Recovery would take many rounds after a missing one for damage.
+    fn close_half(&self, generation: u64) {
+        let mut writer = self.lock_writer();
+        if writer.generation == generation {
+            writer.position = self.half_bytes;
+        }
+    }
+
     fn half_start(&self, half: u8) -> u64 {
         u64::from(half) * u64::from(self.half_bytes)
     }
@@ -301,10 +317,13 @@ pub fn rewrite_journal(disk: &dyn Disk, dir: &Path, tails: &JournaledTails) -> R
 /// # Errors
 /// Returns [`LogError::Io`] if a disk operation fails.
 pub fn remove_journal(disk: &dyn Disk, dir: &Path) -> Result<(), LogError> {
-    let path = dir.join(JOURNAL);
-    match disk.remove_file(&path) {
+    let sync_removal = |path: &Path, removed: io::Result<()>| match removed {
         Ok(()) => disk.sync_dir(dir).map_err(LogError::io("sync", dir)),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(LogError::io("remove", &path)(error)),
-    }
+        Err(error) => Err(LogError::io("remove", path)(error)),
+    };
+    let journal = dir.join(JOURNAL);
+    sync_removal(&journal, disk.remove_file(&journal))?;
+    let guard = dir.join(KAFKA_GUARD);
+    sync_removal(&guard, disk.remove_dir_all(&guard))
 }

@@ -1,5 +1,8 @@
 //! Reads the journal after a crash, to find the batches that each partition's segments may be missing.
 //!
+//! A crash can tear the last few rounds, which were never acknowledged. A journal with any other defect that can be recognised is
+//! refused, because acknowledged records may exist nowhere else.
+//!
 //! **Invariant:** no allocation is larger than the actual content of the file.
 
 use std::collections::BTreeMap;
@@ -10,13 +13,14 @@ use bytes::Bytes;
 use klamm_protocol::ids::{PartitionIndex, TopicId};
 use klamm_util::sort::SharedSort;
 
-use super::JOURNAL;
 use super::restore::JournaledBatches;
-use super::round::ParsedRound;
+use super::round::{self, ParsedRound};
+use super::{CommitJournal, JOURNAL};
 use crate::disk::{Disk, OpenMode, read_full_at};
 use crate::error::LogError;
 
-/// An upper bound for the size of a journal. A longer file is not a valid journal.
+/// The largest journal that can be read. Klamm 0.3.0 ignores a larger one, so none may be written while a rollback to that is
+/// possible.
 const JOURNAL_BYTES_MAX: u64 = 128 << 20;
 
 /// The journal's batches for each partition.
@@ -25,7 +29,7 @@ pub type JournaledTails = BTreeMap<(TopicId, PartitionIndex), JournaledBatches>;
 /// Reads the journal of a log directory. The result is empty if there is no journal.
 ///
 /// # Errors
-/// Returns [`LogError::Io`] if the journal exists but cannot be read.
+/// Returns [`LogError::Io`] if the journal exists but cannot be read, and [`LogError::UnreadableJournal`] if it is damaged.
 pub fn read_journal(disk: &dyn Disk, dir: &Path) -> Result<JournaledTails, LogError> {
     let path = dir.join(JOURNAL);
     let read_error = LogError::io("read", &path);
@@ -36,13 +40,20 @@ pub fn read_journal(disk: &dyn Disk, dir: &Path) -> Result<JournaledTails, LogEr
     };
 
     let len = file.len().map_err(LogError::io("stat", &path))?;
-    let half_bytes = if len > JOURNAL_BYTES_MAX { 0 } else { len / 2 };
+    let unreadable = |reason: String| LogError::UnreadableJournal { path: path.clone(), reason };
+    if len > JOURNAL_BYTES_MAX {
+        return Err(unreadable(format!(
+            "it has {len} bytes, and this version reads at most {JOURNAL_BYTES_MAX}"
+        )));
+    }
+
+    let half_bytes = len / 2;
     let mut halves = Vec::new();
     for start in [0, half_bytes] {
         let mut bytes = vec![0; half_bytes as usize];
         let read = read_full_at(&*file, &mut bytes, start).map_err(LogError::io("read", &path))?;
         bytes.truncate(read);
-        halves.push(parse_rounds(Bytes::from(bytes)));
+        halves.push(parse_rounds(Bytes::from(bytes)).map_err(unreadable)?);
     }
 
     halves.shared_sort_by_key(|rounds| rounds.first().map(|first| first.generation));
@@ -53,8 +64,13 @@ pub fn read_journal(disk: &dyn Disk, dir: &Path) -> Result<JournaledTails, LogEr
     Ok(tails)
 }
 
-/// Parses the rounds of one half, up to the first one that is incomplete or out of sequence.
-fn parse_rounds(mut half: Bytes) -> Vec<ParsedRound> {
+/// Parses the rounds of one half, up to the first one that is incomplete or out of sequence. Fails with the reason if a crash
+/// cannot explain what follows.
+fn parse_rounds(mut half: Bytes) -> Result<Vec<ParsedRound>, String> {
+    if let Some(version) = round::other_version(&half) {
+        return Err(format!("it has version {version} of the format, and this version reads only 1"));
+    }
+
     let mut parsed: Vec<ParsedRound> = Vec::new();
     while let Some(round) = ParsedRound::parse(&half) {
         let is_next = round.number as usize == parsed.len()
@@ -65,5 +81,16 @@ fn parse_rounds(mut half: Bytes) -> Vec<ParsedRound> {
         half = half.slice(round.size_bytes..);
         parsed.push(round);
     }
-    parsed
+
+    // Clearing a half may tear its first round. Any other is torn only while it is being flushed, and so are those after it.
+    let Some(first) = parsed.first() else { return Ok(parsed) };
+    let later_rounds = std::iter::successors(round::skip(&half), round::skip);
+    let is_in_sequence = |(rest, number): &(Bytes, usize)| {
+        ParsedRound::parse(rest)
+            .is_some_and(|round| round.generation == first.generation && round.number as usize == *number)
+    };
+    if later_rounds.zip(parsed.len() + 1..).take_while(is_in_sequence).count() >= CommitJournal::FLUSHES_MAX {
+        return Err(format!("round {} is damaged, although it was flushed", parsed.len()));
+    }
+    Ok(parsed)
 }

@@ -133,6 +133,19 @@ impl Default for JournalRound {
     }
 }
 
+/// Returns the version of the round at the start of `bytes`, if it has another one than this module reads.
+pub(super) fn other_version(bytes: &[u8]) -> Option<char> {
+    let version = *bytes.strip_prefix(&MAGIC[..3])?.first()?;
+    (version.is_ascii_digit() && version != MAGIC[3]).then_some(version.into())
+}
+
+/// Returns what follows the round at the start of `bytes`, going by its header alone.
+pub(super) fn skip(bytes: &Bytes) -> Option<Bytes> {
+    let entries_bytes = bytes.get(HEADER_BYTES - size_of::<u32>()..HEADER_BYTES)?.get_u32();
+    let size_bytes = HEADER_BYTES.checked_add(entries_bytes as usize)?;
+    (size_bytes <= bytes.len()).then(|| bytes.slice(size_bytes..))
+}
+
 impl ParsedRound {
     /// Parses the round at the start of `bytes`. Returns `None` if no round starts there or if it is
     /// incomplete.

@@ -15,6 +15,7 @@ mod entry;
 mod file;
 mod index;
 mod lazy_file;
+mod tail;
 mod transaction_index;
 
 use std::io;
@@ -38,6 +39,7 @@ pub(crate) use index::{
     IndexEntry, OFFSET_ENTRY_BYTES, OffsetEntry, OffsetIndex, TIME_ENTRY_BYTES, TimeEntry, TimeIndex,
     decode_valid_prefix, last_entry_where, write_entries,
 };
+pub use tail::TailBudget;
 pub use transaction_index::AbortedTransaction;
 pub(crate) use transaction_index::{
     ENTRY_BYTES as TRANSACTION_ENTRY_BYTES, TransactionIndex, decode as decode_transaction,

@@ -2,8 +2,10 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
+use klamm_host::Host;
+use klamm_log::TailBudget;
 use klamm_protocol::ids::{PartitionIndex, TopicId};
 use klamm_util::sync::Poison;
 use tokio::sync::Notify;
@@ -34,9 +36,15 @@ pub struct NodeState {
     pub(crate) is_stalled: AtomicBool,
     pub(crate) is_unwell: AtomicBool,
     interrupted_logs: Mutex<BTreeSet<(TopicId, PartitionIndex)>>,
+    tails: OnceLock<Arc<TailBudget>>,
 }
 
 impl NodeState {
+    /// Returns the limit on the memory of the segments' tails.
+    pub fn tails(&self, host: &Host) -> &Arc<TailBudget> {
+        self.tails.get_or_init(|| TailBudget::new(host.scale_down_factor()))
+    }
+
     /// Returns the logs that were closed in the middle of a change, and must be recovered as after a crash.
     pub(crate) fn interrupted_logs(&self) -> MutexGuard<'_, BTreeSet<(TopicId, PartitionIndex)>> {
         self.interrupted_logs.lock().unpoisoned()

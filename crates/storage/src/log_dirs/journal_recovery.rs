@@ -49,10 +49,6 @@ impl Dir {
         Ok(())
     }
 
-    pub(super) fn journaled_batches(&self, topic: TopicId, partition: PartitionIndex) -> JournaledBatches {
-        self.journal_recovery().tails.get(&(topic, partition)).cloned().unwrap_or_default()
-    }
-
     /// Records an attempt to open a log. If `is_open` is true, the log now holds its journaled batches
     /// durably.
     pub(super) fn record_open_attempt(
@@ -101,6 +97,19 @@ impl Dir {
 }
 
 impl LogDirs {
+    /// Returns the batches to restore to a log in `own`. They are in another directory's journal if someone has moved the log
+    /// since the crash.
+    pub(super) fn journaled_batches(
+        &self,
+        own: &Dir,
+        topic: TopicId,
+        partition: PartitionIndex,
+    ) -> JournaledBatches {
+        let mut dirs = std::iter::once(own).chain(&self.dirs);
+        dirs.find_map(|dir| dir.journal_recovery().tails.get(&(topic, partition)).cloned())
+            .unwrap_or_default()
+    }
+
     /// Finishes journal recovery after an attempt has been made to open every partition. Batches of logs that
     /// failed to open are kept. Any others belong to deleted partitions and are dropped.
     pub fn settle_journals(&self) {

@@ -15,6 +15,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, MutexGuard};
 
+use klamm_host::Host;
 use klamm_log::directory::{DirectoryKind, PartitionDirectory};
 use klamm_log::{Log, LogCopy, LogError, Marker};
 use klamm_protocol::ids::{PartitionIndex, TopicId, Uuid};
@@ -201,6 +202,7 @@ impl LogDirs {
     /// the meantime. After an error, the partition is still in the source directory.
     pub fn complete_move(
         &self,
+        host: &Host,
         partition: &Arc<Partition>,
         log: Box<Log>,
         copy: LogCopy,
@@ -219,6 +221,8 @@ impl LogDirs {
         // have reached them yet.
         source.record_log_start(partition);
         log.close()?;
+        // After a crash, the source's journal would also be restored to the log in its new place.
+        source.state.remove_copies(host, partition.topic_id, partition.index)?;
         copy.finish(&partition.view)?;
         partition.store_compaction_state(&*self.disk, &target.directory.path().join(&future.name))?;
 

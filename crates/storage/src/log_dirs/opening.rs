@@ -121,7 +121,9 @@ impl LogDirs {
                 }
                 Ok((log, report))
             });
-        dir.record_open_attempt(&*self.disk, spec.topic_id, spec.index, opened.is_ok());
+        for dir in &self.dirs {
+            dir.record_open_attempt(&*self.disk, spec.topic_id, spec.index, opened.is_ok());
+        }
 
         let (mut log, report) = match opened {
             Ok(opened) => opened,
@@ -253,7 +255,7 @@ impl LogDirs {
             high_watermark: (!spec.role.is_sole_replica())
                 .then(|| dir.checkpointed_high_watermark(&spec.topic, spec.index)),
             was_clean: dir.was_clean && !self.node.interrupted_logs().contains(&(spec.topic_id, spec.index)),
-            journaled_batches: dir.journaled_batches(spec.topic_id, spec.index),
+            journaled_batches: self.journaled_batches(dir, spec.topic_id, spec.index),
             now,
         };
 

@@ -10,19 +10,21 @@ use super::{AppendFailure, AppendResult, Partition};
 use crate::rejected_batches::TopicKey;
 
 impl Partition {
-    /// Writes the batches that the node admits, and returns a result for every batch.
+    /// Writes the batches that the node admits, and returns a result for every batch. `wait_for_commit` is true if none of them is
+    /// acknowledged before it is committed.
     pub(super) fn write(
         self: &Arc<Self>,
         host: &Host,
         log: &mut Log,
         batches: &[ValidatedBatch],
         origin: AppendOrigin,
+        wait_for_commit: bool,
     ) -> Vec<AppendResult> {
         let may_refuse = !self.dir.node.rejected_batches.is_empty() || self.producers.is_used_up();
         let results = if may_refuse && origin == AppendOrigin::Client {
-            self.check_and_write(host, log, batches)
+            self.check_and_write(host, log, batches, wait_for_commit)
         } else {
-            self.write_admitted(host, log, batches, origin)
+            self.write_admitted(host, log, batches, origin, wait_for_commit)
         };
         self.producers.set(log.producers().len());
 
@@ -39,12 +41,14 @@ impl Partition {
         host: &Host,
         log: &mut Log,
         batches: &[ValidatedBatch],
+        wait_for_commit: bool,
     ) -> Vec<AppendResult> {
         let verdicts: Vec<_> = batches.iter().map(|batch| self.admit(log, &batch.header)).collect();
         let admitted = batches.iter().zip(&verdicts).filter(|(_, verdict)| verdict.is_ok());
         let admitted: Vec<_> = admitted.map(|(batch, _)| batch.clone()).collect();
 
-        let mut written = self.write_admitted(host, log, &admitted, AppendOrigin::Client).into_iter();
+        let mut written =
+            self.write_admitted(host, log, &admitted, AppendOrigin::Client, wait_for_commit).into_iter();
         let mut next_result = |()| written.next().expect("every admitted batch has a result");
         verdicts.into_iter().map(|verdict| verdict.and_then(&mut next_result)).collect()
     }

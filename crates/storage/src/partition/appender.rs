@@ -8,6 +8,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use klamm_log::{AppendContext, AppendError, AppendOrigin, BatchAppendInfo, Log, LogError};
 use klamm_protocol::records::ValidatedBatch;
@@ -100,7 +101,8 @@ impl Partition {
             return;
         }
 
-        let results = self.write(host, log, batches, *origin);
+        let wait_for_commit = owners.iter().all(|(_, ticket)| ticket.waits_for_commit);
+        let results = self.write(host, log, batches, *origin, wait_for_commit);
 
         let bytes = batches.drain(..).map(|batch| batch.bytes.len());
         let mut rest = owners.drain(..).zip(results).zip(bytes).peekable();
@@ -195,6 +197,7 @@ impl Partition {
         log: &mut Log,
         batches: &[ValidatedBatch],
         origin: AppendOrigin,
+        wait_for_commit: bool,
     ) -> Vec<AppendResult> {
         let is_held = self.is_held() && !matches!(origin, AppendOrigin::Marker { .. });
         if is_held || !self.is_leader() && origin != AppendOrigin::Replication {
@@ -205,10 +208,19 @@ impl Partition {
             return batches.iter().map(|_| rejected()).collect();
         }
 
-        let lacks_descriptor = log.lacks_descriptor();
+        // A kill loses the segment's tail, so it takes only batches that nobody relies on before they are durable.
+        let tails = (wait_for_commit && self.commits_by_flushing()).then(|| self.dir.node.tails(host));
+        let mut lacks_descriptor = false;
         let mut write = || {
             let plan = log.plan(&self.context(host, origin), batches);
-            host.maybe_slow(&self.dir.pressure, || log.write(plan))
+            if !plan.writes_nothing() {
+                self.may_have_tail.store(tails.is_some(), Ordering::Relaxed);
+            }
+            if tails.is_some() && log.fits_tail(&plan) {
+                return log.write_with_tail(plan, tails);
+            }
+            lacks_descriptor |= log.lacks_descriptor();
+            host.maybe_slow(&self.dir.pressure, || log.write_with_tail(plan, tails))
         };
         let mut results = write();
         if is_disk_full(&results) && self.is_needed_to_free_space() {

@@ -131,11 +131,13 @@ impl Partition {
         dir
     }
 
-    /// Returns true if at least `flush.messages` records are unflushed.
+    /// Returns true if every acknowledgement must wait for a flush: at least `flush.messages` records are unflushed, or a kill
+    /// could lose some. The latter matters for a duplicate, and just after a change of the durability.
     fn is_flush_due(&self) -> bool {
         let limits = self.view.limits();
         let unflushed = limits.end.offset.0 - limits.durable.offset.0;
         unflushed >= self.flush_policy.flush_messages.load(Ordering::Relaxed)
+            || unflushed > 0 && self.may_have_tail.load(Ordering::Relaxed)
     }
 
     /// Waits until everything that is in the log now is committed under the current leadership. Returns false

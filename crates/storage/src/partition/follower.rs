@@ -94,7 +94,7 @@ impl Partition {
             (active.base_offset(), active.file().written_at().filter(|_| active.size_bytes() > 0))
         });
 
-        let written = self.write(host, log, &batches, AppendOrigin::Replication);
+        let written = self.write(host, log, &batches, AppendOrigin::Replication, true);
         for result in written {
             result?;
         }

@@ -200,6 +200,8 @@ pub struct Partition {
     flush_policy: AtomicFlushPolicy,
     /// The bytes appended since the last flush began.
     unflushed_bytes: AtomicU64,
+    /// Whether the last append may have stayed in its segment's tail.
+    may_have_tail: AtomicBool,
     /// The follower fetches that are waiting for more data, whether committed or not.
     pub replica_waiters: Waiters,
     watermark: Watermark,
@@ -260,6 +262,7 @@ impl Partition {
             dirty_flags: DirtyFlags::default(),
             flush_policy: AtomicFlushPolicy::new(flush_policy),
             unflushed_bytes: AtomicU64::new(0),
+            may_have_tail: AtomicBool::new(false),
             replica_waiters: Waiters::default(),
             watermark,
             leader_epoch: AtomicI32::new(role.assignment.leader_epoch.0),
@@ -401,7 +404,8 @@ impl Partition {
         owner: &Arc<dyn AppendOwner>,
     ) -> Vec<Option<AppendResult>> {
         let guard = PanicGuard(self, host.panics());
-        let results = self.write(host, &mut log, &group.batches, group.origin);
+        let wait_for_commit = group.tickets.iter().all(|ticket| ticket.waits_for_commit);
+        let results = self.write(host, &mut log, &group.batches, group.origin, wait_for_commit);
         drop(guard);
 
         self.drain_and_release(host, log);

@@ -120,7 +120,8 @@ impl Simulation {
         }
 
         let plan = self.log().plan(&context, group);
-        let results = self.log().write(plan);
+        let tails = self.tails.clone();
+        let results = self.log().write_with_tail(plan, tails.as_ref());
 
         let mut failure = None;
         let mut failed = Vec::new();

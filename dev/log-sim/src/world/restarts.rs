@@ -1,9 +1,11 @@
 //! Manages the log directory, and restarts the log after each kind of shutdown.
 
+use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
 
 use klamm_log::directory::{CleanShutdown, LogDirectory, OffsetCheckpoint};
+use klamm_log::disk::Fault;
 use klamm_log::{Log, OpenLogOptions, read_journal, remove_journal};
 use klamm_protocol::ids::{BrokerEpoch, LeaderEpoch, Offset, PartitionIndex, TopicId, Uuid};
 
@@ -84,6 +86,10 @@ impl Simulation {
     }
 
     pub(super) fn restart(&mut self, shutdown: ShutdownKind) -> StepResult {
+        if shutdown == ShutdownKind::Kill {
+            // A killed process does not write its tail.
+            self.disk.inject(Fault::Write(ErrorKind::Other));
+        }
         self.log = None;
         self.journal = None;
         self.directory = None;
@@ -183,7 +189,9 @@ impl Simulation {
             self.model.durable_end = self.model.durable_end.min(offset);
         }
 
-        let may_lose = shutdown == ShutdownKind::PowerCut || self.is_torn || truncates_at.is_some();
+        let loses_tail = shutdown == ShutdownKind::Kill && self.tails.is_some();
+        let may_lose =
+            shutdown == ShutdownKind::PowerCut || loses_tail || self.is_torn || truncates_at.is_some();
         let accepted = self.model.accept(found, !may_lose)?;
         self.is_torn = false;
         if shutdown == ShutdownKind::Clean && found.log_start != self.model.live.log_start {

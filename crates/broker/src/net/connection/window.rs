@@ -9,8 +9,6 @@
 //! Waiting pays only while the producer refills its window in less time than a commit takes. The connection keeps a balance
 //! of the time that it has saved and lost, and stops gathering for a while when that is negative.
 
-use klamm_storage::log_dir::flusher::Urgency;
-
 /// The most requests that an idempotent producer may have in flight, which is also Java's default.
 const WINDOW_REQUESTS: usize = 5;
 /// Larger requests are not held back, because appending one overlaps with receiving the next.
@@ -22,8 +20,6 @@ const WAIT_US_MAX: u64 = 100_000;
 const BALANCE_WAITS_MAX: u64 = 8;
 /// A negative balance stops the gathering for this many times its amount, so that attempts cost at most 2% of the time.
 const PAUSE_FACTOR: u64 = 50;
-/// A producer with a larger window is streaming if it sends at least this much at once.
-const STREAM_BYTES_MIN: usize = 16 << 10;
 
 /// A connection's Produce requests after a turn has read its input.
 #[derive(Clone, Copy, Debug, Default)]
@@ -42,7 +38,6 @@ pub(super) struct Window {
     is_gathering: bool,
     /// The most requests that the producer has had in flight. With that many, it may be unable to send more.
     peak: usize,
-    is_streaming: bool,
     appended_at_us: u64,
     /// When the last appended request was answered, unless one is waiting.
     answered_at_us: Option<u64>,
@@ -59,15 +54,12 @@ impl Window {
             self.answered_at_us.get_or_insert(if answered > 0 { now_us } else { self.appended_at_us });
         }
         if collected == 0 {
-            self.is_streaming = false;
             return None;
         }
 
         let waited = answered + appended;
         self.peak = self.peak.max(waited + collected);
         let has_large_window = self.peak > WINDOW_REQUESTS;
-        let can_send_more = has_large_window && waited + collected < self.peak;
-        self.is_streaming = can_send_more && waited > 0 && collected_bytes >= STREAM_BYTES_MIN;
 
         self.is_gathering |= waited > 0 && waited + collected == WINDOW_REQUESTS;
         self.is_gathering &= !has_large_window && now_us >= self.paused_until_us;
@@ -79,11 +71,6 @@ impl Window {
             self.answered_at_us = None;
         }
         until_us
-    }
-
-    /// Returns how soon the last append must be flushed.
-    pub(super) fn urgency(&self) -> Urgency {
-        if self.is_streaming { Urgency::Stream } else { Urgency::Waiter }
     }
 
     fn gather(&mut self, now_us: u64, collected: usize) -> Option<u64> {
@@ -153,14 +140,9 @@ mod tests {
     }
 
     #[test]
-    fn a_producer_with_a_larger_window_streams_unless_that_is_full_or_empty() {
+    fn a_producer_with_a_larger_window_never_waits() {
         let mut window = gathering();
         assert_eq!(window.hold_until_us(10_100, requests(0, 0, 6)), None);
         assert_eq!(window.hold_until_us(10_200, requests(0, 4, 1)), None);
-        assert_eq!(window.urgency(), Urgency::Stream);
-        assert_eq!(window.hold_until_us(10_300, requests(0, 5, 1)), None);
-        assert_eq!(window.urgency(), Urgency::Waiter);
-        assert_eq!(window.hold_until_us(50_000, requests(0, 0, 1)), None);
-        assert_eq!(window.urgency(), Urgency::Waiter);
     }
 }

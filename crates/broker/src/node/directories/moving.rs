@@ -109,9 +109,12 @@ async fn move_partition(
 
     let dirs = broker.dirs.clone();
     let job_partition = partition.clone();
+    let job_host = broker.host.clone();
     let (completed, future) = broker
         .host
-        .offload(Pool::Flush, move || (dirs.complete_move(&job_partition, log, copy, &future, mark), future))
+        .offload(Pool::Flush, move || {
+            (dirs.complete_move(&job_host, &job_partition, log, copy, &future, mark), future)
+        })
         .await;
 
     broker.dirs.reopen(partition.topic_id, partition.index);

@@ -25,6 +25,8 @@ pub(super) struct Content {
     bytes: Vec<u8>,
     durable: Vec<u8>,
     pending: Vec<Change>,
+    /// The end of the space that was allocated ahead, or 0.
+    pub(super) allocated_end: u64,
     /// The pages that a failed flush lost but that are still in the page cache.
     lost_pages: BTreeSet<usize>,
     /// The number of write failures on the device. Each handle reports the latest failure once. A handle that
@@ -96,6 +98,7 @@ impl Content {
     }
 
     pub(super) fn set_len(&mut self, len: usize) {
+        self.allocated_end = 0;
         self.lost_pages.split_off(&len.div_ceil(PAGE_BYTES));
         self.record_change(Change::SetLen(len));
     }

@@ -95,8 +95,11 @@ impl DiskFile for MemoryFile {
         }
 
         let start = usize::try_from(position).map_err(io::Error::other)?;
-        let growth = (start + bytes.len()).saturating_sub(names::file_len(&self.content) as usize) as u64;
-        state.check_capacity(&self.path, growth)?;
+        let growth = (position + bytes.len() as u64).saturating_sub(names::used_bytes(&self.content));
+        let is_allocated = position + bytes.len() as u64 <= self.content.lock().unpoisoned().allocated_end;
+        if !is_allocated {
+            state.check_capacity(&self.path, growth)?;
+        }
 
         let len = bytes.len();
         self.content.lock().unpoisoned().write(start, bytes);
@@ -107,6 +110,21 @@ impl DiskFile for MemoryFile {
             slice_count: slices.len(),
         })?;
         Ok(len)
+    }
+
+    fn allocate(&self, position: u64, len_bytes: u64) -> io::Result<()> {
+        let state = self.disk.state();
+        state.check_power()?;
+        let end = position + len_bytes;
+        state.check_capacity(&self.path, end.saturating_sub(names::used_bytes(&self.content)))?;
+        self.content.lock().unpoisoned().allocated_end = end;
+        Ok(())
+    }
+
+    fn release_spare_space(&self) -> io::Result<()> {
+        self.disk.state().check_power()?;
+        self.content.lock().unpoisoned().allocated_end = 0;
+        Ok(())
     }
 
     fn write_out(&self, position: u64, len_bytes: u64) -> io::Result<()> {

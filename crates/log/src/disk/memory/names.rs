@@ -185,7 +185,7 @@ impl Namespace {
     pub(super) fn used_bytes(&self, path: &Path) -> u64 {
         let mut bytes = 0;
         if let Ok(dir) = self.dir(path) {
-            each_file(&self.live, dir, &mut |file| bytes += file_len(file));
+            each_file(&self.live, dir, &mut |file| bytes += used_bytes(file));
         }
         bytes
     }
@@ -349,6 +349,12 @@ fn each_file(tree: &Tree, dir: DirId, visit: &mut impl FnMut(&File)) {
 
 pub(super) fn file_len(file: &File) -> u64 {
     file.lock().unpoisoned().bytes().len() as u64
+}
+
+/// Returns the disk space that a file takes, which includes what is allocated beyond its end.
+pub(super) fn used_bytes(file: &File) -> u64 {
+    let content = file.lock().unpoisoned();
+    content.allocated_end.max(content.bytes().len() as u64)
 }
 
 fn parts(path: &Path) -> impl Iterator<Item = &str> {

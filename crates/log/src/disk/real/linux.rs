@@ -25,6 +25,9 @@ const FAR_PAST_EOF: u64 = 1 << 62;
 /// tmpfs. Linux leaves the call to each file system. It does nothing on FUSE and SMB, and hides failed writes on overlayfs.
 const SYNCFS_MAGICS: [u32; 4] = [0xEF53, 0x5846_5342, 0x9123_683E, 0x0102_1994];
 
+/// The magic numbers of the file systems that write in place, so that allocated space cannot run out: ext4, XFS and tmpfs.
+const IN_PLACE_MAGICS: [u32; 3] = [0xEF53, 0x5846_5342, 0x0102_1994];
+
 /// A file system, identified by any open file on it. Here that file is a directory.
 struct RealFileSystem(File);
 
@@ -42,11 +45,23 @@ impl FileSystem for RealFileSystem {
 /// Older kernels are unsupported, because their `syncfs` does not report failed writes.
 pub(super) fn file_system(path: &Path) -> io::Result<Arc<dyn FileSystem>> {
     let dir = File::open(path)?;
-    // The field's type differs between platforms, but every magic number has 32 bits.
-    let magic = rustix::fs::fstatfs(&dir)?.f_type as u32;
-    let is_trusted =
-        SYNCFS_MAGICS.contains(&magic) && syncfs_reports_errors(rustix::system::uname().release().to_bytes());
+    let is_trusted = SYNCFS_MAGICS.contains(&magic(&dir)?)
+        && syncfs_reports_errors(rustix::system::uname().release().to_bytes());
     if is_trusted { Ok(Arc::new(RealFileSystem(dir))) } else { Err(io::ErrorKind::Unsupported.into()) }
+}
+
+fn magic(file: &File) -> io::Result<u32> {
+    // The field's type differs between platforms, but every magic number has 32 bits.
+    Ok(rustix::fs::fstatfs(file)?.f_type as u32)
+}
+
+pub(super) fn allocate(file: &File, position: u64, len_bytes: u64) -> io::Result<()> {
+    if !IN_PLACE_MAGICS.contains(&magic(file)?) {
+        return Err(io::ErrorKind::Unsupported.into());
+    }
+    // Each read of a growing file would otherwise update its access time. Only the file's owner may turn that off.
+    let _ = rustix::fs::fcntl_setfl(file, rustix::fs::OFlags::NOATIME);
+    Ok(rustix::fs::fallocate(file, rustix::fs::FallocateFlags::KEEP_SIZE, position, len_bytes)?)
 }
 
 pub(super) fn read_at_nonblocking(file: &File, buf: &mut [u8], position: u64) -> io::Result<usize> {

@@ -24,6 +24,11 @@ pub(super) fn file_system(_path: &Path) -> io::Result<Arc<dyn FileSystem>> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
+/// Without allocated space, segments have no tails.
+pub(super) fn allocate(_file: &File, _position: u64, _len_bytes: u64) -> io::Result<()> {
+    Err(io::ErrorKind::Unsupported.into())
+}
+
 /// Reads normally, and so may wait for the device.
 pub(super) fn read_at_nonblocking(file: &File, buf: &mut [u8], position: u64) -> io::Result<usize> {
     file.read_at(buf, position)

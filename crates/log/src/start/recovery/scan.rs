@@ -105,6 +105,8 @@ impl Recovery<'_> {
             let unflushed_start =
                 self.first_unflushed_position(&*file, start, len).map_err(LogError::io("read", &path))?;
             rewrite_unflushed(&*file, unflushed_start, len).map_err(LogError::io("rewrite", &path))?;
+            // A killed process leaves the space of its tail behind. If this fails, the space is freed with the file.
+            let _ = file.release_spare_space();
         }
 
         let segment_file =

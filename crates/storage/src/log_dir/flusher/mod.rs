@@ -18,13 +18,13 @@
 //! again (see
 //! `after_a_failed_round_nothing_is_flushed_and_every_append_fails` in `storage/src/log_dir/flusher/tests.rs`).
 
-mod copy_limit;
 mod flushable;
 mod rounds;
 mod schedule;
 #[cfg(test)]
 mod tests;
 mod threads;
+mod valve;
 mod write_back;
 
 use std::path::Path;
@@ -178,9 +178,7 @@ impl DirState {
     /// blocked behind the one that flushes, each would then find itself alone, and no round would ever cover
     /// two of them.
     pub async fn commit(&self, host: &Host, urgency: Urgency) {
-        let may_run = |schedule: &Schedule| {
-            urgency != Urgency::Stream && schedule.may_run_inline() && self.may_block_worker(host)
-        };
+        let may_run = |schedule: &Schedule| schedule.may_run_inline() && self.may_block_worker(host);
         if may_run(&self.flusher.lock_dispatch().schedule) {
             tokio::task::yield_now().await;
         }

@@ -1,6 +1,6 @@
 //! A flush round: selects the system calls that make the partitions durable, and reports the results.
 //!
-//! A journal round copies small appends to the commit journal (see `docs/adr/0014-commit-journal.md`), and passes the other
+//! A journal round copies appends to the commit journal (see `docs/adr/0014-commit-journal.md`), and passes the other
 //! partitions back to the schedule. Those are flushed individually, or with a single sync of their file system.
 //!
 //! **Invariants:** a partition is listed for write-back before its batches are written to the journal. A failed flush takes
@@ -15,12 +15,10 @@ use klamm_log::{CommitJournal, FlushJob, LogError};
 use klamm_util::sync::Poison;
 
 use super::Flushable;
-use super::copy_limit::SMALL_BYTES_MAX;
 use super::schedule::{FILE_SYNCS_MAX, Round, RoundKind};
+use super::valve::{ROUND_BYTES_MAX, SMALL_BYTES_MAX};
 use crate::log_dir::DirState;
 
-/// The most that one round copies, which bounds its buffer. With its padding, that fits into 8 MiB.
-const ROUND_BYTES_MAX: u32 = (8 << 20) - 8_192;
 /// Only small appends may use the last part of a half of the journal, which is one in this many.
 const RESERVED_SHARE: u32 = 16;
 /// A directory whose rounds have only one partition gets a journal after this many rounds.
@@ -48,7 +46,7 @@ impl DirState {
             return None;
         }
 
-        let large_bytes = match (round.kind, self.flusher.journal.get()) {
+        let copied_bytes = match (round.kind, self.flusher.journal.get()) {
             (RoundKind::Journal { slot }, Some(journal)) => {
                 self.commit_via_journal(host, journal, slot, round, jobs)?
             }
@@ -63,16 +61,15 @@ impl DirState {
             (kind, _) => {
                 let file_system =
                     self.flusher.file_system.as_deref().filter(|_| kind == RoundKind::FileSystem);
-                let large_bytes = large_bytes(&jobs);
                 for partition in self.flush_jobs(host, jobs, file_system) {
                     self.requeue_for_commit(host, partition);
                 }
-                large_bytes
+                0
             }
         };
 
         let flush_us = host.mono_us() - started_us;
-        self.flusher.lock_dispatch().schedule.copy_limit.record(started_us + flush_us, large_bytes, flush_us);
+        self.flusher.lock_dispatch().schedule.valve.record(started_us + flush_us, copied_bytes, flush_us);
         let [count, total_us] = &self.flusher.commit_stats;
         count.fetch_add(1, Ordering::Relaxed);
         total_us.fetch_add(flush_us, Ordering::Relaxed);
@@ -127,7 +124,7 @@ impl DirState {
         let mut copies = self.flusher.copies[slot].lock().unpoisoned();
         let copying = self.flusher.copying.lock().unpoisoned();
         let sizes = jobs.iter().filter_map(|(.., job)| job.copy_bytes());
-        let mut bytes_max = self.flusher.lock_dispatch().schedule.copy_limit.bytes_max();
+        let mut bytes_max = self.flusher.lock_dispatch().schedule.valve.bytes_max();
 
         // Copy all large appends or none. A request would wait for the flush of the rest anyway.
         let room_bytes = journal.free_bytes().saturating_sub(journal.half_bytes() / RESERVED_SHARE);
@@ -221,13 +218,12 @@ impl DirState {
         jobs: Vec<Job>,
         file_system: &dyn FileSystem,
     ) -> Vec<Arc<dyn Flushable>> {
-        let outcome = file_system
-            .sync()
-            .map_err(|source| LogError::Io {
-                action: "sync the file system of",
-                path: self.path.clone(),
-                source,
-            })
+        let sync_error =
+            |source| LogError::Io { action: "sync the file system of", path: self.path.clone(), source };
+        let outcome = jobs
+            .iter()
+            .try_for_each(|(_, _, job)| job.write_tails())
+            .and_then(|()| file_system.sync().map_err(sync_error))
             // A file system may leave its last writes in the disk's write cache. Syncing any one file flushes that
             // cache.
             .and_then(|()| jobs.iter().find_map(|(_, _, job)| job.sync_one()).unwrap_or(Ok(())));

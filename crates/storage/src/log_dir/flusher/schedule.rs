@@ -1,9 +1,9 @@
 //! Decides when a round starts, and which partitions it takes. This module does no I/O.
 //!
 //! ```text
-//! listed ──(little data)──> journal round ─────────────────────────> durable
+//! listed ─────────────────> journal round ─────────────────────────> durable
 //!    │                            │ (no room, or a new segment)         ^
-//!    └─────(much data)──────> bypassing ──> file or file system round ──┘
+//!    └───(the valve is open)> bypassing ──> file or file system round ──┘
 //! ```
 //!
 //! Journal rounds normally run one at a time, so that each covers as much as possible. A follower is the exception if the disk
@@ -20,7 +20,7 @@ use std::sync::atomic::Ordering;
 use klamm_log::CommitJournal;
 
 use super::Flushable;
-use super::copy_limit::CopyLimit;
+use super::valve::Valve;
 
 /// How many journal rounds may run at a time.
 pub(super) const SLOTS_MAX: usize = CommitJournal::FLUSHES_MAX;
@@ -29,8 +29,6 @@ pub(super) const FILE_SYNCS_MAX: usize = 8;
 /// The delay from the first append to a round when there is no waiter, for partitions whose readers
 /// see only durable data. This causes at most 200 flushes per second.
 const COMMIT_DELAY_US: u64 = 5_000;
-/// The time from one round to the next for [`Urgency::Stream`].
-const STREAM_INTERVAL_US: u64 = 2_000;
 /// The most unflushed bytes that a single waiter flushes inline. More would block its thread for too long.
 const INLINE_BYTES_MAX: u64 = 128 << 10;
 /// A disk is slow if its rounds take longer than this on average. Two thread switches are then a small part of a round.
@@ -38,11 +36,9 @@ const QUICK_ROUND_US_MAX: u64 = 800;
 /// The number of rounds that the average follows.
 const AVERAGED_ROUNDS: u64 = 8;
 
-/// The kind of caller that waits for a flush, which determines how soon its round starts.
+/// The kind of caller that waits for a flush, which determines whether its round may overlap another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Urgency {
-    /// A producer that goes on sending in the meantime, so that fewer flushes do not slow it down.
-    Stream,
     /// A producer or a reader.
     Waiter,
     /// A follower, which fetches nothing in the meantime.
@@ -66,7 +62,7 @@ pub(super) struct Round {
 /// The rounds of one log directory.
 #[derive(Default)]
 pub(super) struct Schedule {
-    pub(super) copy_limit: CopyLimit,
+    pub(super) valve: Valve,
     can_sync_file_system: bool,
     /// Partitions whose readers see only durable data, or that have a waiting producer.
     listed: Vec<Arc<dyn Flushable>>,
@@ -108,10 +104,7 @@ impl Schedule {
     pub(super) fn request(&mut self, urgency: Urgency) {
         // If nothing is listed, a round has already taken the partition, or another appender is about to list it.
         for due_us in self.due_us.iter_mut().chain(&mut self.blocked_due_us) {
-            *due_us = match urgency {
-                Urgency::Stream => (self.last_start_us + STREAM_INTERVAL_US).min(*due_us),
-                Urgency::Waiter | Urgency::Follower => 0,
-            };
+            *due_us = 0;
             self.has_follower |= urgency == Urgency::Follower;
         }
         self.sort_out_large();
@@ -220,7 +213,7 @@ impl Schedule {
             return;
         }
 
-        let bytes_max = u64::from(self.copy_limit.bytes_max());
+        let bytes_max = u64::from(self.valve.bytes_max());
         let large =
             self.listed.extract_if(self.sorted_count.., |partition| partition.unflushed_bytes() > bytes_max);
         self.bypassing.extend(large.inspect(enter_round));

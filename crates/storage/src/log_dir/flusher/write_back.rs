@@ -23,7 +23,7 @@ use crate::log_dir::DirState;
 use klamm_host::{Host, Pool};
 
 /// The size of each half of the journal, and the smaller sizes for a directory with little space.
-const JOURNAL_HALF_BYTES: [u32; 3] = [16 << 20, 4 << 20, 1 << 20];
+const JOURNAL_HALF_BYTES: [u32; 4] = [32 << 20, 16 << 20, 4 << 20, 1 << 20];
 /// The journal is created only if the free disk space is at least this many times its size.
 const JOURNAL_FREE_SPACE_FACTOR: u64 = 16;
 /// The delay before checking again whether there is enough space for the journal.

@@ -1,0 +1,98 @@
+//! Tests that a kill loses no acknowledged record, although it loses the tails of segments.
+
+use std::path::Path;
+
+use klamm_log::disk::{Disk, Fault};
+
+use super::moves::{all_values, start_on};
+use super::*;
+
+const SEGMENT: &str = "t-0/00000000000000000000.log";
+
+/// Produces until the directory has a journal, and then once more with `last_acks`. Returns the acknowledged values.
+async fn produce_many(client: &mut Client, last_acks: i16) -> Vec<String> {
+    client.create_topic("t", 1).await;
+    let values = Vec::from_iter((0..=60).map(|number| number.to_string()));
+    for value in &values {
+        let acks = if value == "60" { last_acks } else { -1 };
+        let request = ProduceRequest { acks, ..produce_request("t", 0, batch(&[value])) };
+        assert_eq!(client.call(&request, 9).await.responses[0].partition_responses[0].error_code, 0);
+    }
+    values
+}
+
+fn is_last_value_in_file(disk: &MemoryDisk, dir: &str) -> bool {
+    disk.read_file(&Path::new(dir).join(SEGMENT), u64::MAX).unwrap().ends_with(b"60\0")
+}
+
+#[test]
+fn a_kill_loses_nothing_that_was_acknowledged_with_any_durability() {
+    for (durability, acks, has_tail) in
+        [("flushed", -1, true), ("flushed", 1, false), ("page_cache", -1, false)]
+    {
+        let disk = Arc::new(MemoryDisk::default());
+        let (acknowledged, _) = sim::run_on(1, disk.clone(), |host| async move {
+            let running = start_with(&host, &[format!("klamm.durability={durability}")]).await.unwrap();
+            produce_many(&mut Client::connect(&host, &running), acks).await
+        });
+        assert_eq!(is_last_value_in_file(&disk, "/data"), !has_tail, "{durability} with acks={acks}");
+
+        sim::run_on(2, disk, |host| async move {
+            let running = start(&host).await;
+            assert_eq!(all_values(&mut Client::connect(&host, &running)).await, acknowledged);
+        });
+    }
+}
+
+#[test]
+fn a_partition_that_was_moved_by_hand_after_a_kill_gets_its_tail_back() {
+    let disk = Arc::new(MemoryDisk::default());
+    let (acknowledged, _) = sim::run_on(1, disk.clone(), |host| async move {
+        let running = start_on(&host).await;
+        produce_many(&mut Client::connect(&host, &running), -1).await
+    });
+    let (from, to) = if disk.exists(Path::new("/a/t-0")).unwrap() { ("/a", "/b") } else { ("/b", "/a") };
+    assert!(!is_last_value_in_file(&disk, from));
+    disk.rename(&Path::new(from).join("t-0"), &Path::new(to).join("t-0")).unwrap();
+
+    sim::run_on(2, disk, |host| async move {
+        let running = start_on(&host).await;
+        assert_eq!(all_values(&mut Client::connect(&host, &running)).await, acknowledged);
+    });
+}
+
+#[test]
+fn the_journal_keeps_a_tail_that_the_disk_rejects() {
+    let disk = Arc::new(MemoryDisk::default());
+    let run_disk = disk.clone();
+    let (acknowledged, _) = sim::run_on(1, disk.clone(), |host| async move {
+        let running = start(&host).await;
+        let acknowledged = produce_many(&mut Client::connect(&host, &running), -1).await;
+        run_disk.inject_at(SEGMENT, 0, Fault::Write(std::io::ErrorKind::Other));
+        host.sleep_until(host.mono().plus_ms(5_000)).await;
+        assert!(running.broker().dirs.states().all(|dir| dir.is_offline()));
+        acknowledged
+    });
+    assert!(!is_last_value_in_file(&disk, "/data"));
+
+    sim::run_on(2, disk, |host| async move {
+        let running = start(&host).await;
+        assert_eq!(all_values(&mut Client::connect(&host, &running)).await, acknowledged);
+    });
+}
+
+#[test]
+fn a_journal_of_a_later_version_stops_the_start() {
+    let disk = Arc::new(MemoryDisk::default());
+    sim::run_on(1, disk.clone(), |host| async move {
+        let running = start(&host).await;
+        produce_many(&mut Client::connect(&host, &running), -1).await
+    });
+    disk.tamper(&Path::new("/data").join(klamm_log::JOURNAL), |bytes| bytes[..4].copy_from_slice(b"KCJ2"))
+        .unwrap();
+
+    sim::run_on(2, disk, |host| async move {
+        let error = try_start(&host).await.err().expect("the start should fail");
+        assert!(error.to_string().contains("version 2 of the format"), "{error}");
+    });
+}
