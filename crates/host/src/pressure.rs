@@ -62,6 +62,18 @@ impl DirPressure {
         now.0 < self.slow_until_ms.load(Ordering::Relaxed)
     }
 
+    /// Like [`DirPressure::is_slow`], but reads the clock only if a write has been slow since the last call that did.
+    #[must_use]
+    pub fn is_still_slow(&self, now: impl FnOnce() -> MonoMs) -> bool {
+        let until_ms = self.slow_until_ms.load(Ordering::Relaxed);
+        if until_ms == 0 {
+            return false;
+        }
+        // The exchange fails if another slow write has just extended the period.
+        now().0 < until_ms
+            || self.slow_until_ms.compare_exchange(until_ms, 0, Ordering::Relaxed, Ordering::Relaxed).is_err()
+    }
+
     /// Returns true while writes should measure why they take long.
     #[must_use]
     pub fn is_watched(&self, now: MonoMs) -> bool {
@@ -85,6 +97,8 @@ mod tests {
         pressure.record_write(MonoMs(61_000), MonoMs(61_005), Some(true));
         assert!(pressure.is_slow(MonoMs(61_999)), "a short stall does not shorten the period of a long one");
         assert!(!pressure.is_slow(MonoMs(62_000)));
+        assert!(pressure.is_still_slow(|| MonoMs(61_999)) && !pressure.is_still_slow(|| MonoMs(62_000)));
+        assert!(!pressure.is_still_slow(|| unreachable!("the period has ended")));
     }
 
     #[test]

@@ -108,6 +108,8 @@ struct ProvisionalState {
     /// to their batches after the marker.
     ended: Vec<ProducerId>,
     log_start: Offset,
+    /// The number of batches after the one that is being planned.
+    remaining_count: usize,
 }
 
 impl ProvisionalState {
@@ -176,6 +178,7 @@ impl Log {
             producers: ProducerState::default(),
             ended: Vec::new(),
             log_start: limits.log_start,
+            remaining_count: batches.len(),
         };
 
         let steps = batches
@@ -195,6 +198,7 @@ impl Log {
         batch: &ValidatedBatch,
         provisional: &mut ProvisionalState,
     ) -> Result<PlanStep, AppendError> {
+        provisional.remaining_count -= 1;
         self.check_admissible(batch, context.origin)?;
 
         let mut header = batch.header;
@@ -337,9 +341,11 @@ impl Log {
             check_batch(&check, &entry, header, marker)?;
         }
 
-        provisional.producers.restore(id, entry, None);
-        // The position at which a transaction starts only matters to readers, not to these checks.
-        provisional.producers.apply(header, LogPosition::default(), marker, context.now);
+        if provisional.remaining_count > 0 {
+            provisional.producers.restore(id, entry, None);
+            // The position at which a transaction starts only matters to readers, not to these checks.
+            provisional.producers.apply(header, LogPosition::default(), marker, context.now);
+        }
         Ok(None)
     }
 }

@@ -75,19 +75,18 @@ impl Log {
     fn write_runs(&mut self, plan: &AppendPlan, budget: Option<&Arc<TailBudget>>) -> Result<(), LogError> {
         let rolls = |step: &PlanStep| step.planned().is_some_and(|batch| batch.rolls);
         for steps in plan.steps.chunk_by(|_, next| !rolls(next)) {
-            let run: Vec<&PlannedBatch> = steps.iter().filter_map(PlanStep::planned).collect();
-            self.write_run(&run, plan, budget)?;
+            self.write_run(Run(steps), plan, budget)?;
         }
         Ok(())
     }
 
     fn write_run(
         &mut self,
-        run: &[&PlannedBatch],
+        run: Run<'_>,
         plan: &AppendPlan,
         budget: Option<&Arc<TailBudget>>,
     ) -> Result<(), LogError> {
-        let Some(first) = run.first() else { return Ok(()) };
+        let Some(first) = run.batches().next() else { return Ok(()) };
         self.check_not_poisoned()?;
 
         if first.rolls {
@@ -96,7 +95,7 @@ impl Log {
         self.record_leader_epochs(run)?;
 
         let segment = &self.active.segment;
-        if run.iter().any(|batch| batch.marker.is_some_and(|marker| !marker.is_commit)) {
+        if run.batches().any(|batch| batch.marker.is_some_and(|marker| !marker.is_commit)) {
             // Load the transaction index first, so that a read error cannot occur after the abort marker is
             // written.
             segment
@@ -105,16 +104,10 @@ impl Log {
                 .map_err(LogError::io("read the .txnindex of", segment.file().path()))?;
         }
 
-        // Each header has a slice of its own, so that assigning offsets needs no copy of the records.
-        let mut slices = Vec::with_capacity(run.len() * 2);
-        for batch in run {
-            slices.push(IoSlice::new(&batch.head));
-            slices.push(IoSlice::new(&batch.bytes[BATCH_HEADER_BYTES..]));
-        }
-
         let file = segment.file();
         let position = self.active.size;
-        if budget.is_none() || !file.tail().copy(&slices, position.into()) {
+        if budget.is_none() || !file.tail().copy(run.parts(), position.into()) {
+            let slices = Vec::from_iter(run.parts().map(IoSlice::new));
             let handle = file.get_for_writing().map_err(LogError::io("open", file.path()))?;
             if let Err(error) = file.append(&*handle, &slices, position, budget) {
                 let path = file.path().to_owned();
@@ -141,23 +134,23 @@ impl Log {
     }
 
     /// Records new leader epochs before their first batches are written to the log.
-    fn record_leader_epochs(&mut self, run: &[&PlannedBatch]) -> Result<(), LogError> {
+    fn record_leader_epochs(&mut self, run: Run<'_>) -> Result<(), LogError> {
         let latest = self.epochs.latest().map_or(-1, |entry| entry.leader_epoch.0);
         let mut has_new = self.has_unwritten_epoch;
-        for batch in run.iter().filter(|batch| batch.header.leader_epoch.0 > latest) {
+        for batch in run.batches().filter(|batch| batch.header.leader_epoch.0 > latest) {
             has_new |= self.epochs.assign(batch.header.leader_epoch, batch.header.base_offset);
         }
         if has_new || self.has_stale_checkpoint { self.extend_epochs() } else { Ok(()) }
     }
 
     /// Adds written batches to the indexes and the producer state, and then makes them visible to readers.
-    fn publish_run(&mut self, run: &[&PlannedBatch], now: WallMs) {
+    fn publish_run(&mut self, run: Run<'_>, now: WallMs) {
         let segment = Arc::clone(&self.active.segment);
         let segment_base = segment.base_offset();
         let mut is_unstable_changed = false;
         let mut end = self.view.limits().end;
 
-        for batch in run {
+        for batch in run.batches() {
             let header = &batch.header;
             let first = LogPosition { offset: header.base_offset, segment_base, position: self.active.size };
             let entry = Entry {
@@ -197,6 +190,21 @@ impl Log {
 
         // The log end moves last, so a reader that sees these batches also sees their open transactions.
         self.view.advance(|current| Some(LogLimits { end, ..*current }));
+    }
+}
+
+/// Consecutive steps of a plan, whose batches go to one segment.
+#[derive(Clone, Copy)]
+struct Run<'a>(&'a [PlanStep]);
+
+impl<'a> Run<'a> {
+    fn batches(self) -> impl Iterator<Item = &'a PlannedBatch> + Clone {
+        self.0.iter().filter_map(PlanStep::planned)
+    }
+
+    /// Returns the bytes to append. Each header is a part of its own, so that assigning offsets needs no copy of the records.
+    fn parts(self) -> impl Iterator<Item = &'a [u8]> + Clone {
+        self.batches().flat_map(|batch| [&batch.head[..], &batch.bytes[BATCH_HEADER_BYTES..]])
     }
 }
 

@@ -48,7 +48,7 @@ fn contents(log: &Log) -> Vec<u8> {
         let count = klamm_log::disk::read_full_at(&*segment.file().get().unwrap(), &mut bytes, 0).unwrap();
         bytes[..count].to_vec()
     };
-    log.view().segments().iter().flat_map(read).collect()
+    log.view().load().1.iter().flat_map(read).collect()
 }
 
 fn kill(disk: &MemoryDisk, log: Log) {

@@ -251,6 +251,30 @@ fn data_loaded_by_readahead_is_verified_before_it_is_served() {
 }
 
 #[test]
+fn a_miss_unchecks_the_evicted_parts_of_a_segment_but_not_the_cached_ones() {
+    let disk = MemoryDisk::new();
+    let mut log = create(&disk, LogConfig { segment_bytes: 64 << 20, ..LogConfig::default() });
+    for n in 0..200 {
+        append(&mut log, &[large_batch(n)])[0].as_ref().unwrap();
+    }
+    let view = log.view();
+    let [first, cached, evicted] = [0, 60, 120].map(|offset| read_cached(&view, offset, 1));
+
+    // Evict everything, and read back all but two batches.
+    let path = segment_path(0, ".log");
+    disk.evict(&path);
+    let file = disk.open(&path, klamm_log::disk::OpenMode::Read).unwrap();
+    let end_of = |region: &FileRegion| region.position + u64::from(region.len_bytes);
+    for kept in [end_of(&first)..evicted.position, end_of(&evicted)..log.size_bytes()] {
+        file.read_at(&mut vec![0; (kept.end - kept.start) as usize], kept.start).unwrap();
+    }
+
+    assert!(view.read_with_mode(BlockingMode::NonBlocking, Offset(0), view.limits().end, 1, true).is_err());
+    assert!(view.read(Offset(0), view.limits().end, 1, true).is_ok());
+    assert_eq!([first, cached, evicted].map(|region| region.is_checked()), [false, true, false]);
+}
+
+#[test]
 fn checked_data_is_not_verified_again_until_found_cold() {
     let disk = MemoryDisk::new();
     let config = LogConfig { segment_bytes: 64 << 20, ..LogConfig::default() };

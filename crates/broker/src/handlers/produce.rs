@@ -214,6 +214,7 @@ fn append_by_partition(
 
     let owner: Arc<dyn AppendOwner> = waker.clone();
     let mut joint_append = JointAppend::default();
+    let mut tickets = Vec::new();
     let mut remaining = entries.drain(..).peekable();
     while let Some(first) = remaining.next() {
         let partition = first.partition;
@@ -232,7 +233,7 @@ fn append_by_partition(
         broker.metrics.record_batches(&append_group.batches);
         partition.counters.record_produces(append_group.batches.len());
 
-        let tickets = append_group.tickets.clone();
+        tickets.clone_from(&append_group.tickets);
         match partition.append(&broker.host, append_group, &owner) {
             // Another thread does the append, and reports every result through the waker.
             AppendOutcome::Queued => {}
@@ -245,7 +246,7 @@ fn append_by_partition(
                     }
                 }
 
-                for (ticket, result) in tickets.into_iter().zip(results) {
+                for (ticket, result) in tickets.iter().zip(results) {
                     let Some(result) = result else { continue };
                     group.has_unacknowledged_failure |= ticket.slot == NO_SLOT && result.is_err();
                     record_result(slots, ticket.slot, ticket.response_index, result);

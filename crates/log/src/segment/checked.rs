@@ -2,8 +2,8 @@
 //!
 //! Data written by this process needs no verification, so units at or above `appended_from` count as checked
 //! without a bit. A unit below `appended_from` is checked once its bit is set. A reader that finds a position
-//! cold (not in the page cache) clears all units from that position onwards: data that is read from disk
-//! again may have been corrupted there, and the kernel reads ahead.
+//! cold (not in the page cache) clears the units that the kernel may read ahead (see [`super::reader`]): data that is read from
+//! disk again may have been corrupted there.
 //!
 //! Two cases are deliberately not tracked: readahead triggered by a read that was served entirely from the
 //! page cache, and file systems that never fail a non-blocking read. Clients check the CRC of that data, as

@@ -12,7 +12,7 @@ use klamm_protocol::time::WallMs;
 use super::checked::{CheckedUnits, overlapping_units};
 use super::lazy_file::LazyFile;
 use super::tail::{SegmentTail, TailBudget};
-use crate::disk::{BlockingMode, Disk, DiskFile, OpenMode, ReadAt, Residency, read_full_at};
+use crate::disk::{Disk, DiskFile, OpenMode, Residency, read_full_at};
 use crate::quarantine::{Quarantine, QuarantinedRange};
 
 /// A segment's log file and the verification state of its contents.
@@ -85,31 +85,6 @@ impl FileRegion {
                 self.len_bytes = end;
             }
             return;
-        }
-    }
-}
-
-/// Reads batches from a segment file. When a read misses the page cache, the rest of the file from that
-/// position is marked as unchecked, because kernel readahead loads data that has not been verified.
-pub(crate) struct SegmentReader<'a> {
-    pub(super) file: &'a SegmentFile,
-    pub(super) handle: Arc<dyn DiskFile>,
-    pub(super) size_bytes: u32,
-    pub(super) blocking_mode: BlockingMode,
-}
-
-impl ReadAt for SegmentReader<'_> {
-    fn read_at(&self, buf: &mut [u8], position: u64) -> io::Result<usize> {
-        match self.handle.read_at_nonblocking(buf, position) {
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                let from = u32::try_from(position).unwrap_or(u32::MAX);
-                self.file.checked.clear(overlapping_units(from, self.size_bytes));
-                match self.blocking_mode {
-                    BlockingMode::Blocking => self.handle.read_at(buf, position),
-                    BlockingMode::NonBlocking => Err(error),
-                }
-            }
-            read => read,
         }
     }
 }

@@ -15,6 +15,7 @@ mod entry;
 mod file;
 mod index;
 mod lazy_file;
+mod reader;
 mod tail;
 mod transaction_index;
 
@@ -29,8 +30,8 @@ use crate::disk::{BlockingMode, Disk, ReadAt, Residency};
 use crate::error::ReadError;
 use crate::files;
 use crate::limits::LogPosition;
-use file::SegmentReader;
 use index::IndexFile;
+use reader::SegmentReader;
 
 pub(crate) use checked::{UNIT_BYTES, overlapping_units};
 pub(crate) use entry::{Entry, LOOKUP_BUFFER_BYTES, Walk, WalkError, is_intact, scan_buffer};

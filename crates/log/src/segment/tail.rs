@@ -134,14 +134,14 @@ impl SegmentTail {
         self.lock().fits(len_bytes)
     }
 
-    /// Appends `slices` at `position` if that needs no I/O, and returns whether it has.
-    pub(crate) fn copy(&self, slices: &[IoSlice<'_>], position: u64) -> bool {
-        let len_bytes = total_len(slices);
+    /// Appends `parts` at `position` if that needs no I/O, and returns whether it has.
+    pub(crate) fn copy<'a>(&self, parts: impl Iterator<Item = &'a [u8]> + Clone, position: u64) -> bool {
+        let len_bytes = parts.clone().map(|part| part.len() as u64).sum();
         let mut state = self.lock();
         let fits = state.fits(len_bytes);
         if let Some(buffer) = state.buffer.as_mut().filter(|_| fits) {
             let bytes = &mut Arc::make_mut(buffer).bytes;
-            slices.iter().for_each(|slice| bytes.extend_from_slice(slice));
+            parts.for_each(|part| bytes.extend_from_slice(part));
             assert_eq!(position, state.end, "appends are consecutive");
             state.end += len_bytes;
             state.recent_bytes += len_bytes;
@@ -160,8 +160,7 @@ impl SegmentTail {
         budget: Option<&Arc<TailBudget>>,
         available_bytes: impl FnOnce() -> u64,
     ) -> io::Result<()> {
-        let len_bytes = total_len(slices);
-        let end = position + len_bytes;
+        let end = position + slices.iter().map(|slice| slice.len() as u64).sum::<u64>();
         let budget = budget.filter(|budget| self.make_room(file, position..end, budget, available_bytes));
         let written_end =
             budget.map_or(end, |budget| end - end % u64::from(budget.piece_bytes)).max(position);
@@ -276,10 +275,6 @@ impl SegmentTail {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.0.lock().unpoisoned()
     }
-}
-
-fn total_len(slices: &[IoSlice<'_>]) -> u64 {
-    slices.iter().map(|slice| slice.len() as u64).sum()
 }
 
 /// Splits each slice into its parts before and after the first `front_bytes` of all slices.

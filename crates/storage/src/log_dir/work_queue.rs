@@ -74,7 +74,7 @@ impl Queue {
 impl DirState {
     /// Returns whether a write to this directory is likely to block the calling thread.
     pub fn is_slow(&self, host: &Host) -> bool {
-        self.is_delayed.load(Ordering::Relaxed) || self.pressure.is_slow(host.mono())
+        self.is_delayed.load(Ordering::Relaxed) || self.pressure.is_still_slow(|| host.mono())
     }
 
     /// Queues `job` to run on a thread that may block.

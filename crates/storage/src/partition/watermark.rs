@@ -72,7 +72,7 @@ impl Watermark {
         let progress = self.progress();
         let follows_flushes = self.follows_flushes();
 
-        let park_if_needed = |(ticket, result): (&Ticket, AppendResult)| {
+        let park_if_needed = |(result, ticket): (AppendResult, &Ticket)| {
             let append_info = match result {
                 Ok(append_info) => append_info,
                 rejected => return Some(rejected),
@@ -91,7 +91,7 @@ impl Watermark {
             None
         };
 
-        tickets.iter().zip(results).map(park_if_needed).collect()
+        results.into_iter().zip(tickets).map(park_if_needed).collect()
     }
 
     /// Completes the acknowledgements whose batches now meet their condition.

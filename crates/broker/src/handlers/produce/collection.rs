@@ -22,7 +22,7 @@ use klamm_protocol::records::{
     BatchHeader, MIRRORED_BATCHES_MAX, ProduceReject, ProduceRejectKind, ProduceRules, TopicCompression,
     ValidatedBatch, validate_produce,
 };
-use klamm_protocol::time::MonoMs;
+use klamm_protocol::time::{MonoMs, WallMs};
 use klamm_protocol::wire::Records;
 use klamm_storage::partition::registry::{PartitionUnavailable, Topic, TopicIndex};
 use klamm_storage::partition::{Partition, Ticket};
@@ -132,6 +132,8 @@ fn try_collect(
         cx,
         meta: frame.meta(),
         slot: if request.acks == ACKS_NONE { NO_SLOT } else { slot },
+        now: cx.broker.host.wall(),
+        deadline: deadline(&cx.broker, request.timeout_ms),
         request,
         transaction_access,
         first_entry: group.entries.len(),
@@ -158,6 +160,9 @@ struct Collector<'a> {
     cx: &'a RequestContext,
     meta: RequestMeta,
     slot: u64,
+    /// The clocks are read once for all batches.
+    now: WallMs,
+    deadline: MonoMs,
     /// The request without its topics.
     request: ProduceRequest,
     /// An error if the request has transactional batches that the client may not write.
@@ -329,7 +334,7 @@ impl Collector<'_> {
             Some(Records::Inline(records)) => records,
             Some(Records::External { .. }) | None => &bytes::Bytes::new(),
         };
-        let mut rules = topic.produce_rules(self.cx.broker.host.wall(), self.meta.version);
+        let mut rules = topic.produce_rules(self.now, self.meta.version);
         scheduled::allow_decompression(topic, records.len(), &mut rules);
         let bytes_max = if self.is_offloaded() { usize::MAX } else { INLINE_BYTES_MAX };
         if records.len() > bytes_max && needs_recompression(records, &rules) {
@@ -468,7 +473,7 @@ impl Collector<'_> {
             slot: self.slot,
             response_index,
             waits_for_commit: self.request.acks == ACKS_ALL,
-            deadline: deadline(&self.cx.broker, self.request.timeout_ms),
+            deadline: self.deadline,
         }
     }
 }
