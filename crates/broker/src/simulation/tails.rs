@@ -10,10 +10,12 @@ use super::*;
 const SEGMENT: &str = "t-0/00000000000000000000.log";
 
 /// Produces until the directory has a journal, and then once more with `last_acks`. Returns the acknowledged values.
-async fn produce_many(client: &mut Client, last_acks: i16) -> Vec<String> {
+async fn produce_many(host: &SimHost, running: &RunningBroker, last_acks: i16) -> Vec<String> {
+    let mut client = Client::connect(host, running);
     client.create_topic("t", 1).await;
     let values = Vec::from_iter((0..=60).map(|number| number.to_string()));
     for value in &values {
+        host.sleep_until(host.mono().plus_ms(10)).await;
         let acks = if value == "60" { last_acks } else { -1 };
         let request = ProduceRequest { acks, ..produce_request("t", 0, batch(&[value])) };
         assert_eq!(client.call(&request, 9).await.responses[0].partition_responses[0].error_code, 0);
@@ -33,7 +35,7 @@ fn a_kill_loses_nothing_that_was_acknowledged_with_any_durability() {
         let disk = Arc::new(MemoryDisk::default());
         let (acknowledged, _) = sim::run_on(1, disk.clone(), |host| async move {
             let running = start_with(&host, &[format!("klamm.durability={durability}")]).await.unwrap();
-            produce_many(&mut Client::connect(&host, &running), acks).await
+            produce_many(&host, &running, acks).await
         });
         assert_eq!(is_last_value_in_file(&disk, "/data"), !has_tail, "{durability} with acks={acks}");
 
@@ -49,7 +51,7 @@ fn a_partition_that_was_moved_by_hand_after_a_kill_gets_its_tail_back() {
     let disk = Arc::new(MemoryDisk::default());
     let (acknowledged, _) = sim::run_on(1, disk.clone(), |host| async move {
         let running = start_on(&host).await;
-        produce_many(&mut Client::connect(&host, &running), -1).await
+        produce_many(&host, &running, -1).await
     });
     let (from, to) = if disk.exists(Path::new("/a/t-0")).unwrap() { ("/a", "/b") } else { ("/b", "/a") };
     assert!(!is_last_value_in_file(&disk, from));
@@ -67,7 +69,7 @@ fn the_journal_keeps_a_tail_that_the_disk_rejects() {
     let run_disk = disk.clone();
     let (acknowledged, _) = sim::run_on(1, disk.clone(), |host| async move {
         let running = start(&host).await;
-        let acknowledged = produce_many(&mut Client::connect(&host, &running), -1).await;
+        let acknowledged = produce_many(&host, &running, -1).await;
         run_disk.inject_at(SEGMENT, 0, Fault::Write(std::io::ErrorKind::Other));
         host.sleep_until(host.mono().plus_ms(5_000)).await;
         assert!(running.broker().dirs.states().all(|dir| dir.is_offline()));
@@ -86,7 +88,7 @@ fn a_journal_of_a_later_version_stops_the_start() {
     let disk = Arc::new(MemoryDisk::default());
     sim::run_on(1, disk.clone(), |host| async move {
         let running = start(&host).await;
-        produce_many(&mut Client::connect(&host, &running), -1).await
+        produce_many(&host, &running, -1).await
     });
     disk.tamper(&Path::new("/data").join(klamm_log::JOURNAL), |bytes| bytes[..4].copy_from_slice(b"KCJ2"))
         .unwrap();

@@ -325,5 +325,6 @@ pub fn remove_journal(disk: &dyn Disk, dir: &Path) -> Result<(), LogError> {
     let journal = dir.join(JOURNAL);
     sync_removal(&journal, disk.remove_file(&journal))?;
     let guard = dir.join(KAFKA_GUARD);
-    sync_removal(&guard, disk.remove_dir_all(&guard))
+    let has_guard = disk.exists(&guard).map_err(LogError::io("stat", &guard))?;
+    if has_guard { sync_removal(&guard, disk.remove_dir_all(&guard)) } else { Ok(()) }
 }

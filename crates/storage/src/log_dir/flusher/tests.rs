@@ -336,7 +336,12 @@ async fn a_small_write_does_not_wait_for_the_files_of_large_ones() {
     run(&dir, &host, start_round(&dir));
     assert!(dir.flusher.journal.set(CommitJournal::create(&disk, &dir.path, 512 << 10).unwrap()).is_ok());
 
-    assert!(append(0, 140_000) && append(1, 140_000) && append(2, 80_000));
+    assert!(append(0, 140_000) && append(1, 140_000));
+    run_alone(&dir, &host, start_round(&dir));
+    assert_eq!(committed(), [true; 3], "large writes go to the journal too");
+
+    dir.flusher.lock_dispatch().schedule.valve.record(u64::MAX / 2, 1 << 20, 50_000);
+    assert!(append(0, 20_000) && append(1, 20_000) && append(2, 1_000));
     run_alone(&dir, &host, start_round(&dir));
     assert_eq!(committed(), [false, false, true]);
 
