@@ -35,10 +35,11 @@ pub enum LogError {
         /// A description of the problem.
         reason: String,
     },
-    /// A commit journal is damaged, or was written by a later version.
+    /// A commit journal is damaged or lost, or was written by a later version.
     #[error(
-        "cannot restore records from {}: {reason}. If a later version of Klamm wrote it, start and stop that version. Otherwise, \
-         move the file out of the directory to start without its records, which other replicas may still have",
+        "cannot restore records from {}: {reason}. Put the intact file back, or start and stop the version of Klamm that wrote \
+         it. To start without it, move it and the directory start-and-stop-klamm-before-kafka elsewhere. Partitions without \
+         another replica then lose the last seconds of acknowledged records, and give their offsets to new ones",
         path.display()
     )]
     UnreadableJournal {

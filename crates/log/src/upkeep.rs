@@ -21,12 +21,6 @@ const SNAPSHOT_BYTES_PER_PRODUCER: u64 = 512;
 const COPIED_PRODUCER_MS_MIN: i64 = 900_000;
 
 impl PartitionView {
-    /// Returns the disk space that is allocated ahead of the log's end.
-    #[must_use]
-    pub fn spare_bytes(&self) -> u64 {
-        self.segments().active().file().used_tail().map_or(0, |tail| tail.spare_bytes())
-    }
-
     /// Returns whether [`Log::settle_tails`] is due, because a segment has more space allocated than was appended to it since
     /// the last call.
     #[must_use]

@@ -110,7 +110,7 @@ fn durable_data_is_not_rewritten() {
 fn journal_clear_and_journal_write_both_report_a_write_back_failure() {
     let disk = MemoryDisk::new();
     let mut log = flushed_log(&disk);
-    let journal = CommitJournal::create(&disk, Path::new("/logs"), 4_096).unwrap();
+    let journal = CommitJournal::create(&disk, Path::new("/logs"), 4_096, 7).unwrap();
     let mut round = |timestamp| {
         append(&mut log, &[plain_batch(&[timestamp])]);
         let mut round = JournalRound::new();

@@ -32,7 +32,7 @@ fn log_with_journal(disk: &MemoryDisk) -> (Log, CommitJournal) {
     append(&mut log, &[plain_batch(&[1])]);
     log.flush().unwrap();
     disk.sync_dir(Path::new("/")).unwrap();
-    (log, CommitJournal::create(disk, log_dir(), HALF_BYTES).unwrap())
+    (log, CommitJournal::create(disk, log_dir(), HALF_BYTES, 7).unwrap())
 }
 
 /// Commits through the journal. Returns `false` if the log needs a real flush or the journal is full.
@@ -245,7 +245,12 @@ fn a_journal_whose_defect_no_crash_explains_is_refused() {
     };
     let overwrite = |file: &dyn DiskFile, position: usize| write_all_at(file, b"2", position as u64).unwrap();
 
-    assert!(is_refused(&|file, _| file.set_len((128 << 20) + 2).unwrap()), "too large");
+    assert!(is_refused(&|file, _| file.set_len(256 << 20).unwrap()), "too large");
+    assert!(is_refused(&|file, _| file.set_len(6_000).unwrap()), "cut off");
+    assert!(
+        is_refused(&|file, starts| (1..4).for_each(|round| overwrite(file, starts[round]))),
+        "three headers"
+    );
     assert!(is_refused(&|file, _| overwrite(file, 3)), "a later version");
     assert!(is_refused(&|file, starts| overwrite(file, starts[1] + 100)), "four rounds follow");
     assert!(!is_refused(&|file, starts| overwrite(file, starts[2] + 100)), "all four may have been running");
@@ -253,10 +258,20 @@ fn a_journal_whose_defect_no_crash_explains_is_refused() {
 }
 
 #[test]
+fn a_lost_journal_is_refused_until_its_guard_is_removed_too() {
+    let disk = MemoryDisk::new();
+    drop(log_with_journal(&disk));
+    disk.remove_file(&log_dir().join(klamm_log::JOURNAL)).unwrap();
+    assert!(matches!(read_journal(&disk, log_dir()), Err(LogError::UnreadableJournal { .. })));
+    disk.remove_dir_all(&log_dir().join(klamm_log::KAFKA_GUARD)).unwrap();
+    assert!(read_journal(&disk, log_dir()).unwrap().is_empty());
+}
+
+#[test]
 fn rounds_start_on_page_boundaries_on_a_real_disk() {
     let (mut log, _) = log_with_journal(&MemoryDisk::new());
     let dir = tempfile::tempdir().unwrap();
-    let journal = CommitJournal::create(&RealDisk, dir.path(), 256 << 10).unwrap();
+    let journal = CommitJournal::create(&RealDisk, dir.path(), 256 << 10, 7).unwrap();
     for timestamp in 2..5 {
         append(&mut log, &[plain_batch(&[timestamp])]);
         assert!(commit(&mut log, &journal));

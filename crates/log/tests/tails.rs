@@ -133,6 +133,21 @@ fn an_ordinary_append_survives_a_kill_with_everything_before_it() {
 }
 
 #[test]
+fn a_record_that_holds_batches_is_not_taken_for_corruption_when_a_kill_tears_it() {
+    let disk = MemoryDisk::new();
+    let mut log = create(&disk, config());
+    let mut builder = klamm_protocol::records::BatchBuilder::new();
+    builder.push(1, None, Some(&plain_batch(&[1]).bytes.repeat(500)), &[]);
+    let plan =
+        log.plan(&context(AppendOrigin::Client), &[klamm_log::trusted_batch(builder.build()).unwrap()]);
+    assert!(log.write_with_tail(plan, Some(&TailBudget::new(1)))[0].is_ok());
+    kill(&disk, log);
+
+    let (_, report) = reopen_unclean(&disk, config(), Offset(0));
+    assert!(matches!(report.truncations[0].tail, klamm_log::Tail::Torn(_)), "{report:?}");
+}
+
+#[test]
 fn a_full_disk_rejects_new_batches_but_not_the_tail() {
     let (disk, budget) = (MemoryDisk::new(), budget());
     let mut log = log_with_tail(&disk, &budget);
@@ -186,10 +201,9 @@ fn space_is_released_after_a_roll_and_once_the_log_is_quiet() {
     let (disk, budget) = (MemoryDisk::new(), budget());
     let mut log = log_with_tail(&disk, &budget);
     let view = log.view();
-    assert!(view.spare_bytes() > 0);
     assert!(!view.review_tails() && view.review_tails());
     log.settle_tails().unwrap();
-    assert_eq!(view.spare_bytes(), 0);
+    assert!(!view.review_tails());
 
     (0..20).for_each(|_| append(&mut log, 1, Some(&budget)).unwrap());
     log.roll_now(NOW).unwrap();
@@ -218,7 +232,7 @@ fn a_real_file_has_no_spare_space_after_a_stop_or_a_recovery() {
     };
 
     let log = fill(Log::create(options()).unwrap());
-    if log.view().spare_bytes() == 0 {
+    if !(0..2).any(|_| log.view().review_tails()) {
         return eprintln!("\nskipped: the file system of TMPDIR cannot allocate space ahead");
     }
     assert!(spare_bytes() > 500_000);

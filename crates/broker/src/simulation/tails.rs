@@ -47,6 +47,16 @@ fn a_kill_loses_nothing_that_was_acknowledged_with_any_durability() {
 }
 
 #[test]
+fn a_capped_directory_has_no_tails() {
+    let disk = Arc::new(MemoryDisk::default());
+    sim::run_on(1, disk.clone(), |host| async move {
+        let running = start_with(&host, &["klamm.disk.max.bytes=1073741824".to_owned()]).await.unwrap();
+        produce_many(&host, &running, -1).await
+    });
+    assert!(is_last_value_in_file(&disk, "/data"));
+}
+
+#[test]
 fn a_partition_that_was_moved_by_hand_after_a_kill_gets_its_tail_back() {
     let disk = Arc::new(MemoryDisk::default());
     let (acknowledged, _) = sim::run_on(1, disk.clone(), |host| async move {

@@ -109,13 +109,17 @@ impl CommitJournal {
     pub const FLUSHES_MAX: usize = 4;
 
     /// Creates an empty journal with two halves. Any batches that an earlier process left in the journal must
-    /// already be in the segments.
+    /// already be in the segments. `half_bytes` is a power of two.
+    ///
+    /// `random` becomes the first generation. Recovery also looks at the records of old rounds, and no producer may be able to make
+    /// those look like a current round.
     ///
     /// # Errors
     /// Returns [`LogError::Io`] if a disk operation fails. No file is left behind in that case.
-    pub fn create(disk: &dyn Disk, dir: &Path, half_bytes: u32) -> Result<Self, LogError> {
+    pub fn create(disk: &dyn Disk, dir: &Path, half_bytes: u32, random: u64) -> Result<Self, LogError> {
+        assert!(half_bytes.is_power_of_two());
         let path = dir.join(JOURNAL);
-        let block_bytes = DIRECT_ALIGN_BYTES.min(half_bytes as usize / ROUNDS_MIN).max(round::HEADER_BYTES);
+        let block_bytes = block_bytes(half_bytes as usize);
         let create = |mode, fill_bytes| {
             disk.open(&path, OpenMode::Create)?.set_len(0)?;
             let file = disk.open(&path, mode)?;
@@ -124,6 +128,7 @@ impl CommitJournal {
             write_all_at(&*file, &AlignedBuffer::zeroed(block_bytes), u64::from(half_bytes))?;
 
             file.sync_all()?;
+            disk.sync_dir(dir)?;
             disk.create_dir_all(&dir.join(KAFKA_GUARD))?;
             disk.sync_dir(dir)?;
             io::Result::Ok(Self {
@@ -134,7 +139,7 @@ impl CommitJournal {
                 block_bytes,
                 fill_bytes,
                 residues: Mutex::default(),
-                writer: Mutex::new(Writer::new(0, 1)),
+                writer: Mutex::new(Writer::new(0, random / 2)),
                 partitions: Mutex::default(),
             })
         };
@@ -288,6 +293,10 @@ impl CommitJournal {
     }
 }
 
+fn block_bytes(half_bytes: usize) -> usize {
+    DIRECT_ALIGN_BYTES.min(half_bytes / ROUNDS_MIN).max(round::HEADER_BYTES)
+}
+
 fn write_zeros(file: &dyn DiskFile, positions: Range<u64>, write_bytes: usize) -> io::Result<()> {
     let zeros = AlignedBuffer::zeroed(write_bytes);
     positions.clone().step_by(write_bytes).try_for_each(|position| {
@@ -305,9 +314,9 @@ pub fn rewrite_journal(disk: &dyn Disk, dir: &Path, tails: &JournaledTails) -> R
         round.add_copies(*key, batches);
     }
 
-    // The round fills the first half, and the second is empty.
+    // The round is in the first half, and the second is empty.
     let mut bytes = round.finish(1, 0).to_vec();
-    bytes.resize(2 * bytes.len(), 0);
+    bytes.resize(2 * bytes.len().next_power_of_two(), 0);
     let path = dir.join(JOURNAL);
     disk.write_file_atomically(&path, &bytes).map_err(LogError::io("replace", &path))
 }
@@ -317,14 +326,15 @@ pub fn rewrite_journal(disk: &dyn Disk, dir: &Path, tails: &JournaledTails) -> R
 /// # Errors
 /// Returns [`LogError::Io`] if a disk operation fails.
 pub fn remove_journal(disk: &dyn Disk, dir: &Path) -> Result<(), LogError> {
-    let sync_removal = |path: &Path, removed: io::Result<()>| match removed {
-        Ok(()) => disk.sync_dir(dir).map_err(LogError::io("sync", dir)),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(LogError::io("remove", path)(error)),
+    let remove = |name: &str, call: &dyn Fn(&Path) -> io::Result<()>| {
+        let path = dir.join(name);
+        if disk.exists(&path).map_err(LogError::io("stat", &path))? {
+            call(&path).map_err(LogError::io("remove", &path))?;
+            disk.sync_dir(dir).map_err(LogError::io("sync", dir))?;
+        }
+        Ok(())
     };
-    let journal = dir.join(JOURNAL);
-    sync_removal(&journal, disk.remove_file(&journal))?;
-    let guard = dir.join(KAFKA_GUARD);
-    let has_guard = disk.exists(&guard).map_err(LogError::io("stat", &guard))?;
-    if has_guard { sync_removal(&guard, disk.remove_dir_all(&guard)) } else { Ok(()) }
+    // The guard goes first, because recovery takes a guard without a journal for a loss.
+    remove(KAFKA_GUARD, &|path| disk.remove_dir_all(path))?;
+    remove(JOURNAL, &|path| disk.remove_file(path))
 }

@@ -15,7 +15,7 @@ use klamm_util::sort::SharedSort;
 
 use super::restore::JournaledBatches;
 use super::round::{self, ParsedRound};
-use super::{CommitJournal, JOURNAL};
+use super::{CommitJournal, JOURNAL, KAFKA_GUARD};
 use crate::disk::{Disk, OpenMode, read_full_at};
 use crate::error::LogError;
 
@@ -29,18 +29,24 @@ pub type JournaledTails = BTreeMap<(TopicId, PartitionIndex), JournaledBatches>;
 /// Reads the journal of a log directory. The result is empty if there is no journal.
 ///
 /// # Errors
-/// Returns [`LogError::Io`] if the journal exists but cannot be read, and [`LogError::UnreadableJournal`] if it is damaged.
+/// Returns [`LogError::Io`] if the journal exists but cannot be read, and [`LogError::UnreadableJournal`] if it is damaged or lost.
 pub fn read_journal(disk: &dyn Disk, dir: &Path) -> Result<JournaledTails, LogError> {
     let path = dir.join(JOURNAL);
-    let read_error = LogError::io("read", &path);
+    let unreadable = |reason: String| LogError::UnreadableJournal { path: path.clone(), reason };
+    // The guard exists only while the journal is complete.
+    let guard = dir.join(KAFKA_GUARD);
+    let has_guard = disk.exists(&guard).map_err(LogError::io("stat", &guard))?;
     let file = match disk.open(&path, OpenMode::Read) {
         Ok(file) => file,
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(JournaledTails::new()),
-        Err(error) => return Err(read_error(error)),
+        Err(error) if error.kind() != ErrorKind::NotFound => return Err(LogError::io("read", &path)(error)),
+        Err(_) if has_guard => return Err(unreadable("it is missing".to_owned())),
+        Err(_) => return Ok(JournaledTails::new()),
     };
 
     let len = file.len().map_err(LogError::io("stat", &path))?;
-    let unreadable = |reason: String| LogError::UnreadableJournal { path: path.clone(), reason };
+    if has_guard && !len.is_power_of_two() {
+        return Err(unreadable(format!("it has been cut off at {len} bytes")));
+    }
     if len > JOURNAL_BYTES_MAX {
         return Err(unreadable(format!(
             "it has {len} bytes, and this version reads at most {JOURNAL_BYTES_MAX}"
@@ -71,6 +77,7 @@ fn parse_rounds(mut half: Bytes) -> Result<Vec<ParsedRound>, String> {
         return Err(format!("it has version {version} of the format, and this version reads only 1"));
     }
 
+    let block_bytes = super::block_bytes(half.len());
     let mut parsed: Vec<ParsedRound> = Vec::new();
     while let Some(round) = ParsedRound::parse(&half) {
         let is_next = round.number as usize == parsed.len()
@@ -84,12 +91,11 @@ fn parse_rounds(mut half: Bytes) -> Result<Vec<ParsedRound>, String> {
 
     // Clearing a half may tear its first round. Any other is torn only while it is being flushed, and so are those after it.
     let Some(first) = parsed.first() else { return Ok(parsed) };
-    let later_rounds = std::iter::successors(round::skip(&half), round::skip);
-    let is_in_sequence = |(rest, number): &(Bytes, usize)| {
-        ParsedRound::parse(rest)
-            .is_some_and(|round| round.generation == first.generation && round.number as usize == *number)
+    let mut later_rounds = half.chunks(block_bytes).filter_map(round::peek);
+    let began_after_flush = |(generation, number)| {
+        generation == first.generation && number as usize >= parsed.len() + CommitJournal::FLUSHES_MAX
     };
-    if later_rounds.zip(parsed.len() + 1..).take_while(is_in_sequence).count() >= CommitJournal::FLUSHES_MAX {
+    if later_rounds.any(began_after_flush) {
         return Err(format!("round {} is damaged, although it was flushed", parsed.len()));
     }
     Ok(parsed)

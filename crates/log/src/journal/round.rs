@@ -139,11 +139,10 @@ pub(super) fn other_version(bytes: &[u8]) -> Option<char> {
     (version.is_ascii_digit() && version != MAGIC[3]).then_some(version.into())
 }
 
-/// Returns what follows the round at the start of `bytes`, going by its header alone.
-pub(super) fn skip(bytes: &Bytes) -> Option<Bytes> {
-    let entries_bytes = bytes.get(HEADER_BYTES - size_of::<u32>()..HEADER_BYTES)?.get_u32();
-    let size_bytes = HEADER_BYTES.checked_add(entries_bytes as usize)?;
-    (size_bytes <= bytes.len()).then(|| bytes.slice(size_bytes..))
+/// Returns the generation and the number of the round at the start of `bytes`, going by its header alone.
+pub(super) fn peek(bytes: &[u8]) -> Option<(u64, u32)> {
+    let mut header = bytes.get(CHECKED_FROM..HEADER_BYTES).filter(|_| bytes.starts_with(&MAGIC))?;
+    Some((header.get_u64(), header.get_u32()))
 }
 
 impl ParsedRound {

@@ -40,6 +40,7 @@ pub(crate) use index::{
     IndexEntry, OFFSET_ENTRY_BYTES, OffsetEntry, OffsetIndex, TIME_ENTRY_BYTES, TimeEntry, TimeIndex,
     decode_valid_prefix, last_entry_where, write_entries,
 };
+pub(crate) use tail::PIECE_BYTES;
 pub use tail::TailBudget;
 pub use transaction_index::AbortedTransaction;
 pub(crate) use transaction_index::{

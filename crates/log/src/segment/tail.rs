@@ -21,7 +21,7 @@ use klamm_util::sync::Poison;
 use crate::disk::{DiskFile, ReadAt, Residency, write_all_at, write_all_vectored_at};
 
 /// Larger pieces save little more CPU time.
-const PIECE_BYTES: u32 = 64 << 10;
+pub(crate) const PIECE_BYTES: u32 = 64 << 10;
 /// The smallest piece of a simulation, which still holds a few batches.
 const PIECE_BYTES_MIN: u32 = 512;
 /// How many tails of a node may have memory at a time. That is 32 MiB.
@@ -221,12 +221,6 @@ impl SegmentTail {
         let mut state = self.lock();
         assert!(state.buffer.is_none(), "a tail lies within allocated space");
         state.allocated_end = 0;
-    }
-
-    /// Returns the disk space that is allocated beyond the segment's end.
-    pub(crate) fn spare_bytes(&self) -> u64 {
-        let state = self.lock();
-        state.allocated_end.saturating_sub(state.end)
     }
 
     /// Returns whether the spare space should be released, because it is more than was appended since the last call.

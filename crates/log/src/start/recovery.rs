@@ -34,7 +34,7 @@ use crate::files::{
 };
 use crate::leader_epochs::LeaderEpochs;
 use crate::limits::LogPosition;
-use crate::segment::{Segment, SegmentFile, WalkError};
+use crate::segment::{PIECE_BYTES, Segment, SegmentFile, WalkError};
 use crate::tail;
 use scan::{ScanDepth, SegmentScan};
 
@@ -281,8 +281,13 @@ impl<'a> Recovery<'a> {
             WalkError::Torn { .. } | WalkError::Io { .. } => "incomplete batch".to_owned(),
         };
 
-        let tail = tail::examine(&*handle, position, scan.len, scan.next_offset)
-            .map_err(LogError::io("read", file.path()))?;
+        // A kill ends the file with its last piece. Batches within the incomplete one are only the contents of its records.
+        let tail = if matches!(error, WalkError::Torn { .. }) && scan.len.is_multiple_of(PIECE_BYTES.into()) {
+            tail::Kind::NothingValid
+        } else {
+            tail::examine(&*handle, position, scan.len, scan.next_offset)
+                .map_err(LogError::io("read", file.path()))?
+        };
         let base = scan.active.shape.base_offset;
         let tail = match tail {
             tail::Kind::Zeros => Tail::Zeros,

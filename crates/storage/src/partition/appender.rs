@@ -208,8 +208,11 @@ impl Partition {
             return batches.iter().map(|_| rejected()).collect();
         }
 
-        // A kill loses the segment's tail, so it takes only batches that nobody relies on before they are durable.
-        let tails = (wait_for_commit && self.commits_by_flushing()).then(|| self.dir.node.tails(host));
+        // A kill loses the segment's tail, so it takes only batches that nobody relies on before they are durable. A cap leaves
+        // no room for the space that tails allocate ahead.
+        let may_use_tail =
+            wait_for_commit && self.commits_by_flushing() && self.dir.cap.segment_bytes().is_none();
+        let tails = may_use_tail.then(|| self.dir.node.tails(host));
         let mut lacks_descriptor = false;
         let mut write = || {
             let plan = log.plan(&self.context(host, origin), batches);

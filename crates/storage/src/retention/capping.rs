@@ -240,8 +240,7 @@ impl RetentionTask {
         };
         let written_bytes = dir.cap.written_bytes();
         let log_bytes: u64 = replicas.iter().map(|replica| replica.partition.view.size_bytes()).sum();
-        let spare_bytes: u64 = replicas.iter().map(|replica| replica.partition.view.spare_bytes()).sum();
-        let kept_bytes = log_bytes + spare_bytes + scan.other_bytes;
+        let kept_bytes = log_bytes + scan.other_bytes;
         let pending = self.pending_unlinks.values().filter(|pending| pending.dir == dir.id);
         let pending_bytes: u64 = pending.map(|pending| pending.removal.size_bytes()).sum();
         let usage = CapUsage { cap_bytes, used_bytes: kept_bytes + pending_bytes + scan.deleted_bytes };

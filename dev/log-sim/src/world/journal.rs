@@ -8,7 +8,7 @@ use super::{Simulation, StepResult, error_text};
 use crate::sabotage::sabotaged;
 
 /// The size of each half of the journal. It is small, so that a half occasionally fills up.
-const HALF_BYTES: u32 = 3_000;
+const HALF_BYTES: u32 = 2_048;
 
 impl Simulation {
     /// Makes the appended records durable, through the journal if possible.
@@ -16,7 +16,7 @@ impl Simulation {
         if self.journal.is_none() {
             let disk = sabotaged(&self.disk, self.sabotage);
             // If the journal cannot be created, a commit falls back to a flush.
-            self.journal = CommitJournal::create(&*disk, self.directory().path(), HALF_BYTES).ok();
+            self.journal = CommitJournal::create(&*disk, self.directory().path(), HALF_BYTES, 7).ok();
         }
 
         let job = self.log().begin_flush().map_err(error_text)?;

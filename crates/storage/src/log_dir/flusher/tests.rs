@@ -127,7 +127,8 @@ async fn after_a_failed_journal_flush_no_log_in_the_round_is_flushed() {
     run(&dir, &host, start_round(&dir));
     assert!(wakers[0].take()[0].result.is_ok());
 
-    let journal = CommitJournal::create(&disk, &dir.path, 4_096).expect("the journal should fit on the disk");
+    let journal =
+        CommitJournal::create(&disk, &dir.path, 4_096, 7).expect("the journal should fit on the disk");
     assert!(dir.flusher.journal.set(journal).is_ok());
     for (partition, waker) in partitions.iter().zip(&wakers) {
         assert!(append_one(&host, partition, waker));
@@ -334,7 +335,7 @@ async fn a_small_write_does_not_wait_for_the_files_of_large_ones() {
     let committed = || partitions.each_ref().map(|partition| partition.is_committed());
     assert!(append(0, 1) && append(1, 1) && append(2, 1));
     run(&dir, &host, start_round(&dir));
-    assert!(dir.flusher.journal.set(CommitJournal::create(&disk, &dir.path, 512 << 10).unwrap()).is_ok());
+    assert!(dir.flusher.journal.set(CommitJournal::create(&disk, &dir.path, 512 << 10, 7).unwrap()).is_ok());
 
     assert!(append(0, 140_000) && append(1, 140_000));
     run_alone(&dir, &host, start_round(&dir));
@@ -361,7 +362,7 @@ async fn a_round_for_partitions_that_are_durable_already_does_not_use_the_disk()
     let dir = directory_on(&disk);
     let partitions = [0, 1].map(|index| partition_in(&dir, &disk, index, Durability::Flushed));
     assert!(
-        dir.flusher.journal.set(CommitJournal::create(&disk, &dir.path, 4_096).expect("it fits")).is_ok()
+        dir.flusher.journal.set(CommitJournal::create(&disk, &dir.path, 4_096, 7).expect("it fits")).is_ok()
     );
     for _ in 0..2 {
         partitions.iter().for_each(|partition| assert!(append_one(&host, partition, &Arc::default())));
@@ -381,7 +382,7 @@ async fn a_truncating_partition_leaves_the_journal_and_stays_out() {
     let dir = directory_on(&disk);
     let partitions = [0, 1].map(|index| partition_in(&dir, &disk, index, Durability::Flushed));
     assert!(
-        dir.flusher.journal.set(CommitJournal::create(&disk, &dir.path, 4_096).expect("it fits")).is_ok()
+        dir.flusher.journal.set(CommitJournal::create(&disk, &dir.path, 4_096, 7).expect("it fits")).is_ok()
     );
     let commit = || {
         partitions.iter().for_each(|partition| assert!(append_one(&host, partition, &Arc::default())));

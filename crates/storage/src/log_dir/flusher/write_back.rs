@@ -225,7 +225,7 @@ impl DirState {
         if let Some(half_bytes) =
             JOURNAL_HALF_BYTES.iter().map(|bytes| bytes / host.scale_down_factor()).find(fits)
         {
-            match CommitJournal::create(&*disk, &self.path, half_bytes) {
+            match CommitJournal::create(&*disk, &self.path, half_bytes, host.random() as u64) {
                 Ok(journal) => {
                     self.cap.record_written(2 * u64::from(half_bytes));
                     let _ = self.flusher.journal.set(journal);
