@@ -27,7 +27,8 @@ impl PartitionView {
     pub fn review_tails(&self) -> bool {
         let segments = self.segments();
         let tails = segments.iter().filter_map(|segment| segment.file().optional_tail());
-        tails.fold(false, |is_due, tail| tail.review() || is_due)
+        // Each tail must be reviewed, so `any` would stop too early.
+        tails.filter(|tail| tail.review()).count() > 0
     }
 }
 

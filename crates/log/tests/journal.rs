@@ -245,7 +245,6 @@ fn a_journal_whose_defect_no_crash_explains_is_refused() {
     };
     let overwrite = |file: &dyn DiskFile, position: usize| write_all_at(file, b"2", position as u64).unwrap();
 
-    assert!(is_refused(&|file, _| file.set_len(256 << 20).unwrap()), "too large");
     assert!(is_refused(&|file, _| file.set_len(6_000).unwrap()), "cut off");
     assert!(
         is_refused(&|file, starts| (1..4).for_each(|round| overwrite(file, starts[round]))),
@@ -255,6 +254,13 @@ fn a_journal_whose_defect_no_crash_explains_is_refused() {
     assert!(is_refused(&|file, starts| overwrite(file, starts[1] + 100)), "four rounds follow");
     assert!(!is_refused(&|file, starts| overwrite(file, starts[2] + 100)), "all four may have been running");
     assert!(!is_refused(&|file, _| overwrite(file, 100)), "the half may have been cleared");
+}
+
+#[test]
+fn a_journal_that_is_too_large_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    RealDisk.open(&dir.path().join(klamm_log::JOURNAL), OpenMode::Create).unwrap().set_len(256 << 20).unwrap();
+    assert!(matches!(read_journal(&RealDisk, dir.path()), Err(LogError::UnreadableJournal { .. })));
 }
 
 #[test]
