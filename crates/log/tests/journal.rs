@@ -259,7 +259,11 @@ fn a_journal_whose_defect_no_crash_explains_is_refused() {
 #[test]
 fn a_journal_that_is_too_large_is_refused() {
     let dir = tempfile::tempdir().unwrap();
-    RealDisk.open(&dir.path().join(klamm_log::JOURNAL), OpenMode::Create).unwrap().set_len(256 << 20).unwrap();
+    RealDisk
+        .open(&dir.path().join(klamm_log::JOURNAL), OpenMode::Create)
+        .unwrap()
+        .set_len(256 << 20)
+        .unwrap();
     assert!(matches!(read_journal(&RealDisk, dir.path()), Err(LogError::UnreadableJournal { .. })));
 }
 

@@ -30,6 +30,10 @@ impl AlignedBuffer {
         &mut self[len..]
     }
 
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.memory.len()
+    }
+
     pub(super) fn truncate(&mut self, len: usize) {
         self.len = self.len.min(len);
     }

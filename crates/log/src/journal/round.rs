@@ -83,6 +83,12 @@ impl JournalRound {
         self.bytes.len()
     }
 
+    /// Returns the size of the buffer, which grows with the largest round.
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
+        self.bytes.memory_bytes()
+    }
+
     /// Adds batches that were read from a journal.
     pub(super) fn add_copies(&mut self, key: (TopicId, PartitionIndex), batches: &JournaledBatches) {
         let mut space = self.add_entry(key, batches.iter().map(Bytes::len).sum());

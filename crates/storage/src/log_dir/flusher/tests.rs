@@ -376,6 +376,27 @@ async fn a_round_for_partitions_that_are_durable_already_does_not_use_the_disk()
 }
 
 #[tokio::test]
+async fn the_buffer_of_a_large_round_is_freed_after_a_quiet_period() {
+    let host = Host::real();
+    let disk = MemoryDisk::new();
+    let dir = directory_on(&disk);
+    let partition = partition_in(&dir, &disk, 0, Durability::Flushed);
+    let journal = CommitJournal::create(&disk, &dir.path, 1 << 20, 7).expect("it fits");
+    assert!(dir.flusher.journal.set(journal).is_ok());
+    for _ in 0..10 {
+        assert!(append_value(&host, &partition, &Arc::default(), &vec![1; 50_000]));
+        run(&dir, &host, start_round(&dir));
+    }
+
+    let memory_after_write_back = || {
+        assert!(dir.write_back(&host, &mut None));
+        dir.flusher.copies[0].lock().unpoisoned().memory_bytes()
+    };
+    assert!(memory_after_write_back() > 50_000);
+    assert!(memory_after_write_back() < 5_000);
+}
+
+#[tokio::test]
 async fn a_truncating_partition_leaves_the_journal_and_stays_out() {
     let host = Host::real();
     let disk = MemoryDisk::new();

@@ -13,7 +13,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use klamm_log::{CommitJournal, FullHalf, LogError};
+use klamm_log::{CommitJournal, FullHalf, JournalRound, LogError};
 use klamm_protocol::ids::{PartitionIndex, TopicId};
 use klamm_protocol::time::MonoMs;
 use klamm_util::sync::Poison;
@@ -52,6 +52,15 @@ impl DirFlusher {
             dirty.write_back_due = Some(due);
             drop(dirty);
             self.write_back_changed.notify_one();
+        }
+    }
+
+    /// Frees the buffers that a burst has left larger than all rounds in the journal's current half.
+    fn free_large_buffers(&self, journal: &CommitJournal) {
+        let used_bytes = (journal.half_bytes() - journal.free_bytes()) as usize;
+        let unused = self.copies.iter().filter_map(|round| round.try_lock().ok());
+        for mut round in unused.filter(|round| round.memory_bytes() > used_bytes) {
+            *round = JournalRound::new();
         }
     }
 
@@ -175,8 +184,8 @@ impl DirState {
     }
 
     /// Runs one write-back, and clears a half of the journal. Returns whether both have succeeded.
-    fn write_back(&self, host: &Host, uncleared: &mut Option<FullHalf>) -> bool {
-        let journal = self.flusher.journal.get();
+    pub(super) fn write_back(&self, host: &Host, uncleared: &mut Option<FullHalf>) -> bool {
+        let journal = self.flusher.journal.get().inspect(|journal| self.flusher.free_large_buffers(journal));
         // Switch halves first, so that anything journaled from now on belongs to the next write-back.
         if uncleared.is_none() {
             *uncleared = journal.map(CommitJournal::switch_half);
