@@ -25,8 +25,9 @@ const FAR_PAST_EOF: u64 = 1 << 62;
 /// tmpfs. Linux leaves the call to each file system. It does nothing on FUSE and SMB, and hides failed writes on overlayfs.
 const SYNCFS_MAGICS: [u32; 4] = [0xEF53, 0x5846_5342, 0x9123_683E, 0x0102_1994];
 
-/// The magic numbers of the file systems that write in place, so that allocated space cannot run out: ext4, XFS and tmpfs.
-const IN_PLACE_MAGICS: [u32; 3] = [0xEF53, 0x5846_5342, 0x0102_1994];
+/// The magic numbers of the file systems that write in place, so that allocated space cannot run out: ext4 and XFS.
+/// On tmpfs, that space would be memory, and allocating it costs more than a tail saves.
+const IN_PLACE_MAGICS: [u32; 2] = [0xEF53, 0x5846_5342];
 
 /// A file system, identified by any open file on it. Here that file is a directory.
 struct RealFileSystem(File);
