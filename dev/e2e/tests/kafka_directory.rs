@@ -74,8 +74,8 @@ fn values(bootstrap: &str, isolation: &str) -> Vec<String> {
     values
 }
 
-/// Writes to many partitions at once until Klamm creates a commit journal, which Kafka must tolerate.
-fn produce_until_journal_exists(bootstrap: &str, journal: &Path) {
+/// Writes to many partitions at once until Klamm creates a commit journal, and then the guard beside it.
+fn produce_until_journal_exists(bootstrap: &str, guard: &Path) {
     clients::create_topic(bootstrap, "many", 16, &[]);
     let producer = clients::producer(bootstrap, &[]);
     wait::until("a commit journal", || {
@@ -84,7 +84,7 @@ fn produce_until_journal_exists(bootstrap: &str, journal: &Path) {
             clients::send(&producer, record.key(&b"key"[..]).payload(&b"value"[..]));
         }
         clients::flush(&producer);
-        journal.exists().then_some(())
+        guard.exists().then_some(())
     });
 }
 
@@ -355,7 +355,10 @@ fn start_with_klamm_and_alternate(name: &str, version: &str) {
     let klamm = config.start(Product::Klamm);
     clients::create_topic(&bootstrap, TOPIC, 4, &[]);
     produce(&bootstrap, "first", 100);
-    produce_until_journal_exists(&bootstrap, &folder.path().join("one").join("klamm-commit-journal"));
+    produce_until_journal_exists(
+        &bootstrap,
+        &folder.path().join("one").join("start-and-stop-klamm-before-kafka"),
+    );
     klamm.kill_9();
 
     let refused = tools.run("kafka.Kafka", &[&path_of("server.properties")], b"");
