@@ -76,8 +76,11 @@ pub fn check_principal(principal: &str) -> Result<(), MisspelledPrincipal> {
 #[must_use]
 pub fn mistake_in(acl: &Acl) -> Option<String> {
     let address = acl.host.split('/').next().unwrap_or_default();
+    let name = acl.principal.split_once(':').map_or("", |(_, name)| name);
     if let Err(error) = check_principal(&acl.principal) {
         Some(error.to_string())
+    } else if name.is_empty() || name.trim() != name {
+        Some(format!("{:?} would match no user; put the name directly after the colon", acl.principal))
     } else if acl.name.ends_with('*') && (acl.name != "*" || acl.pattern_type == PatternType::Prefixed) {
         Some(format!("the * in {} is no wildcard; use * alone, or a prefixed name without it", acl.name))
     } else if acl.resource_type == ResourceType::Topic && acl.name.contains([',', ' ']) {

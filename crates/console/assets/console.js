@@ -177,7 +177,11 @@ addEventListener("DOMContentLoaded", () => {
   document.body.append(help);
   listenToKeys(help);
   enhance(main);
-  main.oninput = () => (main.dataset.typed = true);
+  main.oninput = (event) => {
+    main.dataset.typed = true;
+    // The style sheet hides the preview of an edited form.
+    event.target.form?.toggleAttribute("data-edited", true);
+  };
   main.onsubmit = (event) => addLocalOffsets(event.target);
   for (const bar of all("[data-follow]")) follow(main, bar);
   if ("live" in main.dataset) setTimeout(refresh, REFRESH_MS, main);

@@ -190,8 +190,7 @@ impl Authenticator {
         let key = match credential {
             None if self.requires_credential() => return Err(AuthError::MissingCredential),
             None => address.clone(),
-            Some(Credential::Password(user, password)) => self.0.signer.sign(&[&address, user, password]),
-            Some(Credential::Token(token)) => self.0.signer.sign(&[&address, token]),
+            Some(credential) => self.cache_key(credential, &address),
         };
         if let Some(outcome) = self.cached_outcome(&key) {
             return outcome;
@@ -234,9 +233,30 @@ impl Authenticator {
         task.await.unwrap_or(Err(AuthError::Unreachable(Error::Closed)))
     }
 
+    /// Asks the cluster even if it has accepted the credential recently. Use this for a login that opens a session.
+    ///
+    /// # Errors
+    /// See [`Authenticator::authenticate`].
+    pub async fn authenticate_anew(
+        &self,
+        credential: &Credential,
+        ip: IpAddr,
+    ) -> Result<Arc<AuthenticatedUser>, AuthError> {
+        let key = self.cache_key(credential, &ip.to_string());
+        self.0.users.lock().ignore_poison().remove(&key);
+        self.authenticate(Some(credential), ip).await
+    }
+
     /// Removes a user from the cache, because the cluster has rejected their credential since.
     pub fn forget(&self, user: &Arc<AuthenticatedUser>) {
         self.0.users.lock().ignore_poison().retain(|_, cached| !Arc::ptr_eq(cached, user));
+    }
+
+    fn cache_key(&self, credential: &Credential, address: &str) -> String {
+        match credential {
+            Credential::Password(user, password) => self.0.signer.sign(&[address, user, password]),
+            Credential::Token(token) => self.0.signer.sign(&[address, token]),
+        }
     }
 
     fn cached_outcome(&self, key: &str) -> Option<Result<Arc<AuthenticatedUser>, AuthError>> {

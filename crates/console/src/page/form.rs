@@ -3,6 +3,7 @@
 //! Each field shows the value that the request has for its name, so a user's input is preserved without any
 //! code in the page.
 
+use super::input::Input;
 use super::link::Link;
 
 pub(crate) struct Form {
@@ -18,7 +19,12 @@ pub(super) enum Purpose {
     Query,
     Change,
     Destroy,
+    /// A form whose own button renews a preview, and which the button below that preview submits too.
+    Preview,
 }
+
+/// The HTML ID of a form with [`Purpose::Preview`].
+pub(super) const PREVIEW_ID: &str = "previewed";
 
 pub(super) struct Field {
     pub(super) name: &'static str,
@@ -38,6 +44,12 @@ pub(super) enum FieldKind {
     Select(Vec<String>),
     Checkbox,
     Hidden,
+}
+
+impl Field {
+    pub(super) fn hidden(name: &'static str, value: String) -> Self {
+        Self { name, label: name, kind: FieldKind::Hidden, hint: "", value }
+    }
 }
 
 impl Form {
@@ -88,8 +100,9 @@ impl Form {
         self.field(name, label, FieldKind::Checkbox)
     }
 
-    pub(crate) fn hidden(self, name: &'static str, value: impl ToString) -> Self {
-        self.field(name, name, FieldKind::Hidden).value(value)
+    pub(crate) fn hidden(mut self, name: &'static str, value: impl ToString) -> Self {
+        self.fields.push(Field::hidden(name, value.to_string()));
+        self
     }
 
     /// Sets the hint of the last field.
@@ -102,6 +115,25 @@ impl Form {
     pub(crate) fn value(mut self, value: impl ToString) -> Self {
         self.fields.last_mut().expect("a field has been added").value = value.to_string();
         self
+    }
+
+    /// Returns what a browser submits for the visible fields unless the user edits them.
+    pub(super) fn shown_values<'a>(&'a self, input: &'a Input) -> Vec<&'a str> {
+        let value = |field: &'a Field| match &field.kind {
+            FieldKind::Hidden | FieldKind::Password(_) => "",
+            FieldKind::Checkbox => {
+                if input.is_set(field.name) {
+                    "on"
+                } else {
+                    ""
+                }
+            }
+            FieldKind::Select(options) if field.value.is_empty() => {
+                input.raw(field.name).or(options.first().map(String::as_str)).unwrap_or_default()
+            }
+            _ => input.raw(field.name).unwrap_or(&field.value),
+        };
+        self.fields.iter().map(value).collect()
     }
 
     fn field(mut self, name: &'static str, label: &'static str, kind: FieldKind) -> Self {

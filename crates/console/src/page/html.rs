@@ -4,12 +4,13 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
+use klamm_http::Signer;
 use maud::{DOCTYPE, Markup, Render, html};
 use similar::{ChangeTag, TextDiff};
 
 use super::assets::ASSETS;
 use super::chart;
-use super::form::{Field, FieldKind, Form, Purpose};
+use super::form::{Field, FieldKind, Form, PREVIEW_ID, Purpose};
 use super::input::Input;
 use super::link::{Base, Link};
 use super::model::{Block, Cell, Label, Page, Table, Tone};
@@ -136,6 +137,9 @@ fn block(block: &Block, index: usize, page: &Page, frame: &Frame<'_>) -> Markup 
         Block::Table(content) if content.rows.is_empty() => html! {},
         Block::Table(content) => table(content),
         Block::Form(content) => form(content, index, page, frame),
+        Block::Confirmation { button, shown } => {
+            html! { p { button.danger form=(PREVIEW_ID) name="shown" value=(shown) { (visible(button)) } } }
+        }
         // Browsers drop a line break at the start of `pre` or `textarea`, so add one.
         Block::Listing(name, text) => html! { pre data-copy=(name) { "\n" (visible(text)) } },
         Block::Diff(old, new) => difference(&format!("{old}\n"), &format!("{new}\n")),
@@ -207,8 +211,11 @@ fn is_number(cell: &Cell) -> bool {
 fn form(form: &Form, index: usize, page: &Page, frame: &Frame<'_>) -> Markup {
     let is_query = form.purpose == Purpose::Query;
     html! {
-        form method=(if is_query { "get" } else { "post" }) action=(form.action) {
-            @if !is_query { input type="hidden" name="token" value=(frame.token); }
+        form method=(if is_query { "get" } else { "post" }) action=(form.action) id=[(form.purpose == Purpose::Preview).then_some(PREVIEW_ID)] {
+            @if !is_query {
+                input type="hidden" name="token" value=(frame.token);
+                input type="hidden" name="once" value=(Signer::random_token());
+            }
             @for form_field in &form.fields {
                 @let error = page.problem.as_ref().filter(|(name, _)| *name == Some(form_field.name));
                 (field(form_field, &format!("{}-{index}", form_field.name), error.map(|(_, message)| message.as_str()), frame.input))

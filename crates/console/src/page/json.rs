@@ -12,7 +12,7 @@ pub(crate) fn render(page: &Page) -> String {
     let mut notes = Vec::new();
     for block in &page.blocks {
         match block {
-            Block::Heading(_) | Block::Form(_) => {}
+            Block::Heading(_) | Block::Form(_) | Block::Confirmation { .. } => {}
             Block::Text(text) | Block::Note(_, text) => notes.push(value(text)),
             Block::Actions(links) => {
                 for (name, link) in links {

@@ -1,7 +1,8 @@
 //! The data model of a page. Values keep their type until they are rendered, so that HTML can show `1.5 GiB`
 //! while JSON has the number.
 
-use super::form::Form;
+use super::form::{Field, Form, Purpose};
+use super::input::Input;
 use super::link::Link;
 
 #[derive(Default)]
@@ -32,6 +33,11 @@ pub(crate) enum Block {
     Facts(Vec<(Label, Cell)>),
     Table(Table),
     Form(Form),
+    /// The button that applies a preview, and the digest of that preview.
+    Confirmation {
+        button: String,
+        shown: String,
+    },
     /// A name and preformatted text.
     Listing(&'static str, String),
     /// A diff between an old and a new text.
@@ -135,6 +141,23 @@ impl Page {
 
     pub(crate) fn form(&mut self, form: Form) {
         self.add(Block::Form(form));
+    }
+
+    /// Turns the page's form into that of a preview, and returns the values of its fields. The form also carries `hidden`.
+    pub(crate) fn preview_form(
+        &mut self,
+        input: &Input,
+        hidden: Option<(&'static str, String)>,
+    ) -> Vec<String> {
+        let form = self
+            .blocks
+            .iter_mut()
+            .find_map(|block| if let Block::Form(form) = block { Some(form) } else { None });
+        let form = form.expect("a preview follows its form");
+        let values = form.shown_values(input).into_iter().map(str::to_owned).collect();
+        form.purpose = Purpose::Preview;
+        form.fields.extend(hidden.map(|(name, value)| Field::hidden(name, value)));
+        values
     }
 
     pub(crate) fn table(&mut self, table: Table) {

@@ -144,7 +144,7 @@ impl RequestContext<'_> {
         let kept = self.input.iter().filter(|(name, value)| {
             !value.is_empty()
                 && !without.contains(name)
-                && !["token", "shown", "done", "proof"].contains(name)
+                && !["token", "once", "shown", "offsets", "done", "proof"].contains(name)
         });
         kept.fold(self.self_link(), |link, (name, value)| link.with(name, value))
     }
@@ -161,14 +161,34 @@ impl RequestContext<'_> {
         }
     }
 
+    /// Ends a preview with the button that applies it, and returns whether the user has chosen that button.
+    ///
+    /// The button submits the page's own form, with `hidden`. This fails if a field or `state` differs from the preview's.
+    pub(super) fn confirm(
+        &self,
+        page: &mut Page,
+        button: impl Into<String>,
+        state: &impl std::fmt::Debug,
+        hidden: Option<(&'static str, String)>,
+    ) -> Result<bool, PageError> {
+        let shown = digest(&(state, page.preview_form(self.input, hidden)));
+        page.add(Block::Confirmation { button: button.into(), shown: shown.clone() });
+        self.is_confirmed(&shown)
+    }
+
+    /// Returns whether the request asks for the change, rather than for its preview.
+    pub(super) fn is_confirming(&self) -> bool {
+        self.is_post && self.input.raw("shown").is_some()
+    }
+
     /// Returns whether the user has confirmed a preview. Fails if `state` differs from the state that the
     /// preview recorded in its `shown` field.
     pub(super) fn is_confirmed(&self, state: &str) -> Result<bool, PageError> {
         match self.input.raw("shown").filter(|_| self.is_post) {
             Some(shown) if shown != state => Err(PageError::Failure(
                 StatusCode::CONFLICT,
-                "No change was made because the state has changed since the preview. Review it and \
-                 try again."
+                "No change was made because a field or the state has changed since the preview. Review it \
+                 and try again."
                     .to_owned(),
             )),
             shown => Ok(shown.is_some()),

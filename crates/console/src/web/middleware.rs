@@ -5,6 +5,7 @@
 //!
 //! - No page runs before the cluster has authenticated the user.
 //! - A POST is accepted only if it comes from this origin and carries this browser's form token.
+//! - A form that is submitted twice makes its change once.
 //! - Every change, including one that the cluster denies, is written to the audit log.
 
 use std::net::IpAddr;
@@ -20,12 +21,14 @@ use super::context::{Outcome, PageError, PageResult, RequestContext};
 use super::pages::paths;
 use super::session::{Cookie, Login, Sessions};
 use super::sign_on;
+use super::submissions::Effect;
 use crate::display::truncate;
 use crate::oidc::ProviderDown;
 use crate::page::form::Form;
 use crate::page::html::{self, Frame};
 use crate::page::input::{Input, ValidationError};
 use crate::page::json;
+use crate::page::link::Link;
 use crate::page::model::{Cell, Page, Tone, cells};
 use crate::records::export::EXPORT_TIME_MAX;
 use crate::site::{Cluster, RegistryAuth, Site};
@@ -33,6 +36,8 @@ use crate::site::{Cluster, RegistryAuth, Site};
 const FORM_BYTES_MAX: usize = 2 << 20;
 const LOGIN_BYTES_MAX: usize = 16 << 10;
 const NOTICE_BYTES_MAX: usize = 400;
+const REPEATED: &str = "This form has been submitted already, and may have taken effect. Check that, and open \
+                        the form again if it has not.";
 
 struct RequestHandler<'a> {
     site: &'a Site,
@@ -242,7 +247,24 @@ impl RequestHandler<'_> {
             may_change,
             is_post,
         };
-        let result = paths::route(&context, &mut self.page).await;
+        let result = match is_post {
+            true => {
+                let mut effect = self.sessions.submissions.lock(self.submission_key()).await;
+                match &*effect {
+                    Effect::None => *effect = Effect::Unknown,
+                    Effect::Unknown => {
+                        return Err(PageError::Failure(StatusCode::CONFLICT, REPEATED.to_owned()));
+                    }
+                    Effect::Changed(target) => {
+                        return Ok(Some(Redirect::to(target.as_str()).into_response()));
+                    }
+                }
+                let result = paths::route(&context, &mut self.page).await;
+                *effect = self.effect_of(&result);
+                result
+            }
+            false => paths::route(&context, &mut self.page).await,
+        };
 
         if is_post && let Ok(Outcome::Changed(_, outcome)) | Err(PageError::Failure(_, outcome)) = &result {
             cluster.snapshots.clear();
@@ -262,9 +284,7 @@ impl RequestHandler<'_> {
         match outcome {
             Outcome::Page => None,
             Outcome::Changed(target, description) => {
-                let notice = truncate(&description, NOTICE_BYTES_MAX);
-                let target = target.with("done", &notice).with("proof", self.sign_notice(&notice));
-                Some(Redirect::to(target.as_str()).into_response())
+                Some(Redirect::to(self.with_notice(target, &description).as_str()).into_response())
             }
             Outcome::Download(file, bytes) => {
                 Some((attachment(&file), axum::Extension(klamm_http::HoldsSlot), bytes).into_response())
@@ -278,6 +298,27 @@ impl RequestHandler<'_> {
                 Some((attachment(&file), headers, send_time, body).into_response())
             }
         }
+    }
+
+    /// Returns a keyed hash, because the fields may include a password.
+    fn submission_key(&self) -> String {
+        let fields = self.input.iter().flat_map(|(name, value)| [name, value]);
+        self.site.signer.sign(&Vec::from_iter([self.request.uri.path()].into_iter().chain(fields)))
+    }
+
+    fn effect_of(&self, result: &PageResult<Outcome>) -> Effect {
+        match result {
+            Ok(Outcome::Changed(target, description)) => {
+                Effect::Changed(self.with_notice(target.clone(), description))
+            }
+            Err(PageError::Failure(status, _)) if status.is_server_error() => Effect::Unknown,
+            _ => Effect::None,
+        }
+    }
+
+    fn with_notice(&self, target: Link, description: &str) -> Link {
+        let notice = truncate(description, NOTICE_BYTES_MAX);
+        target.with("done", &notice).with("proof", self.sign_notice(&notice))
     }
 
     /// Shows the description of the change that has redirected the browser to this page.
@@ -341,7 +382,7 @@ impl RequestHandler<'_> {
         self.end_session();
         cluster
             .authenticator
-            .authenticate(Some(&credential), self.ip)
+            .authenticate_anew(&credential, self.ip)
             .await
             .map_err(|error| self.auth_failure(cluster, error))?;
         let cookie = Cookie::from_request(self.site, Some(self.cluster_name), &self.request.headers)

@@ -9,3 +9,4 @@ pub(crate) mod middleware;
 mod pages;
 pub(crate) mod session;
 pub(crate) mod sign_on;
+mod submissions;

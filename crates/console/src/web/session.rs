@@ -1,6 +1,6 @@
 //! Login sessions, cookies and form tokens.
 //!
-//! Only a login uses memory on the server. Before logging in, a browser has a cookie with a random value, to
+//! Only a login or a submitted form uses memory on the server. Before logging in, a browser has a cookie with a random value, to
 //! which its form tokens are bound by an HMAC.
 
 use std::collections::BTreeMap;
@@ -12,6 +12,7 @@ use klamm_http::{Credential, Signer};
 use klamm_util::sync::Poison as _;
 use tokio::time::Instant;
 
+use super::submissions::Submissions;
 use crate::oidc::{Grant, ProviderDown};
 use crate::site::Site;
 
@@ -24,6 +25,7 @@ pub(crate) struct Sessions {
     started_at: Instant,
     /// The sessions, keyed by an HMAC of the cluster name and the session ID.
     entries: Mutex<BTreeMap<String, Session>>,
+    pub(super) submissions: Submissions,
 }
 
 /// How the user of a session has logged in.
@@ -59,7 +61,12 @@ struct Session {
 
 impl Default for Sessions {
     fn default() -> Self {
-        Self { signer: Signer::default(), started_at: Instant::now(), entries: Mutex::default() }
+        Self {
+            signer: Signer::default(),
+            started_at: Instant::now(),
+            entries: Mutex::default(),
+            submissions: Submissions::default(),
+        }
     }
 }
 

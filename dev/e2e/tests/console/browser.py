@@ -184,7 +184,9 @@ def schemas():
 def administration():
     go("Configuration", "retention.ms", {"New value": "soon"}, "Preview")
     sees("New value: The cluster rejected the request")
-    go({"New value": "86400000"}, "Preview")
+    go({"New value": "7"}, "Preview", {"New value": "86400000"})
+    assert ("Apply the change" in text()) != SCRIPTS
+    go("Preview" if SCRIPTS else "Apply the change")
     sees("- retention.ms=604800000 (7 days) + retention.ms=86400000 (24 h)")
     go("Apply the change")
     sees_soon("(24 h) dynamic config")
@@ -207,6 +209,10 @@ def login():
     password = re.search("password=(.*)", open("klamm-secure/kcat.conf").read())[1]
     go({"Username": "admin", "Password": "wrong"}, "Log in", {"Password": password}, "Log in")
     sees("1 SCRAM user")
+    # The browser's session must not keep the old password working for others.
+    admin = "--command-config klamm-secure/client.properties"
+    sh(f"echo other | klamm user set admin {admin}; while klamm topic list {admin}; do :; done")
+    Visitor(browser.current_url.split("c/local")[0]).log_in("admin", password).gives(401)
     go("Log out admin")
     sees("Log in to local")
 

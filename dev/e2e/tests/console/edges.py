@@ -42,13 +42,24 @@ def forms():
     Visitor(URL).ask("").ask(action, fields).gives(403, "this form has expired")
     visitor.ask(action, fields, {"Host": "elsewhere.example"}).gives(421)
     assert "Cluster local" not in visitor.ask("/", headers={"Host": "elsewhere.example"}).gives(200, "clients connect to").text
-    visitor.ask(f"{action}&{urllib.parse.urlencode(fields)}").gives(200, "will skip 8 records")
+    visitor.ask(f"{action}?{urllib.parse.urlencode(fields)}").gives(200, "will skip 8 records")
     assert "note good" not in visitor.ask("topics?done=Forged&proof=x").text
     # What came after the preview is not skipped, and a preview counts once.
     sh("echo late | klamm produce t -p 0")
-    visitor.ask(action, fields).gives(200, "t-0 from 2 to 10").ask(action, fields).gives(409)
-    assert re.search('User:ANONYMOUS.*127.0.0.1.*t-0 from 2 to 10', open("log").read())
+    visitor.ask(action, fields | {"to": "earliest"}).gives(409, "a field or the state has changed")
+    visitor.ask(action, fields).gives(200, "t-0 from 2 to 10").ask(action, fields).gives(200, "t-0 from 2 to 10")
+    visitor.ask(action, fields | {"once": "another tab"}).gives(409)
+    assert len(re.findall('User:ANONYMOUS.*127.0.0.1.*t-0 from 2 to 10', open("log").read())) == 1
+    # A correction after the preview gets its own preview.
+    visitor.ask("configs/topic/t/retention.ms").send(value="7").send(value="8d").gives(409, "retention.ms=691200000")
+    visitor.send().gives(200, "to 691200000")
+    visitor.ask("topics/t/delete-records?before=9").send(before="1").gives(409, "Delete 1 record")
     sh("klamm topic create u")
+    action, fields = visitor.ask("topics/u/produce").form()
+    for _ in range(2):
+        visitor.ask(action, fields | {"value": "once"}).gives(200, "at offset 0")
+    for principal, name in [("user:bob", "t"), ("User: bob", "t"), ("User:", "t"), ("bob", "sec*")]:
+        visitor.ask("acls/new").send(principal=principal, name=name).gives(400, "No ACL was added")
     visitor.ask("topics/u/delete")
     sh("klamm topic delete u --yes; klamm topic create u")
     visitor.send(name="u").gives(409)
@@ -56,6 +67,10 @@ def forms():
 
 def records():
     visitor.ask("new-schema").send(subject="t-value", schema=ORDER).send()
+    visitor.ask("new-schema").send(subject="t-value", schema=ORDER).gives(400, "is version 1 already")
+    visitor.ask("new-schema").send(subject="u-value", schema='{"type":"bytes","logicalType":"decimal","precision":12,"scale":2}').send()
+    for value, status in [('"19,99"', 400), ('"N/A"', 400), ('"19.99"', 200)]:
+        visitor.ask("topics/u/produce").send(value=value, **{"value-format": "schema"}).gives(status)
     for value, why in [("AAAAAAF+", "00 00 00 00 01 7e"), ("AAAAAAk=", "40403")]:
         visitor.ask("topics/t/produce").send(value=value, p=0, **{"value-format": "base64"}).gives(200, "Decoding with a schema failed").gives(200, why)
     visitor.ask("topics/t/messages?path=city").gives(200, "2 records could not be decoded")

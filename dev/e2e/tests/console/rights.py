@@ -44,7 +44,7 @@ for path, forms, allowed in [
     ("groups/g/reset?to=latest", [{}], "reader owner"),
     ("topics/t/produce", [{"value": "x"}], "writer owner"),
     ("topics/t/messages/0/0/again", [{}], "owner"),
-    ("new-schema", [{"subject": "t-key", "schema": ORDER}, {}], "writer owner"),
+    ("new-schema", [{"subject": "t-key", "schema": ORDER.replace("[", '[{"name":"USER","type":"int","default":0},')}, {}], "writer owner"),
     ("schemas/t-key/compatibility", [{"level": "FULL"}], "owner"),
     ("schemas/t-key/delete", [{}], "owner"),
     ("configs/topic/t/retention.ms", [{"value": "99999999"}, {}], "owner"),
@@ -61,7 +61,7 @@ for path, forms, allowed in [
     for visitor, user in zip(visitors, ALL.split()):
         visitor.ask(path)
         for fields in forms:
-            visitor.send(**fields)
+            visitor.send(**{name: str(value).replace("USER", user) for name, value in fields.items()})
         # Who may write and not read is told that it is written, on the page of a record that they may not see.
         is_through = 'class="note good"' in visitor.text if forms else visitor.status == 200
         assert is_through if user in allowed else not is_through and visitor.status == 403, (path, user, visitor.text[-900:])

@@ -92,13 +92,19 @@ class Visitor:
         return json.loads(self.ask(path + ("&" if "?" in path else "?") + "format=json").text)
 
     def form(self):
-        """The address and the hidden fields of the page's last form."""
+        """The address and the hidden fields of the page's last form. With a preview, what its confirmation submits."""
         action, rest = re.findall(r'<form method="post" action="(.*?)"(.*?)</form>', self.text, re.S)[-1]
-        return html.unescape(action), {k: html.unescape(v) for k, v in re.findall(r'"hidden" name="(.*?)" value="(.*?)"', rest, re.S)}
+        fields = re.findall(r'"hidden" name="(.*?)" value="(.*?)"', rest, re.S)
+        if shown := re.findall(r'form="previewed" name="(shown)" value="(.*?)"', self.text):
+            fields += shown + re.findall(r'<input id="[^"]*" name="(.*?)" value="(.*?)"', rest)
+            fields += re.findall(r'<textarea id="[^"]*" name="(.*?)".*?>\n(.*?)</textarea>', rest, re.S)
+            for name, options in re.findall(r'<select id="[^"]*" name="(.*?)"(.*?)</select>', rest, re.S):
+                fields += [(name, (re.search(r'value="([^"]*)" selected', options) or re.search(r'value="([^"]*)"', options))[1])]
+        return html.unescape(action), {k: html.unescape(v) for k, v in fields}
 
     def send(self, **fields):
         """Sends that form, unless the page was refused."""
-        if self.status not in (200, 401):
+        if self.status not in (200, 401, 409):
             return self
         action, hidden = self.form()
         return self.ask(action, hidden | fields)

@@ -3,6 +3,8 @@
 use std::net::IpAddr;
 use std::str::FromStr;
 
+use axum::http::StatusCode;
+use klamm_admin::acls;
 use klamm_client::Error;
 use klamm_client::admin::{Acl, AclFilter, Operation, PatternType, Permission, ResourceType};
 use klamm_protocol::error_code::ErrorCode;
@@ -70,7 +72,7 @@ fn acl_from_input(input: &Input) -> Result<Acl, ValidationError> {
         }
         .to_owned(),
         pattern_type: parse_or(input, "pattern", PatternType::Literal)?,
-        principal: if principal.contains(':') { principal.to_owned() } else { format!("User:{principal}") },
+        principal: acls::principal(principal),
         host: input
             .text("host")
             .map_or("*".to_owned(), |host| host.parse().map_or(host.to_owned(), java_address_format)),
@@ -210,12 +212,11 @@ pub(super) async fn create(context: &RequestContext<'_>, page: &mut Page) -> Pag
     }
 
     let acl = acl_from_input(context.input)?;
-    if acl.host != "*" && acl.host.parse::<IpAddr>().is_err() && acl.host.parse::<ipnet::IpNet>().is_err() {
-        return Err(ValidationError(
-            "host",
-            "enter an IP address, a CIDR range, or *; a host name would never match".to_owned(),
-        )
-        .into());
+    if let Some(mistake) = acls::mistake_in(&acl) {
+        return Err(PageError::Failure(
+            StatusCode::BAD_REQUEST,
+            format!("No ACL was added, because {mistake}."),
+        ));
     }
 
     context.admin.create_acls([acl.clone()]).await?.one()?;

@@ -207,20 +207,17 @@ pub(super) async fn change(
         .one()
         .map_err(|error| PageError::for_field("value", error))?;
 
-    if !entry.is_sensitive {
+    let is_confirmed = if entry.is_sensitive {
+        context.is_confirmed(&state)?
+    } else {
         page.heading("The cluster has validated this change");
         page.add(Block::Diff(format!("{key}={old}"), format!("{key}={new}")));
         for concern in risks::of_settings(context.admin, &resource, &changes[&resource]).await {
             show_concern(page, Tone::Warn, concern);
         }
-        page.form(
-            Form::destroy(context.self_link(), "Apply the change")
-                .hidden("shown", &state)
-                .hidden("value", value)
-                .hidden("unset", is_reset),
-        );
-    }
-    if !context.is_confirmed(&state)? {
+        context.confirm(page, "Apply the change", &state, None)?
+    };
+    if !is_confirmed {
         return Ok(Outcome::Page);
     }
 

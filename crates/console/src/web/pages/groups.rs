@@ -316,7 +316,7 @@ pub(super) fn require_empty(
     }
 
     let members = joined(group.members.iter().take(5).map(describe_member), ", ");
-    if context.is_post {
+    if context.is_confirming() {
         let message = format!("No change was made because the group still has members ({members}).");
         return Err(PageError::Failure(axum::http::StatusCode::CONFLICT, message));
     }

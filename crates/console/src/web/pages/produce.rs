@@ -184,9 +184,7 @@ async fn encode_part(
                 .await
                 .map_err(|error| invalid(&error))?;
             // The pages show the readable form, so that is what people paste.
-            let encoded = schema
-                .encode_as(text, None, JsonForm::Readable)
-                .or_else(|error| schema.encode(text, None).map_err(|_| error));
+            let encoded = schema.encode_as(text, None, JsonForm::Readable);
             schema.release_patterns();
             Ok([id.prefix(), encoded.map_err(|error| invalid(&error))?].concat())
         }

@@ -16,7 +16,7 @@ use crate::display::pluralize;
 use crate::page::form::Form;
 use crate::page::input::{self, ValidationError};
 use crate::page::model::{Cell, Page, Tone, cells, labels};
-use crate::web::context::{Outcome, PageResult, RequestContext, digest};
+use crate::web::context::{Outcome, PageResult, RequestContext};
 
 const TARGETS: [&str; 4] = ["earliest", "latest", "time", "offset"];
 
@@ -57,7 +57,7 @@ pub(super) async fn show(context: &RequestContext<'_>, page: &mut Page, name: &s
     let total = |sign: i64| plan.iter().map(|(_, change)| (sign * change.distance).max(0)).sum::<i64>();
     let skipped = pluralize(total(1), "record");
     let repeated = pluralize(total(-1), "record");
-    let state = digest(&Vec::from_iter(plan.iter().map(|(partition, change)| (partition, change.old))));
+    let state = Vec::from_iter(plan.iter().map(|(partition, change)| (partition, change.old)));
     page.note(Tone::Warn, format!("{name} will skip {skipped} and read {repeated} again."));
     page.table(context.paginate(
         "partitions",
@@ -75,12 +75,8 @@ pub(super) async fn show(context: &RequestContext<'_>, page: &mut Page, name: &s
     )?);
 
     let empty_check = groups::require_empty(context, page, &group);
-    page.form(
-        Form::destroy(context.self_link_with_params(&["offsets"]), "Reset the offsets")
-            .hidden("shown", &state)
-            .hidden("offsets", joined(plan.iter().map(|(_, change)| change.new), " ")),
-    );
-    if !empty_check.and(context.is_confirmed(&state))? {
+    let offsets = joined(plan.iter().map(|(_, change)| change.new), " ");
+    if !empty_check.and(context.confirm(page, "Reset the offsets", &state, Some(("offsets", offsets))))? {
         return Ok(Outcome::Page);
     }
 

@@ -290,18 +290,12 @@ pub(super) async fn register(context: &RequestContext<'_>, page: &mut Page) -> P
 
     let subject = Subject::open_for_change(context, name).await?;
     let body = json!({"schema": schema, "schemaType": schema_type, "references": references});
+    require_new(&subject, &body).await.map_err(|error| PageError::for_field("schema", error))?;
     test_compatibility(&subject, &body).await.map_err(|error| PageError::for_field("schema", error))?;
 
-    let state = digest(&latest.number);
     page.heading(if is_first { "This would be the first version" } else { "The schema is compatible" });
     page.add(Block::Diff(schema_text(&latest.schema), schema_text(schema)));
-    let form = Form::change(context.self_link(), "Register the schema").hidden("shown", &state);
-    page.form(
-        ["subject", "type", "schema", "references"]
-            .into_iter()
-            .fold(form, |form, name| form.hidden(name, input.raw_or_empty(name))),
-    );
-    if !context.is_confirmed(&state)? {
+    if !context.confirm(page, "Register the schema", &latest.number, None)? {
         return Ok(Outcome::Page);
     }
 
@@ -313,6 +307,16 @@ pub(super) async fn register(context: &RequestContext<'_>, page: &mut Page) -> P
         context.link(&["schemas", name]),
         format!("Registered the schema under {name} with id {}.", response["id"]),
     ))
+}
+
+/// Refuses a schema that the subject has already, because a registry would report success without adding a version.
+async fn require_new(subject: &Subject<'_>, body: &Value) -> PageResult {
+    let version = match subject.call("POST", "/subjects/*", Some(body.clone())).await {
+        Err(PageError::Failure(StatusCode::NOT_FOUND, _)) => return Ok(()),
+        response => response?["version"].take(),
+    };
+    let message = format!("this schema is version {version} already, so registering it would change nothing");
+    Err(ValidationError("schema", message).into())
 }
 
 /// Tests the schema's compatibility. Older registries can test against only one version, and some return 404

@@ -14,7 +14,7 @@ use crate::page::form::Form;
 use crate::page::input::ValidationError;
 use crate::page::model::{Cell, Page, Tone, cells, labels};
 use crate::snapshot::visibility::MissingData;
-use crate::web::context::{Outcome, PageError, PageResult, RequestContext, digest, wait_until_visible};
+use crate::web::context::{Outcome, PageError, PageResult, RequestContext, wait_until_visible};
 
 const PARTITIONS_MAX: i64 = 1_000_000;
 
@@ -162,7 +162,6 @@ pub(super) async fn delete_records(
 
     let count =
         pluralize(plan.iter().map(|(_, start, new_start, _)| new_start - start).sum::<i64>(), "record");
-    let state = digest(&(&topic.id, plan.len()));
     page.note(Tone::Bad, format!("Up to {count} of {name} will be permanently deleted."));
     page.table(context.paginate(
         "partitions",
@@ -179,12 +178,13 @@ pub(super) async fn delete_records(
     )?);
     show_dependents(context, page, name).await?;
 
-    page.form(
-        Form::destroy(context.self_link_with_params(&["offsets"]), format!("Delete {count}"))
-            .hidden("shown", &state)
-            .hidden("offsets", joined(plan.iter().map(|(_, _, new_start, _)| new_start), " ")),
-    );
-    if !context.is_confirmed(&state)? {
+    let offsets = joined(plan.iter().map(|(_, _, new_start, _)| new_start), " ");
+    if !context.confirm(
+        page,
+        format!("Delete {count}"),
+        &(&topic.id, plan.len()),
+        Some(("offsets", offsets)),
+    )? {
         return Ok(Outcome::Page);
     }
 
