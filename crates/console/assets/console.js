@@ -170,6 +170,8 @@ function listenToKeys(help) {
 }
 
 applyScheme();
+// After going back, sending a form again is deliberate.
+addEventListener("pageshow", () => all("[name=once]").forEach((field) => (field.value += Math.random())));
 addEventListener("DOMContentLoaded", () => {
   const [main, help] = [document.querySelector("main"), settings()];
   const button = make("button", { className: "quiet", onclick: () => help.showModal() }, "Preferences");
@@ -182,7 +184,9 @@ addEventListener("DOMContentLoaded", () => {
     // The style sheet hides the preview of an edited form.
     event.target.form?.toggleAttribute("data-edited", true);
   };
-  main.onsubmit = (event) => addLocalOffsets(event.target);
+  main.onsubmit = (event) => {
+    if (event.submitter?.name !== "shown") addLocalOffsets(event.target);
+  };
   for (const bar of all("[data-follow]")) follow(main, bar);
   if ("live" in main.dataset) setTimeout(refresh, REFRESH_MS, main);
 });

@@ -309,7 +309,10 @@ impl RequestHandler<'_> {
     fn effect_of(&self, result: &PageResult<Outcome>) -> Effect {
         match result {
             Ok(Outcome::Changed(target, description)) => {
-                Effect::Changed(self.with_notice(target.clone(), description))
+                let notice = format!(
+                    "The form was submitted again, which changed nothing. The first time: {description}"
+                );
+                Effect::Changed(self.with_notice(target.clone(), &notice))
             }
             Err(PageError::Failure(status, _)) if status.is_server_error() => Effect::Unknown,
             _ => Effect::None,

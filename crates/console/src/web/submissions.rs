@@ -22,7 +22,7 @@ pub(super) enum Effect {
     None,
     /// A request was cancelled, or the cluster has not responded to it.
     Unknown,
-    /// The change was made, and this page reports it.
+    /// The change was made, and this page tells a repeated request so.
     Changed(Link),
 }
 

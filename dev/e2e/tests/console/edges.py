@@ -53,6 +53,9 @@ def forms():
     # A correction after the preview gets its own preview.
     visitor.ask("configs/topic/t/retention.ms").send(value="7").send(value="8d").gives(409, "retention.ms=691200000")
     visitor.send().gives(200, "to 691200000")
+    visitor.ask("configs/topic/t/retention.ms").send(value="1", unset="on")
+    sh("klamm config unset topic t retention.ms --yes")
+    visitor.send(unset="on").gives(409, 'name="unset" checked')
     visitor.ask("topics/t/delete-records?before=9").send(before="1").gives(409, "Delete 1 record")
     sh("klamm topic create u")
     action, fields = visitor.ask("topics/u/produce").form()

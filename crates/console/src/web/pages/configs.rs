@@ -181,7 +181,8 @@ pub(super) async fn change(
                 .password("value", "New value", "new-password"),
             false => form.text("value", "New value").value(entry.value.as_deref().unwrap_or_default()),
         };
-    page.form(if entry.source == resource.own_source() {
+    let is_reset = context.input.is_set("unset");
+    page.form(if is_reset || entry.source == resource.own_source() {
         form.checkbox("unset", "Reset to the default")
     } else {
         form
@@ -192,7 +193,6 @@ pub(super) async fn change(
 
     let value = expand_units(key, context.input.raw_or_empty("value").trim());
     let value = &value.map_err(|error| ValidationError("value", error.to_string()))?;
-    let is_reset = context.input.is_set("unset");
     let (change, new) = if is_reset {
         (ConfigChange::Delete, fallback(&resource, key, &entry))
     } else {
