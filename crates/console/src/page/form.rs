@@ -19,7 +19,7 @@ pub(super) enum Purpose {
     Query,
     Change,
     Destroy,
-    /// A form whose own button renews a preview, and which the button below that preview submits too.
+    /// A form with two buttons: its own renews the preview, and the one below the preview applies it.
     Preview,
 }
 

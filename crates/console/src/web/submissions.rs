@@ -22,7 +22,7 @@ pub(super) enum Effect {
     None,
     /// A request was cancelled, or the cluster has not responded to it.
     Unknown,
-    /// The change was made, and this page tells a repeated request so.
+    /// The change was made. A repeated request is redirected to this link, whose notice says so.
     Changed(Link),
 }
 
