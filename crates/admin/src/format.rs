@@ -19,6 +19,9 @@ use klamm_util::text::for_terminal;
 pub use self::error::{InvalidFormat, ReadError};
 use crate::records::{NumberType, RecordPart};
 
+/// The beginning of the line with which the console ends an export that lacks records.
+pub const INCOMPLETE_EXPORT: &str = "This export is incomplete: ";
+
 /// A nullable byte string: a key, a value or a header value.
 pub type Field<'a> = Option<Cow<'a, [u8]>>;
 

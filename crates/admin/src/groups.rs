@@ -1,30 +1,21 @@
-//! Where a group stands in its partitions, and how far that is from their ends.
-//!
-//! A consumer group stands at its committed offsets, and a share group at its start offsets.
+//! Fetches and sets the progress of consumer groups and queues.
 
 use std::collections::BTreeMap;
 
+use futures_util::future::BoxFuture;
 use klamm_client::admin::{AdminResults, GroupDescription};
 use klamm_client::{Admin, Error, TopicPartition};
 use klamm_util::ordered::CollectOrdered;
+
+use crate::progress::Progress;
+
+/// A group's partitions. One has no progress if the group has neither committed nor started in it.
+pub type GroupProgress = BTreeMap<TopicPartition, Option<Progress>>;
 
 /// Returns whether a group is a queue.
 #[must_use]
 pub fn is_share(group: &GroupDescription) -> bool {
     group.group_type == "share"
-}
-
-/// Returns the number of unread offsets. As in Kafka's tool, it is negative if the group is beyond the end of the log.
-#[must_use]
-pub fn lag(committed: i64, end: i64) -> i64 {
-    end.saturating_sub(committed)
-}
-
-/// Adds up the lags of a group. A partition in which it is beyond the end neither hides unread records nor counts as caught up.
-#[must_use]
-pub fn total_lag(lags: &[i64]) -> i64 {
-    let has_unread = lags.iter().any(|lag| *lag > 0);
-    lags.iter().filter(|lag| (**lag > 0) == has_unread).fold(0, |sum, lag| sum.saturating_add(*lag))
 }
 
 /// Explains a negative lag.
@@ -33,26 +24,55 @@ pub fn describe_beyond_end(committed: i64, end: i64) -> String {
     format!(
         "the committed offset {committed} is beyond the end offset {end}, so the group can skip the next {} records; \
          reset its offsets",
-        lag(committed, end).unsigned_abs()
+        committed.abs_diff(end)
     )
 }
 
-/// Fetches the positions of a group.
+/// Fetches the progress of consumer groups, or of queues if `is_share` is set.
 ///
 /// # Errors
-/// Fails if the group's coordinator refuses or cannot be reached.
-pub async fn fetch_positions(
+/// Fails if no coordinator can be reached.
+pub fn fetch_progress(
     admin: &Admin,
-    group: &str,
+    groups: Vec<String>,
     is_share: bool,
-) -> Result<BTreeMap<TopicPartition, i64>, Error> {
-    Ok(if is_share {
-        let offsets = admin.share_group_offsets([group]).await?.one()?.into_iter();
-        offsets.filter_map(|(partition, offset)| Some((partition, offset.start_offset?))).collect_ordered()
-    } else {
-        let offsets = admin.group_offsets([group]).await?.one()?.into_iter();
-        offsets.map(|(partition, commit)| (partition, commit.offset)).collect_ordered()
+) -> BoxFuture<'_, Result<AdminResults<String, GroupProgress>, Error>> {
+    Box::pin(async move {
+        let mut results = BTreeMap::new();
+        if is_share {
+            for (group, states) in admin.share_group_states(groups).await? {
+                let convert =
+                    |(partition, (state, finished))| (partition, Progress::of_queue(state, finished));
+                results.insert(group, states.map(|states| states.into_iter().map(convert).collect_ordered()));
+            }
+        } else {
+            for (group, commits) in admin.group_offsets(groups).await? {
+                let progress = commits.map(|commits| {
+                    let commits = commits.into_iter();
+                    commits
+                        .map(|(partition, commit)| (partition, Some(Progress::committed(commit.offset))))
+                        .collect_ordered()
+                });
+                results.insert(group, progress);
+            }
+        }
+        Ok(AdminResults(results))
     })
+}
+
+/// Adds the partitions that are assigned to a member, but have no progress yet.
+pub fn add_assigned(progress: &mut GroupProgress, group: &GroupDescription) {
+    for partition in group.members.iter().flat_map(|member| &member.assignment) {
+        progress.entry(partition.clone()).or_default();
+    }
+}
+
+/// Returns the committed offsets of a consumer group, or the start offsets of a queue.
+#[must_use]
+pub fn offsets_of(progress: &GroupProgress) -> BTreeMap<TopicPartition, i64> {
+    let offsets =
+        progress.iter().filter_map(|(partition, known)| Some((partition.clone(), known.as_ref()?.offset)));
+    offsets.collect_ordered()
 }
 
 /// Moves a group that has no members.
@@ -70,14 +90,4 @@ pub async fn set_positions(
     }
     let commits = positions.into_iter().map(|(partition, offset)| (partition, offset.into()));
     admin.alter_group_offsets(group, commits.collect_ordered()).await
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_total_is_zero_only_if_every_partition_is_caught_up() {
-        assert_eq!([&[0, 0][..], &[5, -5, 2], &[0, -992, -1]].map(total_lag), [0, 7, -993]);
-    }
 }

@@ -6,6 +6,10 @@ use std::ops::Range;
 use klamm_client::{Admin, Error, Partitions, Position, TopicPartition};
 use klamm_util::ordered::CollectOrdered;
 
+use crate::groups::GroupProgress;
+use crate::progress::ResetEffect;
+use crate::wording::counted;
+
 /// The start offset and the end offset of each partition.
 pub type Bounds = BTreeMap<TopicPartition, Range<i64>>;
 
@@ -23,14 +27,16 @@ pub enum ResetTarget {
 }
 
 /// What a reset does to one partition.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OffsetChange {
-    /// The committed offset, if the group has one.
+    /// The group's offset, if it has one.
     pub old: Option<i64>,
-    /// The offset to commit. It lies within the partition's bounds.
+    /// The offset to set.
     pub new: i64,
-    /// How many offsets the group skips. It is negative if the group reads them again, and leaves out deleted records.
-    pub distance: i64,
+    /// What that does to the records.
+    pub effect: ResetEffect,
+    /// Together with `old`, this changes whenever the group finishes a record.
+    finished_count: Option<i64>,
 }
 
 /// Fetches the start offset and the end offset of each partition.
@@ -50,16 +56,16 @@ pub async fn fetch_bounds(admin: &Admin, partitions: &Partitions) -> Result<Boun
     Ok(bounds.collect_ordered())
 }
 
-/// Plans the reset of the partitions in `bounds`, for a group with the offsets `committed`.
+/// Returns the new offsets of the partitions in `bounds`, for a group with the offsets `committed`. They lie within the bounds.
 ///
 /// # Errors
 /// Fails if the target is a time, and its offset cannot be looked up in every partition.
-pub async fn plan_reset(
+pub async fn new_offsets(
     admin: &Admin,
     bounds: &Bounds,
     committed: &BTreeMap<TopicPartition, i64>,
     target: &ResetTarget,
-) -> Result<BTreeMap<TopicPartition, OffsetChange>, Error> {
+) -> Result<BTreeMap<TopicPartition, i64>, Error> {
     let looked_up = match target {
         ResetTarget::At(Position::Beginning | Position::End | Position::Offset(_)) => BTreeMap::new(),
         ResetTarget::At(position) => {
@@ -78,33 +84,55 @@ pub async fn plan_reset(
             ResetTarget::Shift(shift) => old?.saturating_add(*shift),
             ResetTarget::Offsets(offsets) => *offsets.get(partition)?,
         };
-        Some((partition.clone(), OffsetChange::new(bounds, old, requested)))
+        // The bounds come from two requests, so the start may have passed the end, which `clamp` would panic on.
+        Some((partition.clone(), requested.min(bounds.end).max(bounds.start)))
     });
     Ok(changes.collect_ordered())
 }
 
-impl OffsetChange {
-    fn new(bounds: &Range<i64>, old: Option<i64>, requested: i64) -> Self {
-        // The bounds come from two requests, so the start may have passed the end, which `clamp` would panic on.
-        let within_bounds = |offset: i64| offset.min(bounds.end).max(bounds.start);
-        let new = within_bounds(requested);
-        Self { old, new, distance: old.map_or(0, |old| new - within_bounds(old)) }
-    }
+/// Says what setting the offsets `new` does to a group. `bounds` must have been fetched before `progress`.
+#[must_use]
+pub fn plan_reset(
+    bounds: &Bounds,
+    progress: &GroupProgress,
+    new: &BTreeMap<TopicPartition, i64>,
+) -> ResetPlan {
+    let changes = new.iter().map(|(partition, &new)| {
+        let log = &bounds[partition];
+        let old = progress.get(partition).and_then(Option::as_ref);
+        let change = OffsetChange {
+            old: old.map(|old| old.offset),
+            new,
+            effect: old.map(|old| old.effect_of_reset(log, new)).unwrap_or_default(),
+            finished_count: old.and_then(|old| old.finished_count(Some(log.end))),
+        };
+        (partition.clone(), change)
+    });
+    ResetPlan(changes.collect())
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// The change of each partition.
+#[derive(Debug)]
+pub struct ResetPlan(pub Vec<(TopicPartition, OffsetChange)>);
 
-    #[test]
-    fn a_change_stays_within_the_log_and_counts_only_existing_records() {
-        let change = |bounds, old, requested| {
-            let change = OffsetChange::new(&bounds, old, requested);
-            (change.new, change.distance)
-        };
-        assert_eq!(change(10..20, Some(15), 12), (12, -3));
-        assert_eq!(change(10..20, Some(3), i64::MAX), (20, 10));
-        assert_eq!(change(10..20, None, i64::MIN), (10, 0));
-        assert_eq!(change(Range { start: 21, end: 20 }, Some(5), 0), (21, 0));
+impl ResetPlan {
+    /// Returns the progress that the plan starts from. The plan is true only while that stays the same.
+    #[must_use]
+    pub fn basis(&self) -> Vec<[Option<i64>; 2]> {
+        self.0.iter().map(|(_, change)| [change.old, change.finished_count]).collect()
+    }
+
+    /// Describes the effect, as in `skip 1 record and read 7 records again`.
+    #[must_use]
+    pub fn describe(&self) -> String {
+        let mut total = ResetEffect::default();
+        for (_, OffsetChange { effect, .. }) in &self.0 {
+            total.skipped += effect.skipped;
+            total.repeated += effect.repeated;
+            total.is_bound |= effect.is_bound;
+        }
+        let bound = if total.is_bound { "up to " } else { "" };
+        let [skipped, repeated] = [total.skipped, total.repeated].map(|count| counted(count, "record"));
+        format!("skip {bound}{skipped} and read {bound}{repeated} again")
     }
 }

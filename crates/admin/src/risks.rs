@@ -68,6 +68,23 @@ pub fn of_more_partitions(roles: &Roles, topic: &str) -> Result<Concern, FixedPa
     }
 }
 
+/// Judges a setting of a new topic. A retention of less than an hour is often a number of days or seconds.
+#[must_use]
+pub fn of_new_topic(key: &str, value: &str) -> Option<String> {
+    let is_short = key == "retention.ms" && value.trim().parse().is_ok_and(|ms| (0..3_600_000).contains(&ms));
+    is_short
+        .then(|| format!("the topic will delete each record soon after {key}={}", describe_value(key, value)))
+}
+
+/// Says why an application's record does not belong in a topic.
+#[must_use]
+pub fn of_write(roles: &Roles, topic: &str) -> Option<String> {
+    Some(format!(
+        "{topic} is not an ordinary topic, and a wrong record can damage it: {}",
+        roles.of(topic)?.loss()
+    ))
+}
+
 /// Says what the deletion of a topic or of its records breaks, if the topic holds more than an application's records.
 #[must_use]
 pub fn of_deletion(roles: &Roles, topic: &str) -> Option<String> {

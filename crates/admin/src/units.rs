@@ -45,6 +45,7 @@ pub fn expand_units(key: &str, value: &str) -> Result<String, InvalidDuration> {
 pub fn describe_value(key: &str, value: &str) -> String {
     match value.parse().ok().filter(|number| *number < i64::MAX) {
         Some(ms @ 1_000..) if key.ends_with(".ms") => format!("{ms} ({})", format_duration(ms)),
+        Some(ms @ 1..) if key.ends_with("retention.ms") => format!("{ms} ({ms} ms)"),
         Some(bytes @ 1_024..) if key.ends_with(".bytes") => {
             format!("{bytes} ({})", format_bytes(bytes as u64))
         }

@@ -1,13 +1,15 @@
-//! `klamm group`. The lag in seconds is the age of the first record that a group has not committed. For a
-//! share group, the start offset takes the place of the committed offset.
+//! `klamm group`. The lag in seconds is the age of the oldest record that a member could take. For a share
+//! group, the start offset takes the place of the committed offset.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail};
 use clap::{ArgGroup, Args, Subcommand};
-use klamm_admin::groups::{self, fetch_positions, is_share, set_positions, total_lag};
-use klamm_admin::offsets::ResetTarget;
+use klamm_admin::groups::{self, add_assigned, fetch_progress, is_share, offsets_of, set_positions};
+use klamm_admin::offsets::{ResetTarget, fetch_bounds, new_offsets, plan_reset};
+use klamm_admin::progress::{self, Progress, total_lag};
 use klamm_client::admin::{GroupDescription, GroupMember};
 use klamm_client::{Admin, Error, ErrorCode, Partitions, Position, TopicPartition};
 use klamm_util::ordered::CollectOrdered;
@@ -16,7 +18,7 @@ use crate::redrive::Redrive;
 use crate::scheduled;
 use crate::streams::application::check_has_no_state;
 use crate::support::exit::{format_error, usage_error};
-use crate::support::report::{printable, row, to_strings};
+use crate::support::report::{counted, printable, row, to_strings};
 use crate::support::session::{Consent, Selection, Session, partitions_of, read_text};
 use crate::support::spec::{self, OffsetSpec};
 use crate::support::{monitor, offsets_file};
@@ -131,6 +133,9 @@ struct Lag {
     seconds: Option<i64>,
     /// The part of `records` that is waiting for a retry.
     waiting: i64,
+    /// The records that were deleted before the group had finished them.
+    deleted: i64,
+    oldest_due: Option<i64>,
 }
 
 pub(crate) async fn run(command: GroupCommand, session: &mut Session) -> Result<()> {
@@ -235,19 +240,12 @@ async fn show(
     let groups = session.report.keep_successes(groups);
 
     let lags = lags(&groups, admin, session).await?;
-    warn_of_offsets_beyond_the_end(&lags);
+    warn_of_missed_records(&lags);
     let rows = groups.iter().map(|(name, group)| {
-        let records = Vec::from_iter(lags[name].values().filter_map(|lag| lag.records));
-        let seconds = lags[name].values().filter(|lag| lag.records.is_some()).map(|lag| lag.seconds);
+        let records = Vec::from_iter(lags[name].values().map(|lag| lag.records));
+        let seconds = lags[name].values().map(|lag| lag.seconds);
         let seconds = seconds.collect::<Option<Vec<_>>>().and_then(|seconds| seconds.into_iter().max());
-        row![
-            name,
-            group.group_type,
-            group.state,
-            group.members.len(),
-            (!records.is_empty()).then(|| total_lag(&records)),
-            seconds
-        ]
+        row![name, group.group_type, group.state, group.members.len(), total_lag(&records), seconds]
     });
     let mut rows = Vec::from_iter(rows);
 
@@ -281,7 +279,7 @@ async fn show(
     Ok(())
 }
 
-fn warn_of_offsets_beyond_the_end(lags: &Lags) {
+fn warn_of_missed_records(lags: &Lags) {
     for (name, partitions) in lags {
         let beyond_end = partitions.iter().find(|(_, lag)| lag.records.is_some_and(|records| records < 0));
         if let Some((partition, &Lag { committed: Some(committed), end: Some(end), .. })) = beyond_end {
@@ -289,6 +287,13 @@ fn warn_of_offsets_beyond_the_end(lags: &Lags) {
                 "group {}, {partition}: {}",
                 printable(name),
                 groups::describe_beyond_end(committed, end)
+            );
+        }
+        if let count @ 1.. = partitions.values().map(|lag| lag.deleted).sum::<i64>() {
+            tracing::warn!(
+                "group {}: {} deleted before being read",
+                printable(name),
+                counted(count, "record")
             );
         }
     }
@@ -357,40 +362,20 @@ async fn lags(
     admin: &Admin,
     session: &mut Session,
 ) -> Result<Lags> {
-    let names = |want_share| {
-        groups.iter().filter(move |(_, group)| is_share(group) == want_share).map(|(name, _)| name)
-    };
-    let offsets = session.report.keep_successes(admin.group_offsets(names(false)).await?);
-    let starts = session.report.keep_successes(admin.share_group_offsets(names(true)).await?);
+    let mut progress = BTreeMap::new();
+    for wants_share in [false, true] {
+        let names =
+            groups.iter().filter(|(_, group)| is_share(group) == wants_share).map(|(name, _)| name.clone());
+        progress.append(
+            &mut session.report.keep_successes(fetch_progress(admin, names.collect(), wants_share).await?),
+        );
+    }
+    for (name, group) in groups {
+        add_assigned(progress.entry(name.clone()).or_default(), group);
+    }
 
-    let initial_lags = |(name, group): (&String, &GroupDescription)| {
-        let assigned = group
-            .members
-            .iter()
-            .flat_map(|member| &member.assignment)
-            .map(|topic_partition| (topic_partition.clone(), Lag::default()));
-        let committed = offsets.get(name).into_iter().flatten().map(|(topic_partition, offset)| {
-            (topic_partition.clone(), Lag { committed: Some(offset.offset), ..Lag::default() })
-        });
-        let share_starts = starts.get(name).into_iter().flatten();
-        let share_starts = share_starts.map(|(topic_partition, offset)| {
-            (
-                topic_partition.clone(),
-                Lag {
-                    committed: offset.start_offset,
-                    records: offset.lag,
-                    waiting: offset.waiting,
-                    ..Lag::default()
-                },
-            )
-        });
-        (name.clone(), assigned.chain(committed).chain(share_starts).collect_ordered())
-    };
-    let mut lags: Lags = groups.iter().map(initial_lags).collect_ordered();
-
-    let partitions: Partitions = lags.values().flat_map(BTreeMap::keys).cloned().collect_ordered();
-    let topics =
-        admin.describe_topics(lags.values().flat_map(BTreeMap::keys).map(|name| &*name.topic)).await?;
+    let partitions: Partitions = progress.values().flat_map(BTreeMap::keys).cloned().collect_ordered();
+    let topics = admin.describe_topics(partitions.iter().map(|name| &*name.topic)).await?;
     let partitions = session.without_leaderless(partitions, &topics.successes());
     let (starts, ends) = tokio::try_join!(
         admin.offsets(partitions.clone(), Position::Beginning),
@@ -399,33 +384,48 @@ async fn lags(
     let starts = starts.successes();
     let ends = session.report.keep_successes(ends);
 
-    // Records that retention has already deleted do not count towards the lag in seconds.
-    let first_unread = |topic_partition: &TopicPartition, lag: &Lag| {
-        Some((topic_partition.clone(), lag.committed?.max(*starts.get(topic_partition)?)))
-            .filter(|(_, first)| Some(first) < ends.get(topic_partition) && lag.records != Some(lag.waiting))
-    };
-    let times = admin
-        .record_times(
-            lags.values()
-                .flatten()
-                .filter_map(|(topic_partition, lag)| first_unread(topic_partition, lag))
-                .collect(),
-        )
-        .await?
-        .successes();
+    let mut lags = Lags::new();
+    let mut probes = Vec::new();
+    for (name, partitions) in progress {
+        let group = lags.entry(name).or_default();
+        for (partition, progress) in partitions {
+            let log =
+                starts.get(&partition).zip(ends.get(&partition)).map(|(start, end)| *start.min(end)..*end);
+            let lag = Lag::new(progress.as_ref(), log);
+            probes.extend(lag.oldest_due.map(|offset| (partition.clone(), offset)));
+            group.insert(partition, lag);
+        }
+    }
 
-    for (topic_partition, lag) in lags.values_mut().flatten() {
-        lag.end = ends.get(topic_partition).copied();
-        lag.records =
-            lag.records.or(lag.committed.zip(lag.end).map(|(committed, end)| groups::lag(committed, end)));
-        lag.seconds =
-            match first_unread(topic_partition, lag).map_or(Some(&None), |position| times.get(&position)) {
-                Some(Some(time_ms @ 0..)) => Some((spec::now_ms() - time_ms).max(0) / 1_000),
-                Some(None) => lag.records.filter(|records| *records >= 0).map(|_| 0),
-                _ => None,
-            };
+    let times = admin.record_times(probes.into_iter().collect()).await?.successes();
+    for (partition, lag) in lags.values_mut().flatten() {
+        let time = lag.oldest_due.map_or(Some(&None), |offset| times.get(&(partition.clone(), offset)));
+        match time {
+            Some(Some(time_ms @ 0..)) => lag.seconds = Some((spec::now_ms() - time_ms).max(0) / 1_000),
+            // Only transaction markers and gaps can be left.
+            Some(None) if lag.records >= Some(0) => {
+                lag.records = Some(lag.waiting);
+                lag.seconds = Some(0);
+            }
+            _ => {}
+        }
     }
     Ok(lags)
+}
+
+impl Lag {
+    fn new(progress: Option<&Progress>, log: Option<Range<i64>>) -> Self {
+        let mut lag = Self { committed: progress.map(|progress| progress.offset), ..Self::default() };
+        let Some(log) = log else { return lag };
+        lag.end = Some(log.end);
+        lag.records = progress::lag(progress, &log);
+        if let Some(progress) = progress {
+            lag.waiting = progress.waiting(&log);
+            lag.deleted = progress.deleted(&log);
+            lag.oldest_due = Some(progress.oldest_due(&log)).filter(|offset| *offset < log.end);
+        }
+        lag
+    }
 }
 
 impl Reset {
@@ -450,7 +450,8 @@ impl Reset {
             );
         }
 
-        let current = fetch_positions(admin, group, is_share).await?;
+        let fetch = async || fetch_progress(admin, vec![group.clone()], is_share).await?.one();
+        let current = offsets_of(&fetch().await?);
         if current.is_empty() {
             tracing::warn!("group {group} has no offsets yet");
         }
@@ -476,20 +477,17 @@ impl Reset {
             (None, Some(offsets)) => ResetTarget::Offsets(offsets),
             (None, None) => ResetTarget::Shift(self.shift.unwrap_or(0)),
         };
-        let new_offsets = spec::new_offsets(admin, &partitions, &current, &target).await?;
-        session.report.table(
-            "plan",
-            "group topic partition committed new",
-            new_offsets.iter().map(|(topic_partition, offset)| {
-                row![
-                    group,
-                    *topic_partition.topic,
-                    topic_partition.partition,
-                    current.get(topic_partition),
-                    offset
-                ]
-            }),
-        );
+        let bounds = fetch_bounds(admin, &partitions).await?;
+        let new_offsets = new_offsets(admin, &bounds, &current, &target).await?;
+        let plan = plan_reset(&bounds, &fetch().await?, &new_offsets);
+        let rows = plan.0.iter().map(|(partition, change)| {
+            row![group, *partition.topic, partition.partition, change.old, change.new]
+        });
+        session.report.table("plan", "group topic partition committed new", rows);
+        if is_share && !current.is_empty() {
+            tracing::warn!("{} will {}", printable(group), plan.describe());
+        }
+
         let goes_back =
             new_offsets.iter().any(|(partition, new)| current.get(partition).is_some_and(|old| new < old));
         if goes_back && !self.keep_state {
@@ -497,6 +495,12 @@ impl Reset {
         }
 
         if session.confirm(self.consent, "set these offsets")? {
+            let bounds = fetch_bounds(admin, &partitions).await?;
+            if plan_reset(&bounds, &fetch().await?, &new_offsets).basis() != plan.basis() {
+                bail!(
+                    "group {group} has made progress since the plan, so nothing was changed; run the command again"
+                );
+            }
             session.report.done("reset", set_positions(admin, group, is_share, new_offsets).await?);
         }
         Ok(())
@@ -506,7 +510,8 @@ impl Reset {
 async fn export(group: &str, topics: &[Selection], admin: &Admin, session: &mut Session) -> Result<()> {
     let is_share =
         admin.describe_groups([group]).await?.one().is_ok_and(|description| is_share(&description));
-    let mut group_offsets = fetch_positions(admin, group, is_share).await?;
+    let mut group_offsets =
+        offsets_of(&fetch_progress(admin, vec![group.to_owned()], is_share).await?.one()?);
     if !topics.is_empty() {
         let selected = partitions_of(admin, topics).await?;
         group_offsets.retain(|topic_partition, _| selected.contains(topic_partition));

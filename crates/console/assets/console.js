@@ -2,7 +2,8 @@
 // work without this script. It never inserts text as HTML.
 "use strict";
 
-const REFRESH_MS = 10000;
+const REFRESH_MS = 3000;
+const STALE_MS = 10000;
 const FOLLOW_MS = 1000;
 const FOLLOWED_ROWS_MAX = 500;
 const all = (selector, within = document) => [...within.querySelectorAll(selector)];
@@ -36,7 +37,7 @@ function addLocalOffsets(form) {
 
 // An automatic request does not keep the session alive.
 async function load(url) {
-  const response = await fetch(url, { headers: { "Klamm-Refresh": "1" } });
+  const response = await fetch(url, { headers: { "Klamm-Refresh": "1" }, signal: AbortSignal.timeout(60000) });
   return [response.status, new DOMParser().parseFromString(await response.text(), "text/html")];
 }
 
@@ -46,38 +47,85 @@ function enhance(main) {
     time.textContent = localTime(new Date(time.dateTime));
   }
   for (const listing of navigator.clipboard ? all("[data-copy]", main) : []) {
-    const copy = make("button", { className: "quiet" }, `Copy ${listing.dataset.copy.toLowerCase()}`);
-    copy.onclick = () => navigator.clipboard.writeText(listing.textContent).then(() => (copy.textContent = "Copied"));
+    const copy = make("button", { className: "quiet" }, `Copy ${listing.dataset.name.toLowerCase()}`);
+    copy.onclick = () => navigator.clipboard.writeText(JSON.parse(listing.dataset.copy)).then(() => (copy.textContent = "Copied"));
     listing.after(copy);
   }
 }
 
-// Whether the user is interacting with the page, in which case it must not be refreshed.
-function isBusy(main) {
-  const hasFocus = main !== document.activeElement && main.contains(document.activeElement);
-  return hasFocus || main.dataset.typed || main.querySelector("details[open]") || !getSelection().isCollapsed;
+// Returns why the page must not be refreshed now.
+function obstacle(main) {
+  if (!isOn("refresh")) return "refreshing is turned off in the preferences";
+  if (main.querySelector("details[open]")) return "a chart's table is open";
+  return getSelection().isCollapsed || !getSelection().toString() || document.activeElement.form ? null : "text is selected";
 }
 
-async function refresh(main) {
-  if (isOn("refresh") && !document.hidden && !isBusy(main)) {
-    try {
-      const [, page] = await load(location.href);
-      if (!isBusy(main)) {
-        main.replaceChildren(...page.querySelector("main").childNodes);
-        document.title = page.title;
-        enhance(main);
-      }
-    } catch {
-      const text = `The console has not responded since ${localTime(new Date())}, so this page is out of date.`;
-      if (!main.querySelector("#old")) main.prepend(make("p", { id: "old", className: "note bad", role: "alert" }, text));
-    }
+// Replaces only the blocks that have changed, so that the others keep their focus and their typed text.
+function update(main, blocks) {
+  const identity = (element) => element.getAttribute("href") ?? element.textContent;
+  const focused = main.contains(document.activeElement) && identity(document.activeElement);
+  let next = main.firstElementChild;
+  for (const block of blocks) {
+    let same = next;
+    while (same && same.source !== block.source) same = same.nextElementSibling;
+    if (!same) main.insertBefore(block, next);
+    while (same && next !== same) (next = next.nextElementSibling).previousElementSibling.remove();
+    if (same) next = same.nextElementSibling;
   }
-  setTimeout(refresh, REFRESH_MS, main);
+  while (next) {
+    const old = next;
+    next = next.nextElementSibling;
+    old.remove();
+  }
+  if (focused && !main.contains(document.activeElement)) {
+    all("a, summary", main).find((element) => identity(element) === focused)?.focus({ preventScroll: true });
+  }
+}
+
+function blocksOf(main) {
+  for (const block of main.children) block.source = block.outerHTML;
+  enhance(main);
+  return [...main.children];
+}
+
+function keepFresh(main) {
+  let refreshedAt = new Date();
+  let wasHidden = false;
+  const warning = make("p", { id: "old", className: "note bad", role: "alert", hidden: true });
+  const check = () => {
+    const reason = obstacle(main) ?? (wasHidden ? "its tab was hidden" : "the console does not respond");
+    const text = `This page is out of date. It has not been refreshed since ${localTime(refreshedAt)}, because ${reason}.`;
+    warning.hidden = new Date() - refreshedAt < STALE_MS;
+    if (!warning.hidden && warning.textContent !== text) warning.textContent = text;
+  };
+
+  async function refresh() {
+    const startedAt = new Date();
+    wasHidden ||= document.hidden;
+    if (!document.hidden && !obstacle(main)) {
+      const [, page] = await load(location.href).catch(() => []);
+      wasHidden = false;
+      if (page?.querySelector("main") && !obstacle(main)) {
+        update(main, blocksOf(page.querySelector("main")));
+        document.title = page.title;
+        refreshedAt = new Date();
+        check();
+        // The session has ended.
+        if (main.querySelector("[type=password]")) return clearInterval(checks);
+      }
+    }
+    setTimeout(refresh, (document.hidden ? FOLLOW_MS : REFRESH_MS) - (new Date() - startedAt));
+  }
+
+  document.querySelector("header").append(warning);
+  const checks = setInterval(check, FOLLOW_MS);
+  setTimeout(refresh, REFRESH_MS);
 }
 
 // Each page of the live view links to the next one. Its rows go on top of those that are already shown.
 function follow(main, bar) {
-  const view = { next: bar.querySelector("a").href, skipped: +bar.dataset.skipped, isPaused: false };
+  const view = { next: bar.querySelector("a").href, skipped: +bar.dataset.skipped, isPaused: !!history.state?.isPaused };
+  const search = make("span", {});
   const status = make("span", { role: "status" });
   const pause = make("button", {}, "Pause");
   const notes = make("div", {}, ...all(".note", main));
@@ -88,6 +136,7 @@ function follow(main, bar) {
   };
   pause.onclick = () => {
     view.isPaused = !view.isPaused;
+    history.replaceState({ isPaused: view.isPaused }, "");
     showStatus();
   };
 
@@ -96,10 +145,12 @@ function follow(main, bar) {
     const table = page.querySelector("table");
     enhance(page);
     // A warning about records stays until another one replaces it, because its rows stay too.
-    if (page.querySelector(".note") || notes.querySelector(".bad")) notes.replaceChildren(...all(".note", page));
+    if (page.querySelector(".note") || notes.querySelector(".bad, .plain")) notes.replaceChildren(...all(".note", page));
     if (!nextBar) return;
     view.next = new URL(nextBar.querySelector("a").getAttribute("href"), location.href);
     view.skipped += +nextBar.dataset.skipped;
+    if (all("a", nextBar)[1]) search.replaceChildren(all("a", nextBar)[1]);
+    main.querySelector(".age").replaceWith(page.querySelector(".age"));
 
     if (table && main.querySelector("tbody")) main.querySelector("tbody").prepend(...all("tbody tr", table));
     else if (table) main.append(table);
@@ -119,7 +170,7 @@ function follow(main, bar) {
     setTimeout(poll, FOLLOW_MS);
   }
 
-  bar.replaceChildren(pause, status);
+  bar.replaceChildren(pause, status, search);
   bar.after(notes);
   showStatus();
   setTimeout(poll, FOLLOW_MS);
@@ -143,7 +194,7 @@ function settings() {
     { ariaLabel: "Preferences and keyboard shortcuts" },
     make("h2", {}, "Preferences and keyboard shortcuts"),
     make("p", { className: "field" }, make("label", { htmlFor: "scheme" }, "Colour scheme"), scheme),
-    toggle("refresh", "Refresh every 10 seconds"),
+    toggle("refresh", "Refresh automatically"),
     toggle("keys", "Enable keyboard shortcuts"),
     ...keys.map(([key, text]) => make("div", {}, make("kbd", {}, key), text)),
     make("form", { method: "dialog" }, make("p", {}, make("button", {}, "Close"))),
@@ -178,15 +229,12 @@ addEventListener("DOMContentLoaded", () => {
   document.querySelector("header").append(button);
   document.body.append(help);
   listenToKeys(help);
-  enhance(main);
-  main.oninput = (event) => {
-    main.dataset.typed = true;
-    // The style sheet hides the preview of an edited form.
-    event.target.form?.toggleAttribute("data-edited", true);
-  };
+  blocksOf(main);
+  // The style sheet hides the preview of an edited form.
+  main.oninput = (event) => event.target.form?.toggleAttribute("data-edited", true);
   main.onsubmit = (event) => {
     if (event.submitter?.name !== "shown") addLocalOffsets(event.target);
   };
   for (const bar of all("[data-follow]")) follow(main, bar);
-  if ("live" in main.dataset) setTimeout(refresh, REFRESH_MS, main);
+  if ("live" in main.dataset) keepFresh(main);
 });

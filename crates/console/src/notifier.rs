@@ -86,7 +86,7 @@ impl Notifier {
         match self.webhook.format {
             WebhookFormat::Json => json!({
                 "id": id, "state": state, "cluster": cluster, "group": group, "status": status, "since": since,
-                "lag": details.total_lag, "lag_seconds": details.lag_seconds, "reason": reason, "url": url,
+                "lag": details.lag, "lag_seconds": details.lag_seconds, "reason": reason, "url": url,
                 "partitions": Vec::from_iter(details.partitions.iter().take(PARTITIONS_MAX)),
             }),
             // A group name is untrusted text, so escape it to prevent mentions such as `<!channel>`.

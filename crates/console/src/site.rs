@@ -6,7 +6,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
+use klamm_admin::cluster::nodes::Nodes;
 use klamm_admin::connect::ConnectApi;
+use klamm_client::Error;
 use klamm_http::{Admission, Anonymous, Authenticator, Credential, Port, Signer, Slots};
 use klamm_registry::RegistryClient;
 
@@ -50,6 +52,7 @@ pub(crate) struct Cluster {
     pub(crate) needs_filtering: bool,
     pub(crate) registry: Option<Registry>,
     pub(crate) connect: Option<ConnectApi>,
+    pub(crate) nodes: UserCache<Result<Nodes, Error>>,
     pub(crate) snapshots: UserCache<ClusterSnapshot>,
     pub(crate) filtered_lags: UserCache<ClusterLag>,
     pub(crate) requests: Slots,
@@ -88,8 +91,9 @@ impl Cluster {
             needs_filtering,
             registry,
             connect,
-            snapshots: UserCache::new(true),
-            filtered_lags: UserCache::new(false),
+            nodes: UserCache::new(false, |_| 0),
+            snapshots: UserCache::new(true, ClusterSnapshot::object_count),
+            filtered_lags: UserCache::new(false, |lag| lag.topics.len() + lag.groups.len()),
             requests: Slots::new(REQUESTS_MAX, REQUESTS_MAX / 2),
             readers: Slots::new(READERS_MAX, READERS_MAX / 2),
             downloads: Slots::new(READERS_MAX, READERS_MAX / 2),

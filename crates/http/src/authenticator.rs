@@ -25,8 +25,10 @@ use crate::attempts::{Attempt, Attempts};
 use crate::credential::{Credential, Signer};
 use crate::slots::Slots;
 
-/// How long a successful authentication is cached. This is the longest that an old password keeps working.
+/// How long a user's connections are kept.
 const USER_TTL: Duration = Duration::from_secs(60);
+/// How long a password counts as correct without asking the cluster, and how long a request waits for that check.
+const PASSWORD_TTL: Duration = Duration::from_secs(1);
 /// The limit on cached users. Each one holds one or a few connections.
 const CACHED_USERS_MAX: usize = 256;
 /// The timeout for calls to the cluster. It is short because an HTTP caller is waiting for the response.
@@ -74,6 +76,22 @@ pub struct AuthenticatedUser {
     pub caller: String,
     /// An admin client that acts as this user. Other clients can be created from it.
     pub admin: Admin,
+    /// When the cluster was last asked about the user's password, and whether it is still accepted.
+    last_check: tokio::sync::Mutex<(Instant, bool)>,
+}
+
+impl AuthenticatedUser {
+    /// Returns `false` once the cluster has rejected the password. Open connections would outlive its change.
+    async fn is_still_accepted(&self) -> bool {
+        let mut last_check = self.last_check.lock().await;
+        let (checked_at, is_accepted) = *last_check;
+        if is_accepted && checked_at.elapsed() >= PASSWORD_TTL {
+            // A cluster that does not respond must not lock its operator out.
+            let login = tokio::time::timeout(PASSWORD_TTL, Admin::connect(&self.admin)).await;
+            *last_check = (Instant::now(), !matches!(login, Ok(Err(Error::NotLetIn { .. }))));
+        }
+        last_check.1
+    }
 }
 
 /// The reason why a caller could not be authenticated.
@@ -192,8 +210,12 @@ impl Authenticator {
             None => address.clone(),
             Some(credential) => self.cache_key(credential, &address),
         };
-        if let Some(outcome) = self.cached_outcome(&key) {
-            return outcome;
+        match (self.cached_outcome(&key), credential) {
+            (Some(Ok(user)), Some(Credential::Password(..))) if !user.is_still_accepted().await => {
+                self.forget(&user);
+            }
+            (Some(outcome), _) => return outcome,
+            (None, _) => {}
         }
 
         let claim = self.0.requirements.subject_claim.as_deref().unwrap_or("sub");
@@ -228,7 +250,9 @@ impl Authenticator {
                 Err(AuthError::InvalidCredential) => record(Attempt::Rejected),
                 Err(_) => {}
             }
-            Ok(this.cache_user(key, Arc::new(AuthenticatedUser { name, caller, admin: outcome? })))
+            let last_check = (Instant::now(), true).into();
+            Ok(this
+                .cache_user(key, Arc::new(AuthenticatedUser { name, caller, admin: outcome?, last_check })))
         });
         task.await.unwrap_or(Err(AuthError::Unreachable(Error::Closed)))
     }
@@ -250,6 +274,11 @@ impl Authenticator {
     /// Removes a user from the cache, because the cluster has rejected their credential since.
     pub fn forget(&self, user: &Arc<AuthenticatedUser>) {
         self.0.users.lock().ignore_poison().retain(|_, cached| !Arc::ptr_eq(cached, user));
+    }
+
+    /// Removes all logins with this user name from the cache, because the user's password has changed.
+    pub fn forget_name(&self, name: &str) {
+        self.0.users.lock().ignore_poison().retain(|_, cached| cached.name != name);
     }
 
     fn cache_key(&self, credential: &Credential, address: &str) -> String {

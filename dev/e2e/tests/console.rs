@@ -47,11 +47,21 @@ fn the_console_works_against_kafka_without_javascript() {
 #[test]
 #[ignore = "interop: needs Python, Node.js, Chromium and nginx"]
 fn records_are_followed_and_exported_behind_nginx() {
-    scenario_with("console/under_a_path.py", &[SELENIUM], |name, command| {
+    browser_scenario("console/under_a_path.py", &["npm", "/usr/sbin/nginx", "openssl"]);
+}
+
+#[test]
+#[ignore = "interop: needs Python and Chromium"]
+fn an_open_overview_agrees_with_cluster_health_through_outages() {
+    browser_scenario("console/outages.py", &[]);
+}
+
+fn browser_scenario(script: &str, programs: &[&str]) {
+    scenario_with(script, &[SELENIUM], |name, command| {
         command.env("PYTHONPATH", python::module_path(&["e2e/tests/identity"]));
         command.env("npm_config_cache", cache::folder().join("npm"));
-        let programs = ["chromium", "chromedriver", "npm", "/usr/sbin/nginx"];
-        programs.into_iter().try_for_each(|program| skip::require(name, program).map(drop))
+        let mut programs = ["chromium", "chromedriver"].iter().chain(programs);
+        programs.try_for_each(|program| skip::require(name, program).map(drop))
     });
 }
 
@@ -118,9 +128,10 @@ fn the_overview_headline_reflects_the_loss_of_a_node() {
     shell.sh(&format!(
         "{klamm} topic create lone --replica-assignment 1,2,3; for p in 0 1 2; do echo x | {klamm} produce lone -p $p; done"
     ));
-    wait_for_text("", "Data is at risk: 1 topic with a single replica.");
+    wait_for_text("", "The cluster is healthy, with 1 warning.");
     cluster.kill_9(2);
-    wait_for_text("", "Data is at risk: 1 partition without a leader.");
+    wait_for_text("", "The cluster is not healthy");
+    wait_for_text("", "lone-2 has no leader");
     wait_for_text("", "partitions under-replicated");
     wait_for_text("topics/lone/messages", r#"has no leader.",["2 found"#);
     wait_for_text("brokers", "away");

@@ -106,13 +106,12 @@ pub fn write_text(text: &str, out: &mut Vec<u8>) {
 fn is_kept_by_spreadsheets(text: &str) -> bool {
     let Some(first) = text.chars().next() else { return true };
     if first.is_alphabetic() {
-        // The other names of months are longer, but begin with these.
-        let months = ["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"];
+        let months = "january february march april may june july august september october november december";
+        let word = text.split(|character: char| !character.is_alphabetic()).next().unwrap_or_default();
         let is_date = text.len() <= "September 30, 2026".len()
             && text.ends_with(|last: char| last.is_ascii_digit())
-            && months
-                .iter()
-                .any(|month| text.get(..3).is_some_and(|start| start.eq_ignore_ascii_case(month)));
+            && word.len() >= 3
+            && months.split(' ').any(|month| month.starts_with(&word.to_lowercase()));
         return !is_date && !["true", "false"].iter().any(|word| word.eq_ignore_ascii_case(text));
     }
 
@@ -170,8 +169,16 @@ mod tests {
 
     #[test]
     fn text_that_a_spreadsheet_would_run_or_change_gets_an_apostrophe() {
-        let kept =
-            ["", "Müller", "42", "-7", r#"{"a":"=b"}"#, "a,\nb", "12345678-aaaa-bbbb-cccc-123456789012"];
+        let kept = [
+            "",
+            "Müller",
+            "marketing-1",
+            "42",
+            "-7",
+            r#"{"a":"=b"}"#,
+            "a,\nb",
+            "12345678-aaaa-bbbb-cccc-123456789012",
+        ];
         let guarded = [
             "=1+1",
             "+49 30",

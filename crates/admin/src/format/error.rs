@@ -45,6 +45,8 @@ pub enum ReadError {
         "--json expects one record on each line; convert an array with jq -c '.[]', and indented JSON with jq -c ."
     )]
     NotJsonLines,
+    #[error("the console marked this export as incomplete: {reason}")]
+    IncompleteExport { reason: String },
     #[error("invalid JSON at column {column}")]
     InvalidJson { column: usize },
     #[error(r#"--json expects {{"key": .., "value": ..}}; omit --json to send a JSON document as the value"#)]

@@ -5,7 +5,10 @@ use std::str::FromStr;
 
 use base64::prelude::{BASE64_STANDARD as BASE64, Engine as _};
 
-use super::{Encoding, Field, Format, JSON_RECORD, ReadError, RecordFields, Specifier, json, parse_time};
+use super::{
+    Encoding, Field, Format, INCOMPLETE_EXPORT, JSON_RECORD, ReadError, RecordFields, Specifier, json,
+    parse_time,
+};
 
 /// The sizes that `%K` and `%S` have given for the record that is being read. A negative size means null.
 #[derive(Default)]
@@ -158,6 +161,10 @@ impl Format {
             (b'S', _) => sizes.value = number(&field)?,
             (JSON_RECORD, _) if matches!(field.trim_ascii(), [b'[', ..] | b"{") => {
                 return Err(ReadError::NotJsonLines);
+            }
+            (JSON_RECORD, _) if field.starts_with(INCOMPLETE_EXPORT.as_bytes()) => {
+                let reason = String::from_utf8_lossy(field[INCOMPLETE_EXPORT.len()..].trim_ascii());
+                return Err(ReadError::IncompleteExport { reason: reason.into_owned() });
             }
             (JSON_RECORD, _) => json::read(json::parse(&field)?, record)?,
             _ => {}

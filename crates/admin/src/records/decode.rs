@@ -1,6 +1,8 @@
-//! Decodes a key or a value whose format nobody has named.
+//! Decodes a key or a value, in a format that the user has chosen or that the bytes prove.
 //!
-//! The first format that fits is used: that of Kafka's internal topics, a schema from the registry, UTF-8, or a binary number.
+//! Without a choice, the first format that fits is used: that of Kafka's internal topics, a schema from the registry, or UTF-8.
+//!
+//! **Invariant:** bytes that could stand for several values, such as an integer and a float, stay bytes.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -9,6 +11,7 @@ use klamm_client::ConsumedRecord;
 use klamm_client::schema_registry::{RegistryError, SchemaRegistry};
 use klamm_schema::{JsonForm, KEY_SCHEMA_ID_HEADER, Schema, SchemaId, VALUE_SCHEMA_ID_HEADER};
 use klamm_util::size::format_bytes;
+use klamm_util::text::WINDOWS_1252;
 
 use super::internal;
 use super::numbers::NumberType;
@@ -27,6 +30,39 @@ pub enum RecordPart {
     Value,
 }
 
+/// The format that a user can choose for keys or values. Data that does not fit it is decoded as with `Auto`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum DataFormat {
+    /// Whatever the bytes prove.
+    #[default]
+    Auto,
+    /// No decoding.
+    Bytes,
+    /// Text in Windows-1252, which extends Latin-1.
+    Latin1,
+    /// The schema that the data refers to, whichever subject has it.
+    Schema,
+    /// A big-endian number.
+    Number(NumberType),
+}
+
+impl DataFormat {
+    /// The names that forms use. That of `Auto` is first.
+    pub const NAMES: [&str; 9] =
+        ["auto", "bytes", "latin-1", "schema", "int16", "int32", "int64", "float", "double"];
+
+    /// Returns the format with one of the [`Self::NAMES`].
+    #[must_use]
+    pub fn named(name: &str) -> Self {
+        match name {
+            "bytes" => Self::Bytes,
+            "latin-1" => Self::Latin1,
+            "schema" => Self::Schema,
+            _ => NumberType::named(name).map_or(Self::Auto, Self::Number),
+        }
+    }
+}
+
 /// Decodes keys and values.
 #[derive(Clone, Copy, Default)]
 pub struct Decoder<'a> {
@@ -34,6 +70,8 @@ pub struct Decoder<'a> {
     pub registry: Option<&'a SchemaRegistry>,
     /// The form of the text. A search tries both forms.
     pub form: JsonForm,
+    /// The formats of keys and of values.
+    pub formats: [DataFormat; 2],
 }
 
 /// A key, a value or a header, with its text.
@@ -110,9 +148,22 @@ impl Decoder<'_> {
             let format = Some("a connector's settings, without their secrets".to_owned());
             return Some(Decoded { text: Some(text.into()), format, ..Decoded::plain(&[]) });
         }
-        if let Some(text) = internal::decode_part(record, part, self.form) {
-            let format = Some("Kafka's internal format".to_owned());
-            return Some(Decoded { text: Some(text.into()), format, ..Decoded::plain(bytes) });
+
+        let plain = Decoded::plain(bytes);
+        let chosen = self.formats[part as usize];
+        let decoded = match chosen {
+            DataFormat::Bytes => return Some(Decoded { text: None, ..plain }),
+            DataFormat::Latin1 => {
+                Some((WINDOWS_1252.decode_without_bom_handling(bytes).0.into_owned(), "Latin-1"))
+            }
+            DataFormat::Number(number_type) => {
+                number_type.decode(bytes).map(|text| (text, number_type.name()))
+            }
+            DataFormat::Auto | DataFormat::Schema => None,
+        };
+        let internal = || Some((internal::decode_part(record, part, self.form)?, "Kafka's internal format"));
+        if let Some((text, format)) = decoded.or_else(internal) {
+            return Some(Decoded { text: Some(text.into()), format: Some(format.to_owned()), ..plain });
         }
 
         let header = record.header(part.schema_header());
@@ -120,9 +171,17 @@ impl Decoder<'_> {
         let (id, payload) =
             klamm_schema::split_record(header, bytes).filter(|(id, _)| *id != SchemaId::Id(0))?;
 
-        let plain = Decoded::plain(bytes);
-        let may_be_number = header.is_none() && plain.number_type().is_some();
-        Some(match self.with_schema(&part.subject(record.topic()), id, plain.bytes, payload).await {
+        let subject = part.subject(record.topic());
+        let may_be_number = header.is_none() && chosen != DataFormat::Schema && plain.number().is_some();
+        let decoded = match self.with_schema(&subject, id, bytes, payload).await {
+            // Many a `Long` begins like the ID of another topic's schema.
+            Ok(decoded) if may_be_number => match self.is_version_of(&subject, id).await {
+                Ok(false) => return Some(plain),
+                outcome => outcome.map(|_| decoded),
+            },
+            decoded => decoded,
+        };
+        Some(match decoded {
             Ok(decoded) => decoded,
             // Only the registry can tell this from a `Long`. That deserves a warning, but must not end an export.
             Err(Problem::Registry(reason)) if may_be_number => {
@@ -131,6 +190,11 @@ impl Decoder<'_> {
             Err(_) if may_be_number => plain,
             Err(problem) => Decoded { problem: Some(problem), ..plain },
         })
+    }
+
+    async fn is_version_of(self, subject: &str, id: SchemaId) -> Result<bool, Problem> {
+        let (Some(registry), SchemaId::Id(id)) = (self.registry, id) else { return Ok(true) };
+        registry.has_version(subject, id).await.map_err(|error| Problem::Registry(error.to_string()))
     }
 
     async fn with_schema<'a>(
@@ -178,16 +242,10 @@ impl<'a> Decoded<'a> {
         Self { bytes, text, format: None, problem: None, other: None }
     }
 
-    /// Returns the type of the number that the bytes probably are, if they are not text.
-    #[must_use]
-    pub fn number_type(&self) -> Option<NumberType> {
-        NumberType::guess(self.bytes).filter(|_| self.text.is_none())
-    }
-
-    /// Returns the text of that number.
+    /// Returns the number that the bytes may be, if they are not text. It is a guess, and only good for searching.
     #[must_use]
     pub fn number(&self) -> Option<String> {
-        self.number_type()?.decode(self.bytes)
+        NumberType::guess(self.bytes).filter(|_| self.text.is_none())?.decode(self.bytes)
     }
 
     /// Returns whether `is_wanted` accepts the text in either JSON form.

@@ -8,7 +8,7 @@ mod pattern;
 
 pub use klamm_schema::JsonForm;
 
-pub use self::decode::{Decoded, Decoder, PARSED_BYTES_MAX, Problem, RecordPart};
+pub use self::decode::{DataFormat, Decoded, Decoder, PARSED_BYTES_MAX, Problem, RecordPart};
 pub use self::lenient::parse_json;
 pub use self::numbers::NumberType;
 pub use self::pattern::{Exact, Pattern, legacy_text};

@@ -83,7 +83,7 @@ impl Exact {
         data.bytes == self.text.as_bytes()
             || self.binary.contains(data)
             || data.any_text(&is_equal)
-            || data.text.is_none()
+            || (data.text.is_none() || data.format.is_some())
                 && (hex.and_then(|text| hex::decode(text).ok()).is_some_and(|bytes| bytes == data.bytes)
                     || legacy_text(data.bytes).is_some_and(|text| text == self.text))
     }

@@ -8,6 +8,7 @@
 //! - A tiered partition has two tagged fields of Klamm's own: its size in remote storage, and its copy lag.
 //! - Another such field requests the broker's [conditions](crate::broker::conditions), and what `klamm remote take-over` needs.
 //! - A third requests the end offset and last leader epoch of each log, which decide an unclean election.
+//! - A fourth requests the byte rates of the clients.
 //! - As in Kafka, the metadata log is not listed.
 
 use std::collections::BTreeMap;
@@ -59,6 +60,7 @@ pub(super) async fn handle(cx: RequestContext, request: DescribeLogDirsRequest) 
     }
 
     let mut response = DescribeLogDirsResponse { results, ..Default::default() };
+    response.clients = request.include_clients.then(|| cx.broker.activity.rates(cx.broker.host.mono()));
     if request.include_conditions {
         response.conditions = summarize(&cx.broker.conditions());
         if let Some(storage) = &cx.broker.remote_storage

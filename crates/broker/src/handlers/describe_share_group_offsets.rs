@@ -132,8 +132,9 @@ fn partition_response(
     high_watermark: Option<Offset>,
 ) -> Partition {
     match state {
-        Ok(ShareState { leader_epoch, progress, waiting_count, .. }) => Partition {
+        Ok(ShareState { leader_epoch, progress, waiting_count, finished_offsets, .. }) => Partition {
             waiting_count,
+            finished_offsets,
             partition_index,
             start_offset: progress.start_offset.0,
             leader_epoch: leader_epoch.0,

@@ -424,6 +424,9 @@ impl PendingFetch {
             FetchPayment::Afterwards { throttle_ms } => throttle_ms.cast_signed(),
             FetchPayment::InAdvance { throttle_ms } => return self.respond_throttled(broker, throttle_ms),
         };
+        if !self.is_replica {
+            cx.account.counts.record_fetched(result.bytes);
+        }
         if broker.request_metrics.is_some() {
             self.count_reads(broker, &result);
         }

@@ -205,6 +205,7 @@ fn build_response(
         bytes += u64::from(len_bytes);
     }
     cx.broker.metrics.fetched_bytes.inc_by(bytes);
+    cx.account.counts.record_fetched(bytes);
 
     let mut body = ShareFetchResponse {
         throttle_time_ms: cx.account.charge_acquired(bytes, cx.broker.host.mono()).cast_signed(),

@@ -76,7 +76,7 @@ handlers! {
                 delivery_complete_count: data.delivery_complete_count,
                 batches: data.state_batches.iter().map(Into::into).collect(),
             },
-            waiting_count: 0,
+            ..ShareState::default()
         }),
         |_| {};
     delete::{DeleteShareGroupStateRequest, DeleteStateResult}:
@@ -89,7 +89,8 @@ handlers! {
             leader_epoch: state.leader_epoch.0,
             start_offset: state.progress.start_offset.0,
             delivery_complete_count: state.progress.delivery_complete_count,
-            waiting_count: state.waiting_count
+            waiting_count: state.waiting_count,
+            finished_offsets: state.finished_offsets
         };
 }
 

@@ -1,6 +1,6 @@
 //! Logs the conditions that no single event reports: a wrong clock, limits that clients are using up, and scheduled records
-//! that are held up. This task also frees unused fetch sessions and read buffers, and drives the [`LoneClock`] of a
-//! standalone node.
+//! that are held up. This task also frees unused fetch sessions and read buffers, samples the clients' bytes, and drives the
+//! [`LoneClock`] of a standalone node.
 
 use std::sync::Arc;
 
@@ -19,6 +19,7 @@ pub(super) async fn run(broker: Arc<Broker>, mut stop: watch::Receiver<bool>) {
     let mut repeat_at = MonoMs(0);
     let mut clock = LoneClock::new(&broker.host, &broker.config);
     loop {
+        broker.activity.sample(broker.host.mono());
         tokio::select! { biased;
             _ = stop.wait_for(|stop| *stop) => return,
             () = broker.host.sleep_until(broker.host.mono().plus_ms(CHECK_INTERVAL_MS)) => {}

@@ -256,8 +256,12 @@ impl SharePartitionTask {
     }
 
     async fn write(&self, state_epoch: i32, progress: DeliveryProgress) -> Result<(), ErrorCode> {
-        let state =
-            ShareState { state_epoch, leader_epoch: self.live.leader_epoch, progress, waiting_count: 0 };
+        let state = ShareState {
+            state_epoch,
+            leader_epoch: self.live.leader_epoch,
+            progress,
+            ..ShareState::default()
+        };
         self.execute(Operation::Write(state)).await.map(drop)
     }
 

@@ -150,5 +150,6 @@ exchange! {
                 ..DeliveryProgress::starting_at(Offset(result.start_offset))
             },
             waiting_count: result.waiting_count,
+            finished_offsets: result.finished_offsets.clone(),
         };
 }

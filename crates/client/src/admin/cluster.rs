@@ -295,7 +295,7 @@ impl Admin {
                 partitions: vec![Default::default()],
             }];
 
-            self.call_one(Route::Any, DescribeQuorumRequest { topics }, |response| {
+            self.call_one(Route::Forwarded, DescribeQuorumRequest { topics }, |response| {
                 Error::check(response.error_code, "the quorum", response.error_message.as_deref())?;
                 let metadata_partition = response
                     .topics

@@ -1,4 +1,4 @@
-//! The conditions that a Klamm broker reports about itself.
+//! What a Klamm broker reports about itself: its conditions, its remote store and its clients.
 
 use klamm_protocol::messages::describe_log_dirs::{DescribeLogDirsRequest, NodeCondition};
 
@@ -23,15 +23,17 @@ impl Admin {
         self.broker_conditions_boxed().await
     }
 
-    /// Returns each live broker's response with what it knows about its remote store. This is not covered by semver.
+    /// Returns each live broker's response with what it knows about its remote store and its clients. This is not covered by
+    /// semver.
     #[cfg(feature = "wire")]
-    pub fn store_states(
+    pub fn broker_reports(
         &self,
     ) -> Call<'_, AdminResults<i32, klamm_protocol::messages::describe_log_dirs::DescribeLogDirsResponse>>
     {
         let request = DescribeLogDirsRequest {
             topics: Some(Vec::new()),
             include_conditions: true,
+            include_clients: true,
             ..Default::default()
         };
         Box::pin(self.call_all_brokers(request, |id, response| {

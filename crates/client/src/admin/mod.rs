@@ -95,6 +95,8 @@ pub struct Admin {
     cluster: Arc<Cluster>,
     /// The time that a call may take in addition to the configured timeouts.
     extra_timeout_ms: u64,
+    /// The time after which a call fails even if the configured timeouts are longer.
+    time_limit_ms: u64,
     /// The broker that is taken to lead every partition. With it, nothing is retried.
     leader: Option<Address>,
     /// Whether changes of group offsets are marked as a mirror's.
@@ -133,7 +135,7 @@ impl Admin {
     }
 
     pub(crate) fn from_cluster(cluster: Arc<Cluster>) -> Self {
-        Self { cluster, extra_timeout_ms: 0, leader: None, is_mirror: false }
+        Self { cluster, extra_timeout_ms: 0, time_limit_ms: u64::MAX, leader: None, is_mirror: false }
     }
 
     /// Returns a handle on the same connections whose calls may take `extra` longer than `request.timeout.ms`
@@ -144,6 +146,13 @@ impl Admin {
     pub fn with_extra_timeout(&self, extra: std::time::Duration) -> Self {
         let extra_timeout_ms = u32::try_from(extra.as_millis()).unwrap_or(u32::MAX).into();
         Self { extra_timeout_ms, ..self.clone() }
+    }
+
+    /// Returns a handle on the same connections whose calls fail after `limit_ms`. This is not covered by semver.
+    #[cfg(feature = "wire")]
+    #[must_use]
+    pub fn with_time_limit(&self, limit_ms: u64) -> Self {
+        Self { time_limit_ms: limit_ms, ..self.clone() }
     }
 
     /// Returns a handle whose calls the broker validates but does not carry out.

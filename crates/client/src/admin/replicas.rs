@@ -310,7 +310,7 @@ impl Admin {
     fn list_reassignments_boxed(&self) -> Call<'_, BTreeMap<TopicPartition, Reassignment>> {
         Box::pin(async move {
             self.call_one(
-                Route::Any,
+                Route::Forwarded,
                 list_partition_reassignments::ListPartitionReassignmentsRequest::default(),
                 |response| {
                     let reassignments = response.topics.into_iter().flat_map(|topic| {

@@ -31,6 +31,8 @@ use crate::partition::{TopicPartition, to_wire_str};
 pub(super) enum Route {
     /// Any broker. With KRaft, every broker forwards the requests that are meant for the controller.
     Any,
+    /// Like `Any`, for a request that monitoring tools repeat. It must not hold up others while the quorum has no leader.
+    Forwarded,
     Broker(i32),
     Leader(TopicPartition),
     Coordinator(KeyType, String),
@@ -74,9 +76,13 @@ impl Admin {
     }
 
     /// Sends one broker a request for the items with these indexes, and returns the error, if any, of each item.
-    async fn attempt(&self, call: &Call<'_>, target: Target, indexes: &[usize]) -> Vec<Option<Error>> {
-        match self.cluster.send_any(target, ConnectionKind::Other, (call.build)(indexes), self.limits()).await
-        {
+    async fn attempt(
+        &self,
+        call: &Call<'_>,
+        (target, kind): (Target, ConnectionKind),
+        indexes: &[usize],
+    ) -> Vec<Option<Error>> {
+        match self.cluster.send_any(target, kind, (call.build)(indexes), self.limits()).await {
             Ok(response) => (call.read)(indexes, response),
             Err(error) => vec![Some(error); indexes.len()],
         }
@@ -153,10 +159,16 @@ impl Admin {
             let runtime = &self.cluster.runtime;
             let limit_ms =
                 self.cluster.values.number::<u64>(Key::DefaultApiTimeoutMs) + self.extra_timeout_ms;
+            let limit_ms = limit_ms.min(self.time_limit_ms);
             let pending = Mutex::new((0..routes.len()).map(|index| (index, None)).collect_ordered());
-            runtime
-                .timeout_at(runtime.mono().plus_ms(limit_ms), self.run_rounds(routes, call, &pending))
-                .await;
+            let source = self.cluster.source();
+            let rounds = self.run_rounds(routes, call, &pending);
+            // The next call must not wait for the same broker again.
+            if runtime.timeout_at(runtime.mono().plus_ms(limit_ms), rounds).await.is_none()
+                && routes == [Route::Any]
+            {
+                self.cluster.avoid(&source);
+            }
 
             let final_error = |last: Option<Error>| match last {
                 Some(error) if !is_transient(&error) || self.leader.is_some() => error,
@@ -198,7 +210,10 @@ impl Admin {
             }
         };
 
-        loop {
+        let is_forwarded = routes == [Route::Forwarded] && !self.cluster.values.addresses_controllers();
+        let kind = if is_forwarded { ConnectionKind::Forwarded } else { ConnectionKind::Other };
+
+        for round in 0.. {
             let should_attempt = |(index, last): (&usize, &Option<Error>)| {
                 last.as_ref().is_none_or(is_transient).then(|| (*index, last.as_ref().map(Error::wire_code)))
             };
@@ -217,16 +232,23 @@ impl Admin {
             for (index, last) in items {
                 let target = match &routes[index] {
                     // New metadata directs the next attempt to the active controller.
-                    Route::Any if last.is_some() && self.cluster.values.addresses_controllers() => {
+                    Route::Any | Route::Forwarded
+                        if last.is_some() && self.cluster.values.addresses_controllers() =>
+                    {
                         self.cluster.hint(Hints { is_stale: true, ..Hints::default() });
                         Ok(Target::Any)
                     }
                     // In a ZooKeeper cluster, one of the brokers is the controller.
-                    Route::Any if last == Some(Code::NotController) => {
+                    Route::Any | Route::Forwarded if last == Some(Code::NotController) => {
                         self.cluster.hint(Hints { is_stale: true, ..Hints::default() });
                         Ok(Target::Broker(self.cluster.view().controller))
                     }
-                    Route::Any => Ok(Target::Any),
+                    // The previous broker may be cut off from the controller.
+                    Route::Forwarded if last.is_some() => {
+                        let id = self.cluster.view().brokers.keys().cycle().nth(round).copied();
+                        Ok(id.map_or(Target::Any, Target::Broker))
+                    }
+                    Route::Any | Route::Forwarded => Ok(Target::Any),
                     Route::Broker(id) => Ok(Target::Broker(*id)),
                     other => addresses[other].clone().map(Target::Address),
                 };
@@ -237,13 +259,14 @@ impl Admin {
             }
 
             let send_batch = |(target, indexes): (Target, Vec<usize>)| async move {
-                let mut errors = self.attempt(call, target.clone(), &indexes).await;
+                let mut errors = self.attempt(call, (target.clone(), kind), &indexes).await;
                 // Old versions of some requests accept only one item, so send the items one by one.
                 if let [Some(Error::Unsupported { .. }), _, ..] = errors[..] {
-                    errors =
-                        join_all(indexes.chunks(1).map(|index| self.attempt(call, target.clone(), index)))
-                            .await
-                            .concat();
+                    errors = join_all(
+                        indexes.chunks(1).map(|index| self.attempt(call, (target.clone(), kind), index)),
+                    )
+                    .await
+                    .concat();
                 }
                 for (index, error) in indexes.into_iter().zip(errors) {
                     record_outcome(index, error);
@@ -262,7 +285,7 @@ impl Admin {
             match route {
                 Route::Leader(topic_partition) => partitions.push(topic_partition),
                 Route::Coordinator(key_type, key) => keys.entry(key_type).or_default().push(key),
-                Route::Any | Route::Broker(_) => {}
+                Route::Any | Route::Forwarded | Route::Broker(_) => {}
             }
         }
 

@@ -4,11 +4,12 @@
 //! are complete.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use klamm_protocol::messages::{
     alter_share_group_offsets, delete_share_group_offsets, describe_share_group_offsets,
 };
-use klamm_util::ordered::TryCollectOrdered;
+use klamm_util::ordered::{CollectOrdered, TryCollectOrdered};
 
 use super::scatter::{Route, item, partitions};
 use super::{Admin, AdminResults, Call, non_negative, owned_names};
@@ -28,6 +29,18 @@ pub struct ShareOffset {
     pub waiting: i64,
 }
 
+type ShareStates = AdminResults<String, BTreeMap<TopicPartition, (ShareOffset, Option<Vec<Range<i64>>>)>>;
+
+fn without_ranges(states: ShareStates) -> AdminResults<String, BTreeMap<TopicPartition, ShareOffset>> {
+    let groups = states.into_iter().map(|(group, partitions)| {
+        let offsets = partitions.map(|partitions| {
+            partitions.into_iter().map(|(partition, (offset, _))| (partition, offset)).collect_ordered()
+        });
+        (group, offsets)
+    });
+    AdminResults(groups.collect_ordered())
+}
+
 impl Admin {
     /// Returns the start offset and lag of every partition of each share group.
     ///
@@ -44,13 +57,17 @@ impl Admin {
         &self,
         ids: impl IntoIterator<Item: AsRef<str>>,
     ) -> Result<AdminResults<String, BTreeMap<TopicPartition, ShareOffset>>, Error> {
-        self.share_group_offsets_boxed(owned_names(ids)).await
+        self.share_group_states_boxed(owned_names(ids)).await.map(without_ranges)
     }
 
-    fn share_group_offsets_boxed(
-        &self,
-        ids: Vec<String>,
-    ) -> Call<'_, AdminResults<String, BTreeMap<TopicPartition, ShareOffset>>> {
+    /// Like [`Self::share_group_offsets`], with the ranges of finished records if the broker lists them. This is not covered
+    /// by semver.
+    #[cfg(feature = "wire")]
+    pub fn share_group_states(&self, ids: Vec<String>) -> Call<'_, ShareStates> {
+        self.share_group_states_boxed(ids)
+    }
+
+    fn share_group_states_boxed(&self, ids: Vec<String>) -> Call<'_, ShareStates> {
         Box::pin(async move {
             use describe_share_group_offsets::*;
             let build = |ids: &[String]| DescribeShareGroupOffsetsRequest {
@@ -78,14 +95,15 @@ impl Admin {
                             &topic_partition,
                             partition.error_message.as_deref(),
                         )?;
-                        Ok((
-                            topic_partition,
-                            ShareOffset {
-                                start_offset: non_negative(partition.start_offset),
-                                lag: non_negative(partition.lag),
-                                waiting: partition.waiting_count,
-                            },
-                        ))
+                        let offset = ShareOffset {
+                            start_offset: non_negative(partition.start_offset),
+                            lag: non_negative(partition.lag),
+                            waiting: partition.waiting_count,
+                        };
+                        let ranges = |limits: &Vec<i64>| {
+                            limits.as_chunks().0.iter().map(|[start, end]| *start..*end).collect()
+                        };
+                        Ok((topic_partition, (offset, partition.finished_offsets.as_ref().map(ranges))))
                     })
                     .try_collect_ordered()
             };

@@ -29,6 +29,8 @@ pub(crate) enum ConnectionKind {
     Records,
     /// The requests of a member to its group coordinator.
     Group,
+    /// Requests that the broker forwards to the controller. Their failure says nothing about the broker.
+    Forwarded,
     Other,
 }
 
@@ -154,7 +156,7 @@ impl Cluster {
     }
 
     async fn refresh(&self, request: MetadataRequest) {
-        let address = self.metadata.lock().ignore_poison().source.clone();
+        let address = self.source();
         let response = async {
             let ready = self.connect_to_address(&address, ConnectionKind::Other).await?;
             if self.values.addresses_controllers() {
@@ -204,7 +206,11 @@ impl Cluster {
             // The request is encoded now, so its memory need not wait for the response.
             drop(request);
 
-            let (response, status) = response.await.inspect_err(|error| this.invalidate(&address, error))?;
+            let (response, status) = response.await.inspect_err(|error| {
+                if kind != ConnectionKind::Forwarded {
+                    this.invalidate(&address, error);
+                }
+            })?;
             if let Some(Code::NotCoordinator | Code::CoordinatorNotAvailable) =
                 status.coordinator_code.map(Code::of)
             {
@@ -244,15 +250,24 @@ impl Cluster {
     /// After a retriable error, invalidates the cached coordinators and metadata that point to `address`.
     fn invalidate(&self, address: &Address, error: &Error) {
         if error.is_retriable() && !error.is_abandoned() {
-            self.coordinators.lock().ignore_poison().retain(|_, known| known != address);
-            self.metadata.lock().ignore_poison().skip_source(address);
-            self.hint(Hints { is_stale: true, ..Hints::default() });
+            self.avoid(address);
         }
+    }
+
+    pub(crate) fn avoid(&self, address: &Address) {
+        self.coordinators.lock().ignore_poison().retain(|_, known| known != address);
+        self.metadata.lock().ignore_poison().skip_source(address);
+        self.hint(Hints { is_stale: true, ..Hints::default() });
+    }
+
+    /// Returns the broker that receives the requests that any broker can handle.
+    pub(crate) fn source(&self) -> Address {
+        self.metadata.lock().ignore_poison().source.clone()
     }
 
     async fn resolve_address(self: &Arc<Self>, target: &Target) -> Result<Address, Error> {
         let (key_type, key) = match target {
-            Target::Any => return Ok(self.metadata.lock().ignore_poison().source.clone()),
+            Target::Any => return Ok(self.source()),
             Target::Address(address) => return Ok(address.clone()),
             Target::Broker(id) => {
                 return self.view().brokers.get(id).cloned().ok_or_else(|| {

@@ -50,7 +50,12 @@ struct Shared {
     /// context has its own IDs.
     schemas: GenerationalCache<(String, Vec<u8>), Arc<Schema>>,
     failures: GenerationalCache<FailureKey, CachedFailure>,
+    /// Whether a subject has a schema ID, and when that was looked up. The keys are those of `schemas`.
+    #[cfg_attr(not(feature = "wire"), expect(dead_code, reason = "only `has_version` reads it"))]
+    memberships: GenerationalCache<(String, Vec<u8>), Membership>,
 }
+
+type Membership = (Result<bool, RegistryError>, Instant);
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum FailureKey {
@@ -444,6 +449,31 @@ impl SchemaRegistry {
         })
     }
 
+    /// Returns whether the schema with this ID is or was a version of `subject`. This method is not covered by semantic
+    /// versioning.
+    #[cfg(feature = "wire")]
+    pub fn has_version<'a>(
+        &'a self,
+        subject: &'a str,
+        id: i32,
+    ) -> BoxFuture<'a, Result<bool, RegistryError>> {
+        Box::pin(async move {
+            let key = (subject.to_owned(), SchemaId::Id(id).prefix());
+            if let Some((outcome, since)) = self.0.memberships.get(&key)
+                && (outcome == Ok(true) || since.elapsed() < FAILURE_TTL)
+            {
+                return outcome;
+            }
+
+            let path = format!("/schemas/ids/{id}/subjects?deleted=true&subject={}", escape(subject));
+            let outcome = self.call_boxed("GET", &path, None).await.map(|subjects| {
+                subjects.as_array().is_some_and(|subjects| subjects.iter().any(|name| name == subject))
+            });
+            self.0.memberships.insert(key, (outcome.clone(), Instant::now()), 1);
+            outcome
+        })
+    }
+
     pub(super) async fn get_schema(&self, target: &str) -> Result<SchemaDocument, RegistryError> {
         Ok(SchemaDocument::from_json(&self.call("GET", target, None).await?))
     }
@@ -451,7 +481,12 @@ impl SchemaRegistry {
     fn from_servers(servers: Servers) -> Self {
         let schemas = GenerationalCache::new(CACHE_BYTES_MAX);
         let failures = GenerationalCache::new(FAILURES_MAX);
-        Self(Arc::new(Shared { servers, schemas, failures }))
+        Self(Arc::new(Shared {
+            servers,
+            schemas,
+            failures,
+            memberships: GenerationalCache::new(FAILURES_MAX),
+        }))
     }
 
     fn cached_failure(&self, failure_key: &FailureKey) -> Option<CachedFailure> {

@@ -16,6 +16,7 @@ Examples:
   klamm consume orders -o -10                      print the last ten of each partition, then follow
   klamm consume orders -o @2h..@1h --grep o-17 -f '%p %o %k: %s\\n'
   klamm consume orders --value-format avro         decode each record to JSON with its schema
+  klamm consume -r '.*' --value-format auto        decode the records that have a schema
   klamm consume counts -K : --value-format int64   show binary numbers as text
   klamm consume __consumer_offsets --decode-offsets   print commits and group changes as JSON
   klamm consume orders -g billing                  join a consumer group and commit offsets

@@ -30,7 +30,8 @@ impl Grep {
             return true;
         }
 
-        let decoder = Decoder { registry: self.registry.as_ref(), form: JsonForm::Readable };
+        let decoder =
+            Decoder { registry: self.registry.as_ref(), form: JsonForm::Readable, ..Decoder::default() };
         for &part in &self.parts {
             let Some(decoded) = decoder.decode_unless_plain(record, part).await else { continue };
             if decoded.format.is_some() && self.pattern.matches(&decoded) {

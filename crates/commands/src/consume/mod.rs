@@ -1,6 +1,7 @@
 //! `klamm consume`.
 
 mod args;
+mod detection;
 mod grep;
 mod printer;
 mod queue;

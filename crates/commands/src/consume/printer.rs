@@ -12,6 +12,7 @@ use tokio::io::Interest;
 use tokio::net::unix::pipe;
 
 use super::args::Consume;
+use super::detection::Detection;
 use super::grep::Grep;
 use crate::support::exit::{format_error, interruption, usage_error};
 use crate::support::numbers::Numbers;
@@ -23,6 +24,7 @@ use crate::support::terminal::is_pipe;
 pub(super) struct Printer {
     format: Format,
     schemas: Option<Schemas>,
+    detection: Option<Detection>,
     numbers: Numbers,
     /// Set with `--decode-offsets`.
     offsets_form: Option<JsonForm>,
@@ -68,8 +70,19 @@ impl Printer {
             None => args.formats.check_registry_is_used().map(|()| None)?,
         };
         let schemas = args.formats.schemas(properties).await?;
+        let parts = args.formats.detected_parts();
+        let detection = match parts.is_empty() {
+            true => None,
+            false => Some(Detection {
+                registry: args.formats.optional_registry(properties)?,
+                form: args.formats.form(),
+                parts,
+                has_warned: false,
+            }),
+        };
         if format.is_readable
             && schemas.is_none()
+            && detection.is_none()
             && !(args.json || session.report.is_json || args.decode_offsets)
         {
             return Err(usage_error(
@@ -88,6 +101,7 @@ impl Printer {
         Ok(Self {
             format,
             schemas,
+            detection,
             numbers: args.formats.numbers(),
             offsets_form: args.decode_offsets.then(|| args.formats.form()),
             stops_at_unreadable: (args.group.is_some() || args.share.is_some()) && !args.skip_unreadable,
@@ -116,6 +130,9 @@ impl Printer {
         self.read_count += 1;
         self.progress.set(self.read_count);
 
+        if let Some(detection) = &mut self.detection {
+            detection.decode(record, &mut fields).await?;
+        }
         let decoded = match (&self.schemas, self.offsets_form) {
             (Some(schemas), _) => schemas.decode(&mut fields).await?,
             (None, Some(form)) => decode_group_record(&mut fields, form),

@@ -2,13 +2,13 @@
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Subcommand;
+use klamm_admin::cluster::quorum::QuorumState;
+use klamm_admin::cluster::state::{ClusterState, broker_settings, settings_by_broker};
+use klamm_admin::cluster::verdicts::reason_to_keep_voter;
 use klamm_client::Admin;
 use klamm_client::admin::ControllerEndpoint;
 use klamm_protocol::error_code::ErrorCode as Code;
 
-use super::quorum::QuorumState;
-use super::state::{ClusterState, broker_settings, settings_by_broker};
-use super::verdicts::reason_to_keep_voter;
 use super::waiting::retrying;
 use crate::support::exit::print_stderr;
 use crate::support::report::row;

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Result, bail};
+use klamm_admin::cluster::state::ClusterState;
 use klamm_balance::{DirectoryPlan, StoredReplica, plan_directories};
 use klamm_client::{Admin, Partitions, TopicPartition};
 use klamm_util::ordered::CollectOrdered;
@@ -12,7 +13,6 @@ use klamm_util::ordered::CollectOrdered;
 use super::goal::Goal;
 use super::mover::{MoveOptions, RESUME_ADVICE};
 use super::rates::{DIRECTORY_RATE, ReplacedRates};
-use super::state::ClusterState;
 use super::waiting::{POLL_INTERVAL, pause, retrying};
 use crate::support::report::{counted, row};
 use crate::support::session::Session;
@@ -128,7 +128,7 @@ async fn wait_for_moves(
     let progress = session.progress("replicas moved between log directories");
     let mut total_count = 0;
     loop {
-        let cluster = retrying(async || ClusterState::fetch(admin).await).await?;
+        let cluster = retrying(async || Ok(ClusterState::fetch(admin).await?)).await?;
         let running_count = cluster.future_replica_count() as u64;
         if running_count == 0 {
             return Ok(cluster);

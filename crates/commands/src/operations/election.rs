@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use klamm_admin::cluster::state::{ClusterState, PartitionState, id_list, partition_of};
 use klamm_balance::{ReplicaLog, most_complete};
 use klamm_client::admin::{AdminResults, LogDir};
 use klamm_client::{Admin, Error, ErrorCode, TopicPartition};
@@ -14,7 +15,6 @@ use klamm_util::ordered::{CollectOrdered, singleton};
 use klamm_util::sort::SharedSort;
 
 use super::goal::{Goal, Limits};
-use super::state::{ClusterState, PartitionState, id_list, partition_of};
 use super::waiting::{POLL_INTERVAL, pause};
 use crate::support::report::{counted, row};
 use crate::support::session::{Consent, Selection, Session, partitions_of};

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
 
 use anyhow::{Result, bail};
+use klamm_admin::cluster::state::{ClusterState, NAMES_SHOWN_MAX, PartitionState, partition_of};
 use klamm_balance::BrokerState::{Available, Cordoned, Lost, Paused};
 use klamm_balance::{Cause, Obstacle, Plan};
 use klamm_client::TopicPartition;
@@ -11,7 +12,6 @@ use klamm_util::ordered::CollectOrdered;
 use klamm_util::size::format_bytes;
 use regex::Regex;
 
-use super::state::{ClusterState, NAMES_SHOWN_MAX, PartitionState, partition_of};
 use crate::support::report::{abbreviate, row};
 use crate::support::session::Session;
 

@@ -1,65 +1,28 @@
 //! `klamm cluster health` and `klamm cluster can-stop`. Neither changes anything.
 
 use anyhow::{Result, bail};
-use klamm_client::Admin;
+use futures_util::future::LocalBoxFuture;
+use klamm_admin::cluster::health::{Findings, Level, NO_QUORUM, is_transient};
+use klamm_admin::cluster::quorum::QuorumState;
+use klamm_admin::cluster::state::{ClusterState, min_isrs};
+use klamm_admin::cluster::verdicts;
+use klamm_client::{Admin, Error};
 use klamm_util::ordered::CollectOrdered;
 
-use super::quorum::QuorumState;
-use super::state::{ClusterState, min_isrs};
-use super::waiting::{POLL_INTERVAL, is_transient, pause};
-use super::{rates, throttle, verdicts};
-use crate::support::exit::format_error;
+use super::waiting::{POLL_INTERVAL, pause};
 use crate::support::report::row;
 use crate::support::session::Session;
 
-#[derive(Default)]
-struct Findings {
-    problems: Vec<String>,
-    warnings: Vec<String>,
-}
-
 pub(crate) async fn health(waits: bool, admin: &Admin, session: &mut Session) -> Result<()> {
-    let check = async || {
-        let (cluster, conditions, unrestored) = tokio::try_join!(
-            ClusterState::fetch(admin),
-            conditions(admin),
-            rates::unrestored_brokers(admin)
-        )?;
-        let quorum = QuorumState::fetch(admin, &cluster).await?;
-        let stale_throttles = throttle::stale_topics(admin, &cluster.running_moves()).await?;
-
-        let warnings = [
-            conditions.warnings,
-            verdicts::warnings(&cluster, &stale_throttles),
-            verdicts::single_points_of_failure(&cluster, &quorum.voters()),
-            Vec::from_iter(verdicts::leftover_rates(&cluster, &unrestored)),
-        ];
-        Ok(Findings {
-            problems: [conditions.problems, verdicts::problems(&cluster, &quorum.voters())].concat(),
-            warnings: warnings.concat(),
-        })
-    };
-
-    if !report(check, waits, session).await? {
+    let findings = report(&|| Box::pin(async { Ok(Findings::fetch(admin).await) }), waits, session).await?;
+    if findings.first(Level::Problem).is_some() {
         bail!("the cluster is not healthy");
+    }
+    if let Some(gap) = findings.first(Level::Unknown) {
+        bail!("it is not known whether the cluster is healthy, because {gap}");
     }
     session.report.done_one("the cluster is", "healthy");
     Ok(())
-}
-
-/// Returns what the brokers report about themselves.
-async fn conditions(admin: &Admin) -> Result<Findings> {
-    let mut findings = Findings::default();
-    for (id, reported) in admin.broker_conditions().await? {
-        if let Err(error) = &reported {
-            findings.problems.push(format!("broker {id} does not report its condition: {error}"));
-        }
-        for condition in reported.into_iter().flatten() {
-            let list = if condition.is_problem { &mut findings.problems } else { &mut findings.warnings };
-            list.push(format!("broker {id}: {}", condition.message));
-        }
-    }
-    Ok(findings)
 }
 
 pub(crate) async fn can_stop(
@@ -75,48 +38,51 @@ pub(crate) async fn can_stop(
         cluster.require_node(node, &quorum.node_ids())?;
         let min_isrs =
             min_isrs(admin, cluster.partitions.keys().map(|name| &*name.topic).collect_ordered()).await?;
-        let problems =
-            verdicts::reasons_not_to_stop(&cluster, &quorum.voters(), &min_isrs, node, allows_downtime);
-        Ok(Findings { problems, warnings: Vec::new() })
+
+        let mut findings = Findings::default();
+        findings.add_all(
+            Level::Problem,
+            verdicts::reasons_not_to_stop(&cluster, &quorum.voters(), &min_isrs, node, allows_downtime),
+        );
+        Ok(findings)
     };
-    if !report(check, waits, session).await? {
+    if report(&|| Box::pin(check()), waits, session).await?.first(Level::Problem).is_some() {
         bail!("node {node} cannot stop now");
     }
     session.report.done_one("it is safe to stop node", node);
     Ok(())
 }
 
-/// Runs `check`, until it finds no problem if `waits` is set. Reports the findings and returns whether the
-/// check passed.
-async fn report(
-    check: impl AsyncFn() -> Result<Findings>,
+/// Runs `check` and reports its findings. If `waits` is set, repeats it while it finds something that may pass.
+async fn report<'a>(
+    check: &dyn Fn() -> LocalBoxFuture<'a, Result<Findings, Error>>,
     waits: bool,
     session: &mut Session,
-) -> Result<bool> {
-    let mut last_problem = None;
+) -> Result<Findings> {
+    let mut last_reason = String::new();
     let findings = loop {
         let findings = match check().await {
             Err(error) if is_transient(&error) => {
-                let problem =
-                    format!("the quorum has no leader, or cannot be reached: {}", format_error(&error));
-                Findings { problems: vec![problem], warnings: Vec::new() }
+                let mut findings = Findings::default();
+                findings.add(Level::Problem, NO_QUORUM.to_owned(), Some(&error));
+                findings
             }
             findings => findings?,
         };
 
-        let Some(problem) = findings.problems.first().filter(|_| waits) else { break findings };
-        if last_problem.as_ref() != Some(problem) {
-            session.hint(format_args!("waiting: {problem}"));
-            last_problem = Some(problem.clone());
+        let passing_gap =
+            findings.first(Level::Unknown).filter(|gap| gap.cause.as_ref().is_some_and(is_transient));
+        let Some(reason) = findings.first(Level::Problem).or(passing_gap).filter(|_| waits) else {
+            break findings;
+        };
+        if last_reason != reason.text {
+            session.hint(format_args!("waiting: {reason}"));
+            last_reason.clone_from(&reason.text);
         }
         pause(POLL_INTERVAL * 2, "the check has not passed").await?;
     };
 
-    let problems = findings.problems.iter().map(|problem| row!["problem", problem]);
-    session.report.table(
-        "findings",
-        "level finding",
-        problems.chain(findings.warnings.iter().map(|warning| row!["warning", warning])),
-    );
-    Ok(findings.problems.is_empty())
+    let rows = findings.all().iter().map(|finding| row![finding.level.name(), finding.to_string()]);
+    session.report.table("findings", "level finding", rows);
+    Ok(findings)
 }

@@ -10,6 +10,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
 use clap::Args;
+use klamm_admin::cluster::state::{ClusterState, partition_of};
+use klamm_admin::cluster::throttles::is_among;
 use klamm_balance::{Move, Obstacle};
 use klamm_client::{Admin, ErrorCode};
 use klamm_util::ordered::CollectOrdered;
@@ -17,7 +19,6 @@ use klamm_util::size::format_bytes;
 
 use super::goal::{Goal, Limits, require_repaired};
 use super::rates::ReplacedRates;
-use super::state::{ClusterState, partition_of};
 use super::throttle;
 use super::waiting::{POLL_INTERVAL, pause, retrying};
 use crate::support::progress::Progress;
@@ -227,10 +228,9 @@ impl Mover<'_> {
     }
 
     async fn update_lists(&mut self, throttled: &[Move], running: &[Move]) -> Result<throttle::ListUpdate> {
-        let update = throttle::update_lists(self.admin, throttled, &|topic, index| {
-            throttle::is_among(running, topic, index)
-        })
-        .await?;
+        let update =
+            throttle::update_lists(self.admin, throttled, &|topic, index| is_among(running, topic, index))
+                .await?;
         self.has_changed_lists |= update.has_changed;
         Ok(update)
     }

@@ -1,6 +1,8 @@
 //! `klamm cluster drain` and `klamm cluster decommission`.
 
 use anyhow::{Context, Result, ensure};
+use klamm_admin::cluster::quorum::QuorumState;
+use klamm_admin::cluster::state::{CORDONED, ClusterState, id_list};
 use klamm_client::admin::{ConfigChange, ConfigKind, ConfigResource};
 use klamm_client::{Admin, NewTopic};
 use klamm_protocol::error_code::ErrorCode as Code;
@@ -9,8 +11,6 @@ use klamm_util::ordered::{CollectOrdered, singleton};
 use super::controller::{check_removal, ignoring, remove_voter, set_decommissioned};
 use super::goal::{Goal, Leaderless};
 use super::mover::{self, MoveOptions};
-use super::quorum::QuorumState;
-use super::state::{CORDONED, ClusterState, id_list};
 use super::waiting::{POLL_INTERVAL, pause, retrying};
 use crate::support::exit::print_stderr;
 use crate::support::session::{Consent, Session};

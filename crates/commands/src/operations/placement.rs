@@ -4,6 +4,10 @@ use std::collections::BTreeSet;
 use std::num::NonZeroUsize;
 
 use anyhow::{Context, Result, bail, ensure};
+use klamm_admin::cluster::state::{
+    ClusterState, MIN_ISR, broker_settings, min_isrs, number, settings_by_broker,
+};
+use klamm_admin::cluster::verdicts::{INTERNAL_FACTOR, INTERNAL_TOPICS};
 use klamm_client::Admin;
 use klamm_client::admin::{ConfigChange, ConfigKind, ConfigResource, ConfigSource};
 use klamm_protocol::topics::REMOTE_LOG_METADATA_TOPIC;
@@ -14,8 +18,6 @@ use regex::Regex;
 use super::directories;
 use super::goal::Goal;
 use super::mover::{self, MoveOptions};
-use super::state::{ClusterState, MIN_ISR, broker_settings, min_isrs, number, settings_by_broker};
-use super::verdicts::{INTERNAL_FACTOR, INTERNAL_TOPICS};
 use crate::support::report::counted;
 use crate::support::session::{Consent, Session, anchored};
 

@@ -6,18 +6,16 @@
 use std::collections::BTreeMap;
 
 use anyhow::Result;
+use klamm_admin::cluster::state::{number, settings_by_broker};
+use klamm_admin::cluster::throttles::REPLACED;
 use klamm_client::Admin;
 use klamm_client::admin::{ConfigChange, ConfigEntry, ConfigKind, ConfigResource, ConfigSource};
 use klamm_util::ordered::CollectOrdered;
-
-use super::state::{number, settings_by_broker};
 
 pub(super) const REPLICATION_RATES: [&str; 2] =
     ["leader.replication.throttled.rate", "follower.replication.throttled.rate"];
 pub(super) const DIRECTORY_RATE: &str = "replica.alter.log.dirs.io.max.bytes.per.second";
 const RATES: [&str; 3] = [REPLICATION_RATES[0], REPLICATION_RATES[1], DIRECTORY_RATE];
-/// A list of `KEY:STANDING:TEMPORARY`. `STANDING` is empty if the broker had no rate of its own.
-const REPLACED: &str = "klamm.throttle.replaced.rates";
 
 type Changes = BTreeMap<String, ConfigChange>;
 type Replacements = BTreeMap<&'static str, Replacement>;
@@ -88,13 +86,6 @@ pub(super) async fn delete(admin: &Admin) -> Result<()> {
     let deletions: Changes = REPLICATION_RATES.map(|key| (key.to_owned(), ConfigChange::Delete)).into();
     let brokers = admin.list_config_resources(ConfigKind::Broker).await?;
     apply(admin, brokers.into_iter().map(|broker| (broker, deletions.clone())).collect_ordered()).await
-}
-
-/// Returns the IDs of the brokers whose standing rates have not been restored.
-pub(super) async fn unrestored_brokers(admin: &Admin) -> Result<Vec<String>> {
-    let mut brokers = settings_by_broker(admin, &[REPLACED]).await?.successes();
-    brokers.retain(|_, settings| BrokerRates::read(settings).stored.is_some_and(|stored| !stored.is_empty()));
-    Ok(brokers.into_keys().map(|broker| broker.name).collect())
 }
 
 fn all_keys() -> Vec<&'static str> {

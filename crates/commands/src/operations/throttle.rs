@@ -4,25 +4,20 @@
 //! applies. In-sync traffic of a listed replica also uses up the rate, so only moving partitions are listed.
 //! A list that is `*` belongs to the operator and is never changed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::num::NonZeroU64;
 use std::time::Duration;
 
 use anyhow::Result;
+use klamm_admin::cluster::state::{ClusterState, partition_of};
+use klamm_admin::cluster::throttles::{FOLLOWER_LIST, LEADER_LIST, Lists, fetch_lists, partition_in};
 use klamm_admin::sizes::parse_byte_rate;
 use klamm_balance::Move;
 use klamm_client::admin::{ConfigChange, ConfigKind, ConfigResource};
 use klamm_client::{Admin, ErrorCode};
 
 use super::rates::{self, REPLICATION_RATES, ReplacedRates};
-use super::state::{ClusterState, partition_of};
 use crate::support::spec::InvalidValue;
-
-const LEADER_LIST: &str = "leader.replication.throttled.replicas";
-const FOLLOWER_LIST: &str = "follower.replication.throttled.replicas";
-
-/// The `partition:broker` entries of each topic and list. Empty lists are left out.
-type Lists = BTreeMap<(String, &'static str), BTreeSet<String>>;
 
 /// Parses bytes per second, such as `50MiB`, `50MB/s` or `1000000`.
 pub(crate) fn parse_rate(text: &str) -> Result<NonZeroU64, InvalidValue> {
@@ -101,23 +96,6 @@ impl ListUpdate {
     }
 }
 
-/// Returns the topics that list a partition which is not moving.
-pub(super) async fn stale_topics(admin: &Admin, running: &[Move]) -> Result<Vec<String>> {
-    let current = fetch_lists(admin).await?;
-    let wanted = edited(&current, &[], &|topic, index| is_among(running, topic, index));
-    let mut topics: Vec<_> = current
-        .keys()
-        .filter(|key| current.get(key) != wanted.get(key))
-        .map(|(topic, _)| topic.clone())
-        .collect();
-    topics.dedup();
-    Ok(topics)
-}
-
-pub(super) fn is_among(moves: &[Move], topic: &str, index: i32) -> bool {
-    moves.iter().any(|change| change.index == index && change.topic == topic)
-}
-
 /// Returns the broker that needs the highest rate merely to keep up with the growth of the moving
 /// partitions, and that rate. A leader sends each new record to all its followers.
 pub(super) fn highest_demand(
@@ -144,8 +122,7 @@ pub(super) fn highest_demand(
 fn edited(current: &Lists, throttled: &[Move], keeps: &dyn Fn(&str, i32) -> bool) -> Lists {
     let mut lists = current.clone();
     for ((topic, _), entries) in &mut lists {
-        let partition = |entry: &str| entry.split_once(':').and_then(|(index, _)| index.parse().ok());
-        entries.retain(|entry| partition(entry).is_none_or(|index| keeps(topic, index)));
+        entries.retain(|entry| partition_in(entry).is_none_or(|index| keeps(topic, index)));
     }
     for change in throttled.iter().filter(|change| change.adding().next().is_some()) {
         for (list, brokers) in
@@ -161,26 +138,10 @@ fn edited(current: &Lists, throttled: &[Move], keeps: &dyn Fn(&str, i32) -> bool
     lists
 }
 
-async fn fetch_lists(admin: &Admin) -> Result<Lists> {
-    let topics = admin.list_config_resources(ConfigKind::Topic).await?;
-    let mut lists = Lists::new();
-    for (topic, configs) in
-        admin.describe_config_keys(topics, &[LEADER_LIST, FOLLOWER_LIST]).await?.successes()
-    {
-        for list in [LEADER_LIST, FOLLOWER_LIST] {
-            let value = configs.get(list).and_then(|setting| setting.value.as_deref()).unwrap_or_default();
-            for entry in value.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
-                lists.entry((topic.name.clone(), list)).or_default().insert(entry.to_owned());
-            }
-        }
-    }
-    Ok(lists)
-}
-
 #[cfg(test)]
 mod tests {
-    use super::super::state::{BrokerState, PartitionState};
     use super::*;
+    use klamm_admin::cluster::state::{BrokerState, PartitionState};
 
     fn lists(leaders: &[&str], followers: &[&str]) -> Lists {
         let lists = [(LEADER_LIST, leaders), (FOLLOWER_LIST, followers)]

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use klamm_client::{Class, Error};
+use klamm_admin::cluster::health;
 
 use crate::support::exit::{Interrupted, format_error, interruption};
 
@@ -34,8 +34,5 @@ pub(super) async fn retrying<T>(mut attempt: impl AsyncFnMut() -> Result<T>) -> 
 }
 
 pub(super) fn is_transient(error: &anyhow::Error) -> bool {
-    error.downcast_ref::<Error>().is_some_and(|error| {
-        matches!(error.root_cause(), Error::TimedOut { .. } | Error::Network { .. })
-            || error.class() == Class::Retriable
-    })
+    error.downcast_ref().is_some_and(health::is_transient)
 }

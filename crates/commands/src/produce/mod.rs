@@ -202,6 +202,9 @@ pub(crate) async fn run(args: Produce, session: &mut Session) -> Result<()> {
         .saturating_mul(6)
         .max(64 << 20);
 
+    if !args.formats.detected_parts().is_empty() {
+        return Err(usage_error("the format auto is only for consume; name the format to write"));
+    }
     let numbers = args.formats.numbers();
     args.sources.check_unused_for(&numbers)?;
     args.formats.check_registry_is_used()?;

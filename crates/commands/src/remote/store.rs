@@ -75,7 +75,7 @@ impl Standing {
             unaware: Vec::new(),
             problems: Vec::new(),
         };
-        for (node, state) in admin.store_states().await?.all()? {
+        for (node, state) in admin.broker_reports().await?.all()? {
             if state.store_incarnation == Uuid::ZERO {
                 standing.unaware.push(node);
                 continue;

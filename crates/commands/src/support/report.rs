@@ -4,6 +4,7 @@
 use std::fmt::Display;
 use std::io::{self, IsTerminal, Write};
 
+pub(crate) use klamm_admin::wording::{abbreviate, counted};
 use klamm_client::admin::AdminResults;
 use klamm_util::ordered::singleton;
 use serde_json::{Value, json};
@@ -177,23 +178,6 @@ pub(crate) fn printable(text: &str) -> String {
 
 pub(crate) fn to_strings(items: impl IntoIterator<Item: Display>) -> Vec<String> {
     items.into_iter().map(|item| item.to_string()).collect()
-}
-
-/// Formats a count with a noun that has a regular plural, as in `1 topic` and `2 topics`.
-pub(crate) fn counted(count: impl Display, noun: &str) -> String {
-    match count.to_string().as_str() {
-        "1" => format!("1 {noun}"),
-        count => format!("{count} {noun}s"),
-    }
-}
-
-/// Lists the first `shown_max` items, and counts the rest.
-pub(crate) fn abbreviate(items: &[impl Display], shown_max: usize) -> String {
-    let shown: Vec<String> = items.iter().take(shown_max).map(|item| printable(&item.to_string())).collect();
-    match items.len() - shown.len() {
-        0 => shown.join(", "),
-        more => format!("{} and {more} more", shown.join(", ")),
-    }
 }
 
 #[cfg(test)]

@@ -26,7 +26,8 @@ const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 #[command(next_help_heading = HEADING)]
 pub struct SchemaFormats {
     /// The format of values in the topic. Those with a schema are converted from and to JSON, and big-endian
-    /// numbers from and to text.
+    /// numbers from and to text. With auto, consume decodes the records that have a schema, and prints the
+    /// others as they are.
     #[arg(long, value_name = "KIND")]
     value_format: Option<DataKind>,
     /// The format of keys in the topic.
@@ -76,6 +77,7 @@ pub enum SchemaKind {
 
 #[derive(Clone, Copy, PartialEq, ValueEnum)]
 enum DataKind {
+    Auto,
     Avro,
     #[value(alias = "json")]
     JsonSchema,
@@ -116,7 +118,7 @@ impl SchemaFormats {
 
     /// Fails if `--registry` would have no effect.
     pub(crate) fn check_registry_is_used(&self) -> Result<()> {
-        if self.registry.is_some() && self.kinds().all(|(_, kind)| kind.schema_type().is_none()) {
+        if self.registry.is_some() && self.kinds().all(|(_, kind)| kind.number_type().is_some()) {
             return Err(usage_error("--registry requires --value-format or --key-format with a schema"));
         }
         Ok(())
@@ -132,6 +134,11 @@ impl SchemaFormats {
         }
     }
 
+    /// Returns the parts whose format is `auto`.
+    pub(crate) fn detected_parts(&self) -> Vec<RecordPart> {
+        self.kinds().filter(|(_, kind)| *kind == DataKind::Auto).map(|(part, _)| part).collect()
+    }
+
     pub(crate) fn numbers(&self) -> Numbers {
         Numbers(self.kinds().filter_map(|(part, kind)| Some((part, kind.number_type()?))).collect())
     }
@@ -141,7 +148,9 @@ impl SchemaFormats {
         // Only Avro and Protobuf have a readable form that differs from the standard one.
         let is_shown = |part| {
             let mut kinds = self.kinds().filter(|(other, _)| *other == part);
-            kinds.any(|(_, kind)| self.readable || !matches!(kind, DataKind::Avro | DataKind::Protobuf))
+            kinds.any(|(_, kind)| {
+                self.readable || !matches!(kind, DataKind::Auto | DataKind::Avro | DataKind::Protobuf)
+            })
         };
         [RecordPart::Key, RecordPart::Value].into_iter().filter(|part| !is_shown(*part)).collect()
     }
@@ -336,7 +345,7 @@ impl Encoder {
     }
 }
 
-fn take_schema_header<'a>(record: &mut RecordFields<'a>, part: RecordPart) -> Field<'a> {
+pub(crate) fn take_schema_header<'a>(record: &mut RecordFields<'a>, part: RecordPart) -> Field<'a> {
     record.headers.extract_if(.., |header| header.0 == part.schema_header().as_bytes()).last()?.1
 }
 

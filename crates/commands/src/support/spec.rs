@@ -9,7 +9,6 @@ use std::time::Duration;
 use klamm_admin::offsets::{self, ResetTarget};
 use klamm_admin::time;
 use klamm_client::{Admin, Error, Partitions, Position, TopicPartition};
-use klamm_util::ordered::CollectOrdered;
 
 pub use self::error::InvalidValue;
 
@@ -69,8 +68,7 @@ pub(crate) async fn new_offsets(
     target: &ResetTarget,
 ) -> Result<BTreeMap<TopicPartition, i64>, Error> {
     let bounds = offsets::fetch_bounds(admin, partitions).await?;
-    let plan = offsets::plan_reset(admin, &bounds, committed, target).await?;
-    Ok(plan.into_iter().map(|(partition, change)| (partition, change.new)).collect_ordered())
+    offsets::new_offsets(admin, &bounds, committed, target).await
 }
 
 /// A range of positions: `FROM`, `FROM..TO` or `..TO`.

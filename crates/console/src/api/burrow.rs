@@ -132,7 +132,7 @@ fn commit_windows(group: &Group) -> BTreeMap<&str, Vec<Value>> {
             .map(|_| Value::Null)
             .chain(pair.slots.iter().map(commit_json))
             .collect();
-        partitions.push(json!({"offsets": offsets, "owner": owner.host, "client_id": owner.client_id, "current-lag": pair.verdict.lag}));
+        partitions.push(json!({"offsets": offsets, "owner": owner.host, "client_id": owner.client_id, "current-lag": pair.verdict.lag.max(0)}));
     }
     topics
 }
@@ -149,8 +149,10 @@ pub(crate) struct GroupStatus<'a> {
     partition_count: usize,
     #[serde(rename = "maxlag")]
     most_lagging: Option<Value>,
+    /// Burrow's clients need a number that is not negative.
     #[serde(rename = "totallag")]
-    pub(crate) total_lag: i64,
+    least_lag: i64,
+    pub(crate) lag: Option<i64>,
     pub(crate) lag_seconds: Option<f64>,
     pub(crate) reason: String,
 }
@@ -173,7 +175,8 @@ pub(crate) fn status<'a>(
         partitions: shown.map(partition).collect(),
         partition_count: pairs().count(),
         most_lagging: pairs().max_by_key(|(_, pair)| pair.verdict.lag).map(partition),
-        total_lag: group.map_or(0, Group::lag),
+        least_lag: group.map_or(0, Group::least_lag),
+        lag: group.and_then(Group::lag),
         lag_seconds: seconds(group.and_then(Group::age_ms)),
         reason: group.map_or("the group does not exist".to_owned(), Group::describe),
     }
@@ -190,9 +193,10 @@ fn partition(((topic, index), pair): (&(Arc<str>, i32), &GroupPartition)) -> Val
         "status": pair.status(),
         "start": pair.slots.front().map(commit_json),
         "end": commit_json(&pair.last()),
-        "current_lag": verdict.lag,
+        "current_lag": verdict.lag.max(0),
+        "lag": pair.lag(),
         "complete": pair.slots.len() as f64 / WINDOW_LEN as f64,
-        "lag_seconds": seconds(verdict.age_ms),
+        "lag_seconds": seconds(pair.age_ms()),
         "estimated": verdict.is_estimated,
         "reason": pair.describe(),
         "expired": verdict.expired,

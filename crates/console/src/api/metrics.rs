@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use axum::body::Body;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
+use klamm_admin::progress::total_lag;
 use klamm_util::prometheus::{Label, write_family, write_sample};
 use klamm_util::sort::SharedSort;
 use tokio::sync::mpsc;
@@ -37,33 +38,35 @@ const BURROW: &str = "consumer_group";
 #[derive(Clone, Copy)]
 enum Scope {
     Pairs(&'static str, fn(&GroupPartition) -> Option<i64>),
-    TopicSums(&'static str, fn(&GroupPartition) -> i64),
+    TopicSums(&'static str, fn(&GroupPartition) -> Option<i64>),
     Groups(&'static str, fn(&Group) -> Option<i64>),
     Partitions(fn(Placement, &EndOffsets) -> Option<i64>),
     Cluster(fn(&ClusterLag, &mut Writer)),
 }
 
 const FAMILIES: &[(&str, Scope)] = &[
-    ("kafka_consumergroup_group_offset", Pairs(LAG_EXPORTER, |pair| Some(pair.last().offset))),
-    ("kafka_consumergroup_group_lag", Pairs(LAG_EXPORTER, |pair| Some(pair.verdict.lag))),
-    ("kafka_consumergroup_group_lag_seconds", Pairs(LAG_EXPORTER, |pair| pair.verdict.age_ms)),
+    ("kafka_consumergroup_group_offset", Pairs(LAG_EXPORTER, GroupPartition::offset)),
+    ("kafka_consumergroup_group_lag", Pairs(LAG_EXPORTER, GroupPartition::lag)),
+    ("kafka_consumergroup_group_lag_seconds", Pairs(LAG_EXPORTER, GroupPartition::age_ms)),
     (
         "kafka_consumergroup_group_max_lag",
-        Groups(LAG_EXPORTER, |group| group.pairs.values().map(|pair| pair.verdict.lag).max()),
+        Groups(LAG_EXPORTER, |group| {
+            group.lag().and(group.pairs.values().map(|pair| pair.verdict.lag).max())
+        }),
     ),
     ("kafka_consumergroup_group_max_lag_seconds", Groups(LAG_EXPORTER, Group::age_ms)),
-    ("kafka_consumergroup_group_sum_lag", Groups(LAG_EXPORTER, |group| group.worst().map(|_| group.lag()))),
-    ("kafka_consumergroup_group_topic_sum_lag", TopicSums(LAG_EXPORTER, |pair| pair.verdict.lag)),
+    ("kafka_consumergroup_group_sum_lag", Groups(LAG_EXPORTER, Group::lag)),
+    ("kafka_consumergroup_group_topic_sum_lag", TopicSums(LAG_EXPORTER, GroupPartition::lag)),
     ("kafka_partition_latest_offset", Partitions(|_, ends| ends.end())),
     ("kafka_partition_earliest_offset", Partitions(|_, ends| ends.start)),
     ("kafka_consumergroup_poll_time_ms", Cluster(|lag, out| out.sample(&[], lag.round_ms))),
-    ("kafka_consumergroup_current_offset", Pairs(EXPORTER, |pair| Some(pair.last().offset))),
-    ("kafka_consumergroup_current_offset_sum", TopicSums(EXPORTER, |pair| pair.last().offset)),
-    ("kafka_consumergroup_lag", Pairs(EXPORTER, |pair| Some(pair.verdict.lag))),
+    ("kafka_consumergroup_current_offset", Pairs(EXPORTER, GroupPartition::offset)),
+    ("kafka_consumergroup_current_offset_sum", TopicSums(EXPORTER, GroupPartition::offset)),
+    ("kafka_consumergroup_lag", Pairs(EXPORTER, GroupPartition::lag)),
     // Grafana's fork of kafka_exporter has these two.
-    ("kafka_consumergroup_uncommitted_offsets", Pairs(EXPORTER, |pair| Some(pair.verdict.lag))),
-    ("kafka_consumer_lag_millis", Pairs(EXPORTER, |pair| pair.verdict.age_ms)),
-    ("kafka_consumergroup_lag_sum", TopicSums(EXPORTER, |pair| pair.verdict.lag)),
+    ("kafka_consumergroup_uncommitted_offsets", Pairs(EXPORTER, GroupPartition::lag)),
+    ("kafka_consumer_lag_millis", Pairs(EXPORTER, GroupPartition::age_ms)),
+    ("kafka_consumergroup_lag_sum", TopicSums(EXPORTER, GroupPartition::lag)),
     ("kafka_consumergroup_members", Groups(EXPORTER, |group| Some(group.member_count as i64))),
     ("kafka_brokers", Cluster(|lag, out| out.sample(&[], Some(lag.brokers.len() as i64)))),
     (
@@ -99,10 +102,10 @@ const FAMILIES: &[(&str, Scope)] = &[
         Partitions(|partition, _| Some((partition.in_sync_count < partition.replica_count).into())),
     ),
     ("burrow_kafka_consumer_status", Groups(BURROW, |group| Some(group.status() as i64))),
-    ("burrow_kafka_consumer_lag_total", Groups(BURROW, |group| group.worst().map(|_| group.lag()))),
+    ("burrow_kafka_consumer_lag_total", Groups(BURROW, |group| Some(group.lag()?.max(0)))),
     ("burrow_kafka_topic_partition_status", Pairs(BURROW, |pair| Some(pair.status() as i64))),
-    ("burrow_kafka_consumer_partition_lag", Pairs(BURROW, |pair| Some(pair.verdict.lag))),
-    ("burrow_kafka_consumer_current_offset", Pairs(BURROW, |pair| Some(pair.last().offset))),
+    ("burrow_kafka_consumer_partition_lag", Pairs(BURROW, |pair| Some(pair.lag()?.max(0)))),
+    ("burrow_kafka_consumer_current_offset", Pairs(BURROW, GroupPartition::offset)),
     ("burrow_kafka_topic_partition_offset", Partitions(|_, ends| ends.end())),
     ("klamm_lag_trouble", Cluster(write_unhealthy_groups)),
     (
@@ -219,7 +222,7 @@ impl Writer {
                 let is_omitted = matches!(scope, Pairs(..)) && pair_count(&groups) > PAIRS_MAX;
                 groups.retain(|(_, group)| !is_omitted && lag.timing.is_recent(group.seen_at, lag.time));
                 for (name, group) in groups {
-                    self.write_group(scope, lag, &display::label(name), group);
+                    self.write_group(scope, &display::label(name), group);
                     self.send_if_full().await?;
                 }
             }
@@ -227,25 +230,23 @@ impl Writer {
         Some(())
     }
 
-    fn write_group(&mut self, scope: Scope, lag: &ClusterLag, name: &str, group: &Group) {
-        let pairs = group.pairs.iter().filter(|(_, pair)| lag.timing.is_recent(pair.verdict.time, lag.time));
+    fn write_group(&mut self, scope: Scope, name: &str, group: &Group) {
         match scope {
             Groups(label, value) if self.name.contains("max_lag") => {
                 self.sample(&[(label, &name), ("is_simple_consumer", &group.is_simple)], value(group))
             }
             Groups(label, value) => self.sample(&[(label, &name)], value(group)),
             TopicSums(label, value) => {
-                let mut sums = BTreeMap::<_, i64>::new();
-                for ((topic, _), pair) in pairs {
-                    let sum = sums.entry(topic).or_default();
-                    *sum = sum.saturating_add(value(pair));
+                let mut parts = BTreeMap::<_, Vec<_>>::new();
+                for ((topic, _), pair) in &group.pairs {
+                    parts.entry(topic).or_default().push(value(pair).filter(|_| !pair.is_stale));
                 }
-                for (topic, sum) in sums {
-                    self.sample(&[(label, &name), ("topic", topic)], Some(sum));
+                for (topic, parts) in parts {
+                    self.sample(&[(label, &name), ("topic", topic)], total_lag(&parts));
                 }
             }
             Pairs(label, value) => {
-                for ((topic, index), pair) in pairs {
+                for ((topic, index), pair) in group.pairs.iter().filter(|(_, pair)| !pair.is_stale) {
                     let [host, member, client] = pair
                         .owner
                         .as_ref()

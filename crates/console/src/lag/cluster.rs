@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use klamm_admin::progress::total_lag;
 use klamm_client::TopicPartition;
 use klamm_client::admin::ListedOffset;
 use klamm_util::ordered::CollectOrdered;
@@ -25,6 +26,8 @@ const PROBES_MAX: usize = 100;
 const SHARE_STATE_LOST: &str = "the queue's delivery state is missing or unreadable";
 /// A group without members is hidden once it has not committed for this long.
 const INACTIVE_GROUP_MS: i64 = 7 * 86_400_000;
+/// Kafka's console consumer invents a group with this prefix, and never commits in it.
+const CONSOLE_CONSUMER_PREFIX: &str = "console-consumer-";
 
 /// Everything that the monitor knows about one cluster. Fields without `#[serde(skip)]` survive a restart.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -93,6 +96,9 @@ pub(crate) struct Group {
     /// Whether records have been seen waiting for a retry. The position moves back when such a wait ends.
     #[serde(skip)]
     pub(crate) has_retries: bool,
+    /// Whether the group is a queue that has not started in one of its partitions.
+    #[serde(skip)]
+    pub(crate) has_unstarted_partition: bool,
     /// The history is saved separately.
     #[serde(skip)]
     pub(crate) history: Arc<History>,
@@ -120,12 +126,11 @@ pub(crate) struct ClosedIncident {
 
 impl Group {
     /// Returns the partition with the worst status. Ties go to the partition whose records have waited
-    /// longest.
+    /// longest, and then to one whose lag is unknown.
     pub(crate) fn worst(&self) -> Option<(&(Arc<str>, i32), &GroupPartition)> {
-        self.pairs
-            .iter()
-            .map(|(key, pair)| (key, &**pair))
-            .max_by_key(|(_, pair)| (pair.status(), pair.verdict.age_ms, pair.verdict.lag))
+        self.pairs.iter().map(|(key, pair)| (key, &**pair)).max_by_key(|(_, pair)| {
+            (pair.status(), pair.verdict.age_ms.unwrap_or(0), pair.lag().is_none(), pair.verdict.lag)
+        })
     }
 
     /// Records whether a share group's delivery state was found in this round.
@@ -155,19 +160,28 @@ impl Group {
                 "{SHARE_STATE_LOST}; if __share_group_state has lost it, stop the members and reset the group's offsets"
             ),
             None => "no committed offsets".to_owned(),
-            Some((_, pair)) if pair.verdict.reason == super::pair::Reason::CaughtUp => pair.describe(),
+            Some((_, pair)) if pair.status() == Status::Ok && pair.lag() == Some(0) => match self.lag() {
+                Some(_) => pair.describe(),
+                None => "the queue has not started in every partition, so the lag is unknown".to_owned(),
+            },
             Some(((topic, partition), pair)) => format!("{topic}-{partition}: {}", pair.describe()),
         }
     }
 
-    pub(crate) fn lag(&self) -> i64 {
-        self.pairs.values().fold(0, |sum, pair| sum.saturating_add(pair.verdict.lag))
+    pub(crate) fn lag(&self) -> Option<i64> {
+        let is_whole = !self.has_unstarted_partition && self.stateless_since.is_none();
+        total_lag(&Vec::from_iter(self.pairs.values().map(|pair| pair.lag()))).filter(|_| is_whole)
+    }
+
+    /// Returns the number of records that are known to be waiting.
+    pub(crate) fn least_lag(&self) -> i64 {
+        self.pairs.values().fold(0, |sum, pair| sum.saturating_add(pair.verdict.lag.max(0)))
     }
 
     /// Returns the age of the oldest unread record. It is unknown if the age is unknown for any partition,
     /// because that partition may hold the oldest record.
     pub(crate) fn age_ms(&self) -> Option<i64> {
-        self.pairs.values().try_fold(None, |oldest, pair| Some(oldest.max(Some(pair.verdict.age_ms?))))?
+        self.pairs.values().try_fold(None, |oldest, pair| Some(oldest.max(Some(pair.age_ms()?))))?
     }
 
     pub(crate) fn completeness(&self) -> f64 {
@@ -207,6 +221,7 @@ impl Group {
             }
             pair.owner = None;
         }
+        self.pairs.retain(|_, pair| !(pair.is_uncommitted && pair.is_unsubscribed));
 
         for (owner, partitions) in owners {
             let owner = Arc::new(owner);
@@ -330,6 +345,7 @@ impl ClusterLag {
         let end = find_end_offsets(&self.topics, &key)?.end();
         let group = self.groups.get_mut(group)?;
         let pair = group.pairs.entry(key).or_default();
+        pair.forget_assumption();
         if group.has_retries {
             pair.allow_retries(now, offset);
         }
@@ -337,6 +353,28 @@ impl ClusterLag {
             pair.commit(now, offset, end);
         }
         Some(pair)
+    }
+
+    /// Records that a consumer is assigned a partition. Without a commit, it must at least read what is written from now on.
+    pub(crate) fn handle_assignment(&mut self, now: i64, name: &str, partition: &TopicPartition) {
+        let is_new = self.groups.get(name).is_some_and(|group| {
+            group.seen_at == now && !group.pairs.contains_key(&(partition.topic.clone(), partition.partition))
+        });
+        if is_new
+            && !name.starts_with(CONSOLE_CONSUMER_PREFIX)
+            && let Some(end) = self.end_offsets(partition).and_then(EndOffsets::end)
+            && let Some(pair) = self.handle_offset(now, name, partition, end, false)
+        {
+            pair.is_uncommitted = true;
+        }
+    }
+
+    /// Ends a round, even one that has failed.
+    pub(crate) fn set_time(&mut self, now: i64) {
+        self.time = now;
+        for pair in self.groups.values_mut().flat_map(|group| group.pairs.values_mut()) {
+            pair.is_stale = !self.timing.is_recent(pair.verdict.time, now);
+        }
     }
 
     fn observed_pairs(
@@ -386,12 +424,13 @@ impl ClusterLag {
             }
             pair.evaluate(now, ends, timing, sees_all_commits);
         }
-        for group in self.groups.values_mut().filter(|group| group.seen_at == now && !group.pairs.is_empty())
-        {
-            let lag = group.lag();
-            let age_ms = group.age_ms();
-            Arc::make_mut(&mut group.history).record(now, lag, age_ms);
+        self.set_time(now);
+
+        for group in self.groups.values_mut().filter(|group| group.seen_at == now) {
+            if let Some(lag @ 0..) = group.lag() {
+                let age_ms = group.age_ms();
+                Arc::make_mut(&mut group.history).record(now, lag, age_ms);
+            }
         }
-        self.time = now;
     }
 }

@@ -42,6 +42,10 @@ impl EndOffsets {
         self.steps.last().map(|step| step.end)
     }
 
+    pub(crate) fn bounds(&self) -> Option<std::ops::Range<i64>> {
+        self.end().map(|end| self.start.unwrap_or(0).min(end)..end)
+    }
+
     /// Records an observed end offset.
     ///
     /// An observation from an older leader epoch is ignored. So is a lower offset in the same epoch, because

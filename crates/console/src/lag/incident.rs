@@ -120,7 +120,7 @@ impl Incident {
 
 /// Returns whether another node, which has observed other commits, might find the group unhealthy.
 fn may_be_late(group: &Group, timing: Timing) -> bool {
-    group.lag() > 0 && group.age_ms().is_none_or(|age_ms| age_ms >= timing.grace_ms)
+    group.least_lag() > 0 && group.age_ms().is_none_or(|age_ms| age_ms >= timing.grace_ms)
 }
 
 /// Derives an incident ID from the group's committed offset, so that all nodes compute the same ID for a

@@ -5,8 +5,11 @@
 //! usually wait for this group and partition.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::ops::Range;
 use std::sync::Arc;
 
+use klamm_admin::groups::describe_beyond_end;
+use klamm_admin::progress::Progress;
 use serde::{Deserialize, Serialize};
 
 use super::end_offsets::EndOffsets;
@@ -96,6 +99,7 @@ pub(crate) enum Reason {
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Evaluation {
     pub(crate) reason: Reason,
+    /// Only a lower bound if [`GroupPartition::lag`] is unknown.
     pub(crate) lag: i64,
     /// The age of the first unread record.
     pub(crate) age_ms: Option<i64>,
@@ -108,7 +112,7 @@ pub(crate) struct Evaluation {
 /// The lag state of one group in one partition.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct GroupPartition {
-    /// The recent commits, oldest first. Never empty.
+    /// The recent commits, oldest first. Never empty. For a queue, they are the end offset minus the records that are due.
     pub(crate) slots: VecDeque<CommitSample>,
     /// The result of the last evaluation.
     pub(crate) verdict: Evaluation,
@@ -120,6 +124,20 @@ pub(crate) struct GroupPartition {
     /// Whether the group has members but none of them subscribes to the topic any more.
     #[serde(skip)]
     pub(crate) is_unsubscribed: bool,
+    /// The progress of a queue.
+    #[serde(skip)]
+    pub(crate) queue: Option<Box<Progress>>,
+    /// Whether the partition is assigned, but has no commit. The end offset at which that was first seen stands in for one.
+    #[serde(skip)]
+    pub(crate) is_uncommitted: bool,
+    /// Whether the last evaluation is too old to be reported.
+    #[serde(skip)]
+    pub(crate) is_stale: bool,
+    #[serde(skip)]
+    has_unknown_backlog: bool,
+    /// The part of the lag that waits for a retry.
+    #[serde(skip)]
+    retry_count: i64,
     probe: Probe,
     /// The earliest time at which a record is known to have been waiting at this offset.
     waiting_since: Option<i64>,
@@ -171,6 +189,32 @@ impl GroupPartition {
         self.verdict.reason.status()
     }
 
+    /// Returns the progress that the group has reported.
+    pub(crate) fn progress(&self) -> Option<Progress> {
+        let committed = || self.offset().map(Progress::committed);
+        self.queue.as_deref().cloned().or_else(committed)
+    }
+
+    pub(crate) fn offset(&self) -> Option<i64> {
+        (!self.is_uncommitted).then(|| self.last().offset)
+    }
+
+    pub(crate) fn lag(&self) -> Option<i64> {
+        let is_unknown = self.is_stale || self.has_unknown_backlog || self.verdict.reason == Reason::Unknown;
+        (!is_unknown).then_some(self.verdict.lag)
+    }
+
+    pub(crate) fn age_ms(&self) -> Option<i64> {
+        self.lag().filter(|lag| *lag >= 0).and(self.verdict.age_ms)
+    }
+
+    /// Prepares for a real commit, which may be lower than the end offset that has stood in for it.
+    pub(crate) fn forget_assumption(&mut self) {
+        if self.is_uncommitted {
+            *self = Self { owner: self.owner.take(), last_owner: self.last_owner.take(), ..Self::default() };
+        }
+    }
+
     pub(crate) fn commit(&mut self, now: i64, offset: i64, end: Option<i64>) {
         if self.slots.back().is_none_or(|last| last.offset != offset) {
             let wait_ms = self.waiting_since.take().map_or(0, |since| now - since);
@@ -215,7 +259,9 @@ impl GroupPartition {
 
     pub(crate) fn first_unread(&self, ends: &EndOffsets) -> i64 {
         let passed = if let Probe::NothingBefore(offset) = self.probe { offset } else { 0 };
-        self.last().offset.max(passed).max(ends.start.unwrap_or(0))
+        let oldest =
+            self.queue.as_ref().zip(ends.bounds()).map_or(i64::MAX, |(queue, log)| queue.oldest_due(&log));
+        self.last().offset.min(oldest).max(passed).max(ends.start.unwrap_or(0))
     }
 
     /// Returns the priority of fetching the first unread record, or `None` if no probe is needed. A pair
@@ -248,7 +294,7 @@ impl GroupPartition {
     /// not change the offset.
     pub(crate) fn evaluate(&mut self, now: i64, ends: &EndOffsets, timing: Timing, sees_all_commits: bool) {
         let offset = self.last().offset;
-        let Some(end) = ends.end() else { return };
+        let Some(log) = ends.bounds() else { return };
 
         // Restart the clock after a gap in monitoring. Do the same while the only unread offset may be a
         // transaction marker, because a record after it has only just started to wait.
@@ -261,9 +307,6 @@ impl GroupPartition {
             self.unowned_at = now;
         }
 
-        let passed = if let Probe::NothingBefore(passed) = self.probe { passed } else { offset };
-        let expired = ends.start.map_or(0, |start| start.min(end) - passed).max(0);
-
         let append_time = ends.append_time(self.first_unread(ends));
         let (since, is_estimated) = match (append_time, self.probe) {
             (None, _) => (Some(now), false),
@@ -275,7 +318,7 @@ impl GroupPartition {
         self.waiting_since =
             certain_since.map(|certain_since| self.waiting_since.unwrap_or(certain_since).min(certain_since));
 
-        let lag = if append_time.is_some() { end - offset } else { 0 };
+        let (lag, expired) = self.count(&log, append_time.is_some());
         self.verdict = Evaluation {
             lag,
             age_ms: since.map(|since| (now - since).max(0)),
@@ -288,15 +331,29 @@ impl GroupPartition {
             Reason::Silent(_) if self.is_unsubscribed => Reason::Reading,
             reason if reason.status() == Status::Ok && expired > 0 => Reason::Expired,
             // A commit can be newer than the end offset of the same round.
-            _ if offset > end && ends.seen_at > self.moved_at => Reason::BeyondEnd,
+            _ if offset > log.end && ends.seen_at > self.moved_at => {
+                self.verdict.lag = Progress::committed(offset).lag(&log);
+                Reason::BeyondEnd
+            }
             reason => reason,
         };
 
-        if lag == 0
+        if lag == self.retry_count
             && let Some(last) = self.slots.back_mut()
         {
             last.lag = 0;
         }
+    }
+
+    /// Returns the lag, and the number of records that were deleted unread.
+    fn count(&mut self, log: &Range<i64>, has_due_records: bool) -> (i64, i64) {
+        let passed = if let Probe::NothingBefore(passed) = self.probe { passed } else { 0 };
+        let committed = Progress::committed(self.last().offset.max(passed));
+        let progress = self.queue.as_deref().unwrap_or(&committed);
+
+        self.retry_count = progress.waiting(log);
+        self.has_unknown_backlog = self.is_uncommitted && klamm_admin::progress::lag(None, log).is_none();
+        (if has_due_records { progress.lag(log) } else { self.retry_count }, progress.deleted(log))
     }
 
     /// Returns the reason from the first rule that matches.
@@ -323,7 +380,10 @@ impl GroupPartition {
             (Some(Probe::OpenTransaction), _) => Reason::Blocked,
             _ if self.probe == Probe::Refused && self.verdict.lag == 1 => Reason::MaybeMarker,
             (Some(Probe::NotYet | Probe::NothingBefore(_)), _) => Reason::Reading,
-            (Some(_), _) if is_late(last.time) && (sees_all_commits || self.owner.is_none()) => {
+            (Some(_), _)
+                if is_late(last.time)
+                    && (sees_all_commits || self.is_uncommitted || self.owner.is_none()) =>
+            {
                 Reason::Silent(now - since.max(last.time))
             }
             (_, Some(highest)) => Reason::Rewound(highest),
@@ -342,11 +402,17 @@ impl GroupPartition {
         let age = age_ms.map_or(String::new(), |ms| {
             format!(", the oldest for {}{}", if is_estimated { "about " } else { "" }, format_duration(ms))
         });
-        let waiting = format!(
-            "{} {}{age}",
+        let records = format!(
+            "{}{} {}",
+            if self.has_unknown_backlog { "at least " } else { "" },
             format_number(lag),
             if lag == 1 { "record is waiting" } else { "records are waiting" }
         );
+        let waiting = match self.retry_count {
+            0 => records + &age,
+            count if count == lag => records + " for a retry",
+            count => format!("{records}{age}, {} of them for a retry", format_number(count)),
+        };
         let assignment =
             self.owner.as_ref().map_or("the partition is not assigned to any member".to_owned(), |owner| {
                 format!(
@@ -358,9 +424,13 @@ impl GroupPartition {
 
         let description = match reason {
             Reason::Unknown => "the partition's end offset is unknown".to_owned(),
-            Reason::BeyondEnd => format!(
-                "the committed offset {offset} is beyond the end offset, so the group can skip new records; reset its offsets"
-            ),
+            _ if self.is_stale && self.status() == Status::Ok => {
+                "the partition cannot be observed, so the lag is unknown".to_owned()
+            }
+            Reason::BeyondEnd => describe_beyond_end(offset, offset + lag),
+            Reason::CaughtUp if self.has_unknown_backlog => {
+                "no offset has been committed yet, so the lag is unknown".to_owned()
+            }
             Reason::CaughtUp | Reason::Expired if lag == 0 => "no records left to read".to_owned(),
             Reason::Reading if self.is_unsubscribed => {
                 format!("no member subscribes to the topic; {waiting}")
@@ -376,7 +446,8 @@ impl GroupPartition {
             }
             Reason::Still(ms) => {
                 format!(
-                    "the offset has been stuck at {offset} for {} while {waiting}; {assignment}",
+                    "the offset has been stuck at {} for {} while {waiting}; {assignment}",
+                    self.queue.as_ref().map_or(offset, |queue| queue.offset),
                     format_duration(ms)
                 )
             }

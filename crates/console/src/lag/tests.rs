@@ -21,6 +21,7 @@ struct Simulation {
     offset: i64,
     topic_id: u8,
     has_member: bool,
+    has_committed: bool,
     subscribed: &'static str,
     is_stable: bool,
     may_read: bool,
@@ -43,6 +44,7 @@ impl Simulation {
             offset: 0,
             topic_id: 0,
             has_member: true,
+            has_committed: true,
             subscribed: "t",
             is_stable: true,
             may_read: true,
@@ -75,7 +77,11 @@ impl Simulation {
         self.lag.end_offsets_mut(&at).unwrap().observe(now, end, Some(0));
         self.lag.end_offsets_mut(&at).unwrap().start = Some(self.start);
         self.lag.groups.entry("g".to_owned()).or_default().seen_at = now;
-        self.lag.handle_offset(now, "g", &at, self.offset, read.is_some() && self.may_read);
+        if self.has_committed {
+            self.lag.handle_offset(now, "g", &at, self.offset, read.is_some() && self.may_read);
+        } else {
+            self.lag.handle_assignment(now, "g", &at);
+        }
 
         let owner = Owner { client_id: "app".to_owned(), host: "/10.0.0.7".to_owned(), ..Owner::default() };
         self.lag.groups.get_mut("g").unwrap().handle_members(
@@ -212,7 +218,7 @@ fn transaction_markers_and_a_compacted_tail_do_not_count_as_lag() {
         sim.round(5, ALL);
         sim.log.extend(vec![None; gap]);
         assert_eq!(sim.play(&[(50, 0, None)]), ["Ok 50", "Ok 9, Stop 41"]);
-        assert_eq!(sim.lag.groups["g"].lag(), i64::from(!may_read));
+        assert_eq!(sim.lag.groups["g"].lag(), Some(i64::from(!may_read)));
         assert_eq!(
             sim.play(&[(2, 1, None), (1, 0, ALL)])[0],
             "Ok 3",
@@ -266,7 +272,7 @@ fn outages_and_recreated_topics_are_ok_but_a_lasting_offset_beyond_the_end_is_no
     sim.log = vec![];
     assert_eq!(sim.play(&[(3, 9, Some(8))])[0], "Ok 3");
     sim.offset = 999;
-    assert_eq!((sim.round(0, None), sim.lag.groups["g"].lag()), (Status::Ok, 0));
+    assert_eq!((sim.round(0, None), sim.lag.groups["g"].lag()), (Status::Ok, Some(0)));
     assert_eq!(sim.round(0, None), Status::Warn);
     assert!(sim.describe().starts_with("t-0: the committed offset 999 is beyond the end offset"));
 }
@@ -414,4 +420,23 @@ proptest! {
             prop_assert!(is_intended && (may_be_early(stuck_ms) || ours > Status::Err), "ours is {ours:?}, Burrow's is {burrows:?}, stuck for {stuck_ms} ms of {bound} ms");
         }
     }
+}
+
+#[test]
+fn a_consumer_that_is_stuck_before_its_first_commit_is_reported() {
+    let mut sim = Simulation::new();
+    sim.lag.groups.clear();
+    sim.has_committed = false;
+    let lag = |sim: &Simulation| sim.lag.groups["g"].lag();
+
+    assert_eq!((sim.round(0, None), lag(&sim)), (Status::Ok, Some(0)), "the log is empty");
+    assert_eq!((sim.round(5, None), lag(&sim)), (Status::Ok, None));
+    assert_eq!((0..10).map(|_| sim.round(1, None)).last(), Some(Status::Stop));
+    assert!(sim.lag.groups["g"].describe().contains("while at least 15 records are waiting"));
+
+    // The first commit may be below the end offset that has stood in for it.
+    sim.lag.groups.clear();
+    assert_eq!((0..20).map(|_| sim.round(0, None)).max(), Some(Status::Ok));
+    sim.has_committed = true;
+    assert_eq!((sim.round(0, Some(3)), lag(&sim)), (Status::Ok, Some(12)));
 }

@@ -6,22 +6,23 @@
 //! **Invariant:** readers see only whole rounds, so a commit is never shown with the lag of the previous one.
 
 mod commit_log;
+mod groups;
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-use klamm_client::admin::{
-    AdminResults, GroupDescription, GroupListing, ListedOffset, ShareOffset, TopicDescription,
-};
+use klamm_admin::groups::{fetch_progress, is_share};
+use klamm_client::admin::{AdminResults, ListedOffset, TopicDescription};
 use klamm_client::runtime::Runtime;
-use klamm_client::{Admin, Bootstrap, Consumer, Error, ErrorCode, Offsets, Position, TopicPartition};
+use klamm_client::{Admin, Bootstrap, Consumer, Error, ErrorCode, Position, TopicPartition};
 use klamm_util::ordered::CollectOrdered;
 use klamm_util::sync::Poison as _;
 
+use self::commit_log::CommitLog;
 pub(crate) use self::commit_log::OFFSETS_TOPIC;
-use self::commit_log::{CommitLog, Commits};
+use self::groups::FetchedGroups;
 use crate::display::label;
 use crate::display::pluralize;
 use crate::lag::cluster::{ClusterLag, Placement};
@@ -73,17 +74,6 @@ pub(crate) struct Monitor {
     /// The state and the number of pairs that each group had when it was last described.
     described: BTreeMap<String, (String, usize)>,
     missing: BTreeMap<&'static str, String>,
-}
-
-/// The group data that one round has fetched.
-struct FetchedGroups {
-    listed: BTreeMap<String, GroupListing>,
-    /// Whether every broker that coordinates a group has responded.
-    is_list_complete: bool,
-    offsets: BTreeMap<String, Offsets>,
-    /// The start offsets of share groups.
-    share_offsets: BTreeMap<String, BTreeMap<TopicPartition, ShareOffset>>,
-    commits: Option<Commits>,
 }
 
 impl Monitor {
@@ -147,7 +137,7 @@ impl Monitor {
             }
             lag.round_ms = Some(now - started_at);
             if is_down {
-                lag.time = now;
+                lag.set_time(now);
             }
         });
     }
@@ -241,7 +231,7 @@ impl Monitor {
             .collect_ordered();
         lag.handle_topics(topics.into_values().map(topic_placements));
         groups.check_share_state(&mut lag, now);
-        groups.derive_share_offsets(&mut lag, &ends);
+        groups.derive_share_offsets(&mut lag, &starts, &ends);
 
         let previous_round = lag.rounds.record(now);
         for (partition, listed) in ends {
@@ -259,7 +249,7 @@ impl Monitor {
 
         groups.apply(&mut lag, now, ahead_ms);
 
-        self.fetch_members(admin, &mut lag, states, is_full).await;
+        self.fetch_members(admin, &mut lag, states, is_full, now).await;
         let probes = self.probe(&log.admin(), lag.select_probes(now), ahead_ms).await;
         lag.evaluate(now, &probes, sees_all_commits);
         self.lag.publish(lag);
@@ -316,7 +306,7 @@ impl Monitor {
         let is_moving = |name: &String| {
             lag.groups.get(name).is_some_and(|group| {
                 group.seen_at == lag.time
-                    && group.pairs.values().all(|pair| pair.verdict.lag == 0 || pair.last().time == lag.time)
+                    && group.pairs.values().all(|pair| pair.verdict.lag <= 0 || pair.last().time == lag.time)
             })
         };
         let (share_groups, mut names): (Vec<_>, Vec<_>) =
@@ -327,9 +317,10 @@ impl Monitor {
         for chunk in names.chunks(GROUPS_PER_REQUEST) {
             offsets.extend(self.ok_or_record_each("offsets", admin.group_offsets(chunk).await));
         }
-        let mut share_offsets = BTreeMap::new();
+        let mut queues = BTreeMap::new();
         for chunk in share_groups.chunks(GROUPS_PER_REQUEST) {
-            share_offsets.extend(self.ok_or_record_each("offsets", admin.share_group_offsets(chunk).await));
+            let names = chunk.iter().copied().cloned().collect();
+            queues.extend(self.ok_or_record_each("offsets", fetch_progress(admin, names, true).await));
         }
 
         let commits = match topic {
@@ -345,7 +336,7 @@ impl Monitor {
             is_list_complete: has_all_leaders && !self.missing.contains_key("groups"),
             listed,
             offsets,
-            share_offsets,
+            queues,
             commits,
         }
     }
@@ -356,6 +347,7 @@ impl Monitor {
         lag: &mut ClusterLag,
         states: BTreeMap<String, String>,
         is_full: bool,
+        now: i64,
     ) {
         let before = std::mem::take(&mut self.described);
         self.described = states
@@ -371,16 +363,21 @@ impl Monitor {
         let names: Vec<_> = self.described.iter().filter(is_due).map(|(name, _)| name.clone()).collect();
 
         for chunk in names.chunks(GROUPS_PER_REQUEST) {
-            for (name, GroupDescription { members, state, .. }) in
-                self.ok_or_record_each("members", admin.describe_groups(chunk).await)
-            {
-                let owners = members.into_iter().map(|member| {
+            for (name, described) in self.ok_or_record_each("members", admin.describe_groups(chunk).await) {
+                for member in described.members.iter().filter(|_| !is_share(&described)) {
+                    member
+                        .assignment
+                        .iter()
+                        .for_each(|partition| lag.handle_assignment(now, &name, partition));
+                }
+
+                let owners = described.members.into_iter().map(|member| {
                     let member_id = label(&member.member_id).into_owned();
                     let client_id = label(&member.client_id).into_owned();
                     (Owner { member_id, client_id, host: member.host }, member.assignment)
                 });
                 if let Some(group) = lag.groups.get_mut(&name) {
-                    group.handle_members(owners.collect(), state == "Stable");
+                    group.handle_members(owners.collect(), described.state == "Stable");
                 }
             }
         }
@@ -420,122 +417,6 @@ impl Monitor {
         };
         times.into_iter().flatten().map(probe).collect_ordered()
     }
-}
-
-impl FetchedGroups {
-    /// Detects share groups that have lost their delivery state.
-    ///
-    /// A share partition has no start offset until a member first fetches from it. If it has none although
-    /// the group has members, or although it had one before, its state is lost and no records are delivered.
-    fn check_share_state(&self, lag: &mut ClusterLag, now: i64) {
-        let timing = lag.timing;
-        for (name, listing) in self.listed.iter().filter(|(_, listing)| listing.group_type == "share") {
-            let group = lag.groups.entry(name.clone()).or_default();
-            let is_expected = |partition: &TopicPartition| {
-                listing.state != "Empty"
-                    || group.stateless_since.is_some()
-                    || group.pairs.contains_key(&(partition.topic.clone(), partition.partition))
-            };
-            let is_missing = self.share_offsets.get(name).is_none_or(|starts| {
-                starts
-                    .iter()
-                    .any(|(partition, offset)| offset.start_offset.is_none() && is_expected(partition))
-            });
-            group.handle_share_state(now, is_missing, timing);
-        }
-    }
-
-    /// Derives offsets for share groups, which do not commit any. `ends` holds this round's end offsets,
-    /// which are not in `lag` yet.
-    fn derive_share_offsets(
-        &mut self,
-        lag: &mut ClusterLag,
-        ends: &BTreeMap<TopicPartition, Option<ListedOffset>>,
-    ) {
-        for (name, share_offsets) in std::mem::take(&mut self.share_offsets) {
-            let offsets = share_offsets.into_iter().filter_map(
-                |(partition, ShareOffset { start_offset, lag: share_lag, waiting, .. })| {
-                    // No consumer could take a record that is waiting for a retry.
-                    let share_lag = share_lag.map(|count| (count - waiting).max(0));
-                    let group = lag.groups.entry(name.clone()).or_default();
-                    group.has_retries |= waiting > 0;
-                    let before = group
-                        .pairs
-                        .get(&(partition.topic.clone(), partition.partition))
-                        .map(|pair| pair.last().offset);
-                    let end = ends.get(&partition).and_then(|listed| Some(listed.as_ref()?.offset));
-                    let ends = [lag.end_offsets_mut(&partition).and_then(|ends| ends.end()), end];
-                    Some((partition, share_position(start_offset?, share_lag, ends, before).into()))
-                },
-            );
-            self.offsets.insert(name.clone(), offsets.collect_ordered());
-        }
-    }
-
-    fn apply(self, lag: &mut ClusterLag, now: i64, ahead_ms: i64) {
-        // A coordinator that has just moved may briefly omit a group.
-        let timing = lag.timing;
-        lag.groups.retain(|name, group| {
-            self.listed.contains_key(name)
-                || !self.is_list_complete
-                || now - group.seen_at <= 2 * timing.interval_ms
-        });
-
-        for (name, listing) in self.listed {
-            let offsets = self.offsets.get(&name);
-            let group = lag.groups.entry(name).or_default();
-            group.is_simple = listing.protocol_type.is_empty();
-            if offsets.is_some() || self.commits.is_some() && group.seen_at == lag.time {
-                group.seen_at = now;
-            }
-            group.pairs.retain(|(topic, partition), _| {
-                offsets.is_none_or(|offsets| {
-                    offsets.contains_key(&TopicPartition { topic: topic.clone(), partition: *partition })
-                })
-            });
-        }
-
-        // A pair accepts one offset per round. The log was read last, so apply its commits first to give them
-        // precedence.
-        let Commits { is_backfill, commits } = self.commits.unwrap_or_default();
-        if !is_backfill {
-            for (name, partition, commit) in &commits {
-                if let Some(offset) = commit.offset {
-                    lag.handle_offset(now, name, partition, offset, true);
-                }
-            }
-        }
-        for (name, offsets) in &self.offsets {
-            for (partition, committed) in offsets {
-                lag.handle_offset(now, name, partition, committed.offset, false);
-            }
-        }
-
-        for (name, topic_partition, commit) in commits {
-            let Some(group) = lag.groups.get_mut(&name) else { continue };
-            let key = (topic_partition.topic, topic_partition.partition);
-            match (commit.offset, group.pairs.get_mut(&key)) {
-                (None, _) if !is_backfill => {
-                    group.pairs.remove(&key);
-                }
-                (_, Some(pair)) if is_backfill => {
-                    let (length_ms, ended_at) = commit.pause;
-                    pair.record_pause(length_ms, now.min(ended_at.saturating_add(ahead_ms)).max(0));
-                }
-                _ => {}
-            }
-        }
-    }
-}
-
-/// Returns the equivalent of a committed offset for a share partition: the end offset minus `share_lag`.
-///
-/// The broker computed the lag at some time between the two observations in `ends`, so the result stays at
-/// `before` as far as they allow. The start offset alone is not enough, because Kafka's start offset trails
-/// by one write even when every record has been acknowledged.
-fn share_position(start: i64, share_lag: Option<i64>, ends: [Option<i64>; 2], before: Option<i64>) -> i64 {
-    let [lowest, highest] = ends.map(|end| Some(end? - share_lag?));
-    [lowest, before.min(highest)].into_iter().flatten().fold(start, i64::max)
 }
 
 fn topic_placements(topic: TopicDescription) -> (String, String, Vec<Placement>) {

@@ -230,9 +230,9 @@ fn a_share_group_without_members_is_evaluated_by_its_start_offset() {
 }
 
 #[test]
-fn a_record_that_waits_for_a_retry_is_not_lag_until_its_wait_ends() {
+fn a_record_that_waits_for_a_retry_is_lag_but_is_not_overdue_until_its_wait_ends() {
     with_monitor(async |fixture| {
-        let admin = fixture.cluster.admin();
+        let admin = fixture.cluster.admin().clone();
         let backoff = [("klamm.share.retry.backoff.ms".to_owned(), ConfigChange::Set("300000".to_owned()))];
         let changes = [(ConfigResource::new(ConfigKind::Group, "g"), backoff.into())];
         admin.alter_configs(changes.into()).await.unwrap().all().unwrap();
@@ -248,20 +248,20 @@ fn a_record_that_waits_for_a_retry_is_not_lag_until_its_wait_ends() {
         }
         consumer.close().await.unwrap();
 
-        for round in 0..32 {
+        assert_eq!(fixture.status_after(1).await, "Ok t-0: 1 record is waiting for a retry");
+        assert_eq!(fixture.monitor.lag.get().groups["g"].lag(), Some(1));
+        for round in 0..31 {
             let status = fixture.status_after(1).await;
             assert!(status.starts_with("Ok"), "round {round}: {status}");
         }
         assert!(fixture.status_after(12).await.starts_with("Stop "));
-    });
-}
 
-#[test]
-fn share_position_follows_the_lag_and_moves_back_only_on_a_reset() {
-    let position = |start, share_lag, ends: [i64; 2], before| {
-        super::share_position(start, Some(share_lag), ends.map(Some), Some(before))
-    };
-    assert_eq!([position(3, 0, [8, 8], 3), position(3, 1, [8, 9], 8), position(0, 9, [9, 9], 8)], [8, 8, 0]);
+        admin.delete_records([(TopicPartition::new("t", 0), 1)].into()).await.unwrap().all().unwrap();
+        assert_eq!(
+            fixture.status_after(6).await,
+            "Warn t-0: 1 deleted before being read; no records left to read"
+        );
+    });
 }
 
 #[test]

@@ -17,16 +17,19 @@ use super::model::{Block, Cell, Label, Page, Table, Tone};
 use crate::display::{format_bytes, format_duration, format_number, pluralize};
 
 /// The path and name of each section, and the key that opens it after `g`.
-const SECTIONS: [(&str, &str, &str); 8] = [
+const SECTIONS: [(&str, &str, &str); 9] = [
     ("", "Overview", "o"),
     ("topics", "Topics", "t"),
     ("groups", "Groups", "g"),
     ("brokers", "Brokers", "b"),
+    ("clients", "Clients", "l"),
     ("schemas", "Schemas", "s"),
     ("connectors", "Connectors", "c"),
     ("acls", "ACLs", "a"),
     ("users", "Users", "u"),
 ];
+
+const NOTABLE_AGE_MS: i64 = 5_000;
 
 /// The request context that is needed to render a page and its header.
 pub(crate) struct Frame<'a> {
@@ -58,6 +61,7 @@ pub(crate) fn render(page: &Page, frame: &Frame<'_>) -> String {
                 a.skip href="#main" { "Skip to content" }
                 (header(frame))
                 main #main tabindex="-1" data-live[page.is_live] {
+                    @if page.is_live || frame.cluster.is_some() { (age(page)) }
                     @if !page.breadcrumbs.is_empty() {
                         nav.trail aria-label="Breadcrumb" { @for step in &page.breadcrumbs { (step) " / " } }
                     }
@@ -74,6 +78,16 @@ pub(crate) fn render(page: &Page, frame: &Frame<'_>) -> String {
         }
     };
     document.into_string()
+}
+
+fn age(page: &Page) -> Markup {
+    let age_ms = jiff::Timestamp::now().as_millisecond() - page.time();
+    html! {
+        small.age {
+            "Data as of " (Cell::Time(page.time()))
+            @if age_ms >= NOTABLE_AGE_MS { " " b { "(" (Cell::Duration(age_ms)) " old)" } }
+        }
+    }
 }
 
 fn header(frame: &Frame<'_>) -> Markup {
@@ -125,10 +139,11 @@ fn block(block: &Block, index: usize, page: &Page, frame: &Frame<'_>) -> Markup 
         Block::Actions(links) => {
             html! { p.actions { @for (name, link) in links { a href=(link) { (name) } } } }
         }
-        Block::Follow { next, skipped } => html! {
+        Block::Follow { next, skipped, search } => html! {
             p.actions data-follow data-skipped=(skipped) {
                 a href=(next) { "Show newer messages" }
                 span { @if *skipped > 0 { (pluralize(*skipped, "older record")) " skipped" } }
+                @if let Some(search) = search { a href=(search) { "Search the skipped records" } }
             }
         },
         Block::Facts(facts) => {
@@ -141,7 +156,10 @@ fn block(block: &Block, index: usize, page: &Page, frame: &Frame<'_>) -> Markup 
             html! { p { button.danger form=(PREVIEW_ID) name="shown" value=(shown) { (visible(button)) } } }
         }
         // Browsers drop a line break at the start of `pre` or `textarea`, so add one.
-        Block::Listing(name, text) => html! { pre data-copy=(name) { "\n" (visible(text)) } },
+        // They also change the line breaks in an attribute, so the exact text is a JSON string.
+        Block::Listing { name, shown, exact } => html! {
+            pre data-name=(name) data-copy=[exact.as_deref().map(|text| serde_json::Value::from(text).to_string())] { "\n" (visible(shown)) }
+        },
         Block::Diff(old, new) => difference(&format!("{old}\n"), &format!("{new}\n")),
         Block::Chart(content) => chart::render(content),
     }

@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 use super::model::{Block, Cell, Label, Page};
 
 pub(crate) fn render(page: &Page) -> String {
-    let mut document = json!({"title": page.title, "links": {}});
+    let mut document = json!({"title": page.title, "as_of": page.time(), "links": {}});
     let mut notes = Vec::new();
     for block in &page.blocks {
         match block {
@@ -19,7 +19,7 @@ pub(crate) fn render(page: &Page) -> String {
                     document["links"][name.key()] = link.as_str().into();
                 }
             }
-            Block::Follow { next, skipped } => {
+            Block::Follow { next, skipped, .. } => {
                 document["links"]["next"] = next.as_str().into();
                 document["facts"]["skipped"] = json!(skipped);
             }
@@ -28,7 +28,7 @@ pub(crate) fn render(page: &Page) -> String {
                     document["facts"][name.key()] = value(cell);
                 }
             }
-            Block::Listing(name, text) => document[Label::new(name).key()] = json!(text),
+            Block::Listing { name, shown, .. } => document[Label::new(name).key()] = json!(shown),
             Block::Diff(old, new) => document["difference"] = json!({"old": old, "new": new}),
             Block::Chart(chart) => document[chart.title.key()] = json!(chart.points),
             Block::Table(table) => {

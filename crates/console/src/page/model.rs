@@ -14,6 +14,8 @@ pub(crate) struct Page {
     pub(crate) tabs: Vec<(&'static str, Link)>,
     /// Whether the browser refreshes the page periodically.
     pub(crate) is_live: bool,
+    /// When the page's oldest data was fetched, unless that was just now.
+    pub(crate) as_of: Option<i64>,
     /// An error message, and the parameter that caused it if there is one.
     pub(crate) problem: Option<(Option<&'static str>, String)>,
     pub(super) blocks: Vec<Block>,
@@ -25,10 +27,11 @@ pub(crate) enum Block {
     Note(Tone, Cell),
     /// Links that look like buttons.
     Actions(Vec<(Label, Link)>),
-    /// The link to the next page of a live view, and the number of offsets that this page has skipped.
+    /// The link to the next page of a live view, the number of offsets that this page has skipped, and a search for those.
     Follow {
         next: Link,
         skipped: i64,
+        search: Option<Link>,
     },
     Facts(Vec<(Label, Cell)>),
     Table(Table),
@@ -38,8 +41,13 @@ pub(crate) enum Block {
         button: String,
         shown: String,
     },
-    /// A name and preformatted text.
-    Listing(&'static str, String),
+    /// Preformatted text.
+    Listing {
+        name: &'static str,
+        shown: String,
+        /// What a button copies. The shown text may be indented or shortened.
+        exact: Option<String>,
+    },
     /// A diff between an old and a new text.
     Diff(String, String),
     Chart(Chart),
@@ -119,6 +127,11 @@ macro_rules! labels {
 pub(crate) use labels;
 
 impl Page {
+    /// Returns when the page's oldest data was fetched.
+    pub(super) fn time(&self) -> i64 {
+        self.as_of.unwrap_or_else(|| jiff::Timestamp::now().as_millisecond())
+    }
+
     pub(crate) fn add(&mut self, block: Block) {
         self.blocks.push(block);
     }

@@ -12,12 +12,10 @@ pub(crate) fn preview(data: &Decoded<'_>, bytes_max: usize) -> String {
     data.text.as_ref().map_or_else(|| truncate(&hex(), bytes_max), |text| truncate(text, bytes_max))
 }
 
-/// Like [`preview`], but a person sees a binary number as that number, with its type.
+/// Like [`preview`], but a person can tell bytes from text that looks like them.
 pub(crate) fn cell_text(data: &Decoded<'_>, form: JsonForm, bytes_max: usize) -> String {
-    match data.number().zip(data.number_type()).filter(|_| form == JsonForm::Readable) {
-        Some((number, number_type)) => format!("{number} ({})", number_type.name()),
-        None => preview(data, bytes_max),
-    }
+    let is_marked = data.text.is_none() && form == JsonForm::Readable;
+    preview(data, bytes_max) + if is_marked { " (bytes)" } else { "" }
 }
 
 /// Pretty-prints a JSON object or array with one line per member.

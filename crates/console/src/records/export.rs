@@ -4,10 +4,11 @@
 //!
 //! - An export holds one fetch response and a few chunks of text, however large the topic and however slow the browser.
 //! - The records of a partition are in the order of their offsets.
-//! - An export that is incomplete ends with a line that says so, and then with a broken connection. A proxy that speaks HTTP/1.0
-//!   to the console would hide the broken connection.
-//! - If the filter could not judge some records, or CSV has bytes for what may be numbers, the last line says so too, but the
-//!   download succeeds.
+//! - An export that fails before its first chunk is no download, so that the page can show the reason.
+//! - One that fails later ends with a line that says so, and then with a broken connection. A proxy that speaks HTTP/1.0 to the
+//!   console would hide the broken connection.
+//! - If the filter could not judge some records, or only a failed registry could tell a schema ID from a number, the last line says
+//!   so too, but the download succeeds.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -16,15 +17,15 @@ use std::time::Duration;
 
 use axum::body::Body;
 use klamm_admin::connect::value_without_secrets;
-use klamm_admin::format::{Format, RecordFields, csv, iso_time};
-use klamm_admin::records::{Decoded, Decoder, JsonForm, Problem, RecordPart};
+use klamm_admin::format::{Format, INCOMPLETE_EXPORT, RecordFields, csv, iso_time};
+use klamm_admin::records::{DataFormat, Decoded, Decoder, JsonForm, Problem, RecordPart};
 use klamm_client::admin::Fetched;
 use klamm_client::{Admin, ConsumedRecord, TopicPartition};
 use klamm_http::Slot;
 use klamm_registry::RegistryClient;
 use klamm_util::ordered::singleton;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::display::preview;
 use super::filter::{Filter, Unsearchable};
@@ -34,6 +35,8 @@ use crate::display::pluralize;
 pub(crate) const EXPORT_TIME_MAX: Duration = Duration::from_hours(1);
 /// How long an export waits for a browser that reads nothing.
 const STALL_TIME_MAX: Duration = Duration::from_mins(1);
+/// How long the start of a download waits for a whole chunk.
+const START_TIME_MAX: Duration = Duration::from_secs(3);
 const FETCH_BYTES: i32 = 1 << 20;
 const CHUNK_BYTES: usize = 64 << 10;
 /// Without the byte order mark, Excel assumes the encoding of the user's country.
@@ -44,6 +47,7 @@ pub(crate) struct Export {
     pub(crate) registry: Option<RegistryClient>,
     pub(crate) topic: String,
     pub(crate) filter: Filter,
+    pub(crate) formats: [DataFormat; 2],
     pub(crate) reads_committed: bool,
     /// CSV is for people, and has the decoded text. JSON lines are for `klamm produce --json`, and have the stored bytes.
     pub(crate) is_csv: bool,
@@ -51,7 +55,7 @@ pub(crate) struct Export {
 }
 
 #[derive(Debug, thiserror::Error)]
-enum ExportError {
+pub(crate) enum ExportError {
     #[error(transparent)]
     Cluster(#[from] klamm_client::Error),
     #[error("a record cannot be decoded: {0}")]
@@ -65,20 +69,35 @@ enum ExportError {
 }
 
 impl Export {
-    /// Starts the export on the current runtime. It fails at once if the user may not read the topic.
-    pub(crate) async fn start(self, slot: Slot) -> Result<Body, klamm_client::Error> {
+    /// Starts the export on the current runtime, and waits for its first chunk.
+    pub(crate) async fn start(self, slot: Slot) -> Result<Body, ExportError> {
         if let Some((partition, range)) = self.offsets.iter().find(|(_, range)| !range.is_empty()) {
             self.fetch(*partition, range.start..range.start + 1, 1).await?;
         }
 
-        let (chunks, receiver) = mpsc::channel(1);
+        let (chunks, mut receiver) = mpsc::channel::<Vec<u8>>(1);
         let (outcome, outcome_receiver) = oneshot::channel();
         tokio::spawn(async move {
             let written = timeout(EXPORT_TIME_MAX, self.write_all(chunks)).await;
             let _ = outcome.send(written.unwrap_or(Err(ExportError::TooLong)));
             drop(slot);
         });
-        Ok(body(receiver, outcome_receiver))
+
+        let deadline = Instant::now() + START_TIME_MAX;
+        let mut first = Vec::new();
+        while first.len() < CHUNK_BYTES {
+            match timeout_at(deadline, receiver.recv()).await {
+                Ok(Some(chunk)) => first.extend(chunk),
+                Ok(None) => {
+                    return outcome_receiver
+                        .await
+                        .unwrap_or(Err(ExportError::Stopped))
+                        .map(|()| first.into());
+                }
+                Err(_) => break,
+            }
+        }
+        Ok(body(first, receiver, outcome_receiver))
     }
 
     async fn write_all(&self, chunks: mpsc::Sender<Vec<u8>>) -> Result<(), ExportError> {
@@ -137,7 +156,8 @@ impl Export {
         json_lines: &Format,
         out: &mut Vec<u8>,
     ) -> Result<Option<Unsearchable>, ExportError> {
-        let decoder = Decoder { registry: self.registry.as_deref(), form: JsonForm::Readable };
+        let decoder =
+            Decoder { registry: self.registry.as_deref(), form: JsonForm::Readable, formats: self.formats };
         match self.filter.matches(record, decoder).await {
             Ok(true) if self.is_csv => {
                 return Ok(write_row(record, decoder, out).await?.map(Unsearchable::Undecodable));
@@ -158,15 +178,15 @@ impl Export {
     }
 }
 
-/// A null is an empty cell without quotes. Returns the problem if data that may be a number was written as bytes.
+/// A null is an empty cell without quotes. Bytes have no apostrophe, unlike text that begins with `0x`.
+///
+/// Returns the problem if the registry could not tell whether data has a schema or is a number.
 async fn write_row(
     record: &ConsumedRecord<'_>,
     decoder: Decoder<'_>,
     out: &mut Vec<u8>,
 ) -> Result<Option<Problem>, ExportError> {
-    let whole = |data: &Decoded<'_>| {
-        data.number().filter(|_| data.problem.is_none()).unwrap_or_else(|| preview(data, usize::MAX))
-    };
+    let whole = |data: &Decoded<'_>| preview(data, usize::MAX);
     let parts =
         [decoder.decode(record, RecordPart::Key).await, decoder.decode(record, RecordPart::Value).await];
     let mut problems = parts.iter().flatten().filter_map(|part| part.problem.clone());
@@ -179,7 +199,11 @@ async fn write_row(
     // Writing to a Vec cannot fail.
     let _ = write!(out, ",{},{},{time},", record.partition(), record.offset());
     for part in &parts {
-        part.as_ref().inspect(|part| csv::write_text(&whole(part), out));
+        match part {
+            Some(part @ Decoded { text: None, .. }) => out.extend(whole(part).bytes()),
+            Some(part) => csv::write_text(&whole(part), out),
+            None => {}
+        }
         out.push(b',');
     }
 
@@ -190,15 +214,19 @@ async fn write_row(
     csv::write_text(&headers.join("\n"), out);
     out.extend(b"\r\n");
 
-    let mut numbers = parts.into_iter().flatten().filter(|part| part.number_type().is_some());
+    let mut numbers = parts.into_iter().flatten().filter(|part| part.number().is_some());
     Ok(numbers.find_map(|part| part.problem))
 }
 
 fn last_line(reason: &str) -> Vec<u8> {
-    format!("This export is incomplete: {}\n", reason.replace(['\n', ',', '"'], " ")).into_bytes()
+    format!("{INCOMPLETE_EXPORT}{}\n", reason.replace(['\n', ',', '"'], " ")).into_bytes()
 }
 
-fn body(mut chunks: mpsc::Receiver<Vec<u8>>, outcome: oneshot::Receiver<Result<(), ExportError>>) -> Body {
+fn body(
+    first: Vec<u8>,
+    mut chunks: mpsc::Receiver<Vec<u8>>,
+    outcome: oneshot::Receiver<Result<(), ExportError>>,
+) -> Body {
     use futures_util::stream::{StreamExt as _, iter, once, poll_fn};
 
     let ending = once(async {
@@ -212,5 +240,7 @@ fn body(mut chunks: mpsc::Receiver<Vec<u8>>, outcome: oneshot::Receiver<Result<(
         }
         item
     });
-    Body::from_stream(poll_fn(move |context| chunks.poll_recv(context)).map(Ok).chain(ending))
+    Body::from_stream(
+        iter([first]).chain(poll_fn(move |context| chunks.poll_recv(context))).map(Ok).chain(ending),
+    )
 }

@@ -71,9 +71,12 @@ impl Filter {
 
         let value = decoder.decode(record, RecordPart::Value).await;
         let has_text = |pattern: &Pattern| {
-            let mut headers = record.headers().flat_map(|(name, value)| [name, value.unwrap_or_default()]);
-            key.iter().chain(&value).any(|part| pattern.matches(part))
-                || headers.any(|bytes| pattern.matches(&Decoded::plain(bytes)))
+            let is_in_header = |(name, value): (&[u8], Option<&[u8]>)| {
+                let value = value.unwrap_or_default();
+                let whole = [name, b"=", value].concat();
+                [name, value, &whole].into_iter().any(|bytes| pattern.matches(&Decoded::plain(bytes)))
+            };
+            key.iter().chain(&value).any(|part| pattern.matches(part)) || record.headers().any(is_in_header)
         };
         if !self.text.as_ref().is_none_or(has_text) {
             return no_match([value, key]);

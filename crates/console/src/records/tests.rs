@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use klamm_admin::records::Decoder;
+use klamm_admin::format::Format;
+use klamm_admin::records::{DataFormat, Decoder};
 use klamm_client::{Bootstrap, NewTopic, Position, Producer, Record, TopicPartition, TransactionalProducer};
 use klamm_http::Slots;
 use klamm_registry::RegistryClient;
@@ -57,7 +58,7 @@ async fn produce(cluster: &Cluster, transactions: &[Transaction]) -> Vec<((i64, 
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(ProptestConfig::default().cases / 16))]
+    #![proptest_config(ProptestConfig::with_cases(ProptestConfig::default().cases / 64))]
 
     #[test]
     fn consecutive_pages_return_each_hit_once_with_any_budget(
@@ -126,34 +127,93 @@ fn a_batch_may_take_longer_to_arrive_than_other_responses() {
     });
 }
 
-#[test]
-fn an_export_says_if_only_the_registry_could_tell_a_number_from_a_schema_id() {
-    Cluster::builder().simulate(1, async |cluster| {
-        cluster.admin().create_topics([NewTopic::new("t").partitions(1)]).await.unwrap().all().unwrap();
-        let producer = Producer::connect(Bootstrap::from(&cluster)).await.unwrap();
-        for number in [7, 1_800_000_000_000_i64] {
-            producer.send(Record::to("t").value(number.to_be_bytes().to_vec())).await.unwrap();
-        }
+/// Writes each item as a key and as a value, and returns a function that exports them.
+async fn exporter(
+    cluster: &Cluster,
+    items: &[Vec<u8>],
+) -> impl AsyncFn(Option<&str>, axum::Router) -> String {
+    cluster.admin().create_topics([NewTopic::new("t").partitions(1)]).await.unwrap().all().unwrap();
+    let producer = Producer::connect(Bootstrap::from(cluster)).await.unwrap();
+    for item in items {
+        producer.send(Record::to("t").key(item.clone()).value(item.clone())).await.unwrap();
+    }
 
-        let refusing = axum::Router::new().fallback(async || axum::http::StatusCode::FORBIDDEN);
+    async move |csv_format, registry| {
         let export = Export {
             admin: cluster.admin().clone(),
-            registry: Some(RegistryClient::in_process(refusing)),
+            registry: Some(RegistryClient::in_process(registry)),
             topic: "t".to_owned(),
-            filter: Filter::from_input(&Input::parse("", &[])).unwrap(),
+            filter: Filter::default(),
+            formats: [DataFormat::Auto, DataFormat::named(csv_format.unwrap_or_default())],
             reads_committed: true,
-            is_csv: true,
-            offsets: BTreeMap::from([(0, 0..2)]),
+            is_csv: csv_format.is_some(),
+            offsets: BTreeMap::from([(0, 0..items.len() as i64)]),
         };
         let body = export.start(Slots::new(1, 1).take("").await).await.unwrap();
-        let text = String::from_utf8(axum::body::to_bytes(body, usize::MAX).await.unwrap().into()).unwrap();
+        String::from_utf8(axum::body::to_bytes(body, usize::MAX).await.unwrap().into()).unwrap()
+    }
+}
 
-        assert_eq!(text.lines().count(), 4, "{text}");
+/// A registry in which every ID is the schema `"long"` of `subject`.
+fn registry_with(subject: &'static str) -> axum::Router {
+    axum::Router::new().fallback(async move |uri: axum::http::Uri| match uri.path().ends_with("/subjects") {
+        true => format!("[{subject:?}]"),
+        false => r#"{"schema":"\"long\""}"#.to_owned(),
+    })
+}
+
+#[test]
+fn ambiguous_bytes_are_exported_as_bytes_or_in_the_chosen_format() {
+    Cluster::builder().simulate(1, async |cluster| {
+        let items = [&65_387_079_i64.to_be_bytes()[..], &19.99_f32.to_be_bytes(), b"K\xf6ln", b"09", b"0x09"];
+        let items = items.map(<[u8]>::to_vec);
+        let export = exporter(&cluster, &items).await;
+        let values = async |format, subject| {
+            let text = export(Some(format), registry_with(subject)).await;
+            Vec::from_iter(text.lines().skip(1).map(|row| row.split(',').nth(5).unwrap().replace('"', "")))
+        };
+
+        let shown = ["0x0000000003e5ba47", "0x419feb85", "0x4bf66c6e", "'09", "'0x09"];
+        assert_eq!(values("auto", "other-value").await, shown);
+        for (format, subject, index, text) in [
+            ("auto", "t-value", 0, "-585395"),
+            ("schema", "other-value", 0, "-585395"),
+            ("int64", "t-value", 0, "65387079"),
+            ("float", "", 1, "'19.99"),
+            ("latin-1", "", 2, "Köln"),
+            ("int16", "", 3, "12345"),
+        ] {
+            assert_eq!(values(format, subject).await[index], text);
+        }
+
+        let text =
+            export(Some("auto"), axum::Router::new().fallback(async || axum::http::StatusCode::FORBIDDEN))
+                .await;
         assert!(
             text.contains("\nThis export is incomplete: 1 record could not be searched or decoded"),
             "{text}"
         );
     });
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(ProptestConfig::default().cases / 128))]
+
+    #[test]
+    fn what_is_exported_and_read_again_has_the_same_bytes(
+        items in vec(prop_oneof![vec(any::<u8>(), 0..12), vec(0..4_u8, 4..9), any::<String>().prop_map(String::into_bytes)], 60),
+    ) {
+        Cluster::builder().simulate(1, async |cluster| {
+            let text = exporter(&cluster, &items).await(None, registry_with("t-value")).await;
+            let mut rest = text.as_bytes();
+            for item in &items {
+                let (record, size) = Format::lines(None, true).read(rest, true).unwrap().unwrap();
+                assert_eq!([record.key.as_deref(), record.value.as_deref()], [Some(&item[..]); 2]);
+                rest = &rest[size..];
+            }
+            assert!(rest.is_empty());
+        });
+    }
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The rules that decide whether data is at risk. They work on plain numbers and do no I/O.
+//! The labels of the rows in the lists, and the forecasts that go beyond `klamm cluster health`. This module does no I/O.
 
 use klamm_client::admin::PartitionDescription;
 
@@ -11,7 +11,6 @@ pub(super) const DAY_MS: i64 = 86_400_000;
 pub(crate) enum Risk {
     NoLeader,
     OfflineDirectory,
-    BrokerProblem,
     UnderMinIsr,
     LastCopy,
     UnderReplicated,
@@ -19,7 +18,6 @@ pub(crate) enum Risk {
     BeyondEnd,
     Expiring,
     DiskFull,
-    BrokerWarning,
     SingleCopy,
     UncleanElection,
     HungTransaction,
@@ -31,8 +29,6 @@ impl Risk {
         match self {
             Self::NoLeader => ("partition", "without a leader"),
             Self::OfflineDirectory => ("broker", "with an offline log directory"),
-            Self::BrokerProblem => ("broker", "with a hanging disk, a damaged replica or an exhausted limit"),
-            Self::BrokerWarning => ("broker", "with a warning"),
             Self::UnderMinIsr => ("partition", "below min.insync.replicas"),
             Self::LastCopy => ("partition", "with only one in-sync replica left"),
             Self::UnderReplicated => ("partition", "under-replicated"),
@@ -56,8 +52,6 @@ impl Risk {
         match self {
             Self::NoLeader => "no leader",
             Self::OfflineDirectory => "log directory offline",
-            Self::BrokerProblem => "problem",
-            Self::BrokerWarning => "warning",
             Self::UnderMinIsr => "under min ISR",
             Self::LastCopy => "one in-sync replica",
             Self::UnderReplicated => "under-replicated",
@@ -81,8 +75,6 @@ impl Risk {
         match self {
             Self::NoLeader => "no leader",
             Self::OfflineDirectory => "directory offline",
-            Self::BrokerProblem => "problem",
-            Self::BrokerWarning => "warning",
             Self::UnderMinIsr => "under min ISR",
             Self::LastCopy => "last copy",
             Self::UnderReplicated => "under-replicated",
@@ -103,6 +95,11 @@ impl Risk {
             "group" => "groups",
             _ => "topics",
         }
+    }
+
+    /// Returns whether `klamm cluster health` reports the same, so that this risk only labels rows.
+    pub(crate) fn is_in_health_check(self) -> bool {
+        self <= Self::UnderReplicated || self == Self::SingleCopy
     }
 
     /// Returns whether the problem has already happened, as opposed to being a forecast or a precaution.

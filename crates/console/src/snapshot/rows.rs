@@ -4,10 +4,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use klamm_admin::cluster::health::Findings;
+use klamm_admin::cluster::throttles::TOPICS_PER_REQUEST;
+use klamm_admin::progress::total_lag;
 use klamm_admin::topics::is_internal;
-use klamm_client::admin::{
-    Broker, BrokerCondition, ConfigEntry, ConfigKind, ConfigResource, GroupListing, LogDir, TopicDescription,
-};
+use klamm_client::admin::{ConfigEntry, ConfigKind, ConfigResource, GroupListing, LogDir, TopicDescription};
 use klamm_client::{Admin, Error, TopicPartition};
 use klamm_util::ordered::CollectOrdered;
 use klamm_util::sort::SharedSort;
@@ -30,8 +31,6 @@ const KEYS: [&str; 8] = [
 ];
 /// The shortest observation from which a daily rate is extrapolated.
 const OBSERVED_MS_MIN: i64 = 600_000;
-/// Limits the size of a DescribeConfigs request, so that it never occupies a broker's thread for long.
-const TOPICS_PER_REQUEST: usize = 500;
 
 pub(crate) type Risks = BTreeMap<Risk, usize>;
 
@@ -47,6 +46,8 @@ pub(crate) struct ClusterSnapshot {
     pub(crate) reassignments: Result<Vec<ReassignmentRow>, Error>,
     /// The records per minute that were written to the user's topics, over time. Internal topics do not count.
     pub(crate) throughput: Vec<(i64, i64)>,
+    /// What `klamm cluster health` finds about the partitions.
+    pub(crate) findings: Findings,
     pub(crate) risks: Risks,
     pub(crate) missing: MissingData,
     /// Whether all data was fetched, nothing is hidden from the user, and the monitor could see everything.
@@ -76,7 +77,7 @@ pub(crate) struct TopicRow {
     pub(crate) local_retention: Option<Retention>,
     pub(crate) min_isr: i64,
     /// The status and the lag by group name.
-    pub(crate) lags: BTreeMap<String, (Status, i64)>,
+    pub(crate) lags: BTreeMap<String, (Status, Option<i64>)>,
     pub(crate) risks: Risks,
 }
 
@@ -93,15 +94,12 @@ pub(crate) struct GroupRow {
 
 #[derive(Default)]
 pub(crate) struct BrokerRow {
-    /// `None` for a broker that has replicas but is offline.
-    pub(crate) broker: Option<Broker>,
     pub(crate) leader_count: usize,
     pub(crate) replica_count: usize,
     /// The records per second that are written to the partitions that the broker leads.
     pub(crate) rate: Option<f64>,
     /// Each log directory, with its replica list emptied, and the total size of its replicas.
     pub(crate) directories: Vec<(LogDir, i64)>,
-    pub(crate) conditions: Vec<BrokerCondition>,
     pub(crate) risks: Risks,
 }
 
@@ -125,10 +123,10 @@ impl ClusterSnapshot {
     ) -> Result<Self, Error> {
         let cluster = admin.describe_cluster().await?;
         let time = jiff::Timestamp::now().as_millisecond();
-        let (visibility, directories, conditions, reassignments) = tokio::join!(
+        let (visibility, directories, findings, reassignments) = tokio::join!(
             Visibility::fetch(&admin),
             admin.describe_log_dirs(),
-            admin.broker_conditions(),
+            Findings::of_partitions(&admin),
             admin.list_reassignments()
         );
         let mut visibility = visibility?;
@@ -163,7 +161,7 @@ impl ClusterSnapshot {
             brokers: cluster
                 .brokers
                 .into_iter()
-                .map(|broker| (broker.id, BrokerRow { broker: Some(broker), ..BrokerRow::default() }))
+                .map(|broker| (broker.id, BrokerRow::default()))
                 .collect_ordered(),
         };
         builder.add_sizes(&directories);
@@ -185,10 +183,6 @@ impl ClusterSnapshot {
                 builder.add_directory(id, directory);
             }
         }
-        // The same request, with the same permission, reports both.
-        for (id, conditions) in missing.ok_or_record_each("log directories", conditions) {
-            builder.add_conditions(id, conditions);
-        }
 
         let mut groups: Vec<_> = groups.into_values().map(|listing| builder.group_row(listing)).collect();
         groups.shared_sort_by_key(|group| std::cmp::Reverse(group.status));
@@ -198,6 +192,7 @@ impl ClusterSnapshot {
 
         Ok(Self {
             risks: total_risks(&topics, &groups, &builder.brokers),
+            findings,
             time,
             cluster_id: cluster.cluster_id,
             topics,
@@ -208,6 +203,10 @@ impl ClusterSnapshot {
             is_complete: is_fully_monitored && missing.0.is_empty(),
             missing,
         })
+    }
+
+    pub(crate) fn object_count(&self) -> usize {
+        self.groups.len() + self.topics.iter().map(|topic| topic.sizes_bytes.len()).sum::<usize>()
     }
 
     pub(crate) fn topic(&self, name: &str) -> Option<&TopicRow> {
@@ -336,14 +335,6 @@ impl SnapshotBuilder {
         }
     }
 
-    fn add_conditions(&mut self, id: i32, conditions: Vec<BrokerCondition>) {
-        let row = self.brokers.entry(id).or_default();
-        for condition in &conditions {
-            row.risks.insert(if condition.is_problem { Risk::BrokerProblem } else { Risk::BrokerWarning }, 1);
-        }
-        row.conditions = conditions;
-    }
-
     fn add_directory(&mut self, id: i32, mut directory: LogDir) {
         let replicas = std::mem::take(&mut directory.replicas);
         let growth_bytes: f64 = replicas
@@ -380,9 +371,10 @@ impl SnapshotBuilder {
                 .unwrap_or_default();
             let Some(row) = self.topics.get_mut(&**topic) else { continue };
             let evaluation = pair.verdict;
-            let (worst_status, total_lag) = row.lags.entry(listing.group_id.clone()).or_default();
+            let (worst_status, total) =
+                row.lags.entry(listing.group_id.clone()).or_insert((Status::Ok, Some(0)));
             *worst_status = pair.status().max(*worst_status);
-            *total_lag = total_lag.saturating_add(evaluation.lag);
+            *total = total_lag(&[*total, pair.lag()]);
 
             let deletes_unread_soon = |retention: Retention| {
                 retention.deletes_unread_soon(
@@ -408,10 +400,7 @@ impl SnapshotBuilder {
             status: group.map(|group| group.status()),
             description: group.map(|group| group.describe()),
             member_count: group.map(|group| group.member_count),
-            // A group that is beyond the end has not caught up.
-            lag: group
-                .map(|group| group.lag())
-                .filter(|lag| *lag > 0 || !risks.contains_key(&Risk::BeyondEnd)),
+            lag: group.and_then(|group| group.lag()),
             age_ms: group.and_then(|group| group.age_ms()),
             risks,
         }

@@ -141,12 +141,16 @@ impl RequestContext<'_> {
 
     /// Returns a link to this page with its current parameters, except those in `without`.
     pub(super) fn self_link_with_params(&self, without: &[&str]) -> Link {
+        self.with_params(self.self_link(), without)
+    }
+
+    pub(super) fn with_params(&self, link: Link, without: &[&str]) -> Link {
         let kept = self.input.iter().filter(|(name, value)| {
             !value.is_empty()
                 && !without.contains(name)
                 && !["token", "once", "shown", "offsets", "done", "proof"].contains(name)
         });
-        kept.fold(self.self_link(), |link, (name, value)| link.with(name, value))
+        kept.fold(link, |link, (name, value)| link.with(name, value))
     }
 
     pub(super) async fn snapshot(&self) -> Result<Arc<ClusterSnapshot>, Error> {

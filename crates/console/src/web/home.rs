@@ -8,8 +8,7 @@ use axum::response::{Html, IntoResponse, Response};
 use futures_util::future::join_all;
 use klamm_http::AuthError;
 
-use super::context::cached_snapshot;
-use super::pages::overview;
+use super::pages::health::Health;
 use super::session::{Cookie, Sessions};
 use crate::page::html::{self, Frame};
 use crate::page::input::Input;
@@ -18,7 +17,7 @@ use crate::site::Site;
 
 /// How long the page waits for a cluster. The snapshot of a slower cluster continues to load, and is cached
 /// for that cluster's own page.
-const CLUSTER_TIMEOUT: Duration = Duration::from_millis(500);
+const CLUSTER_TIMEOUT: Duration = Duration::from_secs(6);
 
 pub(crate) async fn handle(site: &Site, sessions: &Sessions, request: &Parts, ip: IpAddr) -> Response {
     let mut page = Page::default();
@@ -92,20 +91,16 @@ async fn cluster_summary(
             None => None,
         };
         let user = cluster.authenticator.authenticate(credential.as_ref(), ip).await?;
-        cached_snapshot(cluster, &site.cache_key(cluster, credential.as_ref(), ip), &user.admin)
-            .await
-            .map_err(AuthError::Unreachable)
+        let key = site.cache_key(cluster, credential.as_ref(), ip);
+        Ok(Health::fetch(cluster, &key, &user.admin).await.summary())
     };
 
     match tokio::time::timeout(CLUSTER_TIMEOUT, loading).await {
-        Ok(Ok(snapshot)) => {
-            let (tone, summary) = overview::health_summary(&snapshot);
-            (tone, summary.into())
-        }
+        Ok(Ok((tone, summary))) => (tone, summary.into()),
         Ok(Err(AuthError::MissingCredential | AuthError::InvalidCredential)) => {
             (Tone::Plain, "Log in to see this cluster.".into())
         }
         Ok(Err(error)) => (Tone::Bad, error.to_string().into()),
-        Err(_) => (Tone::Plain, "Waiting for the cluster to respond.".into()),
+        Err(_) => (Tone::Warn, "Waiting for the cluster to respond.".into()),
     }
 }

@@ -4,7 +4,8 @@
 //! # Invariants
 //!
 //! - No page runs before the cluster has authenticated the user.
-//! - A POST is accepted only if it comes from this origin and carries this browser's form token.
+//! - A POST is accepted only if it comes from this origin and carries this browser's form token. A logout
+//!   needs no token.
 //! - A form that is submitted twice makes its change once.
 //! - Every change, including one that the cluster denies, is written to the audit log.
 
@@ -344,6 +345,10 @@ impl RequestHandler<'_> {
                 "No change was made because this form was submitted from another site. If you use a \
                  proxy, add its host name to klamm.http.hosts.",
             ));
+        }
+        // An old tab has an expired token, and its user must still be able to end the session.
+        if path == ["logout"] {
+            return Ok(());
         }
         let is_login = path == ["login"];
         if !is_login && self.session.is_none() && cluster.authenticator.requires_credential() {

@@ -10,3 +10,5 @@ mod pages;
 pub(crate) mod session;
 pub(crate) mod sign_on;
 mod submissions;
+#[cfg(test)]
+mod tests;

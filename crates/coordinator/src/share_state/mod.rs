@@ -251,6 +251,7 @@ impl ShareCoordinator {
             (Operation::Summarize, Some(stored)) => {
                 return Ok(ShareState {
                     waiting_count: stored.batches.waiting_count(cx.wall),
+                    finished_offsets: stored.batches.finished_offsets(stored.head.delivery_complete_count),
                     ..stored.summary()
                 });
             }
@@ -313,7 +314,7 @@ impl StoredState {
             delivery_complete_count,
             ..DeliveryProgress::starting_at(Offset(start_offset))
         };
-        ShareState { state_epoch, leader_epoch: LeaderEpoch(leader_epoch), progress, waiting_count: 0 }
+        ShareState { state_epoch, leader_epoch: LeaderEpoch(leader_epoch), progress, ..ShareState::default() }
     }
 
     /// Returns whether the last record is a snapshot that only repeats earlier records. Kafka also detects

@@ -135,6 +135,8 @@ pub struct ShareState {
     pub progress: DeliveryProgress,
     /// The number of records that are waiting for a retry. Only a summary has it.
     pub waiting_count: i64,
+    /// The start and the end of each range of finished records after the start offset. Only a summary can have them.
+    pub finished_offsets: Option<Vec<i64>>,
 }
 
 impl Default for ShareState {
@@ -144,6 +146,7 @@ impl Default for ShareState {
             leader_epoch: LeaderEpoch(0),
             progress: DeliveryProgress::starting_at(NO_START),
             waiting_count: 0,
+            finished_offsets: None,
         }
     }
 }
@@ -193,6 +196,23 @@ impl MergedBatches {
             });
         }
         batches.into_iter().map(B::from).collect()
+    }
+
+    /// Returns the start and the end of each range of finished records, unless there are too many ranges or they do not add
+    /// up to `finished_count`.
+    pub(super) fn finished_offsets(&self, finished_count: i32) -> Option<Vec<i64>> {
+        let mut limits = Vec::new();
+        let mut count = 0;
+        for (offsets, value) in self.0.iter() {
+            if value.is_some_and(|value| FINAL_STATES.contains(&value.delivery_state)) {
+                count += range_len(&offsets);
+                if limits.pop_if(|end| *end == offsets.start.0).is_none() {
+                    limits.push(offsets.start.0);
+                }
+                limits.push(offsets.end.0);
+            }
+        }
+        (count == i64::from(finished_count) && limits.len() <= 2 * DETAILED_BATCHES_MAX).then_some(limits)
     }
 
     pub(super) fn waiting_count(&self, now: WallMs) -> i64 {

@@ -15,11 +15,18 @@ pub struct DescribeLogDirsRequest {
     pub include_conditions: bool,
     /// Versions 2+, tag 10001, ignorable.
     pub include_log_ends: bool,
+    /// Versions 2+, tag 10002, ignorable.
+    pub include_clients: bool,
 }
 
 impl Default for DescribeLogDirsRequest {
     fn default() -> Self {
-        Self { topics: Some(Vec::new()), include_conditions: false, include_log_ends: false }
+        Self {
+            topics: Some(Vec::new()),
+            include_conditions: false,
+            include_log_ends: false,
+            include_clients: false,
+        }
     }
 }
 
@@ -33,12 +40,14 @@ impl Structure for DescribeLogDirsRequest {
             topics: d.nullable_array(flexible, version)?,
             include_conditions: false,
             include_log_ends: false,
+            include_clients: false,
         };
         if flexible {
             d.tagged_fields(|d, tag| {
                 match tag {
                     10000 => this.include_conditions = d.bool()?,
                     10001 => this.include_log_ends = d.bool()?,
+                    10002 => this.include_clients = d.bool()?,
                     _ => return Ok(false),
                 }
                 Ok(true)
@@ -52,13 +61,16 @@ impl Structure for DescribeLogDirsRequest {
         let flexible = version >= 2;
         s.nullable_array(self.topics.as_ref(), flexible, version)?;
         if flexible {
-            let present = [self.include_conditions, self.include_log_ends];
+            let present = [self.include_conditions, self.include_log_ends, self.include_clients];
             s.tag_count(present);
             if present[0] {
                 s.tagged(10000, &self.include_conditions, version)?;
             }
             if present[1] {
                 s.tagged(10001, &self.include_log_ends, version)?;
+            }
+            if present[2] {
+                s.tagged(10002, &self.include_clients, version)?;
             }
         }
         Ok(())
@@ -116,6 +128,8 @@ pub struct DescribeLogDirsResponse {
     pub store_incarnation: Uuid,
     /// Versions 2+, tag 10002, ignorable.
     pub owns_store: bool,
+    /// Versions 2+, tag 10003, ignorable.
+    pub clients: Option<Vec<ClientRates>>,
 }
 
 impl Structure for DescribeLogDirsResponse {
@@ -131,6 +145,7 @@ impl Structure for DescribeLogDirsResponse {
             conditions: Vec::new(),
             store_incarnation: Uuid::ZERO,
             owns_store: false,
+            clients: None,
         };
         if flexible {
             d.tagged_fields(|d, tag| {
@@ -138,6 +153,7 @@ impl Structure for DescribeLogDirsResponse {
                     10000 => this.conditions = d.array(true, version)?,
                     10001 => this.store_incarnation = d.uuid()?,
                     10002 => this.owns_store = d.bool()?,
+                    10003 => this.clients = d.nullable_array(true, version)?,
                     _ => return Ok(false),
                 }
                 Ok(true)
@@ -155,8 +171,12 @@ impl Structure for DescribeLogDirsResponse {
         }
         s.array(&self.results, flexible, version)?;
         if flexible {
-            let present =
-                [!self.conditions.is_empty(), self.store_incarnation != Uuid::ZERO, self.owns_store];
+            let present = [
+                !self.conditions.is_empty(),
+                self.store_incarnation != Uuid::ZERO,
+                self.owns_store,
+                self.clients.is_some(),
+            ];
             s.tag_count(present);
             if present[0] {
                 s.tagged(10000, &self.conditions, version)?;
@@ -166,6 +186,9 @@ impl Structure for DescribeLogDirsResponse {
             }
             if present[2] {
                 s.tagged(10002, &self.owns_store, version)?;
+            }
+            if present[3] {
+                s.tagged(10003, &self.clients, version)?;
             }
         }
         Ok(())
@@ -405,6 +428,45 @@ impl Structure for NodeCondition {
         s.string(&self.kind, true)?;
         s.bool(self.is_problem);
         s.string(&self.message, true)?;
+        s.tag_count([]);
+        Ok(())
+    }
+}
+
+/// Part of [`DescribeLogDirsResponse`], versions 2-5.
+#[derive(Clone, Debug, PartialEq, Default)]
+pub struct ClientRates {
+    /// Every version.
+    pub user: WireStr,
+    /// Every version.
+    pub client_id: WireStr,
+    /// Every version.
+    pub produced_bytes_per_second: i64,
+    /// Every version.
+    pub fetched_bytes_per_second: i64,
+}
+
+impl Structure for ClientRates {
+    const SIZE_MIN: usize = 19;
+
+    #[inline(never)]
+    fn read<D: Source>(d: &mut D, _version: i16) -> Result<Self, DecodeError> {
+        let this = Self {
+            user: d.string(true)?,
+            client_id: d.string(true)?,
+            produced_bytes_per_second: d.i64()?,
+            fetched_bytes_per_second: d.i64()?,
+        };
+        d.no_tagged_fields()?;
+        Ok(this)
+    }
+
+    #[inline(never)]
+    fn write<S: Sink>(&self, s: &mut S, _version: i16) -> Result<(), EncodeError> {
+        s.string(&self.user, true)?;
+        s.string(&self.client_id, true)?;
+        s.i64(self.produced_bytes_per_second);
+        s.i64(self.fetched_bytes_per_second);
         s.tag_count([]);
         Ok(())
     }

@@ -142,6 +142,8 @@ pub struct DescribeShareGroupOffsetsResponsePartition {
     pub error_message: Option<WireStr>,
     /// Every version, tag 10000.
     pub waiting_count: i64,
+    /// Every version, tag 10001.
+    pub finished_offsets: Option<Vec<i64>>,
 }
 
 impl Default for DescribeShareGroupOffsetsResponsePartition {
@@ -154,6 +156,7 @@ impl Default for DescribeShareGroupOffsetsResponsePartition {
             error_code: 0,
             error_message: None,
             waiting_count: 0,
+            finished_offsets: None,
         }
     }
 }
@@ -171,10 +174,12 @@ impl Structure for DescribeShareGroupOffsetsResponsePartition {
             error_code: d.i16()?,
             error_message: d.nullable_string(true)?,
             waiting_count: 0,
+            finished_offsets: None,
         };
         d.tagged_fields(|d, tag| {
             match tag {
                 10000 => this.waiting_count = d.i64()?,
+                10001 => this.finished_offsets = d.nullable_array(true, version)?,
                 _ => return Ok(false),
             }
             Ok(true)
@@ -192,10 +197,13 @@ impl Structure for DescribeShareGroupOffsetsResponsePartition {
         }
         s.error_code(self.error_code);
         s.nullable_message(self.error_message.as_ref(), true)?;
-        let present = [self.waiting_count != 0];
+        let present = [self.waiting_count != 0, self.finished_offsets.is_some()];
         s.tag_count(present);
         if present[0] {
             s.tagged(10000, &self.waiting_count, version)?;
+        }
+        if present[1] {
+            s.tagged(10001, &self.finished_offsets, version)?;
         }
         Ok(())
     }

@@ -138,6 +138,8 @@ pub struct PartitionResult {
     pub delivery_complete_count: i32,
     /// Every version, tag 10000.
     pub waiting_count: i64,
+    /// Every version, tag 10001.
+    pub finished_offsets: Option<Vec<i64>>,
 }
 
 impl Default for PartitionResult {
@@ -151,6 +153,7 @@ impl Default for PartitionResult {
             start_offset: 0,
             delivery_complete_count: -1,
             waiting_count: 0,
+            finished_offsets: None,
         }
     }
 }
@@ -169,10 +172,12 @@ impl Structure for PartitionResult {
             start_offset: d.i64()?,
             delivery_complete_count: if version >= 1 { d.i32()? } else { -1 },
             waiting_count: 0,
+            finished_offsets: None,
         };
         d.tagged_fields(|d, tag| {
             match tag {
                 10000 => this.waiting_count = d.i64()?,
+                10001 => this.finished_offsets = d.nullable_array(true, version)?,
                 _ => return Ok(false),
             }
             Ok(true)
@@ -191,10 +196,13 @@ impl Structure for PartitionResult {
         if version >= 1 {
             s.i32(self.delivery_complete_count);
         }
-        let present = [self.waiting_count != 0];
+        let present = [self.waiting_count != 0, self.finished_offsets.is_some()];
         s.tag_count(present);
         if present[0] {
             s.tagged(10000, &self.waiting_count, version)?;
+        }
+        if present[1] {
+            s.tagged(10001, &self.finished_offsets, version)?;
         }
         Ok(())
     }

@@ -38,18 +38,23 @@ def audit():
     assert not [line for line in browser.get_log("browser") if "responded with a status of 40" not in line["message"]]
     shape = run("return [...new Set([...document.querySelectorAll('main *')].map(it => it.tagName + it.classList))].join()")
     page = (urllib.parse.urlparse(browser.current_url).path, shape)
-    if not SCRIPTS or page in audited:
+    # Pages that consist of the same kinds of elements differ only in their text.
+    key = page if "KLAMM_LONG" in os.environ or "KLAMM_SCREENSHOTS" in os.environ else shape
+    if not SCRIPTS or key in audited:
         return
-    audited.add(page)
+    audited.add(key)
     run(open(os.environ["AXE"]).read())
     for scheme, width in [("dark", 320), ("light", 1280)]:
         browser.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": [{"name": "prefers-color-scheme", "value": scheme}]})
         browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", dict(width=width, height=900, deviceScaleFactor=1, mobile=False))
         if folder := os.environ.get("KLAMM_SCREENSHOTS"):
             browser.save_screenshot(f"{folder}/{len(audited):02}-{width}.png")
+        # Only these rules depend on the colours or the width, so the others run once.
+        only = {"runOnly": ["color-contrast", "link-in-text-block", "target-size"]} if scheme == "dark" else {}
         violations = run(
-            "return axe.run({preload: false, resultTypes: ['violations'], rules: {'target-size': {enabled: true}}})"
-            ".then(all => all.violations.map(it => [it.id, it.nodes[0].html, it.nodes[0].failureSummary]))"
+            "return axe.run({preload: false, resultTypes: ['violations'], rules: {'target-size': {enabled: true}}, ...arguments[0]})"
+            ".then(all => all.violations.map(it => [it.id, it.nodes[0].html, it.nodes[0].failureSummary]))",
+            only,
         )
         assert not violations, (page[0], scheme, violations)
         assert run("return document.documentElement.scrollWidth") <= width, page[0]
@@ -159,7 +164,7 @@ def stuck_group():
     member.terminate(), member.wait()
     go("Reset the offsets")
     sees("orders-0 from 41 to 42")
-    go("42", "Older messages", "41", "Resend", "Send the copy")
+    go("View or resend the skipped record", "Resend", "Send the copy")
     assert sh("kcat -Cqe -b $KLAMM_BOOTSTRAP_SERVER -t orders -p 0 -o 60 -K =") == 'k41={"id":41,"item":"lamp"}\n'
     go("Groups", MARKUP, "Reset offsets", {"Reset to": "time", "Time or offset": "2h ago"}, "Preview")
     sees("read 43 records again")
@@ -184,7 +189,9 @@ def schemas():
 def administration():
     go("Configuration", "retention.ms", {"New value": "soon"}, "Preview")
     sees("New value: The cluster rejected the request")
-    go({"New value": "7"}, "Preview", {"New value": "86400000"})
+    go({"New value": "7"}, "Preview")
+    sees("to 7 (7 ms) can delete records. It deletes up to 63 existing records")
+    go({"New value": "86400000"})
     assert ("Apply the change" in text()) != SCRIPTS
     go("Preview" if SCRIPTS else "Apply the change")
     sees("- retention.ms=604800000 (7 days) + retention.ms=86400000 (24 h)")
@@ -193,7 +200,7 @@ def administration():
     go("Partitions", "Add partitions", {"Total number of partitions": "4"}, "Add the partitions")
     go("Delete records", {"Partition": "0", "Before offset": "10"}, "Preview", "Delete 10 records")
     assert sh("kcat -Cq -b $KLAMM_BOOTSTRAP_SERVER -t orders -p 0 -c 1 -f %o") == "10"
-    go("Brokers", "Configuration of all brokers", "Brokers", "Broker 1", "Configuration")
+    go("Clients", "Brokers", "Configuration of all brokers", "Brokers", "Broker 1", "Configuration")
     go("Users", "Add a user", {"Name": "ann", "Password": "secret", "Confirm the password": "secret"}, "Set the password")
     go("ACLs", "Add an ACL", {"Principal": "ann", "Resource name": "ord", "Pattern type": "PRE"}, "Add the ACL")
     go("Check a permission", {"Principal": "ann", "Operation": "DESCRIBE", "Resource name": "orders"}, "Check")
@@ -209,11 +216,12 @@ def login():
     password = re.search("password=(.*)", open("klamm-secure/kcat.conf").read())[1]
     go({"Username": "admin", "Password": "wrong"}, "Log in", {"Password": password}, "Log in")
     sees("1 SCRAM user")
-    # The browser's session must not keep the old password working for others.
+    # The old password must work neither for others nor for the browser's session.
     admin = "--command-config klamm-secure/client.properties"
     sh(f"echo other | klamm user set admin {admin}; while klamm topic list {admin}; do :; done")
     Visitor(browser.current_url.split("c/local")[0]).log_in("admin", password).gives(401)
-    go("Log out admin")
+    soon(lambda: browser.refresh() or "Log in to local" in text())
+    go({"Username": "admin", "Password": "other"}, "Log in", "Log out admin")
     sees("Log in to local")
 
 

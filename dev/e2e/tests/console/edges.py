@@ -92,6 +92,37 @@ def records():
     assert [len(download.read()) for download in stalled] == [len(large)] * 2
 
 
+def small_faults():
+    now_ms = int(time.time() * 1000)
+    visitor.ask("topics/u/produce").send(value="a\rb", headers="source=web", **{"value-format": "text"}).gives(200, 'data-copy=""a\\rb""')
+    for query in "text=source%3Dweb", f"from={now_ms}":
+        assert len(visitor.json(f"topics/u/messages?{query}")["messages"]) == 1, query
+    assert sh("klamm consume u --from-beginning -e --value-format auto --readable --registry " + broker.banner["registry"]).endswith('"19.99"\na\nb\n')
+    assert "incomplete: why" in sh("klamm produce u --json 2>&1 || true", "This export is incomplete: why\n")
+    visitor.ask("topics/_schemas/produce").send(value="x").gives(200, "Send the record anyway")
+    visitor.ask("new-topic").send(name="brief", settings="retention.ms=7").gives(200, "7 (7 ms)").send().gives(200, "Created topic")
+
+    sh("head -c 900000 /dev/zero | klamm produce u -X client.id=large; seq 200 | klamm produce u -X client.id=chatty -X batch.size=1")
+    ranked = [it["client"] for it in visitor.json("clients?sort=produced")["clients"]]
+    assert ranked.index("large") < ranked.index("chatty")
+    assert re.search(r'produced_bytes_total{user="ANONYMOUS",client_id="large"} 900\d\d\d\n', visitor.ask("/metrics").text)
+
+
+def queues():
+    sh("""
+    klamm topic create jobs; seq 0 9 | klamm produce jobs
+    klamm config set group q share.auto.offset.reset=earliest klamm.share.retry.backoff.ms=1h
+    klamm consume jobs --share q -n 10 --idle 2s --exec 'grep -qv [14]' || true
+    """)
+    soon(lambda: [it["lag"] for it in visitor.json("groups?q=q")["groups"]] == [2])
+    assert visitor.json("groups/q")["facts"]["lag"] == json.loads(sh("klamm group describe q --output json"))["groups"][0]["lag"] == 2
+    visitor.ask("groups/q/reset?to=earliest").gives(200, "skip 0 records and read 8 records again")
+    visitor.ask("groups/q/reset?to=offset&at=2").gives(200, "skip 1 record and read 7 records again")
+    sh("echo 9 | klamm produce jobs; klamm consume jobs --share q -n 1")
+    visitor.send().gives(409, "read 8 records again")
+    sh("klamm group delete q --yes")
+
+
 def verdicts():
     soon(lambda: "Unreachable since" in visitor.ask("/").text)
     visitor.ask("/c/far/topics").gives(503, "has been unreachable since")
@@ -99,7 +130,7 @@ def verdicts():
     visitor.ask("configs/topic/t/retention.ms").send(value=3600000).send()
     soon(lambda: "with unread records that will be deleted within a day" in visitor.json("")["title"])
     visitor.ask("topics/t/delete-records?p=0&before=3").send()
-    soon(lambda: visitor.json("")["title"].startswith("Data is at risk: 1 group with records that were deleted before being read."))
+    soon(lambda: visitor.json("")["title"].count("Data is at risk: 1 group with records that were deleted before being read."))
     assert [it["group"] for it in visitor.json("groups?q=deleted+unread")["groups"]] == ["slow"]
 
 
@@ -108,12 +139,12 @@ def ports():
     reading = console("-b $KLAMM_BOOTSTRAP_SERVER --set klamm.console.anonymous=read --set klamm.lag.interval.ms=0 --set klamm.http.ssl.keystore.location=kc")
     reader = Visitor(reading, tls=ssl.create_default_context(cafile="c")).ask("topics/t").gives(200)
     assert "Delete" not in reader.text and "HttpOnly; SameSite=Strict; Path=/; Secure" in reader.headers["Set-Cookie"]
-    reader.ask("topics/t/delete").gives(403).ask("").gives(200, "based on the available information")
+    reader.ask("topics/t/delete").gives(403).ask("").gives(200, "Some other risks could not be checked")
     banner = serve("--set log.dirs=outside --set klamm.http.listener=0.0.0.0:0").banner
     outsider = Visitor(banner["http"].split("metrics")[0].replace("0.0.0.0", "127.0.0.1"))
     assert [outsider.ask(path).status for path in ("/", "/metrics", "/readyz", "/metrics/lag", "/v3/kafka", "topics")] == [200] * 3 + [403] * 3
     outsider.gives(403, "klamm.console.anonymous")
 
 
-parameters(), forms(), records(), verdicts(), ports()
+parameters(), forms(), records(), small_faults(), queues(), verdicts(), ports()
 assert "panicked" not in open("log").read()

@@ -29,7 +29,7 @@ for visitor, user, lag in zip(visitors, ALL.split(), [None, 2, 2, None, 2]):
     assert "hidden" not in api.ask("/metrics/lag").gives(200).text + api.ask("/v3/kafka/local/topic").text, user
     assert not [it for it in api.json("groups")["groups"] if it["group"] == "hidden" and it["lag"]], user
     assert not [path for path in ("", "topics", "topics/t", "groups/g", "schemas") if "hidden" in str(api.json(path))], user
-assert "log directories: not authorized" in visitors[2].ask("").text and "based on the available information" in visitors[4].ask("").text
+assert "log directories: not authorized" in visitors[2].ask("").text and "allow Describe on every topic" in visitors[4].ask("").text
 root.ask("acls/new").send(principal="far", name="far", host="::1").gives(200, "0:0:0:0:0:0:0:1")
 
 # The page, the forms that are sent from it, and who gets through.
@@ -38,7 +38,7 @@ for path, forms, allowed in [
     *[(path, [], "") for path in ("topics/hidden", "topics/hidden/messages/0/0", "groups/hidden", "schemas/hidden-value")],
     *[(path, [], "looker reader writer owner") for path in ("topics/t", "schemas/t-value")],
     *[(f"topics/t/messages{rest}", [], "reader owner") for rest in ("", "/0/0", "/0/0?download=value")],
-    *[(path, [], "looker owner") for path in ("acls", "acls/check?principal=a&name=t", "users")],
+    *[(path, [], "looker owner") for path in ("acls", "acls/check?principal=a&name=t", "users", "clients")],
     *[(path, [], "owner") for path in ("configs/topic/t", "configs/broker/1")],
     ("groups/g", [], "looker reader owner"),
     ("groups/g/reset?to=latest", [{}], "reader owner"),
@@ -66,10 +66,15 @@ for path, forms, allowed in [
         is_through = 'class="note good"' in visitor.text if forms else visitor.status == 200
         assert is_through if user in allowed else not is_through and visitor.status == 403, (path, user, visitor.text[-900:])
 
+sh("klamm topic create t; klamm acl add --allow '*' --operation delete --group all; klamm acl add --allow lookerin --operation read --group g")
+assert {it["principal"] for it in root.json("acls?user=looker")["acls"]} == {"User:looker", "User:*"}
+soon(lambda: "You need WRITE on the topic t" in visitors[1].ask("topics/t/produce").send(value="x").text)
+
 # Nothing of the monitor's login is lent.
 for user, password in [("root", ""), ("", ""), ("root", "${env:ROOT}"), ("root", "secret ")]:
     Visitor(URL).log_in(user, password).gives(401, "rejected these credentials")
 Visitor(URL).ask("/metrics/lag").gives(401)
 Visitor(URL, "root:secret").ask("new-topic").send(name="a").gives(401)
 action, old = root.ask("new-topic").form()
+visitors[1].ask("logout", {"token": "old"}).gives(401)
 root.ask("logout", old).gives(401).log_in("root", "secret").ask(action, old | {"name": "a"}).gives(403, "this form has expired")

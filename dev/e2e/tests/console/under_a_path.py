@@ -1,4 +1,4 @@
-"""Uses the console in Chromium behind nginx, with the manual's configuration: both logins, numbers, the live view and exports.
+"""Uses the console in Chromium behind nginx and TLS, with the manual's configuration: both logins, numbers, the live view and exports.
 
 KLAMM_SCREENSHOTS names a folder for pictures of the pages.
 """
@@ -6,6 +6,7 @@ KLAMM_SCREENSHOTS names a folder for pictures of the pages.
 import csv
 import os
 import re
+import subprocess
 from pathlib import Path
 
 from chromium import Chromium
@@ -18,7 +19,7 @@ FORMULA = '=1+1,"Zoë"'
 
 install()
 proxy_port, http_address = free_port(), free_address()
-console = f"http://127.0.0.1:{proxy_port}/kafka"
+console = f"https://127.0.0.1:{proxy_port}/kafka"
 provider = Provider(console, lifetime_s=600)
 
 broker = Node("broker", Klamm(KLAMM))
@@ -39,7 +40,10 @@ klamm("acl", "add", "--allow", "bob", "--as", "producer", "--topic", "orders")
 
 location = re.search(r"```nginx\n(.*?)```", MANUAL.read_text(), re.DOTALL)[1].replace("127.0.0.1:8080", http_address)
 folders = " ".join(f"{name}_temp_path {name};" for name in ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"])
-server = f"server {{ listen 127.0.0.1:{proxy_port}; {location} }}"
+key = "ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout key.pem"
+subprocess.run(f"openssl req -x509 -newkey {key} -subj /CN=proxy -out cert.pem".split(), check=True)
+tls = f"ssl_certificate {os.getcwd()}/cert.pem; ssl_certificate_key {os.getcwd()}/key.pem;"
+server = f"server {{ listen 127.0.0.1:{proxy_port} ssl; {tls} {location} }}"
 Path("nginx.conf").write_text(f"daemon off; master_process off; pid pid; events {{}} http {{ access_log off; {folders} {server} }}")
 Process("nginx", ["/usr/sbin/nginx", "-p", os.getcwd(), "-e", "stderr", "-c", "nginx.conf"], proxy_port).start().ready()
 
@@ -86,7 +90,7 @@ def a_writer_cannot_read():
     check_page("login")
     submit(username="bob", password="secret")
     browser.find("//a[.='orders']")
-    assert {cookie["path"] for cookie in browser.get_cookies()} == {"/kafka"}
+    assert {(cookie["path"], cookie["secure"]) for cookie in browser.get_cookies()} == {("/kafka", True)}
 
     for page in "live", "messages?export=csv", "messages?export=jsonl":
         browser.get(f"{console}/c/local/topics/orders/{page}")
@@ -96,13 +100,14 @@ def a_writer_cannot_read():
 
 def numbers():
     browser.sign_in("anna", f"{console}/c/local/topics/orders/produce")
+    assert all(cookie["secure"] for cookie in browser.get_cookies() if cookie["name"].endswith("-local"))
     submit(key="42", key_format="int64", value=FORMULA)
     sees("Wrote the record to orders-0 at offset 1")
     check_page("record")
     assert klamm("consume", "orders", "-o", "1", "--exit", "-f", "%k{int64} %K").stdout == "42 8"
 
     browser.find("//a[.='Messages']").click()
-    submit(key="42")
+    submit(key="42", key_format="int64")
     sees("1 found")
     assert values() == [FORMULA]
     check_page("search")
@@ -132,6 +137,12 @@ def live_view():
     sees("500 records were skipped")
     assert values() == ["lamp 3"] * 500
     check_page("skipped")
+
+    browser.find("//button[.='Pause']").click()
+    browser.find("//a[.='Search the skipped records']").click()
+    assert browser.find("//tbody//a").text == "504"
+    browser.back()
+    sees("Paused.")
 
 
 a_writer_cannot_read()

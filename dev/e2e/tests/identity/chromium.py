@@ -18,6 +18,7 @@ class Chromium(webdriver.Chrome):
         for flag in FLAGS.split() + ["no-sandbox"] * (os.geteuid() == 0) + [f"user-data-dir={os.getcwd()}/profile"]:
             options.add_argument(f"--{flag}")
         options.add_argument("--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE localhost")
+        options.accept_insecure_certs = True
         options.set_capability("goog:loggingPrefs", {"browser": "ALL"})
         super().__init__(options, webdriver.ChromeService(shutil.which("chromedriver")))
         atexit.register(self.quit)

@@ -143,7 +143,10 @@ impl Connection {
         let charge = |quota, amount| self.context.account.charge(quota, amount, || now);
         frame.started_us = self.turn_us;
         frame.throttle_ms = match frame.api {
-            ApiKey::Produce => charge(Quota::Produce, len_bytes).max(charge(Quota::Request, 0)),
+            ApiKey::Produce => {
+                self.context.account.counts.record_produced(len_bytes);
+                charge(Quota::Produce, len_bytes).max(charge(Quota::Request, 0))
+            }
             ApiKey::SaslHandshake | ApiKey::SaslAuthenticate => 0,
             _ => charge(Quota::Request, 0),
         };

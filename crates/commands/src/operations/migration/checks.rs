@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use anyhow::Result;
+use klamm_admin::cluster::state::{ClusterState, MIN_ISR, number};
 use klamm_client::Admin;
 use klamm_client::admin::{ConfigEntry, ConfigKind, ConfigResource, ConfigSource, Quorum};
 use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::schedule::MARKER_SETTING;
 
-use super::super::state::{ClusterState, MIN_ISR, number};
 use super::findings::{Findings, Level};
 use super::nodes::{Node, NodeSettings};
 use super::target::{NodeChecks, Target};

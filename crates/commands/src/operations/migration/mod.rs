@@ -11,15 +11,15 @@ use std::process::ExitCode;
 
 use anyhow::{Result, anyhow, bail};
 use clap::{Args, Subcommand};
+use klamm_admin::cluster::quorum::QuorumState;
+use klamm_admin::cluster::state::ClusterState;
+use klamm_admin::cluster::verdicts;
 use klamm_client::Properties;
 
 use self::findings::Findings;
 pub use self::findings::Level;
 use self::nodes::Node;
 pub use self::target::{NodeChecks, Target};
-use super::quorum::QuorumState;
-use super::state::ClusterState;
-use super::verdicts;
 use crate::support::report::{counted, row};
 use crate::support::session::{Options, Session};
 
@@ -145,12 +145,12 @@ async fn check_cluster(
     Ok(step_in_cluster(&nodes, check.to))
 }
 
-fn name_missing_permission(error: anyhow::Error) -> anyhow::Error {
-    match error.downcast_ref().and_then(klamm_client::Error::code).map(|code| code.to_string()) {
+fn name_missing_permission(error: klamm_client::Error) -> anyhow::Error {
+    match error.code().map(|code| code.to_string()) {
         Some(code) if code == "CLUSTER_AUTHORIZATION_FAILED" => {
             anyhow!("{code}: this check needs Describe and DescribeConfigs on the cluster and on all topics")
         }
-        _ => error,
+        _ => error.into(),
     }
 }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context, Result};
+use klamm_admin::cluster::state::ClusterState;
 use klamm_client::admin::{ConfigKind, ConfigResource, ConfigSource, ControllerEndpoint, Quorum};
 use klamm_client::wire::Connection;
 use klamm_client::{Admin, Properties};
@@ -10,7 +11,6 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::describe_configs::{DescribeConfigsRequest, DescribeConfigsResource};
 use klamm_util::sort::SharedSort;
 
-use super::super::state::ClusterState;
 use crate::support::exit::format_error;
 
 /// The DescribeConfigs version that every KRaft controller supports.

@@ -103,6 +103,12 @@ pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page) -> PageR
 
     let matches = context.search_filter();
     acls.retain(|acl| matches(&acl.principal) || matches(&acl.name));
+    if let Some(user) = context.input.raw("user") {
+        page.text(format!("These ACLs apply to the user {user}."));
+        acls.retain(|acl| {
+            acl.principal.strip_prefix("User:").is_some_and(|name| name == user || name == "*")
+        });
+    }
     acls.shared_sort_by(|a, b| (&a.principal, a).cmp(&(&b.principal, b)));
 
     let actions = context.may_change.then_some(Label::new("Actions").with_key("change"));

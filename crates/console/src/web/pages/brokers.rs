@@ -1,12 +1,17 @@
 //! The broker pages: brokers and their log directories, reassignments, the controller quorum, and feature
 //! levels.
 
+use std::collections::BTreeSet;
+
+use klamm_admin::cluster::health::{Level, is_transient};
+use klamm_admin::cluster::nodes::{Node, Nodes};
 use klamm_client::admin::LogDir;
+use klamm_util::ordered::{CollectOrdered, singleton};
 
 use super::components::{joined, show_missing};
+use super::health::Health;
 use crate::page::model::{Block, Cell, Label, Page, Table, Tone, cells, labels};
 use crate::snapshot::reassignments::{Progress, ReassignmentRow};
-use crate::snapshot::risk::Risk;
 use crate::snapshot::rows::BrokerRow;
 use crate::snapshot::visibility::MissingData;
 use crate::web::context::{PageError, PageResult, RequestContext};
@@ -78,12 +83,16 @@ fn show_reassignments(
     Ok(())
 }
 
-fn show_conditions<'a>(page: &mut Page, brokers: impl IntoIterator<Item = (&'a i32, &'a BrokerRow)>) {
+fn level(is_problem: bool) -> Level {
+    if is_problem { Level::Problem } else { Level::Warning }
+}
+
+/// Shows the conditions of one broker, or of all.
+fn show_conditions(page: &mut Page, nodes: &Nodes, only: Option<i32>) {
     let mut rows = Vec::new();
-    for (id, row) in brokers {
-        for condition in &row.conditions {
-            let risk = if condition.is_problem { Risk::BrokerProblem } else { Risk::BrokerWarning };
-            rows.push(cells![format!("Broker {id}"), risk, &condition.message]);
+    for (id, node) in nodes.brokers.iter().filter(|(id, _)| only.is_none_or(|only| only == **id)) {
+        for condition in node.conditions.iter().flatten().flatten() {
+            rows.push(cells![format!("Broker {id}"), level(condition.is_problem), &condition.message]);
         }
     }
     if !rows.is_empty() {
@@ -92,14 +101,31 @@ fn show_conditions<'a>(page: &mut Page, brokers: impl IntoIterator<Item = (&'a i
     }
 }
 
-fn broker_cells(row: &BrokerRow) -> Vec<Cell> {
-    let state = match &row.broker {
-        None => Cell::Badge(Tone::Bad, "offline".to_owned()).with_json_value("away"),
-        Some(_) if row.risks.is_empty() => {
-            Cell::Badge(Tone::Good, "online".to_owned()).with_json_value("serving")
+fn state_cell(node: Option<&Node>, row: &BrokerRow) -> Cell {
+    let conditions = match node.and_then(|node| node.conditions.as_ref()) {
+        None => return Cell::Badge(Tone::Bad, "offline".to_owned()).with_json_value("away"),
+        Some(Err(error)) if is_transient(error) => {
+            return Cell::Badge(Tone::Bad, "not responding".to_owned()).with_json_value("away");
         }
-        Some(_) => Cell::from(&row.risks),
+        Some(conditions) => conditions.as_deref().unwrap_or_default(),
     };
+
+    let worst = conditions.iter().map(|condition| level(condition.is_problem)).min();
+    let badges =
+        Vec::from_iter(worst.map(Cell::from).into_iter().chain(row.risks.keys().map(|risk| (*risk).into())));
+    if badges.is_empty() {
+        Cell::Badge(Tone::Good, "online".to_owned()).with_json_value("serving")
+    } else {
+        badges.into()
+    }
+}
+
+fn broker_cells(health: &Health, nodes: &Nodes, id: i32) -> Vec<Cell> {
+    let node = nodes.brokers.get(&id);
+    let unknown = BrokerRow::default();
+    let row = health.snapshot.as_ref().map(|snapshot| snapshot.brokers.get(&id).unwrap_or(&unknown));
+    let counts = row.map(|row| [row.leader_count, row.replica_count]);
+    let row = row.unwrap_or(&unknown);
 
     // Directories may share a disk, so their space cannot be added up. The fullest one matters most.
     let used_share =
@@ -108,56 +134,69 @@ fn broker_cells(row: &BrokerRow) -> Vec<Cell> {
     let fullest = directories.max_by(|one, other| used_share(one).total_cmp(&used_share(other)));
 
     cells![
-        row.broker.as_ref().map(|broker| format!("{}:{}", broker.host, broker.port)),
-        row.broker.as_ref().and_then(|broker| broker.rack.as_ref()),
-        row.leader_count,
-        row.replica_count,
+        node.map(|node| format!("{}:{}", node.broker.host, node.broker.port)),
+        node.and_then(|node| node.broker.rack.as_ref()),
+        counts.map(|[leaders, _]| leaders),
+        counts.map(|[_, replicas]| replicas),
         row.rate.map(Cell::Rate),
         row.directories.iter().map(|(_, bytes)| *bytes).reduce(i64::saturating_add).map(Cell::Bytes),
         fullest.map(disk_used_cell),
         fullest.and_then(|directory| directory.usable_bytes).map(Cell::Bytes),
-        state,
+        state_cell(node, row),
     ]
+}
+
+/// Returns the registered brokers, and those that only have replicas.
+fn broker_ids(health: &Health, nodes: &Nodes) -> BTreeSet<i32> {
+    let with_replicas = health.snapshot.iter().flat_map(|snapshot| snapshot.brokers.keys());
+    nodes.brokers.keys().chain(with_replicas).copied().collect_ordered()
+}
+
+async fn fetch(context: &RequestContext<'_>, page: &mut Page) -> (Health, MissingData) {
+    page.is_live = true;
+    let health = Health::fetch(context.cluster, &context.cache_key, context.admin).await;
+    page.as_of = health.snapshot.as_ref().map(|snapshot| snapshot.time);
+    let missing = match &health.snapshot {
+        Some(snapshot) => snapshot.missing.0.clone(),
+        None => singleton(("replicas and disks", "the brokers have not reported them".to_owned())),
+    };
+    (health, MissingData(missing))
 }
 
 pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page) -> PageResult {
     page.title = "Brokers".to_owned();
-    page.is_live = true;
+    let (health, mut missing) = fetch(context, page).await;
+    let nodes = health.nodes.as_ref().as_ref().map_err(Clone::clone)?;
+    let snapshot = health.snapshot.as_deref();
 
-    let (snapshot, quorum, features) =
-        tokio::join!(context.snapshot(), context.admin.describe_quorum(), context.admin.describe_features());
-    let snapshot = snapshot?;
-    let mut missing = MissingData(snapshot.missing.0.clone());
-    let quorum = missing.ok_or_record("controllers", quorum);
-    let features = missing.ok_or_record("features", features);
-    let reassignments =
-        missing.ok_or_record("reassignments", snapshot.reassignments.as_deref().map_err(Clone::clone));
+    let quorum = missing.ok_or_record("controllers", nodes.quorum.as_ref().map_err(Clone::clone));
+    let features = missing.ok_or_record("features", context.admin.describe_features().await);
+    let reassignments = snapshot.and_then(|snapshot| {
+        missing.ok_or_record("reassignments", snapshot.reassignments.as_deref().map_err(Clone::clone))
+    });
     show_missing(page, &missing);
 
-    page.table(context.paginate(
-        "brokers",
-        &[&labels!["Broker"][..], &COLUMNS].concat(),
-        &Vec::from_iter(&snapshot.brokers),
-        |(id, row)| {
-            [
-                cells![context.link(&["brokers", &id.to_string()]).named(format!("Broker {id}"))],
-                broker_cells(row),
-            ]
-            .concat()
-        },
-    )?);
+    let columns = [&labels!["Broker"][..], &COLUMNS].concat();
+    page.table(context.paginate("brokers", &columns, &Vec::from_iter(broker_ids(&health, nodes)), |id| {
+        let link = context.link(&["brokers", &id.to_string()]).named(format!("Broker {id}"));
+        [vec![link], broker_cells(&health, nodes, *id)].concat()
+    })?);
     page.add(Block::Actions(vec![(
         Label::new("Configuration of all brokers"),
         context.link(&["configs", "broker", ""]),
     )]));
-    show_conditions(page, &snapshot.brokers);
+    show_conditions(page, nodes, None);
     show_reassignments(context, page, &Vec::from_iter(reassignments.unwrap_or_default()))?;
 
-    if let Some(quorum) = quorum {
+    if let Some(quorum) = quorum.map(|state| &state.quorum) {
         page.heading("Controllers");
         page.facts(
             labels!["Cluster ID", "Leader epoch" => "epoch", "High watermark"],
-            cells![Cell::Code(snapshot.cluster_id.clone()), quorum.leader_epoch, quorum.high_watermark],
+            cells![
+                snapshot.map(|snapshot| Cell::Code(snapshot.cluster_id.clone())),
+                quorum.leader_epoch,
+                quorum.high_watermark
+            ],
         );
         let replicas = Vec::from_iter(
             quorum
@@ -201,22 +240,23 @@ pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page) -> PageR
 
 pub(super) async fn detail(context: &RequestContext<'_>, page: &mut Page, id: &str) -> PageResult {
     context.set_header(page, "Brokers", None, format!("Broker {id}"));
-    page.is_live = true;
-
-    let snapshot = context.snapshot().await?;
-    let (broker, row) = id
+    let (health, missing) = fetch(context, page).await;
+    let nodes = health.nodes.as_ref().as_ref().map_err(Clone::clone)?;
+    let broker = &id
         .parse()
         .ok()
-        .and_then(|id| snapshot.brokers.get_key_value(&id))
+        .filter(|id| broker_ids(&health, nodes).contains(id))
         .ok_or_else(|| PageError::not_found("There is no broker with this id."))?;
 
-    page.facts(COLUMNS, broker_cells(row));
+    page.facts(COLUMNS, broker_cells(&health, nodes, *broker));
     page.add(Block::Actions(vec![(Label::new("Configuration"), context.link(&["configs", "broker", id]))]));
-    show_conditions(page, [(broker, row)]);
+    show_conditions(page, nodes, Some(*broker));
 
     page.heading("Log directories");
-    show_missing(page, &snapshot.missing);
-    let rows = row.directories.iter().map(|(directory, bytes)| {
+    show_missing(page, &missing);
+    let Some(snapshot) = &health.snapshot else { return Ok(()) };
+    let directories = snapshot.brokers.get(broker).map_or(&[][..], |row| &row.directories);
+    let rows = directories.iter().map(|(directory, bytes)| {
         cells![
             Cell::Code(directory.path.clone()),
             Cell::Bytes(*bytes),

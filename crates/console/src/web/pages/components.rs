@@ -116,6 +116,18 @@ impl FetchedRecord {
 }
 
 impl RequestContext<'_> {
+    /// Returns whether a form that usually needs no confirmation may be applied. With a concern, it does need one.
+    pub(super) fn accepts(
+        &self,
+        page: &mut Page,
+        concern: Option<String>,
+        button: &str,
+    ) -> Result<bool, PageError> {
+        let Some(concern) = concern else { return Ok(true) };
+        show_concern(page, Tone::Bad, &concern);
+        self.confirm(page, button, &concern, None)
+    }
+
     /// Returns a link to an item of a list, labelled with its name.
     pub(super) fn item_link(&self, list: &str, name: &str) -> Cell {
         self.link(&[list, name]).named(truncate(name, 250))

@@ -4,7 +4,8 @@
 
 use std::collections::BTreeMap;
 
-use klamm_admin::risks;
+use klamm_admin::deletions::count_endangered;
+use klamm_admin::risks::{self, Risk};
 use klamm_admin::units::{describe_value, expand_units};
 use klamm_client::Error;
 use klamm_client::admin::{ConfigChange, ConfigEntry, ConfigKind, ConfigResource, ConfigSource};
@@ -212,9 +213,7 @@ pub(super) async fn change(
     } else {
         page.heading("The cluster has validated this change");
         page.add(Block::Diff(format!("{key}={old}"), format!("{key}={new}")));
-        for concern in risks::of_settings(context.admin, &resource, &changes[&resource]).await {
-            show_concern(page, Tone::Warn, concern);
-        }
+        show_concerns(context, page, &resource, &changes[&resource]).await;
         context.confirm(page, "Apply the change", &state, None)?
     };
     if !is_confirmed {
@@ -230,4 +229,25 @@ pub(super) async fn change(
     })
     .await;
     Ok(Outcome::Changed(list, format!("Changed {key} of {} from {old} to {new}.", display_name(&resource))))
+}
+
+async fn show_concerns(
+    context: &RequestContext<'_>,
+    page: &mut Page,
+    resource: &ConfigResource,
+    changes: &BTreeMap<String, ConfigChange>,
+) {
+    for concern in risks::of_settings(context.admin, resource, changes).await {
+        if concern.risk != Risk::DeletesRecords {
+            show_concern(page, Tone::Warn, concern);
+            continue;
+        }
+
+        let (tone, records) = match Box::pin(count_endangered(context.admin, resource, changes)).await {
+            Ok(0) => (Tone::Plain, "none of the existing records".to_owned()),
+            Ok(count) => (Tone::Bad, format!("up to {}", pluralize(count, "existing record"))),
+            Err(error) => (Tone::Bad, format!("an unknown number of existing records ({error})")),
+        };
+        show_concern(page, tone, format!("{concern}. It deletes {records} now"));
+    }
 }

@@ -3,14 +3,15 @@
 
 use std::collections::BTreeMap;
 
-use klamm_admin::groups::{self, fetch_positions, is_share, total_lag};
+use klamm_admin::groups::{GroupProgress, add_assigned, fetch_progress, is_share, offsets_of};
+use klamm_admin::progress::{self, Progress, total_lag};
 use klamm_client::admin::{GroupDescription, GroupMember};
 use klamm_client::{Error, TopicPartition};
 use klamm_util::ordered::CollectOrdered;
 use klamm_util::sort::SharedSort;
 
 use super::components::{Bounds, SortColumn, joined, show_missing};
-use super::waiting::{Queue, fetch_queue, show_queue, show_scheduled};
+use super::waiting::{show_queue, show_scheduled};
 use crate::display::{pluralize, truncate};
 use crate::lag::cluster::ClusterLag;
 use crate::lag::history::{History, RESOLUTIONS};
@@ -21,9 +22,6 @@ use crate::page::model::{Block, Cell, Chart, Label, Page, Tone, cells, labels};
 use crate::snapshot::rows::GroupRow;
 use crate::snapshot::visibility::MissingData;
 use crate::web::context::{Outcome, PageError, PageResult, RequestContext, digest};
-
-/// The committed offsets of a consumer group, or the start offsets of a queue.
-type Offsets = BTreeMap<TopicPartition, i64>;
 
 const SORT_COLUMNS: [SortColumn<GroupRow>; 3] = [
     ("lag", |group| group.lag),
@@ -37,6 +35,7 @@ pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page) -> PageR
     page.form(Form::query(context.self_link(), "Search").text("q", "Name"));
 
     let snapshot = context.snapshot().await?;
+    page.as_of = Some(snapshot.time);
     let matches = context.search_filter();
     let query = context.input.raw_or_empty("q");
     show_missing(page, &snapshot.missing);
@@ -79,61 +78,66 @@ pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page) -> PageR
             ]
         },
     )?);
-    page.text(cells![pluralize(count, "group") + ", as of", Cell::Time(snapshot.time)]);
+    page.text(pluralize(count, "group"));
     Ok(())
 }
 
 pub(super) async fn fetch_group(
     context: &RequestContext<'_>,
     name: &str,
-) -> Result<(GroupDescription, Offsets), Error> {
+) -> Result<(GroupDescription, GroupProgress), Error> {
     let group = context.admin.describe_groups([name]).await?.one()?;
-    let offsets = fetch_positions(context.admin, name, is_share(&group)).await?;
-    Ok((group, offsets))
+    let progress = fetch_progress(context.admin, vec![name.to_owned()], is_share(&group)).await?.one()?;
+    Ok((group, progress))
 }
 
 pub(super) async fn detail(context: &RequestContext<'_>, page: &mut Page, name: &str) -> PageResult {
     context.set_header(page, "Groups", None, name);
     page.is_live = true;
+    show_skipped(context, page)?;
 
-    let (group, offsets) = fetch_group(context, name).await?;
-    let mut missing = MissingData::default();
-    let mut owners: BTreeMap<_, _> = offsets.keys().map(|partition| (partition, None)).collect_ordered();
-    owners.extend(
-        group
-            .members
-            .iter()
-            .flat_map(|member| member.assignment.iter().map(move |partition| (partition, Some(member)))),
-    );
-    let bounds = context.bounds(owners.keys().copied().cloned().collect(), &mut missing).await;
+    let (group, mut progress) = fetch_group(context, name).await?;
     let lag = context.cluster.lag.get();
-    let queue = fetch_queue(context, name, &group, &mut missing).await;
-    let view = GroupView { name, offsets: &offsets, queue: queue.as_ref(), bounds: &bounds, lag: &lag };
-    let pair = |partition: &TopicPartition| view.pair(partition);
+    let monitored = lag.groups.get(name);
+    add_assigned(&mut progress, &group);
+    // A consumer that fails at its start is no member most of the time.
+    for ((topic, index), _) in
+        monitored.iter().flat_map(|group| &group.pairs).filter(|(_, pair)| pair.is_uncommitted)
+    {
+        if !context.cluster.needs_filtering || context.snapshot().await?.topic(topic).is_some() {
+            progress.entry(TopicPartition::new(topic, *index)).or_default();
+        }
+    }
+
+    let mut missing = MissingData::default();
+    let bounds = context.bounds(progress.keys().cloned().collect(), &mut missing).await;
+    let view = GroupView { name, progress: &progress, bounds: &bounds, lag: &lag };
+    let mut owners: BTreeMap<_, _> = progress.keys().map(|partition| (partition, None)).collect_ordered();
+    for member in &group.members {
+        owners.extend(member.assignment.iter().map(|partition| (partition, Some(member))));
+    }
 
     let mut rows = Vec::from_iter(owners);
     rows.shared_sort_by_key(|(partition, _)| {
-        std::cmp::Reverse(
-            pair(partition)
-                .map(|pair| (pair.status(), pair.verdict.age_ms))
-                .filter(|(status, _)| *status > Status::Ok),
-        )
+        let pair = view.pair(partition).filter(|pair| pair.status() > Status::Ok);
+        std::cmp::Reverse(pair.map(|pair| (pair.status(), pair.verdict.age_ms)))
     });
-    if let Some((partition, _)) = rows.first() {
-        view.show_problem(context, page, partition);
+    let stranded = monitored.filter(|group| group.is_stranded);
+    match (stranded, rows.first()) {
+        (Some(group), _) => page.note(Tone::Bad, format!("The status is ERR, because {}.", group.describe())),
+        (None, Some((partition, _))) => view.show_problem(context, page, partition),
+        (None, None) => {}
     }
     show_missing(page, &missing);
     context.show_monitor_gaps(page);
 
-    let status =
-        rows.iter().filter_map(|(partition, _)| Some(pair(partition)?.status().min(Status::Err))).max();
-    let lags: Option<Vec<_>> = offsets.keys().map(|partition| view.partition_lag(partition)).collect();
+    let lags = Vec::from_iter(progress.keys().map(|partition| view.partition_lag(partition)));
     page.facts(
         labels!["Status", "Lag", "Time lag" => "age", "Members", "State", "Protocol"],
         cells![
-            status,
-            lags.map(|lags| Cell::Count(total_lag(&lags))),
-            offsets.keys().filter_map(|partition| pair(partition)?.verdict.age_ms).max().map(Cell::Duration),
+            stranded.map(|group| group.status()).or(view.status()),
+            total_lag(&lags).map(Cell::Count),
+            view.age_ms().map(Cell::Duration),
             group.members.len(),
             &group.state,
             format!("{} {}", group.group_type, group.assignor).trim(),
@@ -148,16 +152,21 @@ pub(super) async fn detail(context: &RequestContext<'_>, page: &mut Page, name: 
     );
 
     // The history sums all of the group's topics, so show it only to a user who may see them all.
-    if let Some(monitored) = lag.groups.get(name).filter(|group| {
-        group.pairs.keys().all(|(topic, index)| offsets.contains_key(&TopicPartition::new(topic, *index)))
+    if let Some(monitored) = monitored.filter(|group| {
+        group.pairs.keys().all(|(topic, index)| progress.contains_key(&TopicPartition::new(topic, *index)))
     }) {
         charts(context, page, &monitored.history);
     }
 
-    queue.iter().try_for_each(|queue| show_queue(context, page, queue))?;
-    let partitions = offsets.keys().chain(queue.iter().flat_map(BTreeMap::keys));
-    show_scheduled(context, page, partitions.map(|partition| partition.topic.to_string()).collect_ordered())
-        .await?;
+    if is_share(&group) {
+        show_queue(context, page, &progress, &bounds)?;
+    }
+    show_scheduled(
+        context,
+        page,
+        progress.keys().map(|partition| partition.topic.to_string()).collect_ordered(),
+    )
+    .await?;
 
     page.heading("Partitions");
     let columns = labels![
@@ -175,47 +184,80 @@ pub(super) async fn detail(context: &RequestContext<'_>, page: &mut Page, name: 
     members(context, page, &group)
 }
 
-/// Combines a group's current offsets with the monitor's last evaluation of them.
+/// Links to the one record that a reset has skipped.
+fn show_skipped(context: &RequestContext<'_>, page: &mut Page) -> PageResult {
+    let number = |name| context.input.number(name, 0..=i64::MAX);
+    if let (Some(topic), Some(index), Some(offset)) =
+        (context.input.text("topic"), number("p")?, number("skipped")?)
+    {
+        let link = context.record_link(&TopicPartition::new(topic, index as i32), offset);
+        page.text(link.named("View or resend the skipped record"));
+    }
+    Ok(())
+}
+
+/// Combines a group's current progress with the monitor's last evaluation of it.
 struct GroupView<'a> {
     name: &'a str,
-    offsets: &'a Offsets,
-    queue: Option<&'a Queue>,
+    progress: &'a GroupProgress,
     bounds: &'a Bounds,
     lag: &'a ClusterLag,
 }
 
 impl GroupView<'_> {
-    fn pair(&self, partition: &TopicPartition) -> Option<&GroupPartition> {
-        let pair =
-            self.lag.groups.get(self.name)?.pairs.get(&(partition.topic.clone(), partition.partition))?;
-        let offset = *self.offsets.get(partition)?;
+    fn progress(&self, partition: &TopicPartition) -> Option<&Progress> {
+        self.progress.get(partition)?.as_ref()
+    }
 
-        // Do not report an offset as stuck if it has moved since the monitor's last round.
-        let is_outdated = pair.last().offset != offset
-            && (matches!(pair.status(), Status::Stop | Status::Stall)
-                || pair.verdict.reason == Reason::BeyondEnd);
-        if is_outdated { None } else { Some(pair) }
+    fn evaluated(&self, partition: &TopicPartition) -> Option<&GroupPartition> {
+        Some(self.lag.groups.get(self.name)?.pairs.get(&(partition.topic.clone(), partition.partition))?)
+    }
+
+    /// Returns whether the group has finished a record since the monitor's last round.
+    fn has_moved(&self, partition: &TopicPartition, pair: &GroupPartition) -> bool {
+        let state = |progress: &Progress| (progress.offset, progress.finished_count(None));
+        pair.progress().as_ref().map(state) != self.progress(partition).map(state)
+    }
+
+    /// Returns the monitor's evaluation, unless it is about an offset that the group has left since.
+    fn pair(&self, partition: &TopicPartition) -> Option<&GroupPartition> {
+        self.evaluated(partition).filter(|pair| {
+            let is_about_offset = matches!(pair.status(), Status::Stop | Status::Stall)
+                || pair.verdict.reason == Reason::BeyondEnd;
+            !(is_about_offset && self.has_moved(partition, pair))
+        })
+    }
+
+    /// A partition whose evaluation is outdated keeps the group from being OK.
+    fn status(&self) -> Option<Status> {
+        let evaluated = self.progress.keys().filter(|partition| self.evaluated(partition).is_some());
+        let statuses =
+            Vec::from_iter(evaluated.map(|partition| self.pair(partition).map(GroupPartition::status)));
+        let worst = statuses.iter().copied().max()??.min(Status::Err);
+        (worst > Status::Ok || !statuses.contains(&None)).then_some(worst)
+    }
+
+    fn age_ms(&self) -> Option<i64> {
+        self.progress
+            .keys()
+            .try_fold(None, |oldest, partition| Some(oldest.max(Some(self.pair(partition)?.age_ms()?))))?
     }
 
     fn partition_lag(&self, partition: &TopicPartition) -> Option<i64> {
-        // A queue has finished with some of the records after its start offset.
-        if let Some(lag) = self.queue.and_then(|queue| queue.get(partition)?.lag) {
-            return Some(lag);
-        }
-
-        let end = self.bounds.get(partition)?.end;
-        let offset = *self.offsets.get(partition)?;
-        let has_only_markers =
-            self.pair(partition).is_some_and(|pair| pair.verdict.lag == 0 && pair.last().offset == offset)
-                && self.lag.end_offsets(partition)?.end() == Some(end);
-        Some(if has_only_markers && offset < end { 0 } else { groups::lag(offset, end) })
+        let log = self.bounds.get(partition)?;
+        // Only the monitor has looked whether the remaining offsets are records.
+        let is_evaluated =
+            self.lag.end_offsets(partition).and_then(|ends| ends.bounds()).as_ref() == Some(log);
+        let pair = self.evaluated(partition).filter(|pair| is_evaluated && !self.has_moved(partition, pair));
+        let current = progress::lag(self.progress(partition), log)?;
+        Some(pair.and_then(GroupPartition::lag).map_or(current, |evaluated| evaluated.min(current)))
     }
 
     fn next_record_link(&self, context: &RequestContext<'_>, partition: &TopicPartition) -> Option<Link> {
-        (self.partition_lag(partition)? > 0).then(|| {
-            let offset = (*self.offsets.get(partition)?).max(self.bounds.get(partition)?.start);
-            Some(context.record_link(partition, offset).with("group", self.name))
-        })?
+        let log = self.bounds.get(partition)?;
+        let offset = self.progress(partition)?.first_unfinished(log);
+        (self.partition_lag(partition)? > 0)
+            .then(|| context.record_link(partition, offset).with("group", self.name))
     }
 
     /// Adds a note unless the partition is healthy.
@@ -237,9 +279,9 @@ impl GroupView<'_> {
     ) -> Vec<Cell> {
         let pair = self.pair(partition);
         let committed =
-            self.offsets.get(partition).map(|offset| match self.next_record_link(context, partition) {
-                Some(link) => link.named(*offset),
-                None => (*offset).into(),
+            self.progress(partition).map(|progress| match self.next_record_link(context, partition) {
+                Some(link) => link.named(progress.offset),
+                None => progress.offset.into(),
             });
 
         cells![
@@ -248,7 +290,7 @@ impl GroupView<'_> {
             committed,
             self.bounds.get(partition).map(|range| range.end),
             self.partition_lag(partition).map(Cell::Count),
-            pair.and_then(|pair| pair.verdict.age_ms).map(Cell::Duration),
+            pair.and_then(GroupPartition::age_ms).map(Cell::Duration),
             owner.map(describe_member),
         ]
     }
@@ -332,8 +374,10 @@ pub(super) fn require_empty(
 
 pub(super) async fn delete(context: &RequestContext<'_>, page: &mut Page, name: &str) -> PageResult<Outcome> {
     context.set_header(page, "Groups", Some(name), format!("Delete {name}?"));
-    let (group, offsets) = fetch_group(context, name).await?;
-    let state = digest(&offsets);
+    let (group, progress) = fetch_group(context, name).await?;
+    let offsets = offsets_of(&progress);
+    let finished = Vec::from_iter(progress.values().flatten().map(|progress| progress.finished_count(None)));
+    let state = digest(&(&offsets, finished));
 
     page.note(
         Tone::Bad,

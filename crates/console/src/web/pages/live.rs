@@ -23,7 +23,7 @@ pub(super) async fn show(context: &RequestContext<'_>, page: &mut Page, name: &s
     let topic = context.topic(name).await?;
     let mut missing = MissingData::default();
     let mut bounds = context.bounds(context.selected_partitions("p", &topic)?, &mut missing).await;
-    query::hide_unstable(context, &mut bounds).await?;
+    query::show_hidden(page, query::hide_unstable(context, &mut bounds).await?);
 
     // The first page begins with the latest records. The ones before those have not been skipped, but were never asked for.
     let is_first = cursor.is_none();
@@ -39,7 +39,7 @@ pub(super) async fn show(context: &RequestContext<'_>, page: &mut Page, name: &s
     let ranges =
         ranges_from(&bounds, false, |partition| Some(cursor.get(&partition.partition).copied().unwrap_or(0)));
     let _slot = context.cluster.readers.take(context.caller).await;
-    let result = query::search(context, name, filter, hits_max).run(ranges).await?;
+    let result = query::search(context, name, filter, hits_max)?.run(ranges).await?;
 
     // A partition that is unavailable keeps its position.
     let available =
@@ -50,11 +50,19 @@ pub(super) async fn show(context: &RequestContext<'_>, page: &mut Page, name: &s
 
     let after =
         query::encode_cursor(topic.partitions.len() as i32, |partition| cursor.get(&partition).copied());
+    let search = (offset_count(&skipped) > 0).then(|| {
+        let resume = query::encode_cursor(topic.partitions.len() as i32, |partition| {
+            Some(skipped.get(&partition)?.end)
+        });
+        let link = context.with_params(context.link(&["topics", name, "messages"]), &["after", "id"]);
+        link.with("dir", "older").with("resume", resume)
+    });
     query::show_errors(page, &result)?;
     show_missing(page, &missing);
     page.add(Block::Follow {
         next: context.self_link_with_params(&["after", "id"]).with("after", after).with("id", &topic.id),
         skipped: offset_count(&skipped).saturating_add(deleted_count),
+        search,
     });
     query::show_hits(context, page, name, &result);
     Ok(())

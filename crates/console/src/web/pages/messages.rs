@@ -4,18 +4,20 @@ use klamm_admin::records::{Decoded, NumberType, Problem, RecordPart};
 use klamm_client::{ConsumedRecord, Position, TopicPartition};
 
 use super::components::{show_missing, show_time};
-use super::query::{self, OffsetRanges, offset_count, ranges_from, with_aborted};
+use super::query::{self, OffsetRanges, offset_count, ranges_from, with_view};
 use crate::display::{format_bytes, format_number, pluralize, truncate};
 use crate::page::input;
 use crate::page::model::{Block, Cell, Label, Page, Tone, cells, labels};
 use crate::records::display::{cell_text, hex_dump, pretty_json};
-use crate::records::export::Export;
+use crate::records::export::{Export, ExportError};
 use crate::records::filter::Filter;
 use crate::records::search::{Search, SearchResult};
 use crate::snapshot::visibility::MissingData;
 use crate::web::context::{Outcome, PageError, PageResult, RequestContext};
 
 const TEXT_SHOWN_BYTES: usize = 32 << 10;
+/// A longer text can only be downloaded.
+const COPIED_BYTES_MAX: usize = 1 << 20;
 const DUMP_SHOWN_BYTES: usize = 1 << 10;
 
 /// The reason why a parameter does not name a position in a topic.
@@ -59,7 +61,7 @@ pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page, name: &s
 
     let input = context.input;
     let filter = Filter::from_input(input)?;
-    let (position, before) = input.parsed("from", parse_start)?.unwrap_or((Position::End, 0));
+    let (mut position, before) = input.parsed("from", parse_start)?.unwrap_or((Position::End, 0));
     let directions =
         if (position, before) == (Position::End, 0) { ["older", "newer"] } else { ["newer", "older"] };
     let is_backward = input.one_of("dir", &directions)? == "older";
@@ -70,6 +72,13 @@ pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page, name: &s
     let mut missing = MissingData::default();
     let mut bounds = context.bounds(context.selected_partitions("p", &topic)?, &mut missing).await;
     query::show_hidden(page, query::hide_unstable(context, &mut bounds).await?);
+    // A bare number that is no offset of the topic may be a time in milliseconds.
+    if let Position::Offset(number) = position
+        && bounds.values().all(|range| range.end < number)
+        && let Ok(time_ms) = input::parse_time_ms(input.raw_or_empty("from"))
+    {
+        position = Position::Time(time_ms);
+    }
     let start_offsets = missing.ok_or_record_each(
         "offsets",
         context.admin.offsets(Vec::from_iter(bounds.keys().cloned()), position).await,
@@ -93,7 +102,7 @@ pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page, name: &s
     let first_partition = key.map(|key| klamm_client::partition_of(key.as_str().as_bytes(), partition_count));
 
     let _slot = context.cluster.readers.take(context.caller).await;
-    let search = Search { is_backward, first_partition, ..query::search(context, name, filter, hits_max) };
+    let search = Search { is_backward, first_partition, ..query::search(context, name, filter, hits_max)? };
     let mut result = search.run(ranges).await?;
 
     // A partition that is unavailable for this page keeps its position for the next page.
@@ -141,11 +150,16 @@ async fn export(
         registry: context.registry.clone(),
         topic: topic.to_owned(),
         filter,
+        formats: query::decoder(context)?.formats,
         reads_committed: !context.input.is_set("aborted"),
         is_csv: extension == "csv",
         offsets,
     };
-    Ok(Outcome::Export(format!("{topic}.{extension}"), export.start(context.download_slot()?).await?))
+    match export.start(context.download_slot()?).await {
+        Ok(body) => Ok(Outcome::Export(format!("{topic}.{extension}"), body)),
+        Err(ExportError::Cluster(error)) => Err(error.into()),
+        Err(error) => Err(PageError::unavailable(format!("Nothing was exported, because {error}."))),
+    }
 }
 
 fn show_progress(page: &mut Page, search: &Search<'_>, result: &SearchResult, total: i64) {
@@ -221,7 +235,7 @@ pub(super) async fn detail(
     }
     actions.push((
         Label::new("Resend").with_key("send_it_again"),
-        with_aborted(
+        with_view(
             context,
             context.link(&["topics", topic, "messages", partition, &offset.to_string(), "again"]),
         ),
@@ -230,7 +244,7 @@ pub(super) async fn detail(
         actions.clear();
     }
 
-    let around = with_aborted(context, context.link(&["topics", topic, "messages"]))
+    let around = with_view(context, context.link(&["topics", topic, "messages"]))
         .with("p", partition)
         .with("from", offset);
     actions.extend([
@@ -262,8 +276,8 @@ pub(super) async fn show_record(
         cells![Cell::Time(record.timestamp()), clock, record.partition(), record.offset()],
     );
 
-    let decoder = query::decoder(context);
-    let here = with_aborted(context, context.record_link(record.topic_partition(), record.offset()));
+    let decoder = query::decoder(context)?;
+    let here = with_view(context, context.record_link(record.topic_partition(), record.offset()));
     for (part, name, bytes_label) in
         [(RecordPart::Key, "Key", "Key bytes"), (RecordPart::Value, "Value", "Value bytes")]
     {
@@ -286,6 +300,7 @@ pub(super) async fn show_record(
             .or(json.as_ref().map(|_| "JSON"))
             .or(text.as_ref().map(|_| "text"))
             .unwrap_or("binary");
+        let exact = text.as_deref().filter(|text| text.len() <= COPIED_BYTES_MAX).map(str::to_owned);
         let text = json.as_deref().or(text.as_deref());
         let suffix = if text.map_or(bytes.len() > DUMP_SHOWN_BYTES, |text| text.len() > TEXT_SHOWN_BYTES) {
             "; only the beginning is shown"
@@ -302,7 +317,7 @@ pub(super) async fn show_record(
         ]);
 
         if let Some(text) = text {
-            page.add(Block::Listing(name, truncate(text, TEXT_SHOWN_BYTES)));
+            page.add(Block::Listing { name, shown: truncate(text, TEXT_SHOWN_BYTES), exact });
         }
         let readings = NumberType::ALL.into_iter().filter(|_| text.is_none()).filter_map(|number_type| {
             Some(format!("{} as {}", number_type.decode(bytes)?, number_type.name()))
@@ -311,7 +326,9 @@ pub(super) async fn show_record(
             page.text(format!("As a big-endian number, it is {readings}."));
         }
         if text.is_none() || format.is_some() {
-            page.add(Block::Listing(bytes_label, hex_dump(&bytes[..bytes.len().min(DUMP_SHOWN_BYTES)])));
+            let shown = hex_dump(&bytes[..bytes.len().min(DUMP_SHOWN_BYTES)]);
+            let exact = (bytes.len() <= DUMP_SHOWN_BYTES).then(|| hex::encode(bytes));
+            page.add(Block::Listing { name: bytes_label, shown, exact });
         }
     }
 

@@ -6,13 +6,15 @@
 
 mod acls;
 mod brokers;
+mod clients;
 mod components;
 mod configs;
 mod connectors;
 mod groups;
+pub(super) mod health;
 mod live;
 mod messages;
-pub(super) mod overview;
+mod overview;
 pub(super) mod paths;
 mod produce;
 mod query;

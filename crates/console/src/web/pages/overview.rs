@@ -1,46 +1,27 @@
-//! The overview page. It shows whether data is at risk, then the unhealthy groups, then the busiest topics.
+//! The overview page. It shows the cluster's health, then the unhealthy groups, then the busiest topics.
 
 use super::components::{risk_tone, show_missing, show_throughput};
+use super::health::{Health, unhealthy_groups};
 use crate::display::pluralize;
-use crate::lag::pair::Status;
 use crate::page::model::{Cell, Page, Table, Tone, cells, labels};
-use crate::snapshot::rows::{ClusterSnapshot, GroupRow, TopicRow};
+use crate::snapshot::rows::{GroupRow, TopicRow};
 use crate::web::context::{PageResult, RequestContext};
 
 const ROWS_MAX: usize = 10;
 
-fn unhealthy_groups(snapshot: &ClusterSnapshot) -> &[GroupRow] {
-    &snapshot.groups[..snapshot.groups.partition_point(|group| group.status > Some(Status::Ok))]
-}
-
-pub(in crate::web) fn health_summary(snapshot: &ClusterSnapshot) -> (Tone, String) {
-    let (tone, summary) = match snapshot.risks.first_key_value() {
-        Some((risk, count)) => (risk_tone(*risk), format!("Data is at risk: {}.", risk.describe(*count))),
-        None => {
-            let (tone, verdict) = match (snapshot.brokers.len(), snapshot.is_complete) {
-                (1, true) => (Tone::Plain, "The broker is healthy, but its data is not replicated."),
-                (1, false) => (
-                    Tone::Plain,
-                    "The data is not replicated. There is no other risk, based on the available information.",
-                ),
-                (_, true) => (Tone::Good, "No data is at risk."),
-                (_, false) => (Tone::Plain, "No data is at risk, based on the available information."),
-            };
-            (tone, verdict.to_owned())
-        }
-    };
-    match unhealthy_groups(snapshot).len() {
-        0 => (tone, summary),
-        count => (tone.max(Tone::Warn), format!("{summary} {} with problems.", pluralize(count, "group"))),
-    }
-}
-
 pub(super) async fn show(context: &RequestContext<'_>, page: &mut Page) -> PageResult {
-    // This title stays if the snapshot cannot be fetched.
-    page.title = "It is not known whether data is at risk.".to_owned();
     page.is_live = true;
-    let snapshot = context.snapshot().await?;
-    (_, page.title) = health_summary(&snapshot);
+    let health = Health::fetch(context.cluster, &context.cache_key, context.admin).await;
+    (_, page.title) = health.summary();
+    page.table(context.paginate(
+        "findings",
+        &labels!["Level", "Finding"],
+        health.findings.all(),
+        |finding| cells![finding.level, finding.to_string()],
+    )?);
+    let broker_count = health.nodes.as_ref().as_ref().map_err(Clone::clone)?.brokers.len();
+    let Some(snapshot) = health.snapshot else { return Ok(()) };
+    page.as_of = Some(snapshot.time);
 
     for (risk, count) in &snapshot.risks {
         page.note(
@@ -52,7 +33,7 @@ pub(super) async fn show(context: &RequestContext<'_>, page: &mut Page) -> PageR
         let text = format!("{} in progress", pluralize(reassignments.len(), "reassignment"));
         page.note(Tone::Plain, context.link(&["brokers"]).named(text));
     }
-    if snapshot.brokers.len() == 1 {
+    if broker_count == 1 {
         page.text("This cluster has one broker, so its records are lost if its disk fails.");
     }
     show_missing(page, &snapshot.missing);
@@ -73,7 +54,7 @@ pub(super) async fn show(context: &RequestContext<'_>, page: &mut Page) -> PageR
         cells![
             context.link(&["topics"]).named(user_topics.len()),
             context.link(&["groups"]).named(snapshot.groups.len()),
-            context.link(&["brokers"]).named(snapshot.brokers.len()),
+            context.link(&["brokers"]).named(broker_count),
             user_topics.iter().filter_map(|topic| topic.rate).reduce(|a, b| a + b).map(Cell::Rate),
             snapshot
                 .brokers

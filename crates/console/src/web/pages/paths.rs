@@ -4,7 +4,7 @@ use axum::http::StatusCode;
 use futures_util::future::{BoxFuture, FutureExt as _, TryFutureExt as _, err};
 
 use super::{
-    acls, brokers, configs, connectors, groups, live, messages, overview, produce, reset, schemas,
+    acls, brokers, clients, configs, connectors, groups, live, messages, overview, produce, reset, schemas,
     topic_changes, topics, users,
 };
 use crate::page::model::Page;
@@ -27,6 +27,7 @@ pub(in crate::web) fn route<'a>(
         ["groups", group] => view(groups::detail(context, page, group)),
         ["brokers"] => view(brokers::list(context, page)),
         ["brokers", id] => view(brokers::detail(context, page, id)),
+        ["clients"] => view(clients::list(context, page)),
         ["configs", kind, name] => view(configs::list(context, page, kind, name)),
         ["connectors"] => view(connectors::list(context, page)),
         ["acls"] => view(acls::list(context, page)),

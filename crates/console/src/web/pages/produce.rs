@@ -8,6 +8,8 @@ use base64::engine::general_purpose::STANDARD_NO_PAD;
 use klamm_admin::connect::value_without_secrets;
 use klamm_admin::keys::{KeyFormat, StoredKeys};
 use klamm_admin::records::{JsonForm, NumberType, RecordPart};
+use klamm_admin::risks;
+use klamm_admin::topics::Roles;
 use klamm_client::admin::{ConfigKind, ConfigResource, TopicDescription};
 use klamm_client::schema_registry::escape;
 use klamm_client::{Header, Producer, Record, TopicPartition};
@@ -16,6 +18,7 @@ use super::messages;
 use crate::page::form::Form;
 use crate::page::input::ValidationError;
 use crate::page::model::{Page, Tone};
+use crate::snapshot::visibility::is_authorization_error;
 use crate::web::context::{Outcome, PageError, PageResult, RequestContext, digest};
 
 /// The form must appear even if the registry is down.
@@ -103,6 +106,10 @@ pub(super) async fn from_form(
         partition = place(stored, key, format, is_tombstone, "key")?;
     }
 
+    let concern = risks::of_write(&Roles::fetch(context.admin).await, name);
+    if !context.accepts(page, concern, "Send the record anyway")? {
+        return Ok(Outcome::Page);
+    }
     send(
         context,
         name,
@@ -235,6 +242,9 @@ pub(super) async fn resend(
 
     // Check that the topic exists, so that a typo does not auto-create one.
     let target = context.topic(topic).await.map_err(|error| ValidationError("topic", error.to_string()))?;
+    if let Some(concern) = risks::of_write(&Roles::fetch(context.admin).await, topic) {
+        return Err(ValidationError("topic", format!("{concern}; use its Produce page instead")).into());
+    }
     let headers = Vec::from_iter(record.headers());
     let mut partition = (topic == name).then(|| record.partition());
     let is_tombstone = record.value().is_none();
@@ -263,17 +273,27 @@ async fn send(
         .set("max.request.size", RECORD_BYTES_MAX)
         .set("buffer.memory", RECORD_BYTES_MAX);
 
+    // A user who may write to no topic is already refused a producer ID, with an error about the cluster.
+    let refusal = |error| match is_authorization_error(&error) {
+        true => PageError::Failure(
+            StatusCode::FORBIDDEN,
+            format!("You need WRITE on the topic {topic} to do this."),
+        ),
+        false => PageError::for_field("value", error),
+    };
     let sent =
-        producer.connect().await?.send(record).await.map_err(|failed| match failed.may_be_written {
-            true => PageError::Failure(
-                StatusCode::SERVICE_UNAVAILABLE,
-                format!(
-                    "The record may or may not have been written. Check the topic before you send it \
+        producer.connect().await.map_err(refusal)?.send(record).await.map_err(|failed| {
+            match failed.may_be_written {
+                true => PageError::Failure(
+                    StatusCode::SERVICE_UNAVAILABLE,
+                    format!(
+                        "The record may or may not have been written. Check the topic before you send it \
                      again: {}",
-                    failed.cause
+                        failed.cause
+                    ),
                 ),
-            ),
-            false => PageError::for_field("value", failed.cause),
+                false => refusal(failed.cause),
+            }
         })?;
 
     let topic_partition = TopicPartition::new(topic, sent.partition);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
-use klamm_admin::records::{Decoder, JsonForm};
+use klamm_admin::records::{DataFormat, Decoder, JsonForm};
 use klamm_client::TopicPartition;
 use klamm_util::ordered::{CollectOrdered, TryCollectOrdered};
 
@@ -22,6 +22,8 @@ const HITS_MAX: i64 = 500;
 /// After this time a search shows what it has found so far.
 const SEARCH_TIME_MAX: Duration = Duration::from_secs(3);
 const SEARCH_BYTES_MAX: i64 = 64 << 20;
+
+const FORMAT_PARAMETERS: [&str; 2] = ["key-format", "value-format"];
 
 pub(super) type OffsetRanges = BTreeMap<i32, Range<i64>>;
 
@@ -60,8 +62,13 @@ pub(super) fn offset_count(offsets: &OffsetRanges) -> i64 {
     offsets.values().map(|range| range.end - range.start).sum()
 }
 
-pub(super) fn with_aborted(context: &RequestContext<'_>, link: Link) -> Link {
-    if context.input.is_set("aborted") { link.with("aborted", "on") } else { link }
+/// Adds the request's parameters that decide which records are read, and how they are shown.
+pub(super) fn with_view(context: &RequestContext<'_>, link: Link) -> Link {
+    let link = if context.input.is_set("aborted") { link.with("aborted", "on") } else { link };
+    FORMAT_PARAMETERS.into_iter().fold(link, |link, name| match context.input.text(name) {
+        None | Some("auto") => link,
+        Some(format) => link.with(name, format),
+    })
 }
 
 pub(super) fn filter_form(context: &RequestContext<'_>, button: &str) -> Form {
@@ -72,12 +79,16 @@ pub(super) fn filter_form(context: &RequestContext<'_>, button: &str) -> Form {
         .text("equals", "Equals")
         .text("p", "Partition")
         .value("all")
+        .select("key-format", "Key format", DataFormat::NAMES)
+        .select("value-format", "Value format", DataFormat::NAMES)
 }
 
 /// Scripts get the standard form, and bytes that are not text in hexadecimal.
-pub(super) fn decoder<'a>(context: &'a RequestContext<'_>) -> Decoder<'a> {
+pub(super) fn decoder<'a>(context: &'a RequestContext<'_>) -> PageResult<Decoder<'a>> {
     let form = if context.input.wants_json() { JsonForm::Standard } else { JsonForm::Readable };
-    Decoder { registry: context.registry.as_deref(), form }
+    let [key, value] =
+        FORMAT_PARAMETERS.map(|name| context.input.one_of(name, &DataFormat::NAMES).map(DataFormat::named));
+    Ok(Decoder { registry: context.registry.as_deref(), form, formats: [key?, value?] })
 }
 
 /// Returns a backward search with the request's filter. Its time begins to run now.
@@ -86,10 +97,10 @@ pub(super) fn search<'a>(
     topic: &'a str,
     filter: Filter,
     hits_max: usize,
-) -> Search<'a> {
-    Search {
+) -> PageResult<Search<'a>> {
+    Ok(Search {
         admin: context.admin,
-        decoder: decoder(context),
+        decoder: decoder(context)?,
         topic,
         filter,
         is_backward: true,
@@ -98,7 +109,7 @@ pub(super) fn search<'a>(
         hits_max,
         bytes_max: SEARCH_BYTES_MAX,
         deadline: tokio::time::Instant::now() + SEARCH_TIME_MAX,
-    }
+    })
 }
 
 /// A page that continues a live view has as many rows as that view keeps, so that a burst is not skipped.
@@ -165,7 +176,7 @@ pub(super) fn show_hits(context: &RequestContext<'_>, page: &mut Page, topic: &s
     let rows = result.hits.iter().map(|hit| {
         let link = context.record_link(&TopicPartition::new(topic, hit.partition), hit.offset);
         cells![
-            with_aborted(context, link).named(hit.offset),
+            with_view(context, link).named(hit.offset),
             hit.partition,
             Cell::Time(hit.time),
             hit.key.clone().map(Cell::Code),

@@ -1,18 +1,17 @@
 //! The page that resets a group's offsets.
 //!
-//! The reset applies exactly the offsets that the preview showed, and only if the group's current offsets are
-//! still those of the preview.
+//! The reset applies exactly the offsets that the preview showed, and only if the group has finished no record
+//! since.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use klamm_admin::groups::{is_share, set_positions};
-use klamm_admin::offsets::{OffsetChange, ResetTarget, plan_reset};
+use klamm_admin::groups::{is_share, offsets_of, set_positions};
+use klamm_admin::offsets::{OffsetChange, ResetTarget, new_offsets, plan_reset};
 use klamm_client::Position;
 use klamm_util::ordered::CollectOrdered;
 
 use super::components::{joined, previewed_offsets, require_all_succeeded, show_time};
 use super::groups;
-use crate::display::pluralize;
 use crate::page::form::Form;
 use crate::page::input::{self, ValidationError};
 use crate::page::model::{Cell, Page, Tone, cells, labels};
@@ -22,7 +21,8 @@ const TARGETS: [&str; 4] = ["earliest", "latest", "time", "offset"];
 
 pub(super) async fn show(context: &RequestContext<'_>, page: &mut Page, name: &str) -> PageResult<Outcome> {
     context.set_header(page, "Groups", Some(name), "Reset offsets");
-    let (group, old) = groups::fetch_group(context, name).await?;
+    let (group, progress) = groups::fetch_group(context, name).await?;
+    let old = offsets_of(&progress);
     let assigned = group.members.iter().flat_map(|member| &member.assignment);
     let topics = old
         .keys()
@@ -51,29 +51,38 @@ pub(super) async fn show(context: &RequestContext<'_>, page: &mut Page, name: &s
         (None, _) => return Err(ValidationError("topic", "select a topic".to_owned()).into()),
     };
     let bounds = context.all_bounds(partitions).await?;
-    let plan = Vec::from_iter(plan_reset(context.admin, &bounds, &old, &ResetTarget::At(position)).await?);
+    let (group, progress) = groups::fetch_group(context, name).await?;
+    let new = new_offsets(context.admin, &bounds, &old, &ResetTarget::At(position)).await?;
+    let plan = plan_reset(&bounds, &progress, &new);
 
     show_time(page, "The group restarts with the first record at or after", position);
-    let total = |sign: i64| plan.iter().map(|(_, change)| (sign * change.distance).max(0)).sum::<i64>();
-    let skipped = pluralize(total(1), "record");
-    let repeated = pluralize(total(-1), "record");
-    let state = Vec::from_iter(plan.iter().map(|(partition, change)| (partition, change.old)));
-    page.note(Tone::Warn, format!("{name} will skip {skipped} and read {repeated} again."));
+    page.note(Tone::Warn, format!("{name} will {}.", plan.describe()));
+    if is_share(&group)
+        && plan.0.iter().any(|(_, change)| change.effect.repeated > 0 && change.old < Some(change.new))
+    {
+        page.note(
+            Tone::Bad,
+            "A reset makes a queue forget the jobs that it has finished after the new offset, so they run again. To give up \
+             one job alone, let a member reject it.",
+        );
+    }
     page.table(context.paginate(
         "partitions",
         &labels!["Partition", "Old offset", "New offset", "Skipped", "Reread" => "again"],
-        &plan,
-        |(partition, OffsetChange { old, new, distance })| {
+        &plan.0,
+        |(partition, OffsetChange { old, new, effect, .. })| {
             cells![
                 partition.to_string(),
                 *old,
                 *new,
-                Cell::Count((*distance).max(0)),
-                Cell::Count((-distance).max(0))
+                Cell::Count(effect.skipped),
+                Cell::Count(effect.repeated)
             ]
         },
     )?);
 
+    let state = (Vec::from_iter(bounds.keys()), plan.basis());
+    let plan = plan.0;
     let empty_check = groups::require_empty(context, page, &group);
     let offsets = joined(plan.iter().map(|(_, change)| change.new), " ");
     if !empty_check.and(context.confirm(page, "Reset the offsets", &state, Some(("offsets", offsets))))? {
@@ -90,8 +99,17 @@ pub(super) async fn show(context: &RequestContext<'_>, page: &mut Page, name: &s
         }),
         ", ",
     );
+    let mut next = context.link(&["groups", name]);
+    if let [(partition, change)] = &plan[..]
+        && (change.effect.skipped, change.new) == (1, new[partition])
+        && let Some(old) = &progress[partition]
+    {
+        let skipped = old.first_unfinished(&bounds[partition]);
+        next = next.with("topic", &partition.topic).with("p", partition.partition).with("skipped", skipped);
+    }
+
     require_all_succeeded(set_positions(context.admin, name, is_share(&group), new).await?)?;
-    Ok(Outcome::Changed(context.link(&["groups", name]), format!("The offsets were reset: {moves}.")))
+    Ok(Outcome::Changed(next, format!("The offsets were reset: {moves}.")))
 }
 
 fn target_position(context: &RequestContext<'_>) -> Result<Position, ValidationError> {

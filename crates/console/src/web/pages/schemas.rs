@@ -227,7 +227,7 @@ pub(super) async fn detail(context: &RequestContext<'_>, page: &mut Page, name: 
             let other = subject.version(other).await?;
             page.add(Block::Diff(truncate(&schema_text(&other.schema), SHOWN_BYTES_MAX), selected));
         }
-        None => page.add(Block::Listing("Schema", selected)),
+        None => page.add(Block::Listing { name: "Schema", exact: Some(selected.clone()), shown: selected }),
     }
 
     let rows = version.references.iter().map(|reference| {

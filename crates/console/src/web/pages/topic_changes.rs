@@ -37,14 +37,19 @@ pub(super) async fn create(context: &RequestContext<'_>, page: &mut Page) -> Pag
 
     let input = context.input;
     let name = context.input.required("name")?;
-    let topic = NewTopic::new(name)
+    let mut topic = NewTopic::new(name)
         .partitions(input.number("partitions", 1..=PARTITIONS_MAX)?.map(|count| count as i32))
         .replication_factor(input.number("copies", 1..=i16::MAX.into())?.map(|count| count as i16));
-    let topic = input.pairs("settings")?.into_iter().try_fold(topic, |topic, (key, value)| {
+    let mut concern = None;
+    for (key, value) in input.pairs("settings")? {
         let value = expand_units(key, value)
             .map_err(|error| ValidationError("settings", format!("{key}: {error}")))?;
-        Ok::<_, ValidationError>(topic.config(key, value))
-    })?;
+        concern = concern.or(risks::of_new_topic(key, &value));
+        topic = topic.config(key, value);
+    }
+    if !context.accepts(page, concern, "Create the topic anyway")? {
+        return Ok(Outcome::Page);
+    }
 
     context.admin.create_topics([topic]).await?.one().map_err(|error| {
         let parameter = match error.code().map(|code| ErrorCode::of(code.0)) {
@@ -128,7 +133,7 @@ async fn show_dependents(context: &RequestContext<'_>, page: &mut Page, name: &s
             "groups",
             &labels!["Group" => "read_by", "Lag" => "not_yet_read"],
             &Vec::from_iter(&row.lags),
-            |(group, (_, lag))| cells![context.item_link("groups", group), Cell::Count(*lag)],
+            |(group, (_, lag))| cells![context.item_link("groups", group), lag.map(Cell::Count)],
         )?);
     }
     Ok(())

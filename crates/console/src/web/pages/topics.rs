@@ -20,9 +20,9 @@ const SORT_COLUMNS: [SortColumn<TopicRow>; 4] = [
     ("lag", max_lag),
 ];
 
-/// Returns the lag of the group that is furthest behind.
+/// Returns the lag of the group that is furthest behind. That may be one whose lag is unknown.
 fn max_lag(row: &TopicRow) -> Option<i64> {
-    row.lags.values().map(|(_, lag)| *lag).max()
+    row.lags.values().try_fold(None, |most, (_, lag)| Some(most.max(Some((*lag)?))))?
 }
 
 fn retention_cell(retention: Retention) -> Cell {
@@ -44,6 +44,7 @@ pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page) -> PageR
     page.form(Form::query(context.self_link(), "Search").text("q", "Name"));
 
     let snapshot = context.snapshot().await?;
+    page.as_of = Some(snapshot.time);
     let matches = context.search_filter();
     let query = context.input.raw_or_empty("q");
     show_missing(page, &snapshot.missing);
@@ -83,7 +84,7 @@ pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page) -> PageR
             ]
         },
     )?);
-    page.text(cells![pluralize(count, "topic") + ", as of", Cell::Time(snapshot.time)]);
+    page.text(pluralize(count, "topic"));
     Ok(())
 }
 
@@ -97,6 +98,7 @@ pub(super) async fn detail(context: &RequestContext<'_>, page: &mut Page, name: 
     let (bounds, snapshot) =
         tokio::join!(context.bounds(topic.topic_partitions().collect(), &mut missing), context.snapshot());
     let snapshot = missing.ok_or_record("sizes and groups", snapshot);
+    page.as_of = snapshot.as_ref().map(|snapshot| snapshot.time);
     let row = snapshot.as_ref().and_then(|snapshot| snapshot.topic(name)).unwrap_or(&empty_row);
     if let Some(snapshot) = &snapshot
         && (row.size_bytes.is_none() || row.retention.is_none())
@@ -209,7 +211,7 @@ fn show_groups(context: &RequestContext<'_>, page: &mut Page, row: &TopicRow) ->
         "groups",
         &labels!["Group", "Status", "Lag"],
         &groups,
-        |(group, (status, lag))| cells![context.item_link("groups", group), *status, Cell::Count(*lag)],
+        |(group, (status, lag))| cells![context.item_link("groups", group), *status, lag.map(Cell::Count)],
     )?);
     Ok(())
 }

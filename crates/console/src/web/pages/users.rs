@@ -32,7 +32,7 @@ pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page) -> PageR
             cells![
                 name,
                 joined(mechanisms.keys(), ", "),
-                context.link(&["acls"]).with("q", format!("User:{name}")).named("ACLs"),
+                context.link(&["acls"]).with("user", name).named("ACLs"),
                 cells![set_password, "·", link_to("delete").named("Delete")]
             ]
         },
@@ -94,6 +94,7 @@ pub(super) async fn set(context: &RequestContext<'_>, page: &mut Page) -> PageRe
         context.admin.list_users().await.is_ok_and(|users| users.contains_key(name))
     })
     .await;
+    context.cluster.authenticator.forget_name(name);
     Ok(Outcome::Changed(context.link(&["users"]), format!("The password of {name} was set.")))
 }
 
@@ -131,5 +132,6 @@ pub(super) async fn delete(context: &RequestContext<'_>, page: &mut Page) -> Pag
         !context.admin.list_users().await.is_ok_and(|users| users.contains_key(name))
     })
     .await;
+    context.cluster.authenticator.forget_name(name);
     Ok(Outcome::Changed(context.link(&["users"]), format!("Deleted user {name}.")))
 }

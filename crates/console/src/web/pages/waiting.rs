@@ -1,41 +1,30 @@
 //! The sections about records that wait on purpose: for a retry, or until they are due.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use klamm_admin::groups::is_share;
+use klamm_admin::groups::GroupProgress;
 use klamm_client::TopicPartition;
-use klamm_client::admin::{AdminResults, GroupDescription, ShareOffset};
 use klamm_protocol::schedule::{schedule_topic_of, target_of};
 
+use super::components::Bounds;
 use crate::page::model::{Cell, Page, cells, labels};
-use crate::snapshot::visibility::MissingData;
 use crate::web::context::{PageResult, RequestContext};
 
-pub(super) type Queue = BTreeMap<TopicPartition, ShareOffset>;
-
-/// Returns the state of a share group's partitions, or `None` for any other group.
-pub(super) async fn fetch_queue(
+pub(super) fn show_queue(
     context: &RequestContext<'_>,
-    name: &str,
-    group: &GroupDescription,
-    missing: &mut MissingData,
-) -> Option<Queue> {
-    if !is_share(group) {
-        return None;
-    }
-    let offsets = context.admin.share_group_offsets([name]).await.and_then(AdminResults::one);
-    missing.ok_or_record("the queue's state", offsets)
-}
-
-pub(super) fn show_queue(context: &RequestContext<'_>, page: &mut Page, queue: &Queue) -> PageResult {
+    page: &mut Page,
+    queue: &GroupProgress,
+    bounds: &Bounds,
+) -> PageResult {
     page.heading("Queue");
     let columns = labels!["Partition", "Start offset" => "start", "Lag", "Waiting for a retry" => "waiting"];
-    page.table(context.paginate("queue", &columns, &Vec::from_iter(queue), |(partition, offset)| {
+    page.table(context.paginate("queue", &columns, &Vec::from_iter(queue), |(partition, progress)| {
+        let known = progress.as_ref().zip(bounds.get(partition));
         cells![
             context.link(&["topics", &partition.topic]).named(partition.to_string()),
-            offset.start_offset,
-            offset.lag.map(Cell::Count),
-            Cell::Count(offset.waiting),
+            progress.as_ref().map(|progress| progress.offset),
+            known.map(|(progress, log)| Cell::Count(progress.lag(log))),
+            known.map(|(progress, log)| Cell::Count(progress.waiting(log))),
         ]
     })?);
     Ok(())

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use klamm_admin::topics::Role;
 use klamm_protocol::topics::{
     OFFSETS_TOPIC, REMOTE_LOG_METADATA_TOPIC, SCHEMAS_TOPIC, SHARE_STATE_TOPIC, TRANSACTION_TOPIC,
 };
@@ -10,10 +9,11 @@ use klamm_util::ordered::CollectOrdered;
 
 use super::quorum::Voters;
 use super::state::{ClusterState, NAMES_SHOWN_MAX, id_list};
-use crate::support::report::{abbreviate, counted};
+use crate::topics::Role;
+use crate::wording::{abbreviate, counted};
 
 /// The topics that the cluster creates for itself, with the broker setting for their replication factor.
-pub(super) const INTERNAL_TOPICS: [(&str, Option<&str>); 5] = [
+pub const INTERNAL_TOPICS: [(&str, Option<&str>); 5] = [
     (OFFSETS_TOPIC, Some("offsets.topic.replication.factor")),
     (TRANSACTION_TOPIC, Some("transaction.state.log.replication.factor")),
     (SHARE_STATE_TOPIC, Some("share.coordinator.state.topic.replication.factor")),
@@ -21,15 +21,14 @@ pub(super) const INTERNAL_TOPICS: [(&str, Option<&str>); 5] = [
     (SCHEMAS_TOPIC, None),
 ];
 /// Kafka's default replication factor for internal topics.
-pub(super) const INTERNAL_FACTOR: usize = 3;
+pub const INTERNAL_FACTOR: usize = 3;
 
 /// Returns the reasons why the cluster is unhealthy.
-pub(super) fn problems(cluster: &ClusterState, voters: &Voters) -> Vec<String> {
-    let lagging = voters.iter().filter(|(_, has_caught_up)| !**has_caught_up);
-    let mut problems: Vec<_> = lagging.map(|(id, _)| format!("voter {id} is down or lags behind")).collect();
+pub fn problems(cluster: &ClusterState, voters: &Voters) -> Vec<String> {
+    let mut problems = lagging_voters(voters);
     for (id, broker) in &cluster.brokers {
         if !broker.is_alive {
-            problems.push(format!("broker {id} is down or fenced"));
+            problems.push(broker_is_down(*id));
         } else if broker.sizes.is_none() {
             problems.push(format!("broker {id} does not describe its log directories"));
         }
@@ -45,6 +44,20 @@ pub(super) fn problems(cluster: &ClusterState, voters: &Voters) -> Vec<String> {
         }
     }
     problems
+}
+
+pub(super) fn lagging_voters(voters: &Voters) -> Vec<String> {
+    let lagging = voters.iter().filter(|(_, has_caught_up)| !**has_caught_up);
+    lagging.map(|(id, _)| format!("voter {id} is down or lags behind")).collect()
+}
+
+pub(super) fn broker_is_down(id: i32) -> String {
+    format!("broker {id} is down or fenced")
+}
+
+pub(super) fn fragile_quorum(voters: &Voters) -> Option<&'static str> {
+    (voters.len() == 2)
+        .then_some("the quorum has two voters and stops if either fails; add a third controller")
 }
 
 /// Returns what deserves attention in a cluster that may otherwise be healthy.
@@ -95,7 +108,7 @@ pub(super) fn warnings(cluster: &ClusterState, stale_throttles: &[String]) -> Ve
 }
 
 /// Returns warnings about what the loss of one node or rack would stop, although the cluster has others.
-pub(super) fn single_points_of_failure(cluster: &ClusterState, voters: &Voters) -> Vec<String> {
+pub(super) fn single_points_of_failure(cluster: &ClusterState) -> Vec<String> {
     let rack_of = |id: &i32| cluster.brokers.get(id).and_then(|broker| broker.rack.as_deref());
     let all_racks: BTreeSet<_> = cluster.brokers.keys().filter_map(rack_of).collect_ordered();
 
@@ -115,10 +128,6 @@ pub(super) fn single_points_of_failure(cluster: &ClusterState, voters: &Voters) 
     unreplicated.dedup();
 
     let mut warnings = Vec::new();
-    if voters.len() == 2 {
-        warnings
-            .push("the quorum has two voters and stops if either fails; add a third controller".to_owned());
-    }
     if !crowded.is_empty() {
         warnings.push(format!(
             "the cluster has {} with several replicas in one rack and none in another ({}); run `klamm cluster balance`",
@@ -149,7 +158,7 @@ pub(super) fn leftover_rates(cluster: &ClusterState, brokers: &[String]) -> Opti
 
 /// Returns the reasons why `node` cannot stop now. With `allows_downtime`, a partition or quorum that is too
 /// small to ever do without the node only needs all its other members.
-pub(super) fn reasons_not_to_stop(
+pub fn reasons_not_to_stop(
     cluster: &ClusterState,
     voters: &Voters,
     min_isrs: &BTreeMap<String, usize>,
@@ -198,7 +207,7 @@ pub(super) fn reasons_not_to_stop(
 }
 
 /// Returns why removing this voter would leave the quorum without a live majority.
-pub(super) fn reason_to_keep_voter(voters: &Voters, node: i32) -> Option<String> {
+pub fn reason_to_keep_voter(voters: &Voters, node: i32) -> Option<String> {
     let others = other_voters(voters, node);
     let lagging: Vec<_> =
         others.iter().filter(|(_, has_caught_up)| !has_caught_up).map(|(id, _)| *id).collect();
@@ -255,7 +264,7 @@ mod tests {
             }
             let voters = voters(&vec![true; voter_count]);
             assert_eq!(problems(&cluster, &voters), [""; 0]);
-            single_points_of_failure(&cluster, &voters).join("|")
+            single_points_of_failure(&cluster).join("|") + fragile_quorum(&voters).unwrap_or_default()
         };
         assert_eq!(found(&[1, 3], 3), "");
         assert_eq!(found(&[1, 2, 3], 3), "", "there is no third rack");
@@ -270,7 +279,7 @@ mod tests {
     fn a_single_node_gets_no_warning_about_its_size() {
         let mut cluster = cluster("t", &[1], &[1], &[]);
         cluster.brokers.retain(|id, _| *id == 1);
-        assert_eq!(single_points_of_failure(&cluster, &voters(&[true])), [""; 0]);
+        assert_eq!(single_points_of_failure(&cluster), [""; 0]);
     }
 
     #[test]

@@ -6,68 +6,77 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use anyhow::{Result, bail};
 use klamm_balance::{Directory, Disk, Move, StoredReplica};
 use klamm_client::admin::{AdminResults, ConfigEntry, ConfigKind, ConfigResource, LogDir};
 use klamm_client::{Admin, Error, TopicPartition};
 use klamm_util::ordered::CollectOrdered;
 
-pub(super) const CORDONED: &str = "cordoned.log.dirs";
-pub(super) const MIN_ISR: &str = "min.insync.replicas";
+/// The broker setting that keeps new replicas out of log directories.
+pub const CORDONED: &str = "cordoned.log.dirs";
+/// The setting for the number of replicas that `acks=all` needs.
+pub const MIN_ISR: &str = "min.insync.replicas";
 /// The number of topics or partitions that one message names.
-pub(super) const NAMES_SHOWN_MAX: usize = 10;
+pub const NAMES_SHOWN_MAX: usize = 10;
 
+/// The brokers and partitions of a cluster.
 #[derive(Clone, Default)]
-pub(super) struct ClusterState {
+#[allow(missing_docs, reason = "the other fields have Kafka's names")]
+pub struct ClusterState {
     /// The registered brokers, and any other broker that hosts a replica.
-    pub(super) brokers: BTreeMap<i32, BrokerState>,
-    pub(super) partitions: BTreeMap<TopicPartition, PartitionState>,
+    pub brokers: BTreeMap<i32, BrokerState>,
+    pub partitions: BTreeMap<TopicPartition, PartitionState>,
 }
 
+/// A broker and its log directories.
 #[derive(Clone, Default)]
-pub(super) struct BrokerState {
-    pub(super) host: String,
-    pub(super) rack: Option<String>,
-    pub(super) is_alive: bool,
-    pub(super) is_unregistered: bool,
-    pub(super) is_cordoned: bool,
-    pub(super) disk: Option<Disk>,
-    pub(super) online_dirs: Vec<Directory>,
+#[allow(missing_docs, reason = "the other fields have Kafka's names")]
+pub struct BrokerState {
+    pub host: String,
+    pub rack: Option<String>,
+    pub is_alive: bool,
+    pub is_unregistered: bool,
+    pub is_cordoned: bool,
+    pub disk: Option<Disk>,
+    pub online_dirs: Vec<Directory>,
     /// The number of replicas that are being copied to another of the broker's log directories.
-    pub(super) future_replica_count: usize,
-    pub(super) offline_dirs: Vec<String>,
+    pub future_replica_count: usize,
+    pub offline_dirs: Vec<String>,
     /// The size of each replica, or `None` if the broker did not describe its log directories.
-    pub(super) sizes: Option<BTreeMap<TopicPartition, u64>>,
+    pub sizes: Option<BTreeMap<TopicPartition, u64>>,
 }
 
+/// The replicas of a partition.
 #[derive(Clone, Default)]
-pub(super) struct PartitionState {
+#[allow(missing_docs, reason = "the other fields have Kafka's names")]
+pub struct PartitionState {
     /// During a reassignment, this has both the old and the new replicas.
-    pub(super) replicas: Vec<i32>,
-    pub(super) isr: Vec<i32>,
-    pub(super) leader: Option<i32>,
-    pub(super) adding: Vec<i32>,
-    pub(super) removing: Vec<i32>,
+    pub replicas: Vec<i32>,
+    pub isr: Vec<i32>,
+    pub leader: Option<i32>,
+    pub adding: Vec<i32>,
+    pub removing: Vec<i32>,
 }
 
 impl PartitionState {
-    pub(super) fn is_moving(&self) -> bool {
+    /// Returns whether a reassignment is running.
+    pub fn is_moving(&self) -> bool {
         !self.adding.is_empty() || !self.removing.is_empty()
     }
 
     /// Returns the replicas without those that a reassignment is adding.
-    pub(super) fn original(&self) -> Vec<i32> {
+    pub fn original(&self) -> Vec<i32> {
         self.replicas.iter().copied().filter(|id| !self.adding.contains(id)).collect()
     }
 
     /// Returns the replicas that remain once a running reassignment has finished.
-    pub(super) fn target(&self) -> Vec<i32> {
+    pub fn target(&self) -> Vec<i32> {
         self.replicas.iter().copied().filter(|id| !self.removing.contains(id)).collect()
     }
 }
 
 impl ClusterState {
-    pub(super) async fn fetch(admin: &Admin) -> Result<Self> {
+    /// Fetches the state. This needs Describe on the cluster, and a quorum with a leader.
+    pub async fn fetch(admin: &Admin) -> Result<Self, Error> {
         let mut state = Self { brokers: fetch_brokers(admin).await?, partitions: BTreeMap::new() };
         let lists_fenced = state.add_fenced_brokers(admin).await?;
         state.add_broker_details(admin).await;
@@ -104,7 +113,7 @@ impl ClusterState {
     }
 
     /// Returns `false` if the cluster is too old to list its fenced brokers.
-    async fn add_fenced_brokers(&mut self, admin: &Admin) -> Result<bool> {
+    async fn add_fenced_brokers(&mut self, admin: &Admin) -> Result<bool, Error> {
         let registered = match admin.registered_brokers().await {
             Err(Error::Unsupported { .. }) => return Ok(false),
             registered => registered?,
@@ -154,35 +163,45 @@ impl ClusterState {
         }
     }
 
-    pub(super) fn alive_brokers(&self) -> impl Iterator<Item = i32> {
+    /// Returns the IDs of the brokers that are not fenced.
+    pub fn alive_brokers(&self) -> impl Iterator<Item = i32> {
         self.brokers.iter().filter(|(_, broker)| broker.is_alive).map(|(id, _)| *id)
     }
 
-    pub(super) fn is_alive(&self, id: i32) -> bool {
+    /// Returns whether the broker is registered and not fenced.
+    pub fn is_alive(&self, id: i32) -> bool {
         self.brokers.get(&id).is_some_and(|broker| broker.is_alive)
     }
 
     /// Returns whether the broker has described its log directories.
-    pub(super) fn is_described(&self, id: i32) -> bool {
+    pub fn is_described(&self, id: i32) -> bool {
         self.brokers.get(&id).is_some_and(|broker| broker.sizes.is_some())
     }
 
-    pub(super) fn future_replica_count(&self) -> usize {
+    /// Returns the number of replicas that are moving between log directories.
+    pub fn future_replica_count(&self) -> usize {
         self.brokers.values().map(|broker| broker.future_replica_count).sum()
     }
 
     /// Fails unless `id` is a broker or one of `controllers`.
-    pub(super) fn require_node(&self, id: i32, controllers: &[i32]) -> Result<()> {
+    pub fn require_node(&self, id: i32, controllers: &[i32]) -> Result<(), Error> {
         let known: BTreeSet<_> = self.brokers.keys().chain(controllers).collect_ordered();
         if !known.contains(&id) {
-            bail!("node {id} does not exist; choose one of {}", id_list(known.into_iter().copied()));
+            let known = id_list(known.into_iter().copied());
+            return Err(Error::Invalid(format!("node {id} does not exist; choose one of {known}")));
         }
         Ok(())
     }
 
+    /// Returns the topics that the log directories list, but the metadata does not.
+    pub(super) fn unlisted_topics(&self) -> BTreeSet<&str> {
+        let names = self.brokers.values().flat_map(|broker| broker.sizes.iter().flat_map(BTreeMap::keys));
+        names.filter(|name| !self.partitions.contains_key(name)).map(|name| &*name.topic).collect_ordered()
+    }
+
     /// Returns why the partitions of `node` are not all known, if that is so. Metadata omits the topics that the user may
     /// not describe, but the log directories list them. If the node is down, any such topic may be on it.
-    pub(super) fn hidden_partition(&self, node: i32) -> Option<String> {
+    pub fn hidden_partition(&self, node: i32) -> Option<String> {
         let is_described = self.brokers.get(&node)?.sizes.is_some();
         let searched = self.brokers.iter().filter(|(id, _)| **id == node || !is_described);
         let mut names = searched.flat_map(|(_, broker)| broker.sizes.iter().flat_map(BTreeMap::keys));
@@ -193,12 +212,13 @@ impl ClusterState {
         ))
     }
 
-    pub(super) fn replica_size(&self, name: &TopicPartition, broker: i32) -> Option<u64> {
+    /// Returns the size of a replica, if its broker has reported it.
+    pub fn replica_size(&self, name: &TopicPartition, broker: i32) -> Option<u64> {
         self.brokers.get(&broker)?.sizes.as_ref()?.get(name).copied()
     }
 
     /// Returns the size of the partition on its leader, or 0 if that is unknown.
-    pub(super) fn size(&self, name: &TopicPartition) -> u64 {
+    pub fn size(&self, name: &TopicPartition) -> u64 {
         self.partitions
             .get(name)
             .and_then(|partition| self.replica_size(name, partition.leader?))
@@ -207,14 +227,15 @@ impl ClusterState {
 
     /// Returns whether the controller has finished this move, but the metadata still lists both its old and its new
     /// replicas.
-    pub(super) fn lags_behind(&self, finished: &Move) -> bool {
+    pub fn lags_behind(&self, finished: &Move) -> bool {
         let Some(partition) = self.partitions.get(&partition_of(finished)) else { return false };
         !partition.is_moving()
             && partition.replicas.len() > finished.from.len().max(finished.to.len())
             && finished.from.iter().chain(&finished.to).all(|id| partition.replicas.contains(id))
     }
 
-    pub(super) fn running_moves(&self) -> Vec<Move> {
+    /// Returns the running reassignments.
+    pub fn running_moves(&self) -> Vec<Move> {
         let moving = self.partitions.iter().filter(|(_, partition)| partition.is_moving());
         let moves = moving.map(|(name, partition)| Move {
             topic: name.topic.to_string(),
@@ -228,7 +249,7 @@ impl ClusterState {
     }
 }
 
-async fn fetch_brokers(admin: &Admin) -> Result<BTreeMap<i32, BrokerState>> {
+async fn fetch_brokers(admin: &Admin) -> Result<BTreeMap<i32, BrokerState>, Error> {
     let alive = admin.describe_cluster().await?.brokers.into_iter();
     Ok(alive
         .map(|broker| {
@@ -256,25 +277,25 @@ fn directory(dir: &LogDir, is_cordoned: bool) -> Directory {
 }
 
 /// Returns these settings of each live broker. A broker omits the settings that it does not know.
-pub(super) async fn settings_by_broker(
+pub async fn settings_by_broker(
     admin: &Admin,
     keys: &[&str],
-) -> Result<AdminResults<ConfigResource, BTreeMap<String, ConfigEntry>>> {
+) -> Result<AdminResults<ConfigResource, BTreeMap<String, ConfigEntry>>, Error> {
     let brokers = admin.list_config_resources(ConfigKind::Broker).await?;
-    Ok(admin.describe_config_keys(brokers, keys).await?)
+    admin.describe_config_keys(brokers, keys).await
 }
 
 /// Returns these settings of one broker.
-pub(super) async fn broker_settings(
+pub async fn broker_settings(
     admin: &Admin,
     id: i32,
     keys: &[&str],
-) -> Result<BTreeMap<String, ConfigEntry>> {
-    Ok(admin.describe_config_keys(vec![ConfigResource::new(ConfigKind::Broker, id)], keys).await?.one()?)
+) -> Result<BTreeMap<String, ConfigEntry>, Error> {
+    admin.describe_config_keys(vec![ConfigResource::new(ConfigKind::Broker, id)], keys).await?.one()
 }
 
 /// Returns the `min.insync.replicas` of the topics for which it can be read.
-pub(super) async fn min_isrs(admin: &Admin, topics: BTreeSet<&str>) -> Result<BTreeMap<String, usize>> {
+pub async fn min_isrs(admin: &Admin, topics: BTreeSet<&str>) -> Result<BTreeMap<String, usize>, Error> {
     let resources = topics.into_iter().map(|topic| ConfigResource::new(ConfigKind::Topic, topic)).collect();
     let configs = admin.describe_config_keys(resources, &[MIN_ISR]).await?.successes().into_iter();
     Ok(configs
@@ -282,16 +303,19 @@ pub(super) async fn min_isrs(admin: &Admin, topics: BTreeSet<&str>) -> Result<BT
         .collect_ordered())
 }
 
-pub(super) fn number<T: std::str::FromStr>(entry: &ConfigEntry) -> Option<T> {
+/// Parses the value of a setting.
+pub fn number<T: std::str::FromStr>(entry: &ConfigEntry) -> Option<T> {
     entry.value.as_ref()?.parse().ok()
 }
 
-pub(super) fn partition_of(reassignment: &Move) -> TopicPartition {
+/// Returns the partition that moves.
+pub fn partition_of(reassignment: &Move) -> TopicPartition {
     TopicPartition::new(&reassignment.topic, reassignment.index)
 }
 
-pub(super) fn id_list(ids: impl IntoIterator<Item = i32>) -> String {
-    crate::support::report::to_strings(ids).join(", ")
+/// Joins node IDs with commas.
+pub fn id_list(ids: impl IntoIterator<Item = i32>) -> String {
+    Vec::from_iter(ids.into_iter().map(|id| id.to_string())).join(", ")
 }
 
 #[cfg(test)]

@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::Result;
-use klamm_client::Admin;
 use klamm_client::admin::{Quorum, QuorumReplica};
+use klamm_client::{Admin, Error};
 use klamm_protocol::ids::Uuid;
 use klamm_util::ordered::CollectOrdered;
 
@@ -15,37 +14,44 @@ const FETCH_TIMEOUT: &str = "controller.quorum.fetch.timeout.ms";
 const FETCH_TIMEOUT_DEFAULT_MS: i64 = 2_000;
 
 /// Whether each voter has caught up.
-pub(super) type Voters = BTreeMap<i32, bool>;
+pub type Voters = BTreeMap<i32, bool>;
 
-pub(super) struct QuorumState {
-    pub(super) quorum: Quorum,
+/// The controller quorum.
+pub struct QuorumState {
+    /// What its leader reports.
+    pub quorum: Quorum,
     fetch_timeout_ms: i64,
 }
 
 impl QuorumState {
-    pub(super) async fn fetch(admin: &Admin, cluster: &ClusterState) -> Result<Self> {
-        let settings = match cluster.alive_brokers().next() {
-            Some(id) => broker_settings(admin, id, &[FETCH_TIMEOUT]).await.unwrap_or_default(),
-            None => BTreeMap::new(),
-        };
-        let fetch_timeout_ms =
-            settings.get(FETCH_TIMEOUT).and_then(number).unwrap_or(FETCH_TIMEOUT_DEFAULT_MS);
-        Ok(Self { quorum: admin.describe_quorum().await?, fetch_timeout_ms })
+    /// Fetches the state from the quorum's leader.
+    pub async fn fetch(admin: &Admin, cluster: &ClusterState) -> Result<Self, Error> {
+        Self::fetch_with_settings_of(admin, cluster.alive_brokers().next()).await
     }
 
-    pub(super) fn voters(&self) -> Voters {
+    pub(super) async fn fetch_with_settings_of(admin: &Admin, broker: Option<i32>) -> Result<Self, Error> {
+        let setting = async {
+            number(broker_settings(admin, broker?, &[FETCH_TIMEOUT]).await.ok()?.get(FETCH_TIMEOUT)?)
+        };
+        let (quorum, fetch_timeout_ms) = tokio::join!(admin.describe_quorum(), setting);
+        Ok(Self { quorum: quorum?, fetch_timeout_ms: fetch_timeout_ms.unwrap_or(FETCH_TIMEOUT_DEFAULT_MS) })
+    }
+
+    /// Returns whether each voter has caught up.
+    pub fn voters(&self) -> Voters {
         let has_caught_up = |voter: &QuorumReplica| {
             voter.id == self.quorum.leader_id || self.is_recent(voter.last_caught_up_ms)
         };
         self.quorum.voters.iter().map(|voter| (voter.id, has_caught_up(voter))).collect_ordered()
     }
 
-    pub(super) fn voter(&self, id: i32) -> Option<&QuorumReplica> {
+    /// Returns the voter with this ID.
+    pub fn voter(&self, id: i32) -> Option<&QuorumReplica> {
         self.quorum.voters.iter().find(|voter| voter.id == id)
     }
 
     /// Returns the observer with this ID if it is running. An earlier disk of the node may still be listed.
-    pub(super) fn running_observer(&self, id: i32) -> Option<&QuorumReplica> {
+    pub fn running_observer(&self, id: i32) -> Option<&QuorumReplica> {
         let running = self
             .quorum
             .observers
@@ -54,12 +60,13 @@ impl QuorumState {
         running.max_by_key(|observer| observer.last_fetch_ms)
     }
 
-    pub(super) fn node_ids(&self) -> Vec<i32> {
+    /// Returns the IDs of the voters and the observers.
+    pub fn node_ids(&self) -> Vec<i32> {
         self.quorum.voters.iter().chain(&self.quorum.observers).map(|replica| replica.id).collect()
     }
 
     /// Returns whether the voters are fixed by `controller.quorum.voters`. Such voters report no directory ID.
-    pub(super) fn is_static(&self) -> bool {
+    pub fn is_static(&self) -> bool {
         self.quorum.voters.iter().all(|voter| voter.directory_id == Uuid(0).to_string())
     }
 
