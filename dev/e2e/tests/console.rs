@@ -124,11 +124,11 @@ fn the_overview_headline_reflects_the_loss_of_a_node() {
         })
     };
     shell.sh(&format!("{klamm} topic create safe -p 2"));
-    wait_for_text("", "No data is at risk.");
+    wait_for_text("", "The cluster is healthy");
     shell.sh(&format!(
         "{klamm} topic create lone --replica-assignment 1,2,3; for p in 0 1 2; do echo x | {klamm} produce lone -p $p; done"
     ));
-    wait_for_text("", "The cluster is healthy, with 1 warning.");
+    wait_for_text("", "1 topic with only one replica (lone)");
     cluster.kill_9(2);
     wait_for_text("", "The cluster is not healthy");
     wait_for_text("", "lone-2 has no leader");

@@ -150,6 +150,14 @@ impl Encoder<'_> {
                     .map(Vec::from)
                     .map_or_else(|| fail!("{} is not a UUID", value.summary()), Ok)
             }
+            (_, Json::String(text)) if origin == Origin::Record && expected.is_big_decimal() => {
+                match latin1(text)? {
+                    bytes if looks_typed(&bytes) => {
+                        fail!("a big-decimal must be given as its encoded bytes, not as {}", value.summary())
+                    }
+                    bytes => Ok(bytes),
+                }
+            }
             (_, Json::String(text)) => latin1(text),
             (_, Json::Array(items)) if is_readable && origin == Origin::Record => {
                 self.budget.spend(items.len() / 8)?;

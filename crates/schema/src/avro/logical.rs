@@ -25,6 +25,13 @@ pub(super) enum LogicalType {
 }
 
 impl Type {
+    /// Such a value has no readable form, and stays bytes.
+    pub(super) fn is_big_decimal(&self) -> bool {
+        self.attributes
+            .iter()
+            .any(|(name, value)| name == "logicalType" && value.as_str() == Some("big-decimal"))
+    }
+
     pub(super) fn logical_type(&self) -> Option<LogicalType> {
         let attribute =
             |key: &str| self.attributes.iter().find(|(name, _)| name == key).map(|(_, value)| value);

@@ -121,7 +121,7 @@ def waits_for(path, words):
 
 
 def first_topic():
-    waits_for("", "The broker is healthy, but its data is not replicated.")
+    waits_for("", ", but its data is not replicated.")
     browser.get(URL)
     assert ("Enable keyboard shortcuts" in browser.page_source) == SCRIPTS
     # A refresh between two keys would move the focus.
@@ -132,7 +132,7 @@ def first_topic():
         browser.refresh()
     audit()
     go("Cluster local")
-    sees("The broker is healthy, but its data is not replicated.")
+    sees(", but its data is not replicated.")
     go("Create a topic", {"Name": "orders", "Partitions": "few"}, "Create the topic")
     sees("Partitions: enter a whole number")
     go({"Partitions": "3"}, "Create the topic", "Produce", {"Key": MARKUP, "Value": '{"b":1,\n"a":"<b>"}', "Headers": "by=hand", "Partition": "1"})

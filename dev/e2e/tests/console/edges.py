@@ -74,6 +74,9 @@ def records():
     visitor.ask("new-schema").send(subject="u-value", schema='{"type":"bytes","logicalType":"decimal","precision":12,"scale":2}').send()
     for value, status in [('"19,99"', 400), ('"N/A"', 400), ('"19.99"', 200)]:
         visitor.ask("topics/u/produce").send(value=value, **{"value-format": "schema"}).gives(status)
+    sh("klamm topic create big")
+    visitor.ask("new-schema").send(subject="big-value", schema='{"type":"bytes","logicalType":"big-decimal"}').send()
+    visitor.ask("topics/big/produce").send(value='"19.99"', **{"value-format": "schema"}).gives(400, "its encoded bytes")
     for value, why in [("AAAAAAF+", "00 00 00 00 01 7e"), ("AAAAAAk=", "40403")]:
         visitor.ask("topics/t/produce").send(value=value, p=0, **{"value-format": "base64"}).gives(200, "Decoding with a schema failed").gives(200, why)
     visitor.ask("topics/t/messages?path=city").gives(200, "2 records could not be decoded")
@@ -102,7 +105,7 @@ def small_faults():
     visitor.ask("topics/_schemas/produce").send(value="x").gives(200, "Send the record anyway")
     visitor.ask("new-topic").send(name="brief", settings="retention.ms=7").gives(200, "7 (7 ms)").send().gives(200, "Created topic")
 
-    sh("head -c 900000 /dev/zero | klamm produce u -X client.id=large; seq 200 | klamm produce u -X client.id=chatty -X batch.size=1")
+    sh("printf %0900000d 1 | klamm produce u -X client.id=large; seq 200 | klamm produce u -X client.id=chatty -X batch.size=1")
     ranked = [it["client"] for it in visitor.json("clients?sort=produced")["clients"]]
     assert ranked.index("large") < ranked.index("chatty")
     assert re.search(r'produced_bytes_total{user="ANONYMOUS",client_id="large"} 900\d\d\d\n', visitor.ask("/metrics").text)

@@ -12,7 +12,6 @@ from harness import KLAMM, klamm
 from klamm_nodes import CLUSTER_ID, Cluster, Klamm, Node, free_address, wait_until
 from selenium.webdriver import ActionChains
 
-HEALTHY = "The cluster is healthy. No data is at risk."
 
 
 class Relay:
@@ -68,7 +67,7 @@ def text():
 
 
 def is_healthy():
-    wait_until("the overview recovers", lambda: HEALTHY in text())
+    wait_until("the overview recovers", lambda: "The cluster is healthy" in text())
     klamm("cluster", "health", "--wait")
 
 

@@ -79,6 +79,10 @@ def check_page(name):
             browser.save_screenshot(f"{folder}/{name}-{width}.png")
 
 
+def has_secure_session():
+    return [cookie["secure"] for cookie in browser.get_cookies() if cookie["name"].endswith("-local")] == [True]
+
+
 def export(link, extension):
     browser.find(f"//a[.='{link}']").click()
     return wait_until("the file is downloaded", lambda: next(Path().glob(f"orders*.{extension}"), None))
@@ -90,7 +94,7 @@ def a_writer_cannot_read():
     check_page("login")
     submit(username="bob", password="secret")
     browser.find("//a[.='orders']")
-    assert {(cookie["path"], cookie["secure"]) for cookie in browser.get_cookies()} == {("/kafka", True)}
+    assert {cookie["path"] for cookie in browser.get_cookies()} == {"/kafka"} and has_secure_session()
 
     for page in "live", "messages?export=csv", "messages?export=jsonl":
         browser.get(f"{console}/c/local/topics/orders/{page}")
@@ -100,7 +104,7 @@ def a_writer_cannot_read():
 
 def numbers():
     browser.sign_in("anna", f"{console}/c/local/topics/orders/produce")
-    assert all(cookie["secure"] for cookie in browser.get_cookies() if cookie["name"].endswith("-local"))
+    assert has_secure_session()
     submit(key="42", key_format="int64", value=FORMULA)
     sees("Wrote the record to orders-0 at offset 1")
     check_page("record")

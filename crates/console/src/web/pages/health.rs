@@ -78,8 +78,8 @@ impl Health {
         {
             tone = tone.max(risk_tone(*risk));
             text += &format!(" Data is at risk: {}.", risk.describe(*count));
-        } else if tone <= Tone::Plain && !snapshot.is_complete {
-            tone = Tone::Plain;
+        } else if is_checked && !has_problem && !snapshot.is_complete {
+            tone = tone.max(Tone::Plain);
             text += " Some other risks could not be checked.";
         } else if tone == Tone::Good {
             text += " No data is at risk.";
@@ -103,14 +103,17 @@ impl Health {
             [first, ..] if first.level == Level::Unknown => {
                 (Tone::Warn, "It is not known whether the cluster is healthy.".to_owned())
             }
-            [] if is_alone => {
-                (Tone::Plain, "The broker is healthy, but its data is not replicated.".to_owned())
+            warnings => {
+                let (tone, count) = match warnings.len() {
+                    0 if is_alone => (Tone::Plain, String::new()),
+                    0 => (Tone::Good, String::new()),
+                    count => (Tone::Warn, format!(", with {}", pluralize(count, "warning"))),
+                };
+                match is_alone {
+                    true => (tone, format!("The broker is healthy{count}, but its data is not replicated.")),
+                    false => (tone, format!("The cluster is healthy{count}.")),
+                }
             }
-            [] => (Tone::Good, "The cluster is healthy.".to_owned()),
-            warnings => (
-                Tone::Warn,
-                format!("The cluster is healthy, with {}.", pluralize(warnings.len(), "warning")),
-            ),
         }
     }
 }
