@@ -68,11 +68,17 @@ pub fn of_more_partitions(roles: &Roles, topic: &str) -> Result<Concern, FixedPa
     }
 }
 
-/// Judges a setting of a new topic. A retention of less than an hour is often a number of days or seconds.
+/// Judges a setting of a new topic. A retention of less than an hour is often a number of days or seconds, and one of less than a MiB
+/// a number of GiB.
 #[must_use]
 pub fn of_new_topic(key: &str, value: &str) -> Option<String> {
-    let is_short = key == "retention.ms" && value.trim().parse().is_ok_and(|ms| (0..3_600_000).contains(&ms));
-    is_short
+    let least = match key {
+        "retention.ms" => 3_600_000,
+        "retention.bytes" => 1 << 20,
+        _ => return None,
+    };
+    let is_small = value.trim().parse().is_ok_and(|number: i64| (0..least).contains(&number));
+    is_small
         .then(|| format!("the topic will delete each record soon after {key}={}", describe_value(key, value)))
 }
 

@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use klamm_client::wire::try_all;
 
 use crate::error::BackupError;
 use crate::job::Job;
@@ -64,7 +64,7 @@ pub async fn prune(job: &Job, ids: &[BackupId]) -> Result<Pruning, BackupError> 
             Ok::<_, BackupError>(())
         };
         for keys in stages {
-            stream::iter(keys).map(delete).buffer_unordered(REQUESTS_MAX).try_collect::<()>().await?;
+            try_all(REQUESTS_MAX, keys.into_iter().map(delete)).await?;
         }
         Ok(pruning)
     };

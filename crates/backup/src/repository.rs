@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{StreamExt as _, stream};
 use klamm_client::TopicPartition;
 use klamm_client::runtime::Runtime;
+use klamm_client::wire::all;
 use klamm_objects::{ObjectInfo, ObjectStore, StoreConfig, StoreError, StoreFuture};
 use klamm_util::ordered::CollectOrdered;
 use klamm_util::sort::SharedSort;
@@ -82,7 +82,7 @@ impl Repository {
                 |summary| summary.id,
             )
         };
-        stream::iter(ids).map(read).buffered(REQUESTS_MAX).collect().await
+        all(REQUESTS_MAX, ids.iter().map(read)).await
     }
 
     /// Reads the manifest of a finished backup.

@@ -4,8 +4,8 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use futures_util::future::try_join_all;
 use klamm_client::admin::Broker;
+use klamm_client::wire::try_all;
 use klamm_client::wire::{RawFetch, RawFetchLimits};
 use klamm_client::{Admin, Bootstrap, Class, Error, Position, TopicPartition};
 use klamm_protocol::error_code::ErrorCode;
@@ -59,7 +59,7 @@ pub(crate) async fn for_each<T>(
         }
         Ok(())
     };
-    try_join_all((0..count).map(run)).await.map(drop)
+    try_all(count, (0..count).map(run)).await.map(drop)
 }
 
 impl Worker {

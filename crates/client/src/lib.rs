@@ -7,6 +7,7 @@ pub mod admin;
 #[cfg(feature = "blocking")]
 pub mod blocking;
 mod bootstrap;
+mod concurrently;
 mod config;
 mod consumer;
 mod core;

@@ -6,8 +6,10 @@
 #[cfg(feature = "tls")]
 pub use klamm_security::msk::AwsKeys;
 
+use crate::admin::Admin;
 pub use crate::admin::mirroring::{MirroredDeletion, RawFetch, RawFetchLimits};
 use crate::bootstrap::Bootstrap;
+pub use crate::concurrently::{all, try_all};
 use crate::config::Role;
 use crate::core::metadata::Metadata;
 pub use crate::core::parallel::progress::decode as parallel_progress;
@@ -40,4 +42,14 @@ impl Connection {
         let dialer = Dialer::new(&values, runtime, tokens)?;
         Ok(dialer.dial(&address, None).await?.connection)
     }
+}
+
+/// Logs in again on a new connection, at the broker that `admin` is using.
+///
+/// # Errors
+///
+/// Fails if the broker cannot be reached, or rejects the login.
+pub async fn log_in_again(admin: &Admin) -> Result<(), Error> {
+    let to = Bootstrap::from(admin).set("bootstrap.servers", admin.cluster.source());
+    Connection::open(to).await.map(drop)
 }

@@ -164,9 +164,11 @@ impl AclArgs {
 pub(crate) async fn run(command: AclCommand, session: &mut Session) -> Result<()> {
     let admin = session.admin().await?;
     let find = async |filters: Vec<AclFilter>| {
-        let matching =
-            futures_util::future::try_join_all(filters.iter().map(|filter| admin.describe_acls(filter)))
-                .await?;
+        let matching = klamm_client::wire::try_all(
+            filters.len(),
+            filters.iter().map(|filter| admin.describe_acls(filter)),
+        )
+        .await?;
         anyhow::Ok(matching.concat().into_iter().collect_ordered::<std::collections::BTreeSet<_>>())
     };
 

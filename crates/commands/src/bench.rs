@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
-use futures_util::future::try_join_all;
+use klamm_client::wire::try_all;
 use klamm_client::{Consumer, Event, Partitions, Position, Producer, Properties, Record};
 use tokio::time::Instant;
 
@@ -134,7 +134,7 @@ impl LoadArgs {
             let producer = Producer::connect(&properties).await?;
             producer.partition_count(&self.size.topic).await.map(|_| producer)
         };
-        Ok(try_join_all((0..self.size.clients).map(connect)).await?)
+        Ok(try_all(usize::MAX, (0..self.size.clients).map(connect)).await?)
     }
 
     /// Produces the records. If `header` is set, each record carries its scheduled time in that header, and
@@ -257,6 +257,6 @@ impl BenchArgs {
             Ok(())
         };
 
-        try_join_all((0..self.clients).map(client)).await.map(drop)
+        try_all(usize::MAX, (0..self.clients).map(client)).await.map(drop)
     }
 }

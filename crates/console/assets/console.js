@@ -159,10 +159,13 @@ function follow(main, bar) {
 
   async function poll() {
     if (!view.isPaused && !document.hidden) {
-      const [code, page] = await load(view.next).catch(() => [0, null]);
       const problem = (text) => notes.replaceChildren(make("p", { className: "note bad", role: "alert" }, text));
+      const silent = () => problem("The console does not respond, so this page is out of date.");
+      const overdue = setTimeout(silent, STALE_MS - FOLLOW_MS);
+      const [code, page] = await load(view.next).catch(() => [0, null]);
+      clearTimeout(overdue);
       if (code === 401) problem("Your session has ended. Reload the page to log in again.");
-      else if (!page?.querySelector("main")) problem("The console does not respond, so this page is out of date.");
+      else if (!page?.querySelector("main")) silent();
       else if (!view.isPaused) show(page);
       view.isPaused ||= code >= 400 && code < 500;
       showStatus();

@@ -15,6 +15,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use klamm_client::runtime::BoxFuture;
+use klamm_client::wire::log_in_again;
 use klamm_client::{Admin, Bootstrap, Error, Properties};
 use klamm_security::sasl::Mechanism;
 use klamm_util::sync::Poison as _;
@@ -87,7 +88,7 @@ impl AuthenticatedUser {
         let (checked_at, is_accepted) = *last_check;
         if is_accepted && checked_at.elapsed() >= PASSWORD_TTL {
             // A cluster that does not respond must not lock its operator out.
-            let login = tokio::time::timeout(PASSWORD_TTL, Admin::connect(&self.admin)).await;
+            let login = tokio::time::timeout(PASSWORD_TTL, log_in_again(&self.admin)).await;
             *last_check = (Instant::now(), !matches!(login, Ok(Err(Error::NotLetIn { .. }))));
         }
         last_check.1

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use futures_util::{StreamExt as _, stream};
+use klamm_client::wire::all;
 use klamm_client::{Admin, CommittedOffset, Error, ErrorCode, Offsets, TopicPartition};
 use klamm_util::ordered::CollectOrdered;
 
@@ -222,9 +222,7 @@ impl GroupCopier {
             writes.push(async move { (id, group, group.write(target, id, allowed).await) });
         }
 
-        for (id, group, result) in
-            stream::iter(writes).buffer_unordered(CONCURRENT_ITEMS_MAX).collect::<Vec<_>>().await
-        {
+        for (id, group, result) in all(CONCURRENT_ITEMS_MAX, writes).await {
             match result {
                 Ok(()) if mode == Mode::OnlyMissing => {}
                 // A reset in a partition that is not being copied must still be recognized later.

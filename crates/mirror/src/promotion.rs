@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use futures_util::{StreamExt as _, stream};
+use klamm_client::wire::all;
 use klamm_client::{Admin, Error, TopicPartition};
 use klamm_protocol::mirror_link::{LinkState, MirrorLink};
 use klamm_util::ordered::CollectOrdered;
@@ -303,7 +303,7 @@ impl Standby {
         change: impl Fn(&Topic, &MirrorLink) -> Option<MirrorLink>,
     ) -> Vec<Finding> {
         let target = &self.target;
-        let results = stream::iter(&mut self.topics).map(async |topic| {
+        let results = self.topics.iter_mut().map(async |topic| {
             let link = change(topic, topic.link.as_ref()?)?;
             let note = complete.contains(&topic.name).then_some(Note::Complete);
             if let Err(error) = set_link(target, &topic.name, &link, adding(note.as_slice())).await {
@@ -314,7 +314,7 @@ impl Standby {
             topic.link = Some(link);
             None
         });
-        results.buffered(CONCURRENT_ITEMS_MAX).collect::<Vec<_>>().await.into_iter().flatten().collect()
+        all(CONCURRENT_ITEMS_MAX, results).await.into_iter().flatten().collect()
     }
 
     /// Returns the partitions that have a leader, with their links' epochs.

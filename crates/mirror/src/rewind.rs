@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::rc::Rc;
 
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use klamm_client::admin::ConfigChange;
+use klamm_client::wire::{all, try_all};
 use klamm_client::{Admin, Error, TopicPartition};
 use klamm_protocol::mirror_link::{LinkState, MirrorLink, NOTES_SETTING};
 use klamm_protocol::offset_times::{EARLIEST_LOCAL, LATEST_TIERED};
@@ -142,10 +142,9 @@ impl Rewind {
         let partitions = pair.partitions();
         let extents: Vec<Extent> =
             extents(admins, &partitions).await.into_iter().collect::<Result<_, _>>()?;
-        let cuts = stream::iter(partitions.iter().zip(&extents))
-            .map(|(partition, extent)| plan_cut(admins, partition, *extent));
-        let plan =
-            TopicPlan { pair: pair.clone(), cuts: cuts.buffered(CONCURRENT_ITEMS_MAX).try_collect().await? };
+        let cuts =
+            partitions.iter().zip(&extents).map(|(partition, extent)| plan_cut(admins, partition, *extent));
+        let plan = TopicPlan { pair: pair.clone(), cuts: try_all(CONCURRENT_ITEMS_MAX, cuts).await? };
 
         let has_problem = pair
             .target
@@ -333,17 +332,12 @@ impl TopicPlan {
         self.move_groups(&admins.target, groups).await?;
         let truncations =
             self.pair.partitions().into_iter().zip(&self.cuts).filter(|(_, cut)| !cut.offsets.is_empty());
-        let truncations = stream::iter(truncations).map(async |(partition, cut)| {
+        let truncations = truncations.into_iter().map(async |(partition, cut)| {
             truncate(admins, &partition, &link, cut.offsets.start)
                 .await
                 .map_err(|error| Error::Invalid(format!("cannot truncate {}: {error}", cut.partition)))
         });
-        truncations
-            .buffered(CONCURRENT_ITEMS_MAX)
-            .collect::<Vec<_>>()
-            .await
-            .into_iter()
-            .collect::<Result<(), _>>()?;
+        all(CONCURRENT_ITEMS_MAX, truncations).await.into_iter().collect::<Result<(), _>>()?;
 
         set_link(&admins.target, &copy.name, &in_state(&link, LinkState::Mirroring, offsets), Changes::new())
             .await?;

@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use klamm_client::wire::try_all;
 use klamm_client::wire::{MirroredDeletion, RawFetch};
 use klamm_client::{Admin, Error, Offsets, TopicPartition};
 use klamm_protocol::error_code::ErrorCode;
@@ -208,8 +208,8 @@ impl Rollback {
             }
 
             let rewrites =
-                stream::iter(changed).map(|(name, plan)| plan.rewrite(target, name, &link, &saved[*name]));
-            rewrites.buffer_unordered(CONCURRENT_ITEMS_MAX).try_collect::<()>().await?;
+                changed.into_iter().map(|(name, plan)| plan.rewrite(target, name, &link, &saved[*name]));
+            try_all(CONCURRENT_ITEMS_MAX, rewrites).await?;
             let stopped = in_state(&link, LinkState::Stopped, link.offsets.clone());
             set_link(target, &topic.name, &stopped, BTreeMap::new()).await?;
             topic.link = Some(stopped);

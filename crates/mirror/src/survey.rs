@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use futures_util::{StreamExt as _, stream};
+use klamm_client::wire::all;
 use klamm_client::{Error, TopicPartition};
 use klamm_protocol::mirror_link::LinkState;
 use klamm_util::sort::SharedSort;
@@ -76,7 +76,7 @@ impl Survey {
             .collect();
 
         let extents = extents(&clusters.admins, &partitions).await;
-        let examined = stream::iter(partitions.iter().zip(extents)).map(async |(partition, extent)| {
+        let examined = partitions.iter().zip(extents).map(async |(partition, extent)| {
             let mut status = PartitionStatus::default();
             let finding = async { examine(clusters, partition, extent?, &mut status).await }.await;
             (
@@ -85,8 +85,7 @@ impl Survey {
                 finding.unwrap_or_else(|error| Some(Kind::Waiting.about(&partition.source, error))),
             )
         });
-        for (partition, status, finding) in examined.buffered(CONCURRENT_ITEMS_MAX).collect::<Vec<_>>().await
-        {
+        for (partition, status, finding) in all(CONCURRENT_ITEMS_MAX, examined).await {
             survey.partitions.insert(partition.source.clone(), status);
             survey.findings.extend(finding);
         }

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use futures_util::{StreamExt as _, stream};
 use klamm_client::admin::{ConfigChange, NewPartitions};
+use klamm_client::wire::all;
 use klamm_client::{Admin, Error, NewTopic, TopicPartition};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::mirror_link::{LINK_SETTING, NOTES_SETTING};
@@ -57,7 +57,7 @@ pub(crate) async fn update(clusters: &Clusters, layout: &Layout, options: &Optio
         total.findings.push(Kind::Waiting.about("the creation of topics", error));
     }
 
-    let updates = stream::iter(&layout.pairs).map(async |pair| {
+    let updates = layout.pairs.iter().map(async |pair| {
         let mut update = Update::default();
         let result = match pair.relation {
             Relation::Unlinked => adopt(clusters, pair, options, is_in_use, &mut update).await,
@@ -77,7 +77,7 @@ pub(crate) async fn update(clusters: &Clusters, layout: &Layout, options: &Optio
         update.findings.extend(result.err().map(|error| Kind::Waiting.about(&pair.source.name, error)));
         update
     });
-    for update in updates.buffer_unordered(CONCURRENT_ITEMS_MAX).collect::<Vec<_>>().await {
+    for update in all(CONCURRENT_ITEMS_MAX, updates).await {
         total.findings.extend(update.findings);
         total.configured.extend(update.configured);
         total.has_changed |= update.has_changed;

@@ -194,7 +194,6 @@ impl Source for Estimator<'_> {
 mod tests {
     use super::*;
     use crate::messages::describe_producers::{DescribeProducersRequest, TopicRequest};
-    use crate::wire::arbitrary::arbitrary;
     use crate::wire::{Request, encode_data};
 
     fn estimate<R: Request>(request: &R, version: i16, bytes_max: usize) -> Result<usize, DecodeError> {
@@ -212,23 +211,5 @@ mod tests {
         let expected = 32 * ITEM_COST_BYTES + (10 + STRING_COPIES) * 1_000 + (20 + STRING_COPIES) * 5;
         assert_eq!(estimate(&request, 0, expected), Ok(expected));
         assert!(matches!(estimate(&request, 0, expected - 1), Err(DecodeError::BudgetExceeded { .. })));
-    }
-
-    #[test]
-    fn every_valid_request_has_an_estimate() {
-        fn check<R: Request>() {
-            for version in R::VERSIONS {
-                for seed in 0..20 {
-                    let cost = estimate(&arbitrary::<R>(seed, version), version, usize::MAX);
-                    assert!(cost.is_ok(), "{} version {version}, seed {seed}: {cost:?}", R::NAME);
-                }
-            }
-        }
-        macro_rules! check_all {
-            ($(($api:ident, $module:ident, $request:ident, $response:ident))*) => {
-                $(check::<messages::$module::$request>();)*
-            };
-        }
-        messages::for_each_api!(check_all);
     }
 }

@@ -4,6 +4,7 @@
 //! run in parallel.
 
 mod encodings;
+mod every_message;
 mod kafka_protocol;
 mod recorded;
 mod records;

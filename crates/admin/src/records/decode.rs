@@ -84,7 +84,7 @@ pub struct Decoded<'a> {
     pub format: Option<String>,
     /// Why decoding failed, if the bytes appear to have a schema.
     pub problem: Option<Problem>,
-    /// What it takes to decode the bytes to the other form.
+    /// What it takes to decode the bytes to the other form, or with a schema that they may only seem to refer to.
     other: Option<(Arc<Schema>, Cow<'a, [u8]>, JsonForm)>,
 }
 
@@ -176,7 +176,10 @@ impl Decoder<'_> {
         let decoded = match self.with_schema(&subject, id, bytes, payload).await {
             // Many a `Long` begins like the ID of another topic's schema.
             Ok(decoded) if may_be_number => match self.is_version_of(&subject, id).await {
-                Ok(false) => return Some(plain),
+                Ok(false) => {
+                    let other = decoded.other.map(|(schema, payload, _)| (schema, payload, self.form));
+                    return Some(Decoded { other, ..plain });
+                }
                 outcome => outcome.map(|_| decoded),
             },
             decoded => decoded,
@@ -240,6 +243,12 @@ impl<'a> Decoded<'a> {
         let is_binary = bytes.iter().take(64).any(|byte| *byte < b'\t');
         let text = str::from_utf8(bytes).ok().filter(|_| !is_binary).map(Cow::from);
         Self { bytes, text, format: None, problem: None, other: None }
+    }
+
+    /// Returns whether the bytes may be a `Long`, but also fit a schema of another subject.
+    #[must_use]
+    pub fn is_ambiguous(&self) -> bool {
+        self.format.is_none() && self.other.is_some()
     }
 
     /// Returns the number that the bytes may be, if they are not text. It is a guess, and only good for searching.

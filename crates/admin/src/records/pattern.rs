@@ -50,7 +50,10 @@ impl Pattern {
         match (&data.text, &data.format) {
             (Some(text), None) => any_unescaped(text, &is_match),
             (Some(_), Some(_)) => data.any_text(&|text| is_match(text) || any_unescaped(text, &is_match)),
-            (None, _) => data.number().into_iter().chain(legacy_text(data.bytes)).any(|text| is_match(&text)),
+            (None, _) => {
+                data.number().into_iter().chain(legacy_text(data.bytes)).any(|text| is_match(&text))
+                    || data.any_text(&is_match)
+            }
         }
     }
 }
@@ -131,7 +134,9 @@ impl BinaryForms {
 
     /// Two characters are far more often text than a number, but one integer in 500 looks like four characters.
     fn contains(&self, data: &Decoded<'_>) -> bool {
-        (data.text.is_none() || data.bytes.len() >= 4) && self.0.iter().any(|bytes| bytes == data.bytes)
+        data.format.is_none()
+            && (data.text.is_none() || data.bytes.len() >= 4)
+            && self.0.iter().any(|bytes| bytes == data.bytes)
     }
 }
 

@@ -4,8 +4,8 @@
 //! and after every election, because an unclean one replaces records.
 
 use bytes::Bytes;
-use futures_util::future::try_join_all;
 use klamm_client::wire::RawFetch;
+use klamm_client::wire::try_all;
 use klamm_client::{Position, TopicPartition};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::Uuid;
@@ -88,7 +88,7 @@ impl<'a> Copier<'a> {
     async fn merge_small_objects(&mut self) {
         let reads =
             self.cursor.mergeable().iter().map(|object| self.job.repository.object(self.name, object));
-        match try_join_all(reads).await {
+        match try_all(reads.len(), reads).await {
             Ok(contents) => self.cursor.merge(&contents),
             // The objects may be in a storage class that cannot be read at once.
             Err(BackupError::Store { .. }) => {}

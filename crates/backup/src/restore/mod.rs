@@ -19,7 +19,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use klamm_client::wire::try_all;
 use klamm_client::{Admin, Bootstrap, NewTopic, Position, TopicPartition};
 use klamm_declaration::{ApplyError, Declaration};
 use klamm_mirror::parts::{Group, check_is_klamm, probe_leaders};
@@ -436,10 +436,7 @@ impl<'a> Restore<'a> {
         step: impl AsyncFn(&I) -> Result<T, BackupError>,
     ) -> Result<Vec<T>, BackupError> {
         let step = &step;
-        stream::iter(items)
-            .map(|item| self.job.retrying(async move || step(item).await))
-            .buffered(REQUESTS_MAX)
-            .try_collect()
+        try_all(REQUESTS_MAX, items.iter().map(|item| self.job.retrying(async move || step(item).await)))
             .await
     }
 }
@@ -464,8 +461,7 @@ async fn inspect(
             }
         }
     };
-    let obstacles: Vec<_> =
-        stream::iter(topics).map(inspect_one).buffered(REQUESTS_MAX).try_collect().await?;
+    let obstacles = try_all(REQUESTS_MAX, topics.iter_mut().map(inspect_one)).await?;
     Ok(obstacles.into_iter().flatten().collect())
 }
 

@@ -92,7 +92,7 @@ type Call<'a, T> = BoxFuture<'a, Result<T, Error>>;
 /// ```
 #[derive(Clone, Debug)]
 pub struct Admin {
-    cluster: Arc<Cluster>,
+    pub(crate) cluster: Arc<Cluster>,
     /// The time that a call may take in addition to the configured timeouts.
     extra_timeout_ms: u64,
     /// The time after which a call fails even if the configured timeouts are longer.

@@ -25,6 +25,15 @@ impl Detection {
         let decoder = Decoder { registry: self.registry.as_ref(), form: self.form, ..Decoder::default() };
         for &part in &self.parts {
             let Some(decoded) = decoder.decode_unless_plain(record, part).await else { continue };
+            if decoded.is_ambiguous() && !std::mem::replace(&mut self.has_warned, true) {
+                tracing::warn!(
+                    "{}, offset {}: the {name} is printed undecoded, because it may be a number or have another subject's schema; \
+                     choose with --{name}-format",
+                    record.topic_partition(),
+                    record.offset(),
+                    name = part.name()
+                );
+            }
             match (decoded.problem, decoded.text.filter(|_| decoded.format.is_some())) {
                 (Some(problem @ Problem::Registry(_)), _) => bail!(problem),
                 (Some(problem @ Problem::NoRegistry), _) => bail!("{problem}; name it with --registry URL"),

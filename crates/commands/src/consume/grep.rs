@@ -34,7 +34,7 @@ impl Grep {
             Decoder { registry: self.registry.as_ref(), form: JsonForm::Readable, ..Decoder::default() };
         for &part in &self.parts {
             let Some(decoded) = decoder.decode_unless_plain(record, part).await else { continue };
-            if decoded.format.is_some() && self.pattern.matches(&decoded) {
+            if (decoded.format.is_some() || decoded.is_ambiguous()) && self.pattern.matches(&decoded) {
                 return true;
             }
             if let Some(problem) = decoded.problem

@@ -8,8 +8,8 @@ use std::ops::Range;
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
-use futures_util::{StreamExt, stream};
 use klamm_archive::Archive;
+use klamm_client::wire::all;
 use klamm_client::{Admin, Position};
 use klamm_objects::{ObjectInfo, ObjectStore, StoreError};
 use klamm_protocol::ids::{Offset, Uuid};
@@ -149,11 +149,11 @@ pub(super) async fn compare(admin: &Admin, Archive { store, prefix }: &Archive) 
     let segments = before
         .partitions()
         .flat_map(|catalog| catalog.finished_from(Offset(0)).map(|segment| (catalog.id(), segment)));
-    let examinations = stream::iter(segments).map(async |(partition, segment)| {
+    let examinations = segments.map(async |(partition, segment)| {
         let keys = ObjectKeys::new(prefix, partition, segment);
         (partition, segment, find_damage(&**store, &sizes, keys, segment.size_bytes).await)
     });
-    let examined: Vec<_> = examinations.buffered(CONCURRENT_SEGMENTS).collect().await;
+    let examined = all(CONCURRENT_SEGMENTS, examinations).await;
     metadata.catch_up(admin).await?;
 
     let segment_count = examined.len();

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use anyhow::{Context, Result};
-use futures_util::{StreamExt, TryStreamExt, stream};
 use klamm_archive::Archive;
 use klamm_backup::{ArchivedPartition, ArchivedTopic, Hole};
+use klamm_client::wire::try_all;
 use klamm_protocol::ids::{Offset, PartitionIndex};
 use klamm_protocol::predecessor::Predecessor;
 use klamm_tiering::{Folder, PartitionCatalog, PartitionId};
@@ -73,13 +73,9 @@ pub(super) fn inherited_end(catalog: &PartitionCatalog) -> Option<Offset> {
 }
 
 pub(super) async fn partitions(archive: &Archive, source: &Source) -> Result<Vec<PartitionPlan>> {
-    let plans = stream::iter(0..source.partition_count)
+    let plans = (0..source.partition_count)
         .map(|index| partition(archive, source.folder.partition(PartitionIndex(index)), source));
-    plans
-        .buffered(CONCURRENT_PARTITIONS)
-        .try_collect()
-        .await
-        .with_context(|| format!("cannot read {}", source.folder))
+    try_all(CONCURRENT_PARTITIONS, plans).await.with_context(|| format!("cannot read {}", source.folder))
 }
 
 async fn partition(archive: &Archive, id: PartitionId, source: &Source) -> Result<PartitionPlan> {

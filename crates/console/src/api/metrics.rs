@@ -2,7 +2,7 @@
 //! streamed in chunks.
 //!
 //! A value that is unknown, or that has not been observed for three rounds, is omitted. It is never reported
-//! as NaN, -1 or 0.
+//! as NaN, -1 or 0. Where a partition has no commit, the records that are known to wait stand in for the lag.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -46,27 +46,27 @@ enum Scope {
 
 const FAMILIES: &[(&str, Scope)] = &[
     ("kafka_consumergroup_group_offset", Pairs(LAG_EXPORTER, GroupPartition::offset)),
-    ("kafka_consumergroup_group_lag", Pairs(LAG_EXPORTER, GroupPartition::lag)),
-    ("kafka_consumergroup_group_lag_seconds", Pairs(LAG_EXPORTER, GroupPartition::age_ms)),
+    ("kafka_consumergroup_group_lag", Pairs(LAG_EXPORTER, GroupPartition::alerting_lag)),
+    ("kafka_consumergroup_group_lag_seconds", Pairs(LAG_EXPORTER, GroupPartition::alerting_age_ms)),
     (
         "kafka_consumergroup_group_max_lag",
         Groups(LAG_EXPORTER, |group| {
-            group.lag().and(group.pairs.values().map(|pair| pair.verdict.lag).max())
+            group.alerting_lag().and(group.pairs.values().map(|pair| pair.verdict.lag).max())
         }),
     ),
-    ("kafka_consumergroup_group_max_lag_seconds", Groups(LAG_EXPORTER, Group::age_ms)),
-    ("kafka_consumergroup_group_sum_lag", Groups(LAG_EXPORTER, Group::lag)),
-    ("kafka_consumergroup_group_topic_sum_lag", TopicSums(LAG_EXPORTER, GroupPartition::lag)),
+    ("kafka_consumergroup_group_max_lag_seconds", Groups(LAG_EXPORTER, Group::alerting_age_ms)),
+    ("kafka_consumergroup_group_sum_lag", Groups(LAG_EXPORTER, Group::alerting_lag)),
+    ("kafka_consumergroup_group_topic_sum_lag", TopicSums(LAG_EXPORTER, GroupPartition::alerting_lag)),
     ("kafka_partition_latest_offset", Partitions(|_, ends| ends.end())),
     ("kafka_partition_earliest_offset", Partitions(|_, ends| ends.start)),
     ("kafka_consumergroup_poll_time_ms", Cluster(|lag, out| out.sample(&[], lag.round_ms))),
     ("kafka_consumergroup_current_offset", Pairs(EXPORTER, GroupPartition::offset)),
     ("kafka_consumergroup_current_offset_sum", TopicSums(EXPORTER, GroupPartition::offset)),
-    ("kafka_consumergroup_lag", Pairs(EXPORTER, GroupPartition::lag)),
+    ("kafka_consumergroup_lag", Pairs(EXPORTER, GroupPartition::alerting_lag)),
     // Grafana's fork of kafka_exporter has these two.
-    ("kafka_consumergroup_uncommitted_offsets", Pairs(EXPORTER, GroupPartition::lag)),
-    ("kafka_consumer_lag_millis", Pairs(EXPORTER, GroupPartition::age_ms)),
-    ("kafka_consumergroup_lag_sum", TopicSums(EXPORTER, GroupPartition::lag)),
+    ("kafka_consumergroup_uncommitted_offsets", Pairs(EXPORTER, GroupPartition::alerting_lag)),
+    ("kafka_consumer_lag_millis", Pairs(EXPORTER, GroupPartition::alerting_age_ms)),
+    ("kafka_consumergroup_lag_sum", TopicSums(EXPORTER, GroupPartition::alerting_lag)),
     ("kafka_consumergroup_members", Groups(EXPORTER, |group| Some(group.member_count as i64))),
     ("kafka_brokers", Cluster(|lag, out| out.sample(&[], Some(lag.brokers.len() as i64)))),
     (
@@ -102,9 +102,9 @@ const FAMILIES: &[(&str, Scope)] = &[
         Partitions(|partition, _| Some((partition.in_sync_count < partition.replica_count).into())),
     ),
     ("burrow_kafka_consumer_status", Groups(BURROW, |group| Some(group.status() as i64))),
-    ("burrow_kafka_consumer_lag_total", Groups(BURROW, |group| Some(group.lag()?.max(0)))),
+    ("burrow_kafka_consumer_lag_total", Groups(BURROW, |group| Some(group.alerting_lag()?.max(0)))),
     ("burrow_kafka_topic_partition_status", Pairs(BURROW, |pair| Some(pair.status() as i64))),
-    ("burrow_kafka_consumer_partition_lag", Pairs(BURROW, |pair| Some(pair.lag()?.max(0)))),
+    ("burrow_kafka_consumer_partition_lag", Pairs(BURROW, |pair| Some(pair.alerting_lag()?.max(0)))),
     ("burrow_kafka_consumer_current_offset", Pairs(BURROW, GroupPartition::offset)),
     ("burrow_kafka_topic_partition_offset", Partitions(|_, ends| ends.end())),
     ("klamm_lag_trouble", Cluster(write_unhealthy_groups)),
@@ -239,10 +239,18 @@ impl Writer {
             TopicSums(label, value) => {
                 let mut parts = BTreeMap::<_, Vec<_>>::new();
                 for ((topic, _), pair) in &group.pairs {
-                    parts.entry(topic).or_default().push(value(pair).filter(|_| !pair.is_stale));
+                    parts.entry(topic).or_default().push(&**pair);
                 }
-                for (topic, parts) in parts {
-                    self.sample(&[(label, &name), ("topic", topic)], total_lag(&parts));
+                for (topic, pairs) in
+                    parts.iter().filter(|(_, pairs)| pairs.iter().all(|pair| !pair.is_stale))
+                {
+                    let parts = Vec::from_iter(pairs.iter().map(|pair| value(pair)));
+                    let least =
+                        parts.iter().flatten().fold(0_i64, |sum, part| sum.saturating_add(*part.max(&0)));
+                    self.sample(
+                        &[(label, &name), ("topic", topic)],
+                        total_lag(&parts).or((least > 0).then_some(least)),
+                    );
                 }
             }
             Pairs(label, value) => {

@@ -96,9 +96,12 @@ pub(crate) struct Group {
     /// Whether records have been seen waiting for a retry. The position moves back when such a wait ends.
     #[serde(skip)]
     pub(crate) has_retries: bool,
-    /// Whether the group is a queue that has not started in one of its partitions.
+    /// Whether the group is a queue that has not started in a partition with records.
     #[serde(skip)]
-    pub(crate) has_unstarted_partition: bool,
+    has_unstarted_partition: bool,
+    /// For each partition in which a queue has not started, the end offset beyond which it must have.
+    #[serde(skip)]
+    unstarted_ends: Vec<(TopicPartition, i64)>,
     /// The history is saved separately.
     #[serde(skip)]
     pub(crate) history: Arc<History>,
@@ -131,6 +134,28 @@ impl Group {
         self.pairs.iter().map(|(key, pair)| (key, &**pair)).max_by_key(|(_, pair)| {
             (pair.status(), pair.verdict.age_ms.unwrap_or(0), pair.lag().is_none(), pair.verdict.lag)
         })
+    }
+
+    /// Records the partitions in which a queue has no start offset, in ascending order and with their end offsets. Returns whether
+    /// any should have one.
+    pub(crate) fn handle_unstarted(
+        &mut self,
+        partitions: &[(&TopicPartition, Option<i64>)],
+        has_members: bool,
+    ) -> bool {
+        let before = std::mem::take(&mut self.unstarted_ends);
+        let mut is_missing = false;
+        for &(partition, end) in partitions {
+            let has_started = self.pairs.contains_key(&(partition.topic.clone(), partition.partition));
+            let known =
+                before.binary_search_by(|(other, _)| other.cmp(partition)).ok().map(|at| before[at].1);
+            let is_watched = has_members || self.stateless_since.is_some();
+            let idle_end = if has_started { Some(-1) } else { known.or(end).filter(|_| is_watched) };
+            self.unstarted_ends.extend(idle_end.map(|idle_end| (partition.clone(), idle_end)));
+            is_missing |= idle_end.is_some_and(|idle_end| end.unwrap_or(0) > idle_end);
+        }
+        self.has_unstarted_partition = partitions.iter().any(|(_, end)| *end != Some(0));
+        is_missing
     }
 
     /// Records whether a share group's delivery state was found in this round.
@@ -173,6 +198,12 @@ impl Group {
         total_lag(&Vec::from_iter(self.pairs.values().map(|pair| pair.lag()))).filter(|_| is_whole)
     }
 
+    /// Like [`GroupPartition::alerting_lag`], for the whole group.
+    pub(crate) fn alerting_lag(&self) -> Option<i64> {
+        let is_seen = self.pairs.values().all(|pair| !pair.is_stale);
+        self.lag().or(Some(self.least_lag()).filter(|lag| is_seen && *lag > 0))
+    }
+
     /// Returns the number of records that are known to be waiting.
     pub(crate) fn least_lag(&self) -> i64 {
         self.pairs.values().fold(0, |sum, pair| sum.saturating_add(pair.verdict.lag.max(0)))
@@ -182,6 +213,12 @@ impl Group {
     /// because that partition may hold the oldest record.
     pub(crate) fn age_ms(&self) -> Option<i64> {
         self.pairs.values().try_fold(None, |oldest, pair| Some(oldest.max(Some(pair.age_ms()?))))?
+    }
+
+    /// Like [`Self::alerting_lag`], for the age.
+    pub(crate) fn alerting_age_ms(&self) -> Option<i64> {
+        let oldest = self.pairs.values().filter_map(|pair| pair.alerting_age_ms()).max();
+        self.age_ms().or(oldest.filter(|_| self.lag().is_none() && self.alerting_lag().is_some()))
     }
 
     pub(crate) fn completeness(&self) -> f64 {
@@ -232,6 +269,11 @@ impl Group {
                 }
             }
         }
+
+        // A reader that leaves without a commit, while nothing waits, has promised nothing.
+        if is_stable || self.member_count == 0 {
+            self.pairs.retain(|_, pair| !pair.is_uncommitted || pair.owner.is_some() || pair.verdict.lag > 0);
+        }
     }
 }
 
@@ -253,6 +295,14 @@ impl ClusterLag {
 
     pub(crate) fn active_groups(&self) -> impl Iterator<Item = (&String, &Group)> {
         self.groups.keys().filter_map(|name| Some((name, self.group(name)?)))
+    }
+
+    pub(crate) fn partitions_with_lag(&self) -> BTreeSet<TopicPartition> {
+        let behind =
+            self.groups.values().flat_map(|group| &group.pairs).filter(|(_, pair)| pair.verdict.lag > 0);
+        behind
+            .map(|((topic, partition), _)| TopicPartition { topic: topic.clone(), partition: *partition })
+            .collect_ordered()
     }
 
     /// Replaces the list of topics. Each item is a name, a topic ID and the partitions.

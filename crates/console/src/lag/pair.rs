@@ -208,6 +208,16 @@ impl GroupPartition {
         self.lag().filter(|lag| *lag >= 0).and(self.verdict.age_ms)
     }
 
+    /// Returns the lag, or else the records that are known to wait in a partition without a commit. A partition may never get a
+    /// commit, which must not silence an alert on a threshold.
+    pub(crate) fn alerting_lag(&self) -> Option<i64> {
+        self.lag().or(Some(self.verdict.lag).filter(|lag| !self.is_stale && *lag > 0))
+    }
+
+    pub(crate) fn alerting_age_ms(&self) -> Option<i64> {
+        self.alerting_lag().filter(|lag| *lag >= 0).and(self.verdict.age_ms)
+    }
+
     /// Prepares for a real commit, which may be lower than the end offset that has stood in for it.
     pub(crate) fn forget_assumption(&mut self) {
         if self.is_uncommitted {

@@ -434,9 +434,28 @@ fn a_consumer_that_is_stuck_before_its_first_commit_is_reported() {
     assert_eq!((0..10).map(|_| sim.round(1, None)).last(), Some(Status::Stop));
     assert!(sim.lag.groups["g"].describe().contains("while at least 15 records are waiting"));
 
+    assert_eq!(sim.lag.groups["g"].alerting_lag(), Some(15));
+    let pairs_after_leaving = |sim: &Simulation| {
+        let mut group = sim.lag.groups["g"].clone();
+        group.handle_members(Vec::new(), false);
+        group.pairs.len()
+    };
+    assert_eq!(pairs_after_leaving(&sim), 1);
+
     // The first commit may be below the end offset that has stood in for it.
     sim.lag.groups.clear();
     assert_eq!((0..20).map(|_| sim.round(0, None)).max(), Some(Status::Ok));
+    assert_eq!((pairs_after_leaving(&sim), sim.lag.groups["g"].alerting_lag()), (0, None));
     sim.has_committed = true;
     assert_eq!((sim.round(0, Some(3)), lag(&sim)), (Status::Ok, Some(12)));
+}
+
+#[test]
+fn a_queue_needs_a_start_offset_only_once_records_have_arrived_for_its_members() {
+    let partition = TopicPartition::new("jobs", 1);
+    let mut group = super::cluster::Group::default();
+    let rounds = [(0, false), (4, false), (4, true), (4, true), (5, true)];
+    let is_missing =
+        rounds.map(|(end, has_members)| group.handle_unstarted(&[(&partition, Some(end))], has_members));
+    assert_eq!(is_missing, [false, false, false, false, true]);
 }

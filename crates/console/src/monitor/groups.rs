@@ -22,28 +22,27 @@ pub(super) struct FetchedGroups {
 impl FetchedGroups {
     /// Detects share groups that have lost their delivery state.
     ///
-    /// A share partition has no start offset until a member first fetches from it. If it has none although
-    /// the group has members, or although it had one before, its state is lost and no records are delivered.
-    pub(super) fn check_share_state(&self, lag: &mut ClusterLag, now: i64) {
+    /// A share partition has no start offset until a member first fetches a record from it. Its state is lost if it had one
+    /// before, or if it still has none after records have arrived for the members.
+    pub(super) fn check_share_state(
+        &self,
+        lag: &mut ClusterLag,
+        ends: &BTreeMap<TopicPartition, Option<ListedOffset>>,
+        now: i64,
+    ) {
         let timing = lag.timing;
         for (name, listing) in self.listed.iter().filter(|(_, listing)| listing.group_type == "share") {
             let group = lag.groups.entry(name.clone()).or_default();
-            let is_expected = |partition: &TopicPartition| {
-                listing.state != "Empty"
-                    || group.stateless_since.is_some()
-                    || group.pairs.contains_key(&(partition.topic.clone(), partition.partition))
+            let Some(partitions) = self.queues.get(name) else {
+                group.handle_share_state(now, true, timing);
+                continue;
             };
-            let unstarted = self.queues.get(name).map(|partitions| {
-                Vec::from_iter(
-                    partitions
-                        .iter()
-                        .filter(|(_, progress)| progress.is_none())
-                        .map(|(partition, _)| partition),
-                )
+
+            let unstarted = partitions.iter().filter(|(_, progress)| progress.is_none());
+            let unstarted = unstarted.map(|(partition, _)| {
+                (partition, ends.get(partition).copied().flatten().map(|end| end.offset))
             });
-            let is_missing =
-                unstarted.as_ref().is_none_or(|partitions| partitions.iter().copied().any(is_expected));
-            group.has_unstarted_partition = unstarted.is_some_and(|partitions| !partitions.is_empty());
+            let is_missing = group.handle_unstarted(&Vec::from_iter(unstarted), listing.state != "Empty");
             group.handle_share_state(now, is_missing, timing);
         }
     }

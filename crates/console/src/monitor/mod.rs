@@ -209,7 +209,10 @@ impl Monitor {
             self.missing.insert("ends", format!("{count} without a leader, such as {partition}"));
         }
 
-        let start_queries = with_leader.iter().filter(|_| is_full).map(|(partition, _)| partition.clone());
+        // A deletion of records changes the lag at once.
+        let behind = self.lag.get().partitions_with_lag();
+        let start_queries = with_leader.iter().map(|(partition, _)| partition.clone());
+        let start_queries = start_queries.filter(|partition| is_full || behind.contains(partition));
         let starts =
             self.ok_or_record_each("starts", admin.offsets(start_queries, Position::Beginning).await);
         let end_queries = with_leader.into_iter().map(|(partition, _)| (partition, -1)).collect_ordered();
@@ -230,7 +233,7 @@ impl Monitor {
             .map(|broker| (broker.id, format!("{}:{}", broker.host, broker.port)))
             .collect_ordered();
         lag.handle_topics(topics.into_values().map(topic_placements));
-        groups.check_share_state(&mut lag, now);
+        groups.check_share_state(&mut lag, &ends, now);
         groups.derive_share_offsets(&mut lag, &starts, &ends);
 
         let previous_round = lag.rounds.record(now);

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use axum::http::header;
 use axum::http::request::Parts;
 use axum::response::{Html, IntoResponse, Response};
 use futures_util::future::join_all;
@@ -12,6 +13,7 @@ use super::pages::health::Health;
 use super::session::{Cookie, Sessions};
 use crate::page::html::{self, Frame};
 use crate::page::input::Input;
+use crate::page::json;
 use crate::page::model::{Block, Cell, Label, Page, Tone, cells};
 use crate::site::Site;
 
@@ -53,6 +55,9 @@ pub(crate) async fn handle(site: &Site, sessions: &Sessions, request: &Parts, ip
         page.text(cells![lag, "for Prometheus,", live, "for probes"]);
     }
 
+    if Input::parse(request.uri.query().unwrap_or_default(), &[]).wants_json() {
+        return ([(header::CONTENT_TYPE, "application/json")], json::render(&page)).into_response();
+    }
     Html(html::render(
         &page,
         &Frame {

@@ -6,12 +6,13 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use klamm_client::runtime::TokioRuntime;
+use klamm_client::wire::try_all;
 use klamm_client::{Admin, Error, Position, TopicPartition};
 use klamm_protocol::commit_hold::HOLD_MS_MAX;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::mirror_link::LinkState;
+use klamm_util::ordered::CollectOrdered as _;
 use tokio::time::{sleep, timeout};
 
 use super::{Mirror, POLL_INTERVAL};
@@ -263,12 +264,15 @@ impl Mirror {
         unstable: BTreeMap<TopicPartition, Range<i64>>,
     ) -> Result<BTreeMap<TopicPartition, PartitionPoint>, Error> {
         let source = &self.shared.clusters.admins.source;
-        let scans = stream::iter(unstable)
+        let scans = unstable
+            .into_iter()
             .map(async |(name, offsets)| scan(source, &name, offsets).await.map(|point| (name, point)));
-        let scans = timeout(SCAN_TIME_MAX, scans.buffer_unordered(CONCURRENT_ITEMS_MAX).try_collect()).await;
-        scans.map_err(|_| {
-            Error::Invalid("a transaction on the source has been open for a long time".to_owned())
-        })?
+        let scans = timeout(SCAN_TIME_MAX, try_all(CONCURRENT_ITEMS_MAX, scans)).await;
+        scans
+            .map_err(|_| {
+                Error::Invalid("a transaction on the source has been open for a long time".to_owned())
+            })?
+            .map(|points| points.into_iter().collect_ordered())
     }
 
     /// Lets the brokers compact what a failover no longer removes, and warns if a failover could not keep transactions whole.

@@ -21,12 +21,10 @@ mod sizer;
 mod text;
 mod value;
 
-#[cfg(any(test, feature = "arbitrary"))]
+#[cfg(feature = "arbitrary")]
 pub mod arbitrary;
 #[cfg(test)]
 mod frame_tests;
-#[cfg(test)]
-mod tests;
 
 pub use decoder::Decoder;
 pub use encoder::{Encoder, Outcome, Part};

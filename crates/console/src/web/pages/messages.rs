@@ -75,9 +75,9 @@ pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page, name: &s
     // A bare number that is no offset of the topic may be a time in milliseconds.
     if let Position::Offset(number) = position
         && bounds.values().all(|range| range.end < number)
-        && let Ok(time_ms) = input::parse_time_ms(input.raw_or_empty("from"))
+        && input::parse_time_ms(input.raw_or_empty("from")) == Ok(number)
     {
-        position = Position::Time(time_ms);
+        position = Position::Time(number);
     }
     let start_offsets = missing.ok_or_record_each(
         "offsets",

@@ -57,6 +57,7 @@ pub(super) async fn show(context: &RequestContext<'_>, page: &mut Page, name: &s
 
     show_time(page, "The group restarts with the first record at or after", position);
     page.note(Tone::Warn, format!("{name} will {}.", plan.describe()));
+    page.text("Like the lag, the counts include transaction markers and the gaps that compaction has left.");
     if is_share(&group)
         && plan.0.iter().any(|(_, change)| change.effect.repeated > 0 && change.old < Some(change.new))
     {

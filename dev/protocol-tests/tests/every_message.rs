@@ -1,11 +1,14 @@
-//! Tests the guarantees of [`super`] for every message in every version.
+//! Tests the guarantees of the wire format for every message in every version.
+
+use std::ops::RangeInclusive;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use klamm_protocol::api_key::ApiKey;
+use klamm_protocol::cost::request_cost;
+use klamm_protocol::messages::*;
+use klamm_protocol::wire::arbitrary::arbitrary;
+use klamm_protocol::wire::{Decoder, Message, Request, decode_data, encode_data};
 use proptest::prelude::*;
-
-use super::arbitrary::arbitrary;
-use super::*;
-use crate::messages::*;
 
 /// The memory budget for these tests, which is enough to decode any small message.
 const BUDGET_BYTES: usize = 1 << 20;
@@ -49,8 +52,8 @@ macro_rules! data {
 }
 
 fn subjects() -> Vec<Subject> {
-    let mut all = crate::for_each_api!(requests);
-    all.extend(crate::for_each_data!(data));
+    let mut all = klamm_protocol::for_each_api!(requests);
+    all.extend(klamm_protocol::for_each_data!(data));
     all
 }
 
@@ -96,6 +99,25 @@ fn versions_outside_the_schema_are_rejected() {
             assert!(!(subject.decode)(Bytes::new(), version, BUDGET_BYTES), "{} {version}", subject.name);
         }
     }
+}
+
+#[test]
+fn every_valid_request_has_an_estimate() {
+    fn check<R: Request>() {
+        for version in R::VERSIONS {
+            for seed in 0..20 {
+                let body = Decoder::new(encode_data(&arbitrary::<R>(seed, version), version).unwrap(), 0);
+                let cost = request_cost(R::API_KEY, version, &body, usize::MAX);
+                assert!(cost.is_ok(), "{} version {version}, seed {seed}: {cost:?}", R::NAME);
+            }
+        }
+    }
+    macro_rules! check_all {
+        ($(($api:ident, $module:ident, $request:ident, $response:ident))*) => {
+            $(check::<$module::$request>();)*
+        };
+    }
+    klamm_protocol::for_each_api!(check_all);
 }
 
 proptest! {
