@@ -19,6 +19,7 @@ pub mod risks;
 pub mod settings;
 pub mod sizes;
 pub mod time;
+pub mod toml_file;
 pub mod topics;
 pub mod units;
 pub mod wording;

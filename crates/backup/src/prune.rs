@@ -64,7 +64,7 @@ pub async fn prune(job: &Job, ids: &[BackupId]) -> Result<Pruning, BackupError> 
             Ok::<_, BackupError>(())
         };
         for keys in stages {
-            try_all(REQUESTS_MAX, keys.into_iter().map(delete)).await?;
+            try_all(REQUESTS_MAX, keys.iter().map(delete)).await?;
         }
         Ok(pruning)
     };

@@ -13,6 +13,7 @@ mod dump;
 mod exporter;
 mod files;
 mod free_port;
+mod gateway;
 mod host_name;
 mod http_auth;
 mod identity_provider;
@@ -71,6 +72,8 @@ enum Command {
     Console(console::ConsoleArgs),
     /// Run the schema registry for any Kafka cluster, without starting a broker.
     Registry(registry::RegistryArgs),
+    /// Receive signed webhooks and browser events into topics, and serve topics as live feeds.
+    Gateway(gateway::GatewayArgs),
     /// Run a Kafka Connect worker with built-in connectors for PostgreSQL and webhooks.
     #[command(disable_help_flag = true)]
     Connect(connect::ConnectArgs),
@@ -168,6 +171,7 @@ fn run_command() -> anyhow::Result<ExitCode> {
         Command::Config(command) => configuration::run(command),
         Command::Console(args) => console::run(args),
         Command::Registry(args) => registry::run(args),
+        Command::Gateway(args) => gateway::run(args),
         Command::Connect(args) => connect::run(&args),
         Command::Migrate(command) => Ok(command.run(&migrate::BrokerChecks)),
         Command::Backup(command) => Ok(command.run(configuration::open_backup_store)),

@@ -1,4 +1,4 @@
-//! Notifies systemd when the broker is ready and when it is stopping. This implements `sd_notify(3)` for
+//! Notifies systemd when a server is ready and when it is stopping. This implements `sd_notify(3)` for
 //! units with `Type=notify`.
 //!
 //! The service manager passes the address of a datagram socket in `NOTIFY_SOCKET`. If that variable is not
@@ -7,9 +7,9 @@
 /// The service state to report.
 #[derive(Clone, Copy, Debug)]
 pub enum State {
-    /// The broker is serving clients.
+    /// The server is serving clients.
     Ready,
-    /// The broker is finishing in-flight requests and will then exit.
+    /// The server is finishing in-flight requests and will then exit.
     Stopping,
 }
 

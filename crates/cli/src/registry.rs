@@ -24,7 +24,8 @@ const LISTENER: &str = "klamm.registry.listener";
 const DEFAULT_LISTENER: &str = "127.0.0.1:8081";
 /// The connection limit is high because every producer and consumer may keep a connection open. The request
 /// head has space for the longest subject name together with a large token.
-const LIMITS: HttpLimits = HttpLimits { connections_max: 4096, head_bytes_max: 32 << 10 };
+const LIMITS: HttpLimits =
+    HttpLimits { connections_max: 4096, head_bytes_max: 32 << 10, send_buffer_bytes: None };
 
 /// Options of `klamm registry`.
 #[derive(Args)]

@@ -7,7 +7,7 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 
 /// Every command under its heading. clap has no headings for subcommands.
 const HEADINGS: [(&str, &[&str]); 6] = [
-    ("Run", &["serve", "test-cluster", "console", "registry", "connect"]),
+    ("Run", &["serve", "test-cluster", "console", "registry", "gateway", "connect"]),
     (
         "Records and applications",
         &["produce", "consume", "topic", "group", "schema", "connector", "streams", "transaction"],

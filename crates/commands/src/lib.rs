@@ -46,6 +46,8 @@ pub use crate::remote::RemoteCommand;
 pub use crate::support::contexts::context_properties;
 use crate::support::exit;
 pub use crate::support::exit::format_error;
+pub use crate::support::schemas::registry_url;
+pub use crate::support::session::cluster_properties;
 use crate::support::session::{Options, Session};
 pub use crate::support::spec;
 pub use crate::support::terminal::print_stdout;

@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use klamm_admin::toml_file::{Problem, Problems};
 use klamm_client::admin::Operation;
 use klamm_client::runtime::Runtime;
 use klamm_client::{Admin, Class, Error};
@@ -14,7 +15,6 @@ use klamm_util::ordered::CollectOrdered;
 use crate::model::{Declaration, Subject};
 use crate::passwords::Passwords;
 use crate::plan::{Plan, PlanOptions};
-use crate::problem::{Problem, Problems};
 use crate::requests::{Refusals, Request};
 use crate::state::{State, has_code};
 

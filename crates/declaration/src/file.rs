@@ -3,12 +3,12 @@
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
+use klamm_admin::toml_file::Problems;
 use klamm_util::text::decode_text;
 
 use crate::model::Declaration;
 use crate::passwords::Passwords;
 use crate::plan::Plan;
-use crate::problem::Problems;
 
 /// Enough for half a million topics or ACL entries.
 const FILE_BYTES_MAX: u64 = 64 << 20;

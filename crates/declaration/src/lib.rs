@@ -17,13 +17,13 @@ mod model;
 mod parse;
 mod passwords;
 mod plan;
-mod problem;
 mod render;
 mod requests;
 mod settings;
 mod state;
 
 pub use klamm_admin::settings::is_same_value;
+pub use klamm_admin::toml_file::{Problem, Problems};
 pub use klamm_admin::topics::is_internal;
 
 pub use crate::apply::{Applier, ApplyError};
@@ -33,6 +33,5 @@ pub use crate::file::{DeclarationFile, FileError};
 pub use crate::model::{Declaration, Subject};
 pub use crate::passwords::Passwords;
 pub use crate::plan::{Plan, PlanOptions};
-pub use crate::problem::{Problem, Problems};
 pub use crate::settings::{is_operation_state, own_settings};
 pub use crate::state::{hides_topics, list_topics};

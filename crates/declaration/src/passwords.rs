@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::path::Path;
 
+use klamm_admin::toml_file::{Problem, Problems};
 use klamm_util::text::decode_text;
 
 use crate::change::Action;
 use crate::model::{Declaration, PasswordSource};
 use crate::plan::Plan;
-use crate::problem::{Problem, Problems};
 
 /// A larger file is not a password.
 const FILE_BYTES_MAX: u64 = 4_096;

@@ -32,7 +32,8 @@ use crate::slots::HoldsSlot;
 
 /// The default limits, sized for monitoring systems, probes and a few browsers. The request head can be large
 /// because the URL that continues a message search holds an offset for each partition.
-const DEFAULT_LIMITS: HttpLimits = HttpLimits { connections_max: 1024, head_bytes_max: 96 << 10 };
+const DEFAULT_LIMITS: HttpLimits =
+    HttpLimits { connections_max: 1024, head_bytes_max: 96 << 10, send_buffer_bytes: None };
 /// Responses up to this size do not count towards the limit on unsent bytes.
 const SMALL_RESPONSE_BYTES: u64 = 16 << 10;
 /// The time allowed for a request to arrive, measured from the start of the connection or from its last
@@ -41,7 +42,8 @@ const REQUEST_SECONDS_MAX: u64 = 60;
 /// After this time, a connection is shut down gracefully, and closed soon afterwards. Monitoring systems
 /// reconnect.
 const CONNECTION_SECONDS_MAX: u64 = 600;
-const GRACEFUL_SHUTDOWN_SECONDS_MAX: u64 = 10;
+/// Enough for the gateway to receive a body and to store it.
+const GRACEFUL_SHUTDOWN_SECONDS_MAX: u64 = 25;
 const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const BACKLOG: u32 = 1024;
 /// The pause after a failed accept. A typical cause is a lack of file descriptors, which become available
@@ -56,6 +58,8 @@ pub struct HttpLimits {
     pub connections_max: usize,
     /// The maximum size of the request line and headers.
     pub head_bytes_max: usize,
+    /// The size of each socket's send buffer. By default, the system gives a peer that has stopped reading several MiB.
+    pub send_buffer_bytes: Option<usize>,
 }
 
 /// A response extension for a body that may take longer to send than a connection usually lasts.
@@ -87,6 +91,8 @@ pub struct HttpPort {
     address: SocketAddr,
     settings: PortSettings,
     routes: watch::Sender<Router>,
+    /// The listener and each connection hold a receiver.
+    is_stopping: watch::Sender<bool>,
     /// The host as it was configured.
     host: String,
     /// Whether the address is the default one, in which case any free port may be used instead.
@@ -118,6 +124,7 @@ impl HttpPort {
             socket: Some(socket),
             settings: settings.clone(),
             routes: watch::Sender::default(),
+            is_stopping: watch::Sender::default(),
             host: host.to_owned(),
             is_default,
             limits: DEFAULT_LIMITS,
@@ -129,7 +136,7 @@ impl HttpPort {
         Port { address: self.address, settings: self.settings.clone() }
     }
 
-    /// Serves `router` to new connections for the rest of the process's life, and returns the address.
+    /// Serves `router` to new connections until [`Self::stop`] is called or the process ends, and returns the address.
     ///
     /// # Errors
     /// Fails if another process has started listening on the address since it was bound.
@@ -146,8 +153,28 @@ impl HttpPort {
         };
         let listener = listener.map_err(listen_error)?;
         self.address = shown_address(&self.host, listener.local_addr().map_err(listen_error)?);
-        tokio::spawn(accept(listener, self.routes.subscribe(), self.settings.clone(), self.limits));
+
+        let stop = StopSignal(self.is_stopping.subscribe());
+        tokio::spawn(accept(listener, self.routes.subscribe(), self.settings.clone(), self.limits, stop));
         Ok(self.address)
+    }
+
+    /// Stops listening, and waits until every connection has sent its current response and closed.
+    pub async fn stop(&self) {
+        self.is_stopping.send_replace(true);
+        self.is_stopping.closed().await;
+    }
+}
+
+#[derive(Clone)]
+struct StopSignal(watch::Receiver<bool>);
+
+impl StopSignal {
+    async fn received(&mut self) {
+        // A port whose handle has been dropped keeps serving.
+        if self.0.wait_for(|is_stopping| *is_stopping).await.is_err() {
+            std::future::pending::<()>().await;
+        }
     }
 }
 
@@ -156,10 +183,15 @@ async fn accept(
     routes: watch::Receiver<Router>,
     settings: PortSettings,
     limits: HttpLimits,
+    mut stop: StopSignal,
 ) {
     let connections = Connections::new(limits.connections_max);
     loop {
-        let (stream, from) = match listener.accept().await {
+        let accepted = tokio::select! {
+            () = stop.received() => return,
+            accepted = listener.accept() => accepted,
+        };
+        let (stream, from) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
                 tracing::warn!(%error, "cannot accept an HTTP connection; retrying");
@@ -171,7 +203,8 @@ async fn accept(
         let ip = from.ip().to_canonical();
         let connection = connections.add(ip);
         let router = routes.borrow().clone();
-        let client = Client { peer: Peer(ip), router, limits, connection: connection.clone() };
+        let client =
+            Client { peer: Peer(ip), router, limits, connection: connection.clone(), stop: stop.clone() };
 
         tokio::spawn(connection.run_until_evicted(client.serve(stream, settings.clone())));
     }
@@ -183,11 +216,15 @@ struct Client {
     router: Router,
     limits: HttpLimits,
     connection: Arc<Connection>,
+    stop: StopSignal,
 }
 
 impl Client {
     async fn serve(self, stream: TcpStream, settings: PortSettings) {
         let _ = stream.set_nodelay(true);
+        if let Some(bytes) = self.limits.send_buffer_bytes {
+            let _ = rustix::net::sockopt::set_socket_send_buffer_size(&stream, bytes);
+        }
         if !settings.has_tls() {
             serve_http(stream, self).await;
         } else if let Ok(Some(tls)) = tokio::task::spawn_blocking(move || settings.tls()).await
@@ -203,15 +240,17 @@ impl Client {
 /// all routes pass through this function.
 fn track_unsent_bytes(response: Response, request: RequestGuard) -> Response {
     let is_small = response.body().size_hint().upper().is_some_and(|bytes| bytes <= SMALL_RESPONSE_BYTES);
-    if is_small || response.extensions().get::<HoldsSlot>().is_some() {
+    if is_small {
         return response;
     }
-    response.map(|body| {
-        Body::new(body.map_frame(move |frame| frame.map_data(|bytes| request.count_unsent(bytes))))
-    })
+
+    // In either case, the body keeps the connection busy, so that idle ones are evicted before it.
+    let is_counted = response.extensions().get::<HoldsSlot>().is_none();
+    let count = move |bytes| if is_counted { request.count_unsent(bytes) } else { bytes };
+    response.map(|body| Body::new(body.map_frame(move |frame| frame.map_data(&count))))
 }
 
-async fn serve_http(stream: impl AsyncRead + AsyncWrite + Unpin, client: Client) {
+async fn serve_http(stream: impl AsyncRead + AsyncWrite + Unpin, mut client: Client) {
     let routes = TowerToHyperService::new(client.router);
     let send_seconds = &AtomicU64::new(0);
     let service = service_fn(|mut request| {
@@ -235,14 +274,16 @@ async fn serve_http(stream: impl AsyncRead + AsyncWrite + Unpin, client: Client)
     let mut connection = pin!(http.serve_connection(TokioIo::new(stream), service));
     // Connection errors, such as a peer that disconnects, are not worth reporting.
     let lifetime = Duration::from_secs(CONNECTION_SECONDS_MAX);
-    if tokio::time::timeout(lifetime, connection.as_mut()).await.is_err() {
-        connection.as_mut().graceful_shutdown();
-        if tokio::time::timeout(Duration::from_secs(GRACEFUL_SHUTDOWN_SECONDS_MAX), connection.as_mut())
-            .await
-            .is_err()
-        {
-            let _ = tokio::time::timeout(Duration::from_secs(send_seconds.load(Relaxed)), connection).await;
-        }
+    tokio::select! {
+        biased;
+        _ = connection.as_mut() => return,
+        _ = tokio::time::timeout(lifetime, client.stop.received()) => {}
+    }
+
+    connection.as_mut().graceful_shutdown();
+    let grace = Duration::from_secs(GRACEFUL_SHUTDOWN_SECONDS_MAX);
+    if tokio::time::timeout(grace, connection.as_mut()).await.is_err() {
+        let _ = tokio::time::timeout(Duration::from_secs(send_seconds.load(Relaxed)), connection).await;
     }
 }
 

@@ -14,7 +14,7 @@ import tools
 from klamm_nodes import free_port
 
 SCRIPTS = tools.ROOT / "dev/bench/scripts"
-SHARED_MODULES = ["python", "e2e/tests/connect", "e2e/tests/identity", "e2e/tests/moving", "e2e/tests/tiered"]
+SHARED_MODULES = ["python", *(f"e2e/tests/{it}" for it in ("connect", "gateway", "identity", "moving", "tiered"))]
 KAFKA_TOOLS = {
     "kafka-consumer-groups.sh": "org.apache.kafka.tools.consumer.group.ConsumerGroupCommand",
     "kafka-share-consumer-perf-test.sh": "org.apache.kafka.tools.ShareConsumerPerformance",
@@ -112,6 +112,12 @@ def logins(run: Run) -> None:
     run.execute(sys.executable, "-B", SCRIPTS / "logins.py")
 
 
+def gateway(run: Run) -> None:
+    tools.require("wrk", "wrk")
+    os.environ["RIVAL_PYTHON"] = str(tools.environment(tools.CLIENT_PACKAGE, "aiohttp==3.14.5", "uvloop==0.24.0"))
+    scenario("gateway.py")(run)
+
+
 def test_cluster(run: Run) -> None:
     os.environ |= {
         "KLAMM_BIN": str(run.klamm),
@@ -163,6 +169,7 @@ def clients(run: Run) -> None:
 SUITES = {
     "streams": Suite("klamm-streams beside Kafka Streams", streams),
     "connect": Suite("postgres-source beside Debezium", connect),
+    "gateway": Suite("signed requests beside the same endpoint in Python, and a feed with 1,000 viewers", gateway),
     "clients": Suite("klamm-client beside three other Rust clients", clients),
     "queues": Suite("share groups beside Kafka's", queues),
     "moves": Suite("partition moves and their throttles", moves),

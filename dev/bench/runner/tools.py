@@ -40,19 +40,23 @@ def require(program: str, package: str) -> None:
         raise BenchmarkError(f"{program} is missing; install it, for example from the package {package}")
 
 
-def enter_environment() -> None:
-    """Restart this program in a virtual environment that has the client library."""
-    home = CACHE / CLIENT_PACKAGE.replace("[", "-").replace("]==", "-")
-    if Path(sys.prefix) == home:
-        return
+def environment(*packages: str) -> Path:
+    """Return the interpreter of a virtual environment that has these packages."""
+    home = CACHE / "-".join(packages).replace("[", "-").replace("]", "").replace("==", "-")
     if not (home / "complete").exists():
-        progress(f"installing {CLIENT_PACKAGE} in {home}")
+        progress(f"installing {', '.join(packages)} in {home}")
         subprocess.run([sys.executable, "-m", "venv", "--clear", home], check=True)
         pip: list[str | Path] = [home / "bin/pip", "install", "--quiet", "--disable-pip-version-check"]
-        subprocess.run([*pip, CLIENT_PACKAGE], check=True)
+        subprocess.run([*pip, *packages], check=True)
         (home / "complete").touch()
-    python = home / "bin/python"
-    os.execv(python, [str(python), "-B", *sys.argv])
+    return home / "bin/python"
+
+
+def enter_environment() -> None:
+    """Restart this program in a virtual environment that has the client library."""
+    python = environment(CLIENT_PACKAGE)
+    if Path(sys.prefix) != python.parents[1]:
+        os.execv(python, [str(python), "-B", *sys.argv])
 
 
 def build(package: str, binary: str) -> Path:

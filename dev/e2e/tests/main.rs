@@ -23,6 +23,7 @@ mod dropped_connections;
 mod durability;
 mod exactly_once;
 mod full_disk;
+mod gateway;
 mod groups;
 mod identity;
 mod java_tools;

@@ -124,6 +124,7 @@ fn check_debian_package(package: &Path, folder: &Path) {
     expect_notification("READY=1");
     round_trip_record(&broker);
     check_mirror_unit(&data, broker.address());
+    check_gateway_unit(&data, broker.address());
     stop_without_warnings(broker);
     expect_notification("STOPPING=1");
 }
@@ -141,6 +142,20 @@ fn check_mirror_unit(data: &Path, broker: SocketAddr) {
     command.env("KLAMM_MIRROR_OPTIONS", format!("--from {broker} -b {broker}"));
     let finished = run(&mut command, b"", TIMEOUT);
     assert!(finished.stderr.contains("are the same cluster"), "{}", finished.stderr);
+}
+
+fn check_gateway_unit(data: &Path, broker: SocketAddr) {
+    let directory = data.join("etc/klamm-gateway");
+    fs::create_dir(&directory).expect("a directory");
+    fs::write(directory.join("client.properties"), format!("bootstrap.servers={broker}")).expect("a file");
+    fs::write(directory.join("gateway.toml"), "feed.a = { topic = 'absent', verify = 'none' }")
+        .expect("a file");
+
+    let unit = fs::read_to_string(data.join("usr/lib/systemd/system/klamm-gateway.service")).expect("a unit");
+    let line = unit.lines().find_map(|line| line.strip_prefix("ExecStart=")).expect("an ExecStart line");
+    let finished =
+        run(command_under_root(data, &Vec::from_iter(line.split(' '))).arg("--check"), b"", TIMEOUT);
+    assert!(finished.stdout.contains("the topic absent does not exist"), "{}", finished.stderr);
 }
 
 /// Checks the layout that containerd reads. The tests in `containers.rs` run the images.

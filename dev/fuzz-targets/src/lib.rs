@@ -9,6 +9,7 @@ pub mod client;
 pub mod connect;
 pub mod declaration;
 pub mod exporter;
+pub mod gateway;
 pub mod record_batch;
 pub mod recovery;
 pub mod registry;
@@ -34,12 +35,13 @@ pub struct Target {
 }
 
 /// Every target.
-pub const TARGETS: [Target; 16] = [
+pub const TARGETS: [Target; 17] = [
     Target { name: "client", run: client::run, generated_seeds: client::seeds },
     Target { name: "connect", run: connect::run, generated_seeds: connect::seeds },
     Target { name: "exporter", run: exporter::run, generated_seeds: exporter::seeds },
     Target { name: "schedule", run: schedule::run, generated_seeds: schedule::seeds },
     Target { name: "declaration", run: declaration::run, generated_seeds: declaration::seeds },
+    Target { name: "gateway", run: gateway::run, generated_seeds: gateway::seeds },
     Target { name: "backup", run: backup::run, generated_seeds: backup::seeds },
     Target { name: "record_batch", run: record_batch::run, generated_seeds: Vec::new },
     Target { name: "recovery", run: recovery::run, generated_seeds: recovery::seeds },

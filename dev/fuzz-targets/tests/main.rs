@@ -32,6 +32,7 @@ fuzz_tests! {
     exporter: 1_000,
     schedule: 1_000,
     declaration: 1_000,
+    gateway: 3_000,
     backup: 1_000,
     record_batch: 20_000,
     recovery: 1_000,

@@ -1,4 +1,4 @@
-# Prometheus alert rules for Klamm. List this file under rule_files, and scrape /metrics on every node, mirror and Connect worker.
+# Prometheus alert rules for Klamm. List this file under rule_files, and scrape /metrics on every node, mirror, gateway and Connect worker.
 # The rules assume that each cluster has its own scrape job. docs/operate/monitoring.md has an example.
 groups:
   - name: klamm-cluster
@@ -289,6 +289,15 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The group offsets that {{ $labels.instance }} has copied are over five minutes old. Its log says why."
+
+  - name: klamm-gateway
+    rules:
+      - alert: KlammGatewayProblems
+        expr: klamm_gateway_problems > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "The gateway {{ $labels.instance }} has problems. Its /health and its log name them."
 
   - name: klamm-queues
     rules:

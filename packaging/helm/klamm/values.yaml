@@ -83,6 +83,21 @@ mirror:
       cpu: 100m
       memory: 256Mi
 
+# A Deployment of `klamm gateway`, which receives webhooks and serves live feeds. Put an Ingress in front of its Service.
+gateway:
+  # The endpoints in TOML, for example from `--set-file gateway.file=gateway.toml`, or empty for no gateway.
+  file: ""
+  # A Secret with the files that `secret-file` names. With `auth.secretName`, it also needs `username` and `password`.
+  secretName: ""
+  # Further client properties, such as `schema.registry.url`.
+  properties: {}
+  replicas: 2
+  podAnnotations: {}
+  resources:
+    requests:
+      cpu: 100m
+      memory: 128Mi
+
 # A Job that runs `klamm apply` after each install and upgrade.
 apply:
   # The topics, users, quotas and ACLs in TOML, for example from `--set-file apply.file=cluster.toml`.

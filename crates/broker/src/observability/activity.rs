@@ -116,7 +116,7 @@ impl ClientActivity {
     /// Notes each client's bytes for [`Self::rates`]. Call this every few seconds.
     pub(crate) fn sample(&self, now: MonoMs) {
         let mut clients = self.0.lock().unpoisoned();
-        let previous = std::mem::replace(&mut clients.last_sample, Some(now));
+        let previous = clients.last_sample.replace(now);
         for client in clients.by_name.values() {
             let samples = &mut client.counts.lock().unpoisoned().samples;
             if samples.is_empty() {

@@ -206,7 +206,9 @@ impl DataKind {
     }
 }
 
-fn registry_url<'a>(url: Option<&'a str>, properties: &'a Properties) -> Option<&'a str> {
+/// Returns `url`, or else the registry that goes with the cluster of `properties`.
+#[must_use]
+pub fn registry_url<'a>(url: Option<&'a str>, properties: &'a Properties) -> Option<&'a str> {
     // The local registry is the default only for the local broker, because its schema IDs are meaningless in
     // another cluster.
     let addresses = properties.get("metadata.broker.list").or(properties.get("bootstrap.servers"));

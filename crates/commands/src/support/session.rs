@@ -30,7 +30,7 @@ const STARTUP_WAIT_MS: u64 = 3_000;
 /// How long a command that has failed looks for the name that the user may have meant.
 const ADVICE_TIME_MAX: Duration = Duration::from_secs(3);
 
-#[derive(Args, Clone)]
+#[derive(Args, Clone, Default)]
 #[command(next_help_heading = "Cluster and output")]
 pub struct Options {
     /// The brokers to connect to [default: KLAMM_BOOTSTRAP_SERVER, --command-config, the context,
@@ -61,8 +61,9 @@ pub struct Options {
     verbose: u8,
 }
 
-#[derive(Clone, Copy, PartialEq, ValueEnum)]
+#[derive(Clone, Copy, Default, PartialEq, ValueEnum)]
 pub enum Output {
+    #[default]
     Table,
     Json,
 }
@@ -87,6 +88,23 @@ pub(crate) struct Session {
     pub(crate) has_address: bool,
     pub(crate) report: Report,
     is_quiet: bool,
+}
+
+/// Returns the client properties that a command with these options would use.
+///
+/// # Errors
+/// Fails if the file or the context cannot be read.
+pub fn cluster_properties(
+    bootstrap_server: Option<String>,
+    context: Option<String>,
+    command_config: Option<PathBuf>,
+) -> Result<Properties> {
+    let options = Options { bootstrap_server, context, command_config, ..Options::default() };
+    Ok(with_default_address(&options.properties()?))
+}
+
+fn with_default_address(properties: &Properties) -> Properties {
+    Properties::new().set("bootstrap.servers", DEFAULT_ADDRESS).and(properties)
 }
 
 impl Options {
@@ -167,7 +185,7 @@ impl Session {
         let chosen = options.properties()?;
         let mut session = Self {
             has_address: chosen.get("bootstrap.servers").or(chosen.get("metadata.broker.list")).is_some(),
-            properties: Properties::new().set("bootstrap.servers", DEFAULT_ADDRESS).and(&chosen),
+            properties: with_default_address(&chosen),
             report: Report::default(),
             is_quiet: options.quiet,
         };

@@ -1,7 +1,8 @@
 //! The criteria of a message search. A filter is plain data and never runs a script.
 
 use klamm_admin::records::{
-    Decoded, Decoder, Exact, PARSED_BYTES_MAX, Pattern, Problem, RecordPart, legacy_text, parse_json,
+    Decoded, Decoder, Exact, JsonPath, PARSED_BYTES_MAX, Pattern, Problem, RecordPart, legacy_text,
+    parse_json,
 };
 use klamm_client::ConsumedRecord;
 use regex::bytes::RegexBuilder;
@@ -14,8 +15,8 @@ use crate::page::input::{Input, ValidationError};
 pub(crate) struct Filter {
     pub(crate) key: Option<Exact>,
     text: Option<Pattern>,
-    /// A JSON pointer and the value that it must have. Without a value, the field only has to exist.
-    field: Option<(String, Option<Exact>)>,
+    /// A path and the value that it must have. Without a value, the field only has to exist.
+    field: Option<(JsonPath, Option<Exact>)>,
 }
 
 /// The reason why it is unknown whether a record matches.
@@ -45,11 +46,7 @@ impl Filter {
         Ok(Self {
             key: input.raw("key").filter(|key| !key.is_empty()).map(Exact::new),
             text: input.parsed("text", text)?,
-            field: input
-                .parsed("path", |path| {
-                    json_pointer(path).ok_or("enter a path such as $.order.items[0].name or $['a.b']")
-                })?
-                .map(|pointer| (pointer, equals)),
+            field: input.parsed("path", str::parse)?.map(|path| (path, equals)),
         })
     }
 
@@ -82,11 +79,11 @@ impl Filter {
             return no_match([value, key]);
         }
 
-        let Some((pointer, wanted)) = &self.field else { return Ok(true) };
+        let Some((path, wanted)) = &self.field else { return Ok(true) };
         let Some(value) = value else { return Ok(false) };
         let has_field = |text: &str| {
             let tree = parse_json(text);
-            let actual = tree.as_ref().and_then(|tree| find_field(tree, pointer));
+            let actual = tree.as_ref().and_then(|tree| find_field(tree, path));
             actual.is_some_and(|actual| wanted.as_ref().is_none_or(|wanted| wanted.matches_json(actual)))
         };
         let other_text = || value.number().or_else(|| legacy_text(value.bytes));
@@ -109,11 +106,12 @@ fn no_match<const N: usize>(parts: [Option<Decoded<'_>>; N]) -> Result<bool, Uns
     problem.map_or(Ok(false), |problem| Err(Unsearchable::Undecodable(problem)))
 }
 
-/// Follows a pointer, also into the envelope of Kafka Connect's JSON converter. Protobuf's JSON renames `order_id` to `orderId`.
-fn find_field<'a>(tree: &'a Value, pointer: &str) -> Option<&'a Value> {
+/// Follows a path, also into the envelope of Kafka Connect's JSON converter. Protobuf's JSON renames `order_id` to `orderId`.
+fn find_field<'a>(tree: &'a Value, path: &JsonPath) -> Option<&'a Value> {
     let follow = |root: &'a Value| {
-        pointer.split('/').skip(1).try_fold(root, |parent, name| {
-            parent.pointer(&format!("/{name}")).or_else(|| parent.get(camel_case(name)))
+        path.0.iter().try_fold(root, |parent, name| match parent {
+            Value::Array(items) => items.get(name.parse::<usize>().ok()?),
+            _ => parent.get(name).or_else(|| parent.get(camel_case(name))),
         })
     };
     follow(tree).or_else(|| follow(tree.get("schema").and(tree.get("payload"))?))
@@ -129,24 +127,4 @@ fn camel_case(name: &str) -> String {
         );
         text
     })
-}
-
-pub(super) fn json_pointer(path: &str) -> Option<String> {
-    let mut rest = path.strip_prefix('$').unwrap_or(path);
-    let mut pointer = String::new();
-    while !rest.is_empty() {
-        let name;
-        (name, rest) = match rest.as_bytes() {
-            [b'[', b'\'', ..] => rest[2..].split_once("']")?,
-            [b'[', b'"', ..] => rest[2..].split_once("\"]")?,
-            [b'[', ..] => rest[1..].split_once(']').filter(|(index, _)| index.parse::<u32>().is_ok())?,
-            _ => {
-                let rest = rest.strip_prefix('.').unwrap_or(rest);
-                Some(rest.split_at(rest.find(['.', '[']).unwrap_or(rest.len())))
-                    .filter(|(name, _)| !["", "*"].contains(name))?
-            }
-        };
-        pointer += &format!("/{}", name.replace('~', "~0").replace('/', "~1"));
-    }
-    Some(pointer)
 }

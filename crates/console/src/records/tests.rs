@@ -13,7 +13,7 @@ use proptest::prelude::*;
 
 use super::display::pretty_json;
 use super::export::Export;
-use super::filter::{Filter, json_pointer};
+use super::filter::Filter;
 use super::search::Search;
 use crate::page::input::Input;
 
@@ -228,19 +228,10 @@ fn pretty_printing_preserves_key_order_numbers_and_strings() {
     );
 }
 
-#[test]
-fn a_path_selects_exactly_one_field() {
-    assert_eq!(
-        ["$.a[0].b", "ä.b", "$['a./'][\"b\"]", "$"].map(|path| json_pointer(path).unwrap()),
-        ["/a/0/b", "/ä/b", "/a.~1/b", ""]
-    );
-    assert!(["$..a", "$.*", "$[?(@.a)]", "a['"].iter().all(|path| json_pointer(path).is_none()));
-}
-
 proptest! {
     #[test]
     fn parsers_never_panic_and_pretty_printing_preserves_values(text in r#"[\[{$]([\[\]{},:.'"\\ ä1]|"a"){0,6}[\]}]?"#) {
-        let _ = (json_pointer(&text), crate::page::input::parse_time_ms(&text));
+        let _ = crate::page::input::parse_time_ms(&text);
         let value = |text: &str| text.parse::<serde_json::Value>().ok();
         assert_eq!(pretty_json(&text).and_then(|pretty| value(&pretty)), value(&text));
     }

@@ -1,11 +1,10 @@
 //! Expands one `[[acls]]` entry, whose keys are the options of `klamm acl add`.
 
 use klamm_admin::acls::{Role, principal};
+use klamm_admin::toml_file::{Fields, Node, Problem};
 use klamm_client::admin::{Acl, Operation, PatternType, Permission, ResourceType};
 
-use super::node::{Fields, Node};
 use crate::model::{ACL_RESOURCES, CLUSTER_RESOURCE};
-use crate::problem::Problem;
 
 const KEYS: [&str; 12] = [
     "allow",

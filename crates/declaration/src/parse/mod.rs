@@ -2,30 +2,25 @@
 //! This module is pure.
 
 mod acls;
-mod node;
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeMap;
 
 use klamm_admin::sizes::expand_size;
+use klamm_admin::toml_file::{Document, Node, Problem, Problems};
 use klamm_admin::units::expand_units;
 use klamm_client::admin::{ConfigKind, ConfigResource, QuotaEntity, ScramMechanism};
 use klamm_protocol::topics::check_topic_name;
 use klamm_util::ordered::CollectOrdered;
-use toml::de::DeTable;
 
-use self::node::{Lines, Node};
 use crate::model::{
     DEFAULT_ITERATIONS, Declaration, PasswordSource, QUOTA_PARTS, Subject, Topic, User, all_brokers,
     topic_resource, user_entity,
 };
-use crate::problem::{Problem, Problems};
 use crate::settings::{is_operation_state, is_secret};
 
 const SECTIONS: [&str; 6] = ["topics", "groups", "brokers", "users", "quotas", "acls"];
-/// Text that is copied from a web page or a document has these in place of spaces and quotes.
-const TYPOGRAPHIC: [char; 6] = ['\u{a0}', '\u{200b}', '“', '”', '‘', '’'];
 /// Kafka's limit for SCRAM.
 const ITERATIONS_MAX: i32 = 16_384;
 
@@ -35,25 +30,11 @@ impl std::str::FromStr for Declaration {
     type Err = Problems;
 
     fn from_str(text: &str) -> Result<Self, Problems> {
-        let lines = Lines::of(text);
-        // The parser's own rendering would quote the line, which may hold a password.
-        let table = DeTable::parse(text).map_err(|error| {
-            let line = error.span().map(|span| lines.at(span.start));
-            let typographic = line.and_then(|line| {
-                text.lines().nth(line - 1)?.chars().find(|character| TYPOGRAPHIC.contains(character))
-            });
-            let cause = typographic.map_or(String::new(), |character| {
-                format!(
-                    "; the line has the character U+{:04X}, so type it again in plain text",
-                    u32::from(character)
-                )
-            });
-            Problems(vec![Problem::new(line, format_args!("invalid TOML: {}{cause}", error.message()))])
-        })?;
+        let document = Document::parse(text).map_err(|problem| Problems(vec![problem]))?;
 
         let mut declaration = Self::default();
         let mut problems = Vec::new();
-        for section in lines.entries(table.get_ref()) {
+        for section in document.sections() {
             match entries_of(section) {
                 Ok((entries, read)) => problems
                     .extend(entries.into_iter().filter_map(|entry| read(&mut declaration, entry).err())),

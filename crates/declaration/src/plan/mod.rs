@@ -9,6 +9,7 @@ use std::fmt::Display;
 use klamm_admin::acls::mistake_in;
 use klamm_admin::risks::{self, Risk};
 use klamm_admin::settings::{Setting, is_same_value};
+use klamm_admin::toml_file::Problem;
 use klamm_admin::topics::Role;
 use klamm_client::admin::{
     Acl, ConfigKind, ConfigResource, Operation, Permission, ResourceType, ScramMechanism,
@@ -21,7 +22,6 @@ use crate::model::{
     DEFAULT_ITERATIONS, Declaration, REQUIRED_BROKER_KEY, Subject, Topic, User, all_brokers, topic_resource,
     user_entity,
 };
-use crate::problem::Problem;
 use crate::settings::{is_operation_state, is_secret};
 use crate::state::{State, TopicState};
 

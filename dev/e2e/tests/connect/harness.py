@@ -50,8 +50,8 @@ def klamm(*arguments, check=True, stdin=None):
 class Broker(Node):
     """A running Klamm node with a schema registry, whose groups form quickly."""
 
-    def __init__(self, settings=None):
-        super().__init__("broker", Klamm(KLAMM))
+    def __init__(self, settings=None, name="broker"):
+        super().__init__(name, Klamm(KLAMM))
         registry_address = free_address()
         self.registry = f"http://{registry_address}"
         defaults = {

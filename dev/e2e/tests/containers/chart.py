@@ -25,7 +25,12 @@ DECLARATION = """
 [topics.declared]
 [users."Zoë"]
 password-file = "/etc/klamm-passwords/admin-password"
+[[acls]]
+allow = "Zoë"
+operation = "write"
+topic = "declared"
 """
+GATEWAY = 'receive.hook = { topic = "declared", verify = "hmac", signature-header = "X-S", secret-file = "hook" }'
 FEW_PARTITIONS = {
     "offsets.topic.num.partitions": 3,
     "group.initial.rebalance.delay.ms": 0,
@@ -355,6 +360,7 @@ def secured_cluster_restarts_without_a_failed_write():
         secret(
             "users", **{"admin-password": password, "node-password": password[::-1]}
         ),
+        secret("gateway", username="Zoë", password=password, hook="shared"),
     )
     release.apply(
         {
@@ -364,6 +370,7 @@ def secured_cluster_restarts_without_a_failed_write():
             "auth": {"secretName": "users"},
             "external": {"type": "NodePort", "host": "localhost"},
             "apply": {"file": DECLARATION, "secretName": "users"},
+            "gateway": {"file": GATEWAY, "secretName": "gateway"},
             "backup": {"claimName": "backups", "keep": "1d", "restoreArgs": ["--rename=greetings=restored"]},
         }
     )
@@ -371,7 +378,10 @@ def secured_cluster_restarts_without_a_failed_write():
     admin = tls(folder, "SASL_SSL") | sasl("SCRAM-SHA-512", "admin", password)
     round_trip("localhost:31100", admin, replicas=4)
     assert_rejected("localhost:31000", admin | {"sasl.password": "guess"})
-    assert "made 3 changes" in release.run_job("Job", "bus-klamm-apply")
+    assert "made 4 changes" in release.run_job("Job", "bus-klamm-apply")
+    release.objects["Deployment", "bus-klamm-gateway"]["spec"]["template"]["spec"]["containers"][0]["args"] += ["--check"]
+    assert "in order" in release.run_job("Deployment", "bus-klamm-gateway")
+    assert "its own login" in helm_template({"auth": {"secretName": "users"}, "gateway": {"file": GATEWAY}}).stderr
     assert "removed nothing" in release.run_job("CronJob", "bus-klamm-backup")
     assert "FAULTS" in release.run_job("CronJob", "bus-klamm-verify")
     assert "restored 1 topic" in release.run_job("CronJob", "bus-klamm-restore")

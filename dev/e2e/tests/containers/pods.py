@@ -69,6 +69,11 @@ class Kubelet:
             return self.claims.setdefault(volume["persistentVolumeClaim"].get("claimName", pod_name), new_folder())
         if "configMap" in volume:
             files = self.find("ConfigMap", volume["configMap"]["name"])["data"]
+        elif "projected" in volume:
+            config_map, secret = volume["projected"]["sources"]
+            name = secret["secret"]["name"]
+            files = {key: self._secret(name, key) for key in self.find("Secret", name)["data"]}
+            files |= self.find("ConfigMap", config_map["configMap"]["name"])["data"]
         else:
             secret = volume["secret"]
             all_items = [{"key": key, "path": key} for key in self.find("Secret", secret["secretName"])["data"]]

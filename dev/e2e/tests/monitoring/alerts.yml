@@ -511,6 +511,19 @@ tests:
             exp_annotations:
               summary: "The mirror a has problems. Its /health and its log name them."
 
+  - name: KlammGatewayProblems fires only for a lasting problem
+    interval: 1m
+    input_series:
+      - {series: 'klamm_gateway_problems{job="k",instance="a"}', values: 1 1 0 2x20}
+    alert_rule_test:
+      - {alertname: KlammGatewayProblems, eval_time: 6m}
+      - alertname: KlammGatewayProblems
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: k, instance: a}
+            exp_annotations:
+              summary: "The gateway a has problems. Its /health and its log name them."
+
   - name: KlammMirrorLagging fires only for the topic that is behind
     interval: 1m
     input_series:

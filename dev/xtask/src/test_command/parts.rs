@@ -35,6 +35,7 @@ const PATHS: &[(&str, &str)] = &[
     ("drop_in", "crates/exporter crates/cli crates/config/src dev/e2e/tests/moving/metrics.py"),
     ("exactly_once", "crates/*/src/transaction* crates/log/src/producer dev/e2e/src/exactly_once"),
     ("full_disk", "crates/log crates/storage"),
+    ("gateway", "crates/gateway crates/http crates/cli/src/gateway.rs docs/*/gateway.md"),
     ("identity", "crates/kerberos crates/security crates/cli/src/identity_provider.rs"),
     ("java_tools", "crates/protocol crates/coordinator crates/broker dev/e2e/src"),
     ("kafka_directory", "crates/log crates/broker/src/kraft crates/coordinator/*record.rs"),

@@ -1,4 +1,4 @@
-{{/* The parts that the pods with client commands share. They connect as the administrator. */}}
+{{/* The parts that the pods with client commands share. They connect as the administrator, unless the argument has a Secret as its `login`. */}}
 
 {{- define "klamm.clientPod" -}}
 enableServiceLinks: false
@@ -22,9 +22,14 @@ env:
   # client.properties connects to this host, which here is the nodes' Service.
   - name: POD_ADDRESS
     value: {{ include "klamm.domain" . }}
-  {{- with .Values.auth.secretName }}
+  {{- if and .Values.auth.secretName .login }}
+  - name: KAFKA_CLIENT_USERS
+    valueFrom: {secretKeyRef: {name: {{ quote .login }}, key: username}}
   - name: KAFKA_CLIENT_PASSWORDS
-    valueFrom: {secretKeyRef: {name: {{ quote . }}, key: admin-password}}
+    valueFrom: {secretKeyRef: {name: {{ quote .login }}, key: password}}
+  {{- else if .Values.auth.secretName }}
+  - name: KAFKA_CLIENT_PASSWORDS
+    valueFrom: {secretKeyRef: {name: {{ quote .Values.auth.secretName }}, key: admin-password}}
   {{- end }}
 securityContext:
   allowPrivilegeEscalation: false
@@ -42,6 +47,10 @@ volumeMounts:
 - name: config
   configMap:
     name: {{ include "klamm.name" . }}
+{{- include "klamm.authorityVolume" . }}
+{{- end -}}
+
+{{- define "klamm.authorityVolume" -}}
 {{- with .Values.tls.secretName }}
 - name: tls
   secret:

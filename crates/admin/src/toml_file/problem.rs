@@ -1,4 +1,4 @@
-//! The reasons why a file cannot be applied. This module is pure.
+//! The reasons why a file cannot be used. This module is pure.
 
 use std::fmt;
 
@@ -19,7 +19,8 @@ pub struct Problem {
 pub struct Problems(pub Vec<Problem>);
 
 impl Problem {
-    pub(crate) fn new(line: impl Into<Option<usize>>, message: impl fmt::Display) -> Self {
+    /// Creates a problem, with or without a line.
+    pub fn new(line: impl Into<Option<usize>>, message: impl fmt::Display) -> Self {
         Self { line: line.into(), message: message.to_string() }
     }
 

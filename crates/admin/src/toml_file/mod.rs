@@ -1,0 +1,7 @@
+//! Reads the TOML files of `klamm apply` and `klamm gateway`. This module is pure.
+
+mod node;
+mod problem;
+
+pub use self::node::{Document, Fields, Node};
+pub use self::problem::{Problem, Problems};
