@@ -26,7 +26,7 @@ feed.payments = { topic = "payments", verify = "none" }
 def payments_flow():
     viewer = Viewer(gateway.port, "/payments")
     place(gateway.post("/payments", b"paid", stripe_header(b"paid")))
-    assert viewer.next() == "paid"
+    assert "paid" in iter(viewer.next, None)
 
 
 def bad_requests_are_refused():
@@ -90,8 +90,10 @@ def unfinished_bodies_take_only_their_endpoints_memory():
 
 
 def viewers_are_limited_and_a_stalled_one_is_told_what_it_has_missed():
-    slow = Viewer(gateway.port, "/clicks")
     prompt = Viewer(gateway.port, "/clicks")
+    place(gateway.post("/clicks", b"start"))
+    assert "start" in iter(prompt.next, None)
+    slow = Viewer(gateway.port, "/clicks")
     stalled = [open_socket(gateway.port, "GET /clicks HTTP/1.1") for _ in range(4094 if IS_LONG else 200)]
     wait_until("all are viewing", lambda: gateway.metric("viewers", "feed.clicks") == len(stalled) + 2)
     for _ in range(40_960 if IS_LONG else 0):
