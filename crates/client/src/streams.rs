@@ -28,6 +28,7 @@ use crate::driver::runtime::Runtime;
 use crate::error::Error;
 use crate::parallel::Retry;
 use crate::partition::{CommittedOffset, Offsets, TopicPartition};
+pub use crate::producer::isolate_refusals;
 use crate::producer::{Producer, ProducerBuilder};
 #[cfg(feature = "schema-registry")]
 pub use crate::schema_registry::transport::{RegistryRequest, RegistryResponse, RegistryTransport};
@@ -328,13 +329,6 @@ impl std::fmt::Debug for Session {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Session").finish_non_exhaustive()
     }
-}
-
-/// Makes a record that a broker refuses fail alone, without its batch or its transaction.
-///
-/// Neither a flush nor a commit reports such a record, so the caller must pass every delivery to [`refusal_of`].
-pub fn isolate_refusals(producer: &Producer) {
-    producer.update(|sender| sender.isolates_refusals = true);
 }
 
 /// Returns the record of a delivery if a broker has refused it. [`Delivery::is_settled`] must have returned true.

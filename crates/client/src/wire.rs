@@ -23,6 +23,7 @@ pub use crate::driver::msk::{AwsKeyRequest, AwsKeySource, set_aws_key_source};
 pub use crate::driver::oauth::{TokenProvider, fetch_token};
 pub use crate::driver::proxy::Proxies;
 use crate::error::Error;
+pub use crate::producer::isolate_refusals;
 #[cfg(feature = "schema-registry")]
 pub use crate::schema_registry::cache::GenerationalCache;
 #[cfg(feature = "schema-registry")]
@@ -44,12 +45,28 @@ impl Connection {
     }
 }
 
-/// Logs in again on a new connection, at the broker that `admin` is using.
+/// Logs in again on a new connection, at the broker that `admin` is using, or at the others if that does not decide.
 ///
 /// # Errors
 ///
-/// Fails if the broker cannot be reached, or rejects the login.
+/// Fails if a broker rejects the login, or none can be reached.
 pub async fn log_in_again(admin: &Admin) -> Result<(), Error> {
-    let to = Bootstrap::from(admin).set("bootstrap.servers", admin.cluster.source());
-    Connection::open(to).await.map(drop)
+    const HEAD_START_MS: u64 = 250;
+
+    let cluster = &admin.cluster;
+    let source = cluster.source();
+    let view = cluster.view();
+    let others = view.brokers.values().filter(|address| **address != source);
+    let attempts = std::iter::once(&source).chain(others).zip(0..).map(|(address, index)| {
+        let to = Bootstrap::from(admin).set("bootstrap.servers", address);
+        let start = cluster.runtime.sleep_until(cluster.runtime.mono().plus_ms(index * HEAD_START_MS));
+        Box::pin(async move {
+            start.await;
+            match Connection::open(to).await.map(drop) {
+                Err(error) if !error.is_authentication_failure() => Err(error),
+                verdict => Ok(verdict),
+            }
+        })
+    });
+    futures_util::future::select_ok(attempts).await?.0
 }

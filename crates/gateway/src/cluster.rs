@@ -14,15 +14,15 @@ pub(crate) const STORE_TIME_MAX: Duration = Duration::from_secs(10);
 /// The bodies that one endpoint may have in flight.
 pub(crate) const IN_FLIGHT_BYTES_MAX: usize = 64 << 20;
 const CALL_MS_MAX: u64 = 5_000;
-pub(crate) const NO_REGISTRY: &str =
-    "no schema registry is configured; pass --registry URL, or set schema.registry.url";
+pub(crate) const REGISTRY_ADVICE: &str =
+    "check the properties schema.registry.url and, on a secure cluster, basic.auth.user.info=USER:PASSWORD";
 
 /// The cluster of a gateway. Creating it makes no connection.
 pub struct Cluster {
     properties: Properties,
     /// The properties that say how to connect and to authenticate.
     connection: Properties,
-    pub(crate) registry: Option<SchemaRegistry>,
+    registry_url: Option<String>,
     admin: OnceCell<Admin>,
 }
 
@@ -69,14 +69,16 @@ impl Cluster {
         let bootstrap = Bootstrap::from(&properties);
         bootstrap.check()?;
 
-        Ok(Self {
-            connection: bootstrap.common()?,
-            registry: registry_url
-                .map(|url| SchemaRegistry::with_properties(url, &properties))
-                .transpose()?,
-            properties,
-            admin: OnceCell::new(),
-        })
+        let registry_url = registry_url.map(str::to_owned);
+        let cluster =
+            Self { connection: bootstrap.common()?, registry_url, properties, admin: OnceCell::new() };
+        cluster.registry().transpose()?;
+        Ok(cluster)
+    }
+
+    /// Returns a client with an empty cache, because the IDs of a cluster that was replaced mean other schemas.
+    pub(crate) fn registry(&self) -> Option<Result<SchemaRegistry, RegistryError>> {
+        self.registry_url.as_ref().map(|url| SchemaRegistry::with_properties(url, &self.properties))
     }
 
     pub(crate) async fn producer(&self) -> Result<Producer, Error> {
@@ -86,8 +88,10 @@ impl Cluster {
             .set("max.block.ms", STORE_TIME_MAX.as_millis())
             .set("buffer.memory", IN_FLIGHT_BYTES_MAX)
             // The largest body needs room for its key and headers. The topic's own limit decides.
-            .set("max.request.size", 4 << 20);
-        builder.connect().await
+            .set("max.request.size", 4 << 20)
+            // Gateways that disagree on the number of partitions send one key to two of them.
+            .set("metadata.max.age.ms", CHECK_INTERVAL.as_millis());
+        builder.connect().await.inspect(klamm_client::wire::isolate_refusals)
     }
 
     pub(crate) async fn consumer(&self) -> Result<Consumer, Error> {

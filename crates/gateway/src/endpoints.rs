@@ -70,7 +70,7 @@ impl Backend {
             (Kind::Receive(writer, _), Some(record)) if writer.suits(settings, record) => {
                 Some(Self { kind: Kind::Receive(writer.clone(), record.clone()), ..self.clone() })
             }
-            (Kind::Feed(feed), None) if feed.topic == settings.topic => Some(self.clone()),
+            (Kind::Feed(feed), None) if feed.suits(settings) => Some(self.clone()),
             _ => None,
         }
     }

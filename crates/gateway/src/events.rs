@@ -35,6 +35,10 @@ pub fn data_lines(text: &str) -> String {
 }
 
 impl Position {
+    pub(crate) fn is_ahead_of(&self, other: &Self) -> bool {
+        self.marks.iter().zip(&other.marks).any(|(own, other)| own.offset > other.offset)
+    }
+
     /// Appends the `id` field, and ends the event.
     pub fn end_event(&self, out: &mut Vec<u8>) {
         let mut digits = itoa::Buffer::new();

@@ -7,11 +7,10 @@ use klamm_admin::toml_file::{Problem, Problems};
 use klamm_http::{PortSettings, PortSettingsError};
 use klamm_util::text::decode_text;
 
-use crate::settings::{EndpointSettings, Settings};
+use crate::settings::{EndpointSettings, KEY_STORE, Settings};
 use crate::signature::{Scheme, Verifier};
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
-const KEY_STORE: &str = "klamm.http.ssl.keystore.location";
 
 /// A file whose settings are valid.
 pub struct GatewayFile {
@@ -50,10 +49,8 @@ impl GatewayFile {
     /// Fails if it cannot be used.
     pub fn port_settings(&self) -> Result<PortSettings, PortSettingsError> {
         let mut properties = self.settings.tls.clone();
-        if !properties.is_empty() {
-            // A password without a location fails here, instead of leaving the port without TLS.
-            let location = properties.entry(KEY_STORE.to_owned()).or_default();
-            *location = Path::new(".").join(self.resolve(location)).display().to_string();
+        if let Some(location) = properties.get_mut(KEY_STORE) {
+            *location = self.resolve(location).display().to_string();
         }
         PortSettings::from_properties(&properties)
     }

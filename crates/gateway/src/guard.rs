@@ -17,6 +17,7 @@ use crate::token::Grant;
 pub(crate) struct Guard {
     verifier: Verifier,
     origins: Vec<String>,
+    is_feed: bool,
     rate: Option<Mutex<Rate>>,
     created_at: Instant,
 }
@@ -24,7 +25,13 @@ pub(crate) struct Guard {
 impl Guard {
     pub(crate) fn new(endpoint: &EndpointSettings, verifier: Verifier) -> Self {
         let rate = endpoint.rate.map(|count| Mutex::new(Rate::per_second(count)));
-        Self { verifier, origins: endpoint.origins.clone(), rate, created_at: Instant::now() }
+        Self {
+            verifier,
+            origins: endpoint.origins.clone(),
+            is_feed: endpoint.record.is_none(),
+            rate,
+            created_at: Instant::now(),
+        }
     }
 
     pub(crate) fn needs_body(&self) -> bool {
@@ -52,11 +59,13 @@ impl Guard {
     pub(crate) fn cors_headers(&self, request: &HeaderMap) -> Result<HeaderMap, Outcome> {
         let mut headers = HeaderMap::new();
         let Some(origin) = request.get(header::ORIGIN) else { return Ok(headers) };
-        if self.origins.iter().any(|allowed| origin == allowed) {
+        let allows_all = self.origins.iter().any(|allowed| allowed == "*");
+        // Any page could read a feed with the cookies of a proxy in front of it, but the response to a POST says nothing.
+        if self.origins.iter().any(|allowed| origin == allowed) || allows_all && !self.is_feed {
             headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone());
             // `sendBeacon` insists on this. The gateway itself reads no cookie.
             headers.insert(header::ACCESS_CONTROL_ALLOW_CREDENTIALS, HeaderValue::from_static("true"));
-        } else if self.origins.iter().any(|allowed| allowed == "*") {
+        } else if allows_all {
             headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, HeaderValue::from_static("*"));
         } else {
             return Err(Outcome::WrongOrigin);

@@ -48,7 +48,7 @@ const TABLE: [(Outcome, u16, &str, &str); Outcome::COUNT] = [
     (Outcome::WrongOrigin, 403, "wrong_origin", "the page's origin is not among the endpoint's origins"),
     (Outcome::SlowBody, 408, "slow_body", "the body did not arrive within 10 seconds"),
     (Outcome::TooLarge, 413, "too_large", "the body is larger than 1 MiB"),
-    (Outcome::Encoded, 415, "encoded", "send the body without a Content-Encoding"),
+    (Outcome::Encoded, 415, "encoded", "send the body without compression or another encoding"),
     (Outcome::Invalid, 422, "invalid", "the topic does not accept this record"),
     (Outcome::OverRate, 429, "over_rate", "the endpoint is over its rate; try again later"),
     (Outcome::OverMemory, 429, "over_memory", "the endpoint has too many bodies in flight; try again later"),

@@ -22,6 +22,9 @@ const BODY_BYTES_MAX: usize = 1 << 20;
 const BODY_TIME_MAX: Duration = Duration::from_secs(10);
 /// A larger body is searched for its key on another thread, so that it delays no other endpoint.
 const INLINE_BYTES_MAX: usize = 32 << 10;
+/// The start of each body takes none of the endpoint's memory, so that forged requests cannot lock small ones out. The
+/// number of connections limits these bytes.
+const FREE_BYTES: usize = 16 << 10;
 /// How much of a refused body is read and discarded.
 const DISCARDED_BYTES_MAX: usize = 16 << 20;
 
@@ -36,7 +39,14 @@ pub(crate) async fn receive(
     body: &mut Body,
 ) -> Result<Response, Refusal> {
     let early_grant = (!guard.needs_body()).then(|| guard.admit(request, &[])).transpose()?;
-    if request.headers.get_all(header::CONTENT_ENCODING).iter().any(|encoding| encoding != "identity") {
+    let has_other = |name, plain: &str| {
+        request
+            .headers
+            .get_all(name)
+            .iter()
+            .any(|coding| !coding.as_bytes().eq_ignore_ascii_case(plain.as_bytes()))
+    };
+    if has_other(header::CONTENT_ENCODING, "identity") || has_other(header::TRANSFER_ENCODING, "chunked") {
         return Err(Outcome::Encoded.into());
     }
 
@@ -104,7 +114,9 @@ async fn read_body<'a>(
         if bytes.len() + data.len() > BODY_BYTES_MAX {
             return Err(Outcome::TooLarge);
         }
-        memory.merge(take_memory(data.len())?);
+        memory.merge(take_memory(
+            (bytes.len() + data.len()).saturating_sub(FREE_BYTES + memory.num_permits()),
+        )?);
         bytes.extend_from_slice(&data);
     }
     Ok((bytes, memory))

@@ -48,6 +48,8 @@ pub(crate) struct Ring {
     read: Vec<Mark>,
     /// For each partition, the offset from which no entry is missing.
     floors: Vec<i64>,
+    /// A position that has not passed this one may be from before the log went back.
+    doubtful: Option<Position>,
     entries: VecDeque<Entry>,
     /// The number of the first entry. Numbers are never reused within a feed.
     first_number: u64,
@@ -98,6 +100,7 @@ impl Ring {
             end,
             read: floors.iter().map(|&offset| Mark { offset, epoch: 0 }).collect(),
             floors,
+            doubtful: predecessor.and_then(|ring| ring.doubtful.clone()),
             entries: VecDeque::new(),
             first_number: predecessor.map_or(0, Self::end_number) + 1,
             size_bytes: 0,
@@ -122,12 +125,19 @@ impl Ring {
         }
     }
 
+    /// Notes that the log has gone back, perhaps without a new epoch, as after a restore of its disk.
+    pub(crate) fn doubt_positions(&mut self) {
+        self.doubtful = Some(self.end.clone());
+    }
+
     fn end_number(&self) -> u64 {
         self.first_number + self.entries.len() as u64
     }
 
     fn can_serve(&self, position: &Position) -> bool {
+        let is_doubtful = |last: &Position| last.topic_id == position.topic_id && !position.is_ahead_of(last);
         position.topic_id == self.end.topic_id
+            && !self.doubtful.as_ref().is_some_and(is_doubtful)
             && self.floors.iter().zip(&position.marks).all(|(floor, mark)| *floor <= mark.offset)
     }
 }
@@ -178,6 +188,16 @@ impl Cursor {
             advance(&mut self.marks()[partition], *read);
         }
         Ok(())
+    }
+
+    /// Sends a gap if the viewer is ahead of a ring that has had time to catch up. Its log has then gone back.
+    pub(crate) fn check_lead(&mut self, ring: &Ring, out: &mut Vec<u8>) {
+        if self.sent_bytes == 0
+            && self.position.as_ref().is_some_and(|position| position.is_ahead_of(&ring.end))
+        {
+            self.has_missed = true;
+            self.start_at_end(ring, out);
+        }
     }
 
     /// Appends what an idle or ending stream sends. Without its position, a viewer with a key would soon be too old to resume.

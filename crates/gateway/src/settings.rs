@@ -27,7 +27,8 @@ const RECEIVE_KEYS: [&str; 11] = [
     "headers",
     "schema",
 ];
-const FEED_KEYS: [&str; 5] = ["topic", "verify", "secret-file", "origins", "rate"];
+const FEED_KEYS: [&str; 6] = ["topic", "verify", "secret-file", "origins", "rate", "schema"];
+pub(crate) const KEY_STORE: &str = "klamm.http.ssl.keystore.location";
 const TLS_PREFIX: &str = "klamm.http.ssl.";
 /// Each endpoint has its own connections to the brokers.
 const ENDPOINTS_MAX: usize = 256;
@@ -35,9 +36,9 @@ const UNVERIFIED_RATE: u32 = 1_000;
 const RATE_MAX: i32 = 10_000_000;
 /// Load balancers probe this path on the public port.
 pub(crate) const READY_NAME: &str = "readyz";
-/// A header whose name contains one of these is taken for a credential.
-const CREDENTIAL_WORDS: [&str; 9] =
-    ["authorization", "cookie", "signature", "hmac", "token", "secret", "password", "api-key", "apikey"];
+/// A header whose name contains one of these is taken for a credential. Proxies repeat the URL, with its token.
+const CREDENTIAL_WORDS: &str =
+    "authorization auth- cookie signature hmac token jwt secret password api-key apikey -uri -url";
 
 /// The contents of a file.
 #[derive(Debug, Default)]
@@ -71,6 +72,8 @@ pub struct EndpointSettings {
     /// As browsers send them, or `*`.
     pub(crate) origins: Vec<String>,
     pub(crate) rate: Option<u32>,
+    /// The value of `schema` for a feed, which decodes unless this is false.
+    pub(crate) decodes_schemas: Option<bool>,
     /// `None` for a feed.
     pub(crate) record: Option<RecordSettings>,
 }
@@ -113,12 +116,33 @@ impl FromStr for Settings {
                 format!("the file needs from 1 to {ENDPOINTS_MAX} sections [receive.NAME] or [feed.NAME]");
             problems.push(Problem::new(None, message));
         }
+        if settings.listener.as_ref().is_some_and(|address| address.port > 0)
+            && settings.listener == settings.metrics_listener
+        {
+            problems.push(Problem::new(None, "listener and metrics-listener need different ports"));
+        }
+        if !settings.tls.is_empty() && settings.tls.get(KEY_STORE).is_none_or(|path| path.trim().is_empty()) {
+            problems.push(Problem::new(None, format_args!("TLS needs {KEY_STORE}")));
+        }
+
         settings.endpoints.sort_by_key(|endpoint| endpoint.line);
+        settings.distrust_raw_topics();
         Problems::check(problems).map(|()| settings)
     }
 }
 
 impl Settings {
+    /// Where senders choose the bytes, they could make a record look as if it had any schema of the registry.
+    fn distrust_raw_topics(&mut self) {
+        let is_raw =
+            |endpoint: &&EndpointSettings| endpoint.record.as_ref().is_some_and(|record| !record.has_schema);
+        let raw_topics =
+            Vec::from_iter(self.endpoints.iter().filter(is_raw).map(|endpoint| endpoint.topic.clone()));
+        for endpoint in self.endpoints.iter_mut().filter(|endpoint| raw_topics.contains(&endpoint.topic)) {
+            endpoint.decodes_schemas.get_or_insert(false);
+        }
+    }
+
     fn read_section(&mut self, section: Node<'_>, problems: &mut Vec<Problem>) -> Result<(), Problem> {
         let address = || section.text()?.parse().map(Some).map_err(|error| section.problem(error));
         match section.key {
@@ -174,6 +198,11 @@ impl EndpointSettings {
 
     fn read(entry: Node<'_>, is_feed: bool) -> Result<Self, Problem> {
         check_name(entry)?;
+        if let Some(misplaced) =
+            entry.entries()?.iter().find(|key| key.key.ends_with("listener") || key.key == "klamm")
+        {
+            return Err(misplaced.problem("move this before the first section"));
+        }
         let fields = entry.fields(if is_feed { &FEED_KEYS } else { &RECEIVE_KEYS })?;
         let topic = read_topic(fields.get("topic").ok_or_else(|| entry.problem("topic is missing"))?)?;
         let scheme = read_scheme(entry, &fields, is_feed)?;
@@ -193,6 +222,7 @@ impl EndpointSettings {
             secret_file,
             origins: items(&fields, "origins").into_iter().map(read_origin).collect::<Result<_, _>>()?,
             rate: rate.or((scheme == Scheme::None).then_some(UNVERIFIED_RATE)),
+            decodes_schemas: fields.get("schema").map(Node::flag).transpose()?,
             record: if is_feed { None } else { Some(RecordSettings::read(&fields, &scheme)?) },
             scheme,
         })
@@ -203,7 +233,7 @@ impl RecordSettings {
     fn read(fields: &Fields<'_>, scheme: &Scheme) -> Result<Self, Problem> {
         let stored_header = |node: Node<'_>, name: &str| {
             let name = header_name(node, name)?;
-            if CREDENTIAL_WORDS.iter().any(|word| name.as_str().contains(word))
+            if CREDENTIAL_WORDS.split(' ').any(|word| name.as_str().contains(word))
                 || scheme.header() == Some(&name)
             {
                 return Err(

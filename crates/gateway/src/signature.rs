@@ -8,6 +8,7 @@ use std::time::Duration;
 use aws_lc_rs::{constant_time, hmac};
 use axum::http::{HeaderMap, HeaderName};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use klamm_admin::toml_file::TYPOGRAPHIC;
 use klamm_http::Credential;
 
 use crate::outcome::Outcome;
@@ -53,7 +54,9 @@ pub enum SecretError {
     Empty,
     #[error("has more than {SECRETS_MAX} secrets")]
     TooMany,
-    #[error("has a line that begins with # or is in quotes; write only the secrets, one on each line")]
+    #[error(
+        "has a line with a comment, quotes or an invisible character; write only the secrets, one on each line"
+    )]
     Decorated,
     #[error(
         "has a line that does not begin with {VENDOR_PREFIX}; copy the signing secret of the webhook, not an API key"
@@ -82,6 +85,8 @@ impl Scheme {
     fn key(&self, secret: &str) -> Result<hmac::Key, SecretError> {
         // A comment would be a secret that anybody can guess.
         if secret.starts_with('#')
+            || secret.contains(" #")
+            || secret.contains(TYPOGRAPHIC)
             || ['"', '\''].iter().any(|quote| secret.starts_with(*quote) && secret.ends_with(*quote))
         {
             return Err(SecretError::Decorated);

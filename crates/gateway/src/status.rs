@@ -81,12 +81,8 @@ impl Status {
 
     pub(crate) async fn first_findings(&self) -> Findings {
         let mut findings = self.findings.subscribe();
-        findings
-            .wait_for(Option::is_some)
-            .await
-            .ok()
-            .and_then(|findings| findings.clone())
-            .unwrap_or_default()
+        let findings = findings.wait_for(Option::is_some).await.ok().and_then(|findings| findings.clone());
+        Findings { problems: self.problems(), ..findings.unwrap_or_default() }
     }
 
     /// Notes that a record could not be stored or shown.

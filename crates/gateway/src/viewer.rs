@@ -26,6 +26,8 @@ use crate::signature::query_value;
 const VIEWERS_MAX: u64 = 4_096;
 /// Proxies close a connection that has been silent for 30 or 60 seconds.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
+/// The time for a ring to reach a viewer that comes from a faster gateway.
+const FIRST_HEARTBEAT_DELAY: Duration = Duration::from_secs(1);
 /// After this time the viewer reconnects. It also limits how long one that has stopped reading keeps its place.
 const STREAM_TIME_MAX: Duration = Duration::from_secs(1_800);
 const LAST_ID: &str = "last-event-id";
@@ -66,7 +68,7 @@ pub(crate) fn open(
         ring: feed.ring.subscribe(),
         closing,
         cursor: Cursor::new(last_id.as_deref(), grant.key),
-        heartbeat: Box::pin(tokio::time::sleep_until(ends_at.min(Instant::now() + HEARTBEAT_INTERVAL))),
+        heartbeat: Box::pin(tokio::time::sleep_until(ends_at.min(Instant::now() + FIRST_HEARTBEAT_DELAY))),
         ends_at,
         has_ended: false,
         pending: b"retry: 1000\n\n".into(),
@@ -106,13 +108,14 @@ impl Viewer {
                 break;
             }
             self.read();
-            if !self.pending.is_empty() || self.has_ended {
+            if !self.pending.is_empty() && !self.heartbeat.is_elapsed() || self.has_ended {
                 break;
             }
 
             tokio::select! {
                 biased;
                 () = self.heartbeat.as_mut() => {
+                    self.ring.borrow().iter().for_each(|ring| self.cursor.check_lead(ring, &mut self.pending));
                     self.cursor.write_heartbeat(&mut self.pending);
                     self.heartbeat.as_mut().reset(self.ends_at.min(Instant::now() + HEARTBEAT_INTERVAL));
                 }

@@ -5,13 +5,15 @@ use std::time::{Duration, Instant};
 
 use klamm_admin::records::RecordPart;
 use klamm_client::admin::Operation;
-use klamm_client::schema_registry::RegistryError;
+use klamm_client::schema_registry::{RegistryError, SchemaRegistry};
 use klamm_client::{Error, ErrorCode, Header, Producer, Record, RecordMetadata};
 use klamm_schema::{JsonForm, Schema, SchemaId};
 use klamm_util::sync::Poison as _;
 use tokio::sync::Semaphore;
 
-use crate::cluster::{CHECK_INTERVAL, Cluster, IN_FLIGHT_BYTES_MAX, NO_REGISTRY, STORE_TIME_MAX, unusable};
+use crate::cluster::{
+    CHECK_INTERVAL, Cluster, IN_FLIGHT_BYTES_MAX, Inspection, REGISTRY_ADVICE, STORE_TIME_MAX, unusable,
+};
 use crate::outcome::{Outcome, Refusal};
 use crate::settings::{EndpointSettings, RecordSettings};
 use crate::signature::Scheme;
@@ -133,44 +135,47 @@ impl Writer {
     }
 
     async fn run(self: Arc<Self>, cluster: Arc<Cluster>) {
+        let registry = cluster.registry().filter(|_| self.target.has_schema).and_then(Result::ok);
+        let mut last_topic_id = None;
         loop {
-            // A registry that hangs must not keep the producer from connecting.
-            let (mut problems, schema) =
-                tokio::join!(self.check_topic(&cluster), self.refresh_schema(&cluster));
-            problems.extend(schema.err());
+            let Inspection { topic, mut problems } =
+                cluster.inspect(&self.target.topic, Operation::Write).await;
+            let topic_id = topic.map(|topic| topic.id);
+            if topic_id.is_some() {
+                problems.extend(self.prepare(&cluster).await.err());
+            }
+
+            // A topic that is new or was unreachable may be that of a new cluster, with other schemas under the same IDs.
+            let is_same_topic = std::mem::replace(&mut last_topic_id, topic_id) == last_topic_id;
+            let is_current =
+                |encoder: &Arc<Encoder>| is_same_topic && encoder.fetched_at.elapsed() < SCHEMA_INTERVAL;
+            if !self.encoder().is_ok_and(|encoder| encoder.as_ref().is_none_or(is_current)) {
+                problems.extend(self.refresh_schema(registry.as_ref()).await.err());
+            }
+
             self.status.set_findings(Findings { problems, is_refused: false });
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
 
-    async fn check_topic(&self, cluster: &Cluster) -> Vec<String> {
-        let topic = &self.target.topic;
-        let mut inspection = cluster.inspect(topic, Operation::Write).await;
-        if inspection.topic.is_none() {
-            return inspection.problems;
+    async fn prepare(&self, cluster: &Cluster) -> Result<(), String> {
+        if self.producer.read().ignore_poison().is_none() {
+            let producer = cluster.producer().await.map_err(|error| unusable(&error))?;
+            *self.producer.write().ignore_poison() = Some(producer);
         }
 
-        if self.producer.read().ignore_poison().is_none() {
-            match cluster.producer().await {
-                Ok(producer) => *self.producer.write().ignore_poison() = Some(producer),
-                Err(error) => inspection.problems.push(unusable(&error)),
-            }
-        }
+        let topic = &self.target.topic;
         if !self.target.has_keys && cluster.is_compacted(topic).await {
-            inspection.problems.push(format!("the topic {topic} is compacted, so the endpoint needs a key"));
+            return Err(format!("the topic {topic} is compacted, so the endpoint needs a key"));
         }
-        inspection.problems
+        Ok(())
     }
 
-    async fn refresh_schema(&self, cluster: &Cluster) -> Result<(), String> {
-        match self.encoder() {
-            Ok(None) => return Ok(()),
-            Ok(Some(encoder)) if encoder.fetched_at.elapsed() < SCHEMA_INTERVAL => return Ok(()),
-            _ => {}
-        }
-
+    async fn refresh_schema(&self, registry: Option<&SchemaRegistry>) -> Result<(), String> {
         let subject = RecordPart::Value.subject(&self.target.topic);
-        let latest = cluster.registry.as_ref().ok_or(NO_REGISTRY)?.schema_for_writing(&subject, None).await;
+        let registry = registry.ok_or_else(|| format!("there is no schema registry; {REGISTRY_ADVICE}"))?;
+        let latest = registry.schema_for_writing(&subject, None).await;
+
         let mut encoder = self.encoder.write().ignore_poison();
         match latest {
             Ok((id, schema)) => {
@@ -181,10 +186,13 @@ impl Writer {
                 *encoder = None;
                 Err(format!("{subject} has no schema; add one with `klamm schema register {subject} FILE`"))
             }
+            // The last schema outlasts a registry that is down, but not a new version that asks for encryption.
+            Err(RegistryError::Unusable(reason)) => {
+                *encoder = None;
+                Err(format!("cannot use the latest schema of {subject}: {reason}"))
+            }
             Err(error) => {
-                // The last schema outlasts a registry that is down, but not a new version that asks for encryption.
-                encoder.take_if(|_| matches!(error, RegistryError::Unusable(_)));
-                Err(format!("cannot get the latest schema of {subject}: {error}"))
+                Err(format!("cannot get the latest schema of {subject}: {error}; {REGISTRY_ADVICE}"))
             }
         }
     }

@@ -104,6 +104,8 @@ pub fn write_text(text: &str, out: &mut Vec<u8>) {
 }
 
 fn is_kept_by_spreadsheets(text: &str) -> bool {
+    const BOOLEANS: &str = "true false wahr falsch vrai faux verdadero verdadeiro vero falso waar onwaar";
+
     let Some(first) = text.chars().next() else { return true };
     if first.is_alphabetic() {
         let months = "january february march april may june july august september october november december";
@@ -112,7 +114,7 @@ fn is_kept_by_spreadsheets(text: &str) -> bool {
             && text.ends_with(|last: char| last.is_ascii_digit())
             && word.len() >= 3
             && months.split(' ').any(|month| month.starts_with(&word.to_lowercase()));
-        return !is_date && !["true", "false"].iter().any(|word| word.eq_ignore_ascii_case(text));
+        return !is_date && !BOOLEANS.split(' ').any(|word| word.eq_ignore_ascii_case(text));
     }
 
     let is_uuid = text.len() == UUID_BYTES && first.is_ascii_digit() && text.matches('-').count() == 4;

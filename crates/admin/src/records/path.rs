@@ -60,21 +60,25 @@ fn split_step(path: &str) -> Option<(&str, &str)> {
 fn seek_member<'a>(mut members: &'a str, name: &str) -> Option<&'a str> {
     loop {
         let (key, rest) = split_value(members)?;
-        let value = rest.strip_prefix(':')?;
+        let value = after(rest, b':')?;
         let is_match = if key.contains('\\') {
             serde_json::from_str::<String>(key).is_ok_and(|key| key == name)
         } else {
-            key.strip_prefix('"')?.strip_suffix('"')? == name
+            after(key, b'"')?.get(..key.len() - 2)? == name
         };
         if is_match {
             return Some(value);
         }
-        members = split_value(value)?.1.strip_prefix(',')?;
+        members = after(split_value(value)?.1, b',')?;
     }
 }
 
 fn seek_item(items: &str, index: u32) -> Option<&str> {
-    (0..index).try_fold(items, |items, _| split_value(items)?.1.strip_prefix(','))
+    (0..index).try_fold(items, |items, _| after(split_value(items)?.1, b','))
+}
+
+fn after(json: &str, punctuation: u8) -> Option<&str> {
+    json.get(1..).filter(|_| json.as_bytes()[0] == punctuation)
 }
 
 /// Splits off the first value, and drops the spaces around it.

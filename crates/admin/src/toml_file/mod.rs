@@ -3,5 +3,5 @@
 mod node;
 mod problem;
 
-pub use self::node::{Document, Fields, Node};
+pub use self::node::{Document, Fields, Node, TYPOGRAPHIC};
 pub use self::problem::{Problem, Problems};

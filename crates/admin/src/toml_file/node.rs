@@ -11,7 +11,7 @@ use toml::de::{DeTable, DeValue};
 use super::problem::Problem;
 
 /// Text that is copied from a web page or a document has these in place of spaces and quotes.
-const TYPOGRAPHIC: [char; 6] = ['\u{a0}', '\u{200b}', '“', '”', '‘', '’'];
+pub const TYPOGRAPHIC: [char; 7] = ['\u{feff}', '\u{a0}', '\u{200b}', '“', '”', '‘', '’'];
 
 /// A parsed file.
 pub struct Document<'a> {
@@ -126,7 +126,8 @@ impl<'a> Node<'a> {
 
         let mut problem = unknown.unknown(known);
         if unknown.is_table() && !problem.message.ends_with('?') {
-            problem.message += "; a name with dots needs quotes, as in [topics.\"orders.v1\"]";
+            problem.message +=
+                &format!("; a name with dots needs quotes, as in \"{}.{}\"", self.key, unknown.key);
         }
         Err(problem)
     }

@@ -429,6 +429,14 @@ impl Producer {
     }
 }
 
+/// Makes a record that a broker refuses fail alone, without its batch or its transaction.
+///
+/// Neither a flush nor a commit reports such a record, so the caller must check every delivery.
+#[cfg(any(feature = "streams", feature = "wire"))]
+pub fn isolate_refusals(producer: &Producer) {
+    producer.update(|sender| sender.isolates_refusals = true);
+}
+
 /// The state of a record that the producer has accepted.
 enum Accepted {
     Batched { delivery: Delivery, has_woken_task: bool },

@@ -154,3 +154,18 @@ fn a_viewer_that_has_waited_for_the_cluster_or_lost_a_record_is_told() {
     (0..2).for_each(|offset| ring.push(Entry { content: Content::Lost, ..record(0, offset) }));
     assert_eq!(read(&mut cursor, &ring), "event: gap\ndata: {}\nid: t.2.0\n\n");
 }
+
+#[test]
+fn a_log_that_has_gone_back_under_the_same_epoch_is_a_gap() {
+    let mut before = ring_at([6, 0], [0, 0], None);
+    let mut connected = Cursor::new(None, None);
+    read(&mut connected, &before);
+    before.doubt_positions();
+    let after = ring_at([8, 0], [0, 0], Some(&before));
+    assert!(read(&mut connected, &after).starts_with("event: gap"));
+    assert_eq!(read(&mut Cursor::new(Some("t.8.0"), None), &after), "");
+
+    let mut out = Vec::new();
+    Cursor::new(Some("t.9.0"), None).check_lead(&after, &mut out);
+    assert!(out.starts_with(b"event: gap"));
+}

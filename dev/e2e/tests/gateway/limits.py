@@ -56,6 +56,17 @@ def bad_requests_are_refused():
     assert "at most 256 partitions" in klamm("gateway", wide.file, *wide.command[3:], check=False).stderr
 
 
+def one_senders_record_harms_no_other():
+    with ThreadPoolExecutor(16) as pool:
+        statuses = pool.map(lambda body: gateway.post("/table", body).status, [b'{"id": 1}', b"{}"] * 100)
+        assert list(statuses) == [200, 422] * 100
+
+    viewer = Viewer(gateway.port, "/clicks")
+    for body in b"\0\0\0\0\2 like a schema's ID", b"\n" * MIB, b"last":
+        place(gateway.post("/clicks", body))
+    assert "GAP" not in iter(viewer.next, "last") and not gateway.problems()
+
+
 def a_flood_gets_only_its_rate():
     started = time.monotonic()
     responses = [gateway.post("/limited", b"x") for _ in range(100)]
@@ -75,6 +86,7 @@ def unfinished_bodies_take_only_their_endpoints_memory():
     with ThreadPoolExecutor(8) as pool:
         senders = list(pool.map(begin, range(640)))
     payments_flow()
+    place(gateway.post("/clicks", b"a small body always has room"))
 
     # The same ten seconds show that a request which the broker does not acknowledge gets no 200.
     broker.send_signal(signal.SIGSTOP)
@@ -130,6 +142,7 @@ gateway = Gateway(FILE, "-b", broker.address, wrapper=["prlimit", f"--data={400 
 
 for check in (
     bad_requests_are_refused,
+    one_senders_record_harms_no_other,
     a_flood_gets_only_its_rate,
     unfinished_bodies_take_only_their_endpoints_memory,
     viewers_are_limited_and_a_stalled_one_is_told_what_it_has_missed,
