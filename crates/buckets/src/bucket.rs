@@ -12,7 +12,7 @@ use klamm_protocol::time::WallMs;
 use klamm_util::sync::Poison;
 use object_store::multipart::MultipartStore;
 use object_store::path::Path;
-use object_store::{Attribute, Attributes, Error, ObjectStoreExt};
+use object_store::{Attribute, Attributes, Error, ObjectStoreExt, PutMode};
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
@@ -106,6 +106,15 @@ impl ObjectStore for Bucket {
             let written = bucket.client.put_opts(&path, bytes.into(), attributes.into()).await?;
             bucket.record_version(written.version);
             Ok(())
+        })
+    }
+
+    fn create<'a>(&'a self, key: &'a str, bytes: Bytes) -> StoreFuture<'a, bool> {
+        self.run(key, Some(bytes.len() as u64), |bucket, path| async move {
+            match bucket.client.put_opts(&path, bytes.into(), PutMode::Create.into()).await {
+                Err(Error::AlreadyExists { .. }) => Ok(false),
+                written => written.map(|_| true),
+            }
         })
     }
 

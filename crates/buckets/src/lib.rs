@@ -14,7 +14,7 @@ mod upload;
 
 pub use credentials::CredentialsError;
 pub use open::msk::aws_keys;
-pub use open::{OpenError, open};
+pub use open::{OpenError, open, open_through};
 
 /// Returns the value of an environment variable, unless it is blank.
 fn variable<'a>(environment: &'a [(String, String)], wanted: &str) -> Option<&'a str> {

@@ -74,7 +74,7 @@ enum Command {
     Registry(registry::RegistryArgs),
     /// Receive signed webhooks and browser events into topics, and serve topics as live feeds.
     Gateway(gateway::GatewayArgs),
-    /// Run a Kafka Connect worker with built-in connectors for PostgreSQL and webhooks.
+    /// Run a Kafka Connect worker with built-in connectors for PostgreSQL, Iceberg and webhooks.
     #[command(disable_help_flag = true)]
     Connect(connect::ConnectArgs),
     /// Check whether the nodes of a Kafka cluster can be replaced with Klamm in place, or the other way round.

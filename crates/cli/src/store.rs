@@ -1,16 +1,14 @@
 //! Opens the remote store for the broker and for `klamm remote`, and finds AWS keys for MSK.
-//! Only this binary links the clients for buckets.
 
 use std::sync::Arc;
 
 use anyhow::Context;
-use klamm_broker::host::Host;
 use klamm_objects::{Directory, ObjectStore, StoreConfig};
 
 /// Validates the settings and the credentials, and returns a client. This does not access the store.
 pub fn open(config: &StoreConfig) -> anyhow::Result<Arc<dyn ObjectStore>> {
     let bucket = klamm_buckets::open(config, &variables()).with_context(|| format!("cannot use {config}"))?;
-    Ok(bucket.unwrap_or_else(|| Arc::new(Directory::new(Host::real(), config.root.as_ref()))))
+    Ok(bucket.unwrap_or_else(|| Arc::new(Directory::real(config.root.as_ref()))))
 }
 
 /// Lets this process's Kafka clients use AWS profiles and roles.

@@ -41,6 +41,13 @@ impl TaskError {
 
 impl From<klamm_client::Error> for TaskError {
     fn from(error: klamm_client::Error) -> Self {
+        Self::in_operation("Write", error)
+    }
+}
+
+impl TaskError {
+    /// `operation` is the right that the failed call needs on its topic.
+    pub(crate) fn in_operation(operation: &str, error: klamm_client::Error) -> Self {
         use klamm_client::Error::{
             Config, Corrupt, Invalid, NoOffset, NotLetIn, RecordTooLarge, Unsupported,
         };
@@ -76,7 +83,15 @@ impl From<klamm_client::Error> for TaskError {
         // Fencing is transient too. A worker that was suspended can fence the task's current owner before it
         // learns that it has lost the task, and the owner must then take the task back.
         if needs_operator && error.class() != Class::Retriable {
-            Self::Fatal(format!("Kafka: {error}"))
+            let right = match error.code().map(|code| Code::of(code.0)) {
+                Some(Code::TopicAuthorizationFailed) => format!("{operation} on that topic"),
+                Some(Code::GroupAuthorizationFailed) => "Read on that group".to_owned(),
+                Some(Code::TransactionalIdAuthorizationFailed) => "Write on that transactional ID".to_owned(),
+                _ => return Self::Fatal(format!("Kafka: {error}")),
+            };
+            Self::Fatal(format!(
+                "Kafka: {error}. The worker's user needs {right}; allow that with klamm acl add"
+            ))
         } else {
             Self::transient(format!("Kafka: {error}"))
         }

@@ -5,7 +5,7 @@ use klamm_schema::json::Json;
 use klamm_schema::{SchemaType, Validation};
 
 use crate::connectors::{Codec, History, Position, Signal, Spatial, Visibility};
-use crate::convert::{AvroType, FieldUsage, JsonReader, RowType, plain_json};
+use crate::convert::{AvroType, FieldUsage, JsonReader, NestedType, RowType, plain_json};
 use crate::data::Datum;
 use crate::postgres::{Row, pgoutput, url_parts, x509};
 use crate::rest::{Request, offset_changes};
@@ -17,6 +17,7 @@ pub fn parse_all(data: &[u8]) {
     let _ = Row::decode(Bytes::copy_from_slice(data));
     if let Ok(datum) = JsonReader::default().read(data) {
         let _ = plain_json(datum.schema.as_deref(), &datum.value);
+        crate::lake::check_datum(&datum);
     }
 
     let text = String::from_utf8_lossy(data);
@@ -34,6 +35,7 @@ pub fn parse_all(data: &[u8]) {
     let _ = Signal::parse("execute-snapshot", &text);
     let _ = Visibility::parse(&text);
 
+    crate::lake::check_documents(data);
     parse_column(&text);
     parse_avro(data);
     parse_row(SchemaType::Protobuf, data);
@@ -77,7 +79,8 @@ fn parse_avro(data: &[u8]) -> Option<()> {
         Validation::Strict,
     )
     .ok()?;
-    AvroType::new(&schema).ok()?.datum(&Json::parse(&schema.decode(&payload[1..]).ok()?).ok()?).ok().map(drop)
+    crate::lake::check_datum(&AvroType::new(&schema).ok()?.datum(&payload[1..], false).ok()?);
+    Some(())
 }
 
 /// The input is a schema, a line feed, and a payload.
@@ -87,6 +90,8 @@ fn parse_row(schema_type: SchemaType, data: &[u8]) -> Option<Datum> {
     let payload = parts.next()?;
 
     let schema = klamm_schema::Schema::parse(schema_type, text, &[], Validation::Strict).ok()?;
-    let row_type = RowType::new(schema.outline(schema.message_of(payload)), &FieldUsage::default());
-    Some(row_type.datum(&Json::parse(&schema.decode(payload).ok()?).ok()?))
+    let outline = schema.outline(schema.message_of(payload));
+    let json = Json::parse(&schema.decode(payload).ok()?).ok()?;
+    crate::lake::check_datum(&NestedType::new(outline.clone()).datum(&json, true)?);
+    Some(RowType::new(outline, &FieldUsage::default()).datum(&json))
 }

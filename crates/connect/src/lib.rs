@@ -7,6 +7,7 @@ mod convert;
 mod data;
 mod error;
 pub mod fuzzing;
+mod lake;
 mod network;
 mod postgres;
 mod rest;

@@ -21,7 +21,7 @@ use tracing_subscriber::prelude::*;
 const START_TIME_MAX: Duration = Duration::from_secs(60);
 const START_RETRY: Duration = Duration::from_secs(1);
 
-/// Run a Kafka Connect worker with built-in connectors for PostgreSQL and webhooks.
+/// Run a Kafka Connect worker with built-in connectors for PostgreSQL, Iceberg and webhooks.
 #[derive(Parser)]
 #[command(name = "klamm connect", bin_name = "klamm connect", version, after_help = EXAMPLES)]
 struct Args {

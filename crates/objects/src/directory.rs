@@ -42,6 +42,12 @@ impl Directory {
         Self { host, root: root.into(), jobs: Arc::new(Semaphore::new(JOBS_MAX)) }
     }
 
+    /// Returns the store in `root` on this machine's disk.
+    #[must_use]
+    pub fn real(root: &Path) -> Self {
+        Self::new(Host::real(), root)
+    }
+
     /// Runs `job` with the path of `key` on a thread that may block.
     fn run<T: Send + 'static>(
         &self,
@@ -111,8 +117,8 @@ fn parent(path: &Path) -> &Path {
 
 impl ObjectStore for Directory {
     fn put<'a>(&'a self, key: &'a str, bytes: Bytes) -> StoreFuture<'a, ()> {
-        // Several brokers can write the same document at once, and must not share a temporary file.
-        let is_shared = key.ends_with(".json");
+        // Several processes can write the same document at once, and must not share a temporary file.
+        let is_shared = key.ends_with(".json") || key.ends_with(".text");
         let unique = self.host.random() as u64;
         self.run(key, move |disk, path| {
             create_dir(disk, parent(path))?;
@@ -124,6 +130,22 @@ impl ObjectStore for Directory {
                 disk.rename(&name, path).and_then(|()| disk.sync_dir(parent(path)))
             } else {
                 Ok(())
+            }
+        })
+    }
+
+    fn create<'a>(&'a self, key: &'a str, bytes: Bytes) -> StoreFuture<'a, bool> {
+        let unique = self.host.random() as u64;
+        self.run(key, move |disk, path| {
+            create_dir(disk, parent(path))?;
+            let name = path.with_added_extension(format!("{unique:x}"));
+            disk.write_file_atomically(&name, &bytes)?;
+            let linked = disk.link(&name, path);
+            disk.remove_file(&name)?;
+            disk.sync_dir(parent(path))?;
+            match linked {
+                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(false),
+                linked => linked.map(|()| true),
             }
         })
     }

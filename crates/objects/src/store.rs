@@ -38,6 +38,11 @@ pub struct ObjectInfo {
 pub trait ObjectStore: Send + Sync {
     /// Writes an object.
     fn put<'a>(&'a self, key: &'a str, bytes: Bytes) -> StoreFuture<'a, ()>;
+    /// Writes an object unless it exists, and returns whether it did. After a lost response, a repeated request can return
+    /// `false` for the caller's own object.
+    fn create<'a>(&'a self, _key: &'a str, _bytes: Bytes) -> StoreFuture<'a, bool> {
+        Box::pin(async { Err(StoreError::Failed("the store has no conditional writes".to_owned())) })
+    }
     /// Starts to write an object in parts.
     fn begin_upload<'a>(&'a self, key: &'a str) -> StoreFuture<'a, Box<dyn Upload>>;
     /// Reads a range that is not empty. The result is shorter if the object ends earlier.

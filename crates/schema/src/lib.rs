@@ -40,7 +40,7 @@ pub use comparison::{Incompatibility, Policy};
 pub use error::{DecodeError, EncodeError, InvalidSchema, TooComplex};
 pub use framing::{KEY_SCHEMA_ID_HEADER, SchemaId, VALUE_SCHEMA_ID_HEADER, split_record};
 pub use logical::JsonForm;
-pub use outline::{Outline, OutlineField};
+pub use outline::{LogicalMessage, Outline, OutlineField};
 pub use schema::Schema;
 pub use source::{Dependency, SchemaType, UnknownSchemaType, Validation};
 pub use tags::{Entity, EntityKind, TagChange};

@@ -13,6 +13,8 @@ pub enum Outline {
     Int32,
     /// An integer that fits an `i64`, or any integer of JSON Schema.
     Int64,
+    /// An integer that fits a `u64`.
+    Unsigned64,
     /// An `f32`.
     Float32,
     /// An `f64`.
@@ -27,10 +29,25 @@ pub enum Outline {
     Timestamp,
     /// A message, or an object with declared properties.
     Record(Vec<OutlineField>),
-    /// A list, a map, embedded JSON, or a record that is not expanded because it is recursive or too large.
+    /// A message that is text in the [readable form](crate::JsonForm::Readable), with its fields in the standard form.
+    Logical(LogicalMessage, Vec<OutlineField>),
+    /// An array, with the type of its items.
+    List(Box<Outline>),
+    /// An object with any names, with the type of its values.
+    Map(Box<Outline>),
+    /// Embedded JSON, or a record that is not expanded because it is recursive or too large.
     Collection,
     /// A value whose type the schema does not determine.
     Unknown,
+}
+
+/// The meaning of a built-in Protobuf message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the names say it all")]
+pub enum LogicalMessage {
+    Decimal,
+    Date,
+    TimeOfDay,
 }
 
 /// A field of [`Outline::Record`].

@@ -97,6 +97,13 @@ def connect(run: Run) -> None:
     run.execute(sys.executable, "-B", SCRIPTS / "connect.py", *run.arguments, cwd=run.directory)
 
 
+def iceberg(run: Run) -> None:
+    if not run.klamm.with_name("klamm-connect").exists():
+        run.link(tools.build("klamm-connect", "klamm-connect"), "klamm-connect")
+    os.environ |= {"JAVA_LIBS": str(tools.iceberg_sink_libraries()), "JAVA_PLUGINS": ""}
+    scenario("iceberg.py")(run)
+
+
 def moving(run: Run) -> None:
     os.environ |= {
         "KLAMM": str(run.klamm),
@@ -169,6 +176,7 @@ def clients(run: Run) -> None:
 SUITES = {
     "streams": Suite("klamm-streams beside Kafka Streams", streams),
     "connect": Suite("postgres-source beside Debezium", connect),
+    "iceberg": Suite("iceberg-sink beside Iceberg's Java sink", iceberg),
     "gateway": Suite("signed requests beside the same endpoint in Python, and a feed with 1,000 viewers", gateway),
     "clients": Suite("klamm-client beside three other Rust clients", clients),
     "queues": Suite("share groups beside Kafka's", queues),

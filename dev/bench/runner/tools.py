@@ -79,6 +79,16 @@ def debezium_plugins() -> Path:
     return download(f"debezium-{DEBEZIUM_VERSION}", [artifact], "-DexcludeGroupIds=org.apache.kafka,org.slf4j")
 
 
+def iceberg_sink_libraries() -> Path:
+    """Return the jars of Iceberg's sink, with the last release of Kafka Connect that it runs on."""
+    artifacts = [
+        ("org.apache.kafka", "connect-runtime", "4.3.1"),
+        ("org.apache.hadoop", "hadoop-client-runtime", "3.4.2"),
+    ]
+    artifacts += [("org.apache.iceberg", f"iceberg-{it}", "1.12.0") for it in ("kafka-connect", "parquet", "orc")]
+    return download("iceberg-sink-1.12.0", artifacts) / "libs"
+
+
 def mirror_maker_libraries() -> Path:
     artifact = ("org.apache.kafka", "connect-mirror", MIRROR_MAKER_VERSION)
     return download(f"mirror-maker-{MIRROR_MAKER_VERSION}", [artifact]) / "libs"

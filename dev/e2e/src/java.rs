@@ -15,6 +15,7 @@ pub const PREVIOUS_KAFKA_VERSION: &str = "4.3.1";
 pub const OLDEST_KAFKA_VERSION: &str = "3.9.1";
 const AVRO_VERSION: &str = "1.12.1";
 const DEBEZIUM_VERSION: &str = "3.7.1.Final";
+const ICEBERG_VERSION: &str = "1.12.0";
 
 /// Long enough for a tool's JVM to start on a machine that is busy with other tests.
 const TOOL_TIMEOUT: Duration = Duration::from_secs(90);
@@ -107,6 +108,24 @@ impl Tools {
             Some(())
         })?;
         Some(home.join("plugins"))
+    }
+
+    /// Returns the directory with the jars that read an Iceberg table, or `None` if the test is skipped.
+    ///
+    /// # Panics
+    /// Panics under the same conditions as [`Tools::require`].
+    pub fn iceberg_libs(name: &str) -> Option<PathBuf> {
+        let home = cache::folder().join(format!("iceberg-{ICEBERG_VERSION}"));
+        cache::fill_once(&home, || {
+            let artifacts = [
+                ("org.apache.iceberg", "iceberg-data", ICEBERG_VERSION),
+                ("org.apache.iceberg", "iceberg-parquet", ICEBERG_VERSION),
+                ("org.apache.hadoop", "hadoop-client-runtime", "3.4.2"),
+            ];
+            download(&skip::require(name, "mvn")?, &home, &artifacts, &["-DoutputDirectory=libs"]);
+            Some(())
+        })?;
+        Some(home.join("libs"))
     }
 
     /// Returns the agent of the Prometheus JMX exporter, or `None` if the test is skipped.

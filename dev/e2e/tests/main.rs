@@ -25,6 +25,7 @@ mod exactly_once;
 mod full_disk;
 mod gateway;
 mod groups;
+mod iceberg;
 mod identity;
 mod java_tools;
 mod kafka_directory;

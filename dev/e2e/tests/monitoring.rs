@@ -12,6 +12,7 @@ const RULES: &str = include_str!("../../../packaging/prometheus-alerts.yml");
 const DASHBOARD: &str = include_str!("../../../packaging/grafana-dashboard.json");
 const RULE_TESTS: &str = include_str!("monitoring/alerts.yml");
 const METRICS_PAGE: &str = include_str!("../../../docs/reference/metrics.md");
+const GATEWAY_MANUAL: &str = include_str!("../../../docs/applications/gateway.md");
 const MIRROR_MANUAL: &str = include_str!("../../../docs/migrate/mirror.md");
 
 /// Returns the names of the series that a node can export, including those that have no sample yet.
@@ -46,9 +47,10 @@ fn a_broker_or_a_mirror_exports_every_metric_that_the_rules_and_the_dashboard_us
         assert!(MIRROR_MANUAL.contains(&format!("| `{name}` |")), "{name} is not in the manual");
         exported.insert(name.to_owned());
     }
-    // That page is generated from a running worker.
-    exported
-        .extend(METRICS_PAGE.split('`').filter(|word| word.starts_with("klamm_connect_")).map(str::to_owned));
+    // Other tests compare these pages with a running worker and a running gateway.
+    for (page, prefix) in [(METRICS_PAGE, "klamm_connect_"), (GATEWAY_MANUAL, "klamm_gateway_")] {
+        exported.extend(page.split('`').filter(|word| word.starts_with(prefix)).map(str::to_owned));
+    }
 
     for text in [RULES, DASHBOARD] {
         let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');

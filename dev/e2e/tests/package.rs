@@ -125,6 +125,7 @@ fn check_debian_package(package: &Path, folder: &Path) {
     round_trip_record(&broker);
     check_mirror_unit(&data, broker.address());
     check_gateway_unit(&data, broker.address());
+    check_worker_unit(&data);
     stop_without_warnings(broker);
     expect_notification("STOPPING=1");
 }
@@ -156,6 +157,16 @@ fn check_gateway_unit(data: &Path, broker: SocketAddr) {
     let finished =
         run(command_under_root(data, &Vec::from_iter(line.split(' '))).arg("--check"), b"", TIMEOUT);
     assert!(finished.stdout.contains("the topic absent does not exist"), "{}", finished.stderr);
+}
+
+fn check_worker_unit(data: &Path) {
+    fs::create_dir(data.join("etc/klamm-connect")).expect("a directory");
+    fs::write(data.join("etc/klamm-connect/worker.properties"), "session.timeout.ms=soon").expect("a file");
+
+    let unit = fs::read_to_string(data.join("usr/lib/systemd/system/klamm-connect.service")).expect("a unit");
+    let line = unit.lines().find_map(|line| line.strip_prefix("ExecStart=")).expect("an ExecStart line");
+    let finished = run(&mut command_under_root(data, &Vec::from_iter(line.split(' '))), b"", TIMEOUT);
+    assert!(finished.stderr.starts_with("klamm connect: session.timeout.ms"), "{}", finished.stderr);
 }
 
 /// Checks the layout that containerd reads. The tests in `containers.rs` run the images.

@@ -98,6 +98,25 @@ gateway:
       cpu: 100m
       memory: 128Mi
 
+# A Deployment of `klamm connect`.
+connect:
+  # The number of workers, or 0 for none.
+  replicas: 0
+  # The settings of each connector, by its name. They are created or updated when a worker starts.
+  connectors: {}
+  # Worker settings. With `listeners: http://:8083`, the REST API gets a Service.
+  config: {}
+  # A Secret whose keys a connector refers to as ${directory:/etc/klamm-connect-secrets:KEY}.
+  secretName: ""
+  # Variables and a service account, for the worker's cloud credentials.
+  envFrom: []
+  serviceAccountName: ""
+  podAnnotations: {}
+  resources:
+    requests:
+      cpu: 100m
+      memory: 256Mi
+
 # A Job that runs `klamm apply` after each install and upgrade.
 apply:
   # The topics, users, quotas and ACLs in TOML, for example from `--set-file apply.file=cluster.toml`.

@@ -50,10 +50,20 @@ fn hide_in_value(key: &[u8], value: &[u8]) -> Option<String> {
 /// Returns whether a setting is or contains a secret.
 #[must_use]
 pub fn is_secret(key: &str, value: &str) -> bool {
-    let endings =
-        ["password", "passphrase", "secret", "token", "user.info", "jaas.config", "keystore.key", "key.pem"];
-    let is_url_with_secret =
-        key.ends_with("url") && (value.contains(['@', '?']) || !secret_url_parts(value).is_empty());
+    let endings = [
+        "password",
+        "passphrase",
+        "secret",
+        "token",
+        "user.info",
+        "jaas.config",
+        "keystore.key",
+        "key.pem",
+        "secret.key",
+        "credential",
+    ];
+    let is_url_with_secret = ["url", "uri", "proxy", "endpoint"].iter().any(|ending| key.ends_with(ending))
+        && (value.contains(['@', '?']) || !secret_url_parts(value).is_empty());
     !value.is_empty()
         && (endings.iter().any(|ending| key.ends_with(ending))
             || key.starts_with("http.header.")

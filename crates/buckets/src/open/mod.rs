@@ -12,7 +12,7 @@ use std::str::FromStr;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use klamm_client::runtime::TokioRuntime;
+use klamm_client::runtime::{Runtime as Network, TokioRuntime};
 use klamm_client::wire::Proxies;
 use klamm_objects::{ObjectStore, Service, StoreConfig};
 use object_store::RetryConfig;
@@ -91,20 +91,28 @@ pub fn open(
     }
 
     let _entered = RUNTIME.enter();
-    Ok(Some(Arc::new(open_bucket(config, environment, TokioRuntime::current())?)))
+    Ok(Some(Arc::new(open_bucket(config, environment, Arc::new(TokioRuntime::current()))?)))
 }
 
-/// Opens a bucket that runs on the current runtime, and connects through `network`.
+/// Like [`open`] for a store that is no directory, but runs on the current runtime and connects through `network`.
+pub fn open_through(
+    config: &StoreConfig,
+    environment: &[(String, String)],
+    network: Arc<dyn Network>,
+) -> Result<Arc<dyn ObjectStore>, OpenError> {
+    Ok(Arc::new(open_bucket(config, environment, network)?))
+}
+
 pub(crate) fn open_bucket(
     config: &StoreConfig,
     environment: &[(String, String)],
-    network: TokioRuntime,
+    network: Arc<dyn Network>,
 ) -> Result<Bucket, OpenError> {
     validate(config)?;
     let class = config.class.as_deref().map(|class| storage_class(config.service, class)).transpose()?;
 
     let proxies = Proxies::new(config.proxy.as_deref(), environment).ok_or(OpenError::Proxy)?;
-    let transport = Transport::new(config.ca_file.as_deref(), proxies, Arc::new(network));
+    let transport = Transport::new(config.ca_file.as_deref(), proxies, network);
     if let Some(endpoint) = &config.endpoint {
         transport.validate(endpoint)?;
     }

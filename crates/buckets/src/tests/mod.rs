@@ -52,7 +52,7 @@ impl Server {
             tokio::spawn(server.clone().serve(BufReader::new(far)));
             async { Ok(Box::new(near) as Box<dyn Stream>) }
         });
-        crate::open::open_bucket(&config, &environment(variables), network)
+        crate::open::open_bucket(&config, &environment(variables), std::sync::Arc::new(network))
     }
 
     fn s3(&self) -> Bucket {

@@ -1,6 +1,7 @@
 //! Finds a connector by the value of `connector.class`.
 
 use super::http_sink::HttpSink;
+use super::iceberg_sink::IcebergSink;
 use super::postgres_sink::PostgresSink;
 use super::postgres_source::PostgresSource;
 use crate::settings::{Config, Problem, Settings};
@@ -14,13 +15,21 @@ pub struct Class {
     pub build: fn(&Settings<'_>, Environment) -> Connector,
 }
 
-pub static CLASSES: [Class; 3] = [
+pub static CLASSES: [Class; 4] = [
     Class {
         name: "http-sink",
         java_names: &[],
         is_source: false,
         build: |settings, environment| {
             Connector::Sink(Box::new(HttpSink::from_settings(settings, environment)))
+        },
+    },
+    Class {
+        name: "iceberg-sink",
+        java_names: &[],
+        is_source: false,
+        build: |settings, environment| {
+            Connector::Sink(Box::new(IcebergSink::from_settings(settings, &environment)))
         },
     },
     Class {

@@ -2,6 +2,7 @@
 
 mod class;
 mod http_sink;
+mod iceberg_sink;
 mod postgres_sink;
 mod postgres_source;
 

@@ -1,7 +1,4 @@
-//! Reads Avro's schemas and values as Connect's. This module is pure.
-//!
-//! `klamm-schema` decodes the bytes into Avro's JSON encoding, within its limits for untrusted input. This module
-//! only maps the types.
+//! Reads Avro's schemas as Connect's. This module is pure.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +8,10 @@ use klamm_schema::json::{Json, Object};
 use super::avro_write::{MAP_ENTRY, REAL_NAME};
 use super::error::{ConvertError, ConvertResult};
 use super::json_read::{parameters, scalar};
-use crate::data::{DATE, DECIMAL, Datum, Decimal, Field, Kind, Schema, SchemaRef, TIME, TIMESTAMP, Value};
+use crate::data::{
+    DATE, DECIMAL, Decimal, Field, IS_INSTANT_PARAMETER, Kind, PRECISION_PARAMETER, Schema, SchemaRef, TIME,
+    TIMESTAMP, Value,
+};
 
 const UNION: &str = "io.confluent.connect.avro.Union";
 /// Each reference to a named type is a copy in Connect's model, so a short Avro schema can be huge or very deep.
@@ -21,23 +21,31 @@ const DEPTH_MAX: usize = 100;
 /// An Avro type, with its Connect schema.
 #[derive(Clone)]
 pub struct AvroType {
-    schema: SchemaRef,
+    pub(super) schema: SchemaRef,
     /// The name that identifies this type as a branch of a union, or as a field of a record.
-    label: String,
-    shape: Shape,
+    pub(super) label: String,
+    pub(super) shape: Shape,
     /// The types of the fields, items, values or branches.
-    children: Arc<[AvroType]>,
+    pub(super) children: Arc<[AvroType]>,
     expanded_types: usize,
     depth: usize,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Shape {
+/// How a value is encoded, where its Connect type does not say.
+#[derive(Clone)]
+pub(super) enum Shape {
     Plain,
-    /// A union with one branch that is not null.
-    Optional,
+    Null,
+    Decimal {
+        scale: i16,
+        fixed_bytes: Option<usize>,
+    },
+    Fixed(usize),
+    Enum(Arc<[Value]>),
+    /// A union with one branch that is not null. It has the position of the null, which is no child.
+    Optional(Option<usize>),
     /// Any other union. It becomes a struct with one optional field for each branch.
-    Union,
+    Union(Option<usize>),
     /// An array of key and value records, which is how Avro holds a map whose keys are not strings.
     Entries,
 }
@@ -48,11 +56,6 @@ impl AvroType {
         let json = Json::parse(&text)
             .map_err(|error| ConvertError::UnreadableSchema { syntax_error: error.to_string() })?;
         Parser::default().parse(&json, "")
-    }
-
-    /// Converts a record from Avro's JSON encoding.
-    pub fn datum(&self, json: &Json) -> ConvertResult<Datum> {
-        Ok(Datum::new(&self.schema, self.value(json).ok_or(ConvertError::SchemaMismatch)?))
     }
 
     fn of(schema: Schema, label: &str, shape: Shape, children: Vec<Self>) -> ConvertResult<Self> {
@@ -70,45 +73,9 @@ impl AvroType {
             depth,
         })
     }
-
-    fn value(&self, json: &Json) -> Option<Value> {
-        let branch = || json.as_object()?.iter().next();
-        match (self.shape, &self.schema.kind, json) {
-            (_, _, Json::Null) => Some(Value::Null),
-            (Shape::Optional, ..) => self.children[0].value(branch()?.1),
-            (Shape::Union, ..) => {
-                let (label, json) = branch()?;
-                let values = self
-                    .children
-                    .iter()
-                    .map(|branch| if branch.label == label { branch.value(json) } else { Some(Value::Null) });
-                values.collect::<Option<_>>().map(Value::Struct)
-            }
-            (Shape::Entries, _, Json::Array(items)) => {
-                let entries = items.iter().map(|item| match self.children[0].value(item)? {
-                    Value::Struct(pair) => <[Value; 2]>::try_from(pair).ok().map(Into::into),
-                    _ => None,
-                });
-                entries.collect::<Option<_>>().map(Value::Map)
-            }
-            (_, Kind::Array(_), Json::Array(items)) => {
-                items.iter().map(|item| self.children[0].value(item)).collect::<Option<_>>().map(Value::Array)
-            }
-            (_, Kind::Map(..), Json::Object(object)) => {
-                let entries = object
-                    .iter()
-                    .map(|(key, value)| Some((Value::string(key), self.children[0].value(value)?)));
-                entries.collect::<Option<_>>().map(Value::Map)
-            }
-            (_, Kind::Struct(_), Json::Object(object)) => {
-                let values = self.children.iter().map(|child| child.value(object.get(&child.label)?));
-                values.collect::<Option<_>>().map(Value::Struct)
-            }
-            _ => simple_value(&self.schema, json),
-        }
-    }
 }
 
+/// Reads a default, which is in Avro's JSON encoding.
 fn simple_value(schema: &Schema, json: &Json) -> Option<Value> {
     if schema.kind != Kind::Bytes {
         return scalar(&schema.kind, json);
@@ -137,7 +104,9 @@ impl Parser {
 
     fn reference(&self, name: &str, namespace: &str) -> ConvertResult<AvroType> {
         let schema = match name {
-            "null" => Schema::new(Kind::String).optional(true),
+            "null" => {
+                return AvroType::of(Schema::new(Kind::String).optional(true), name, Shape::Null, Vec::new());
+            }
             "int" => Schema::new(Kind::Int32),
             "long" => Schema::new(Kind::Int64),
             "boolean" | "float" | "double" | "string" | "bytes" => {
@@ -154,13 +123,14 @@ impl Parser {
     fn union(&mut self, branches: &[Json], namespace: &str) -> ConvertResult<AvroType> {
         let mut children =
             branches.iter().map(|branch| self.parse(branch, namespace)).collect::<Result<Vec<_>, _>>()?;
-        children.retain(|child| child.label != "null");
-        let is_optional = children.len() < branches.len();
+        let null_index = children.iter().position(|child| matches!(child.shape, Shape::Null));
+        children.retain(|child| !matches!(child.shape, Shape::Null));
+        let is_optional = null_index.is_some();
         if let [child] = &children[..] {
             return AvroType::of(
                 Schema::clone(&child.schema).optional(is_optional),
                 "",
-                Shape::Optional,
+                Shape::Optional(null_index),
                 children,
             );
         }
@@ -175,7 +145,7 @@ impl Parser {
         let schema = Schema::new(Kind::Struct(children.iter().map(field).collect()))
             .named(UNION)
             .optional(is_optional);
-        AvroType::of(schema, "", Shape::Union, children)
+        AvroType::of(schema, "", Shape::Union(null_index), children)
     }
 
     fn definition(&mut self, object: &Object, namespace: &str) -> ConvertResult<AvroType> {
@@ -221,8 +191,15 @@ impl Parser {
                 children.push(self.parse(member("values"), namespace)?);
                 Kind::Map(Arc::new(Schema::new(Kind::String)), children[0].schema.clone())
             }
-            "enum" => Kind::String,
-            "fixed" => Kind::Bytes,
+            "enum" => {
+                let symbols = member("symbols").as_array().unwrap_or_default().iter();
+                shape = Shape::Enum(symbols.filter_map(Json::as_str).map(Value::string).collect());
+                Kind::String
+            }
+            "fixed" => {
+                shape = Shape::Fixed(member("size").as_number().unwrap_or(0));
+                Kind::Bytes
+            }
             "int" => object
                 .get_str("connect.type")
                 .and_then(Kind::primitive)
@@ -235,6 +212,10 @@ impl Parser {
         };
 
         let schema = with_attributes(Schema { name: name.clone(), ..Schema::new(kind) }, object);
+        if let Some(scale) = schema.decimal_scale().filter(|_| schema.kind == Kind::Bytes) {
+            let fixed_bytes = if let Shape::Fixed(size) = shape { Some(size) } else { None };
+            shape = Shape::Decimal { scale, fixed_bytes };
+        }
         let avro_type = AvroType::of(schema, name.as_deref().unwrap_or(keyword), shape, children)?;
         if let Some(name) = name {
             self.named.insert(name, avro_type.clone());
@@ -256,16 +237,22 @@ fn with_attributes(mut schema: Schema, object: &Object) -> Schema {
         (Some("decimal"), Kind::Bytes) => {
             let number = |key| object.get(key).and_then(Json::as_number::<i32>).unwrap_or(0);
             schema = schema.with_parameter("scale", number("scale"));
-            schema = schema.with_parameter("connect.decimal.precision", number("precision"));
+            schema = schema.with_parameter(PRECISION_PARAMETER, number("precision"));
             DECIMAL
         }
         (Some("date"), Kind::Int32) => DATE,
         (Some("time-millis"), Kind::Int32) => TIME,
         (Some("time-micros"), Kind::Int64) => "io.debezium.time.MicroTime",
-        (Some("timestamp-millis" | "local-timestamp-millis"), Kind::Int64) => TIMESTAMP,
-        (Some("timestamp-micros" | "local-timestamp-micros"), Kind::Int64) => {
+        (Some("timestamp-millis"), Kind::Int64) => TIMESTAMP,
+        (Some("local-timestamp-millis"), Kind::Int64) => {
+            schema = schema.with_parameter(IS_INSTANT_PARAMETER, false);
+            TIMESTAMP
+        }
+        (Some("timestamp-micros"), Kind::Int64) => {
+            schema = schema.with_parameter(IS_INSTANT_PARAMETER, true);
             "io.debezium.time.MicroTimestamp"
         }
+        (Some("local-timestamp-micros"), Kind::Int64) => "io.debezium.time.MicroTimestamp",
         (Some("uuid"), Kind::String) => "io.debezium.data.Uuid",
         _ => return schema,
     };
@@ -333,8 +320,7 @@ mod tests {
             let avro = parse(&schema_text(&schema));
             let mut bytes = Vec::new();
             encode(&schema, &value, false, &mut bytes).unwrap();
-            let json = Json::parse(&avro.decode(&bytes).unwrap()).unwrap();
-            prop_assert_eq!(AvroType::new(&avro).unwrap().datum(&json).unwrap().value, value);
+            prop_assert_eq!(AvroType::new(&avro).unwrap().datum(&bytes, false).unwrap().value, value);
         }
     }
 
@@ -343,7 +329,7 @@ mod tests {
         let union =
             AvroType::new(&parse(r#"["null", "long", {"type": "enum", "name": "a.E", "symbols": ["X"]}]"#))
                 .unwrap();
-        let datum = union.datum(&Json::parse(r#"{"a.E": "X"}"#).unwrap()).unwrap();
+        let datum = union.datum(&[4, 0], false).unwrap();
         assert_eq!(datum.member("E").unwrap().1.as_str(), Some("X"));
         let list =
             parse(r#"{"type": "record", "name": "L", "fields": [{"name": "next", "type": ["null", "L"]}]}"#);
@@ -359,7 +345,7 @@ mod tests {
 
         let json = avro.decode(&[0, 2, 4, 6, 8]).unwrap();
         assert_eq!(json, r#"{"a_b_":0,"a_b__":1,"a_b":2,"_1_":3,"_":4}"#);
-        let datum = AvroType::new(&avro).unwrap().datum(&Json::parse(&json).unwrap()).unwrap();
-        assert_eq!(datum, Datum::new(&schema, Value::Struct((0..5).map(Value::Int).collect())));
+        let datum = AvroType::new(&avro).unwrap().datum(&[0, 2, 4, 6, 8], false).unwrap();
+        assert_eq!(datum, crate::data::Datum::new(&schema, Value::Struct((0..5).map(Value::Int).collect())));
     }
 }

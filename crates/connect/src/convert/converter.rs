@@ -7,6 +7,7 @@ use bytes::Bytes;
 use klamm_client::runtime::Runtime;
 use klamm_client::schema_registry::SchemaRegistry;
 
+use super::auto::{AutoConverter, is_for_tables};
 use super::cloud_events::CloudEventsWriter;
 use super::json_read::{Envelope, JsonReader};
 use super::json_write::{JsonOptions, JsonWriter};
@@ -38,6 +39,7 @@ pub enum Converter {
     Json(JsonReader, JsonWriter),
     Registry(Box<RegistryConverter>),
     CloudEvents(Box<CloudEventsWriter>),
+    Auto(Box<AutoConverter>),
 }
 
 /// What a converter is used for.
@@ -67,6 +69,7 @@ impl Converter {
     pub fn registry(&self) -> Option<&SchemaRegistry> {
         match self {
             Self::Registry(converter) => Some(&converter.registry),
+            Self::Auto(converter) => converter.registry.as_ref().map(|converter| &converter.registry),
             Self::Bytes(_, Some(delegate)) => delegate.registry(),
             _ => None,
         }
@@ -115,6 +118,9 @@ impl Converter {
         let keeps_nulls = settings.has_own_class() || !class.ends_with("Converter");
 
         Ok(match name.as_str() {
+            _ if class.is_empty() && is_for_tables(settings) => {
+                Self::Auto(Box::new(AutoConverter::from_settings(settings, purpose.is_key, runtime)))
+            }
             _ if class.is_empty() => Self::json(settings, false, keeps_nulls),
             "json" => Self::json(settings, true, keeps_nulls),
             "string" => {
@@ -196,6 +202,7 @@ impl Converter {
             (Self::Number(schema), _) => {
                 Some(numbers::encode(&schema.kind, datum).ok_or_else(|| mismatch(schema.kind.name()))?.into())
             }
+            (Self::Auto(_), _) => unreachable!("only a sink has this converter"),
             (Self::CloudEvents(writer), _) => {
                 let event = writer.write(datum, &record.headers).map_err(TaskError::bad_record)?;
                 event.map(|event| event.into_bytes().into())
@@ -227,6 +234,7 @@ impl Converter {
                 Ok(Datum::new(schema, Value::Bytes(Bytes::copy_from_slice(data))))
             }
             (Self::Json(reader, _), Some(data)) => reader.read(data).map_err(TaskError::bad_record),
+            (Self::Auto(converter), Some(data)) => converter.decode(topic, id_header, data).await,
             (Self::Registry(converter), Some(data)) => converter.decode(topic, id_header, data).await,
         }
     }

@@ -45,8 +45,8 @@ pub enum ConvertError {
     SchemaTooLarge { types_max: usize, depth_max: usize },
     #[error("the type {0} contains itself, which is not supported")]
     RecursiveType(String),
-    #[error("the data does not match its Connect schema")]
-    SchemaMismatch,
+    #[error("{0}")]
+    InvalidAvro(&'static str),
 
     // Writing.
     #[error("expected {expected}, but found {found}")]

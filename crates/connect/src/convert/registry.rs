@@ -7,11 +7,13 @@ use klamm_client::Properties;
 use klamm_client::runtime::Runtime;
 use klamm_client::schema_registry::{SchemaRegistry, SubjectNameStrategy};
 use klamm_schema::json::Json;
-use klamm_schema::{SchemaId, SchemaType};
+use klamm_schema::{JsonForm, SchemaId, SchemaType};
 
+use super::auto::{hides_fields, is_for_tables};
 use super::avro_read::AvroType;
 use super::avro_write;
 use super::json_read::schemaless;
+use super::nested::NestedType;
 use super::rows::{FieldUsage, RowType};
 use crate::data::{Datum, SchemaCache, SchemaRef};
 use crate::error::{TaskError, TaskResult};
@@ -57,16 +59,27 @@ pub struct RegistryConverter {
     ids: BTreeMap<Arc<str>, SchemaCache<SchemaId>>,
     /// The schemas that have been read.
     schemas: BTreeMap<SchemaId, KnownSchema>,
-    /// `None` if Protobuf and JSON Schema records are passed on in their standard JSON form, rather than as rows.
-    usage: Option<FieldUsage>,
+    layout: Layout,
     buffer: Vec<u8>,
+}
+
+/// What Protobuf and JSON Schema records become.
+enum Layout {
+    StandardJson,
+    Rows(FieldUsage),
+    Nested { allows_extras: bool },
 }
 
 struct KnownSchema {
     schema: Arc<klamm_schema::Schema>,
     avro_type: Option<AvroType>,
     /// By the name of the Protobuf message.
-    row_types: BTreeMap<Option<String>, RowType>,
+    message_types: BTreeMap<Option<String>, MessageType>,
+}
+
+enum MessageType {
+    Row(RowType),
+    Nested { nested: NestedType, allows_extras: bool },
 }
 
 impl RegistryConverter {
@@ -101,7 +114,12 @@ impl RegistryConverter {
         let keeps_nulls = !settings.flag("replace.null.with.default", !keeps_nulls);
         let replaces_null_with_default = !settings.flag("ignore.default.for.nullables", keeps_nulls);
         let connector = settings.root().unrecorded();
-        let needs_rows = connector.optional("connector.class") != Some("http-sink");
+        let layout = match connector.optional("connector.class") {
+            Some("http-sink") => Layout::StandardJson,
+            // A transform that removes a field would not find it among the extras.
+            _ if is_for_tables(settings) => Layout::Nested { allows_extras: !hides_fields(settings) },
+            _ => Layout::Rows(FieldUsage::from_settings(&connector, is_key)),
+        };
 
         Some(Self {
             registry: registry_client(settings, runtime)?,
@@ -112,7 +130,7 @@ impl RegistryConverter {
             replaces_null_with_default,
             ids: BTreeMap::new(),
             schemas: BTreeMap::new(),
-            usage: needs_rows.then(|| FieldUsage::from_settings(&connector, is_key)),
+            layout,
             buffer: Vec::new(),
         })
     }
@@ -140,19 +158,34 @@ impl RegistryConverter {
         if !self.schemas.contains_key(&id) {
             Box::pin(self.fetch(topic, id)).await?;
         }
-        let KnownSchema { schema, avro_type, row_types } =
+        let KnownSchema { schema, avro_type, message_types } =
             self.schemas.get_mut(&id).expect("the schema has been fetched");
-        let text = schema.decode(&payload).map_err(|error| undecodable(id, error))?;
-        let json = Json::parse(&text).map_err(|error| undecodable(id, error))?;
+        let is_nested = matches!(self.layout, Layout::Nested { .. });
+        if let Some(avro_type) = avro_type {
+            return avro_type.datum(&payload, !is_nested).map_err(|error| undecodable(id, error));
+        }
 
-        match (avro_type, &self.usage) {
-            (Some(avro_type), _) => avro_type.datum(&json).map_err(|error| undecodable(id, error)),
-            (None, Some(usage)) => {
-                let message = schema.message_of(&payload);
-                let entry = row_types.entry(message.map(str::to_owned));
-                Ok(entry.or_insert_with(|| RowType::new(schema.outline(message), usage)).datum(&json))
+        let form = if is_nested { JsonForm::Readable } else { JsonForm::Standard };
+        let text = schema.decode_as(&payload, form).map_err(|error| undecodable(id, error))?;
+        let json = Json::parse(&text).map_err(|error| undecodable(id, error))?;
+        let message = schema.message_of(&payload);
+        let message_type = match (message_types.entry(message.map(str::to_owned)), &self.layout) {
+            (_, Layout::StandardJson) => return Ok(Datum::schemaless(schemaless(&json))),
+            (entry, Layout::Rows(usage)) => {
+                entry.or_insert_with(|| MessageType::Row(RowType::new(schema.outline(message), usage)))
             }
-            (None, None) => Ok(Datum::schemaless(schemaless(&json))),
+            (entry, &Layout::Nested { allows_extras }) => entry.or_insert_with(|| MessageType::Nested {
+                nested: NestedType::new(schema.outline(message)),
+                allows_extras,
+            }),
+        };
+        match message_type {
+            MessageType::Row(row) => Ok(row.datum(&json)),
+            MessageType::Nested { nested, allows_extras } => {
+                nested.datum(&json, *allows_extras).ok_or_else(|| {
+                    undecodable(id, "the record has properties or types that its schema does not declare")
+                })
+            }
         }
     }
 
@@ -181,7 +214,7 @@ impl RegistryConverter {
         if self.schemas.len() == CACHED_ENTRIES_MAX {
             self.schemas.clear();
         }
-        self.schemas.insert(id, KnownSchema { schema, avro_type, row_types: BTreeMap::new() });
+        self.schemas.insert(id, KnownSchema { schema, avro_type, message_types: BTreeMap::new() });
         Ok(())
     }
 }

@@ -57,7 +57,7 @@ impl FieldUsage {
 
     fn needs_map(&self, field: &OutlineField) -> bool {
         match field.outline {
-            Outline::Record(_) | Outline::Collection => {
+            _ if is_nested(&field.outline) => {
                 self.is_flattened || self.transformed.contains(&field.json_name)
             }
             Outline::Unknown => true,
@@ -125,7 +125,7 @@ impl RowType {
                 entries.len() - 1
             });
 
-            if let Outline::Record(nested) = &field.outline
+            if let Outline::Record(nested) | Outline::Logical(_, nested) = &field.outline
                 && self.schema.is_none()
             {
                 let (_, member) = &mut entries[index];
@@ -139,34 +139,41 @@ impl RowType {
     }
 }
 
-fn field_schema(outline: &Outline) -> Schema {
+fn is_nested(outline: &Outline) -> bool {
+    matches!(
+        outline,
+        Outline::Record(_) | Outline::Logical(..) | Outline::List(_) | Outline::Map(_) | Outline::Collection
+    )
+}
+
+pub(super) fn field_schema(outline: &Outline) -> Schema {
     match outline {
         Outline::Boolean => Schema::new(Kind::Boolean),
         Outline::Int32 => Schema::new(Kind::Int32),
         Outline::Int64 => Schema::new(Kind::Int64),
         Outline::Float32 => Schema::new(Kind::Float32),
         Outline::Float64 => Schema::new(Kind::Float64),
-        Outline::Number => Schema::logical(Kind::Bytes, DECIMAL),
+        Outline::Number | Outline::Unsigned64 => Schema::logical(Kind::Bytes, DECIMAL),
         Outline::String => Schema::new(Kind::String),
         Outline::Bytes => Schema::new(Kind::Bytes),
         Outline::Timestamp => Schema::logical(Kind::String, "io.debezium.time.ZonedTimestamp"),
-        Outline::Record(_) | Outline::Collection | Outline::Unknown => {
-            Schema::logical(Kind::String, "io.debezium.data.Json")
-        }
+        _ => Schema::logical(Kind::String, "io.debezium.data.Json"),
     }
 }
 
-fn field_value(outline: &Outline, json: &Json) -> Option<Value> {
+pub(super) fn field_value(outline: &Outline, json: &Json) -> Option<Value> {
     match (outline, json) {
         (_, Json::Null) => Some(Value::Null),
-        (Outline::Record(_) | Outline::Collection, _) => Some(Value::string(json.to_string())),
+        _ if is_nested(outline) => Some(Value::string(json.to_string())),
         (Outline::Boolean, _) => scalar(&Kind::Boolean, json),
         (Outline::Float32, _) => scalar(&Kind::Float32, json),
         (Outline::Float64, _) => scalar(&Kind::Float64, json),
         // Protobuf writes a 64-bit integer as a string, and an unknown value of an enum as a number.
         (_, Json::Number(text) | Json::String(text)) => match outline {
             Outline::Int32 | Outline::Int64 => text.parse().ok().map(Value::Int),
-            Outline::Number => Decimal::parse(text).map(|number| Value::Decimal(Box::new(number))),
+            Outline::Number | Outline::Unsigned64 => {
+                Decimal::parse(text).map(|number| Value::Decimal(Box::new(number)))
+            }
             Outline::Bytes => BASE64_STANDARD.decode(text).ok().map(|bytes| Value::Bytes(bytes.into())),
             _ => Some(Value::string(text.as_str())),
         },

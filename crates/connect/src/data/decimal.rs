@@ -51,6 +51,10 @@ impl Decimal {
             .then(|| Self { unscaled: self.unscaled / factor, scale })
     }
 
+    pub fn unscaled_i128(&self) -> Option<i128> {
+        i128::try_from(&self.unscaled).ok()
+    }
+
     pub fn to_f64(&self) -> f64 {
         self.to_string().parse().expect("a decimal's text is a valid float")
     }

@@ -8,7 +8,8 @@ mod value;
 
 pub use self::decimal::Decimal;
 pub use self::schema::{
-    DATE, DECIMAL, Field, JSON_NAME_PARAMETER, Kind, Schema, SchemaCache, SchemaRef, TIME, TIMESTAMP,
+    DATE, DECIMAL, Field, IS_INSTANT_PARAMETER, JSON_NAME_PARAMETER, Kind, PRECISION_PARAMETER, Schema,
+    SchemaCache, SchemaRef, TIME, TIMESTAMP,
 };
 pub use self::text::{DateTime, MICROS_PER_DAY, avro_full_name, avro_name, java_text};
 pub use self::value::{Datum, EXACT_TEXT_HEADER, Header, Origin, Record, Value};

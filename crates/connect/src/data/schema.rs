@@ -17,6 +17,11 @@ pub const TIMESTAMP: &str = "org.apache.kafka.connect.data.Timestamp";
 /// The parameter with a Protobuf field's name in JSON, if that differs from its declared name.
 pub const JSON_NAME_PARAMETER: &str = "klamm.json.name";
 
+/// The parameter with a decimal's number of digits.
+pub const PRECISION_PARAMETER: &str = "connect.decimal.precision";
+/// The parameter that says whether a timestamp is an instant, if its type's name suggests the opposite.
+pub const IS_INSTANT_PARAMETER: &str = "klamm.is.instant";
+
 const CACHED_SCHEMAS_MAX: usize = 4_096;
 
 pub type SchemaRef = Arc<Schema>;

@@ -125,6 +125,16 @@ impl Value {
     }
 }
 
+impl Header {
+    pub fn stored((name, value): klamm_client::Header<'_>) -> Self {
+        Self {
+            name: String::from_utf8_lossy(name).into_owned(),
+            value: value.map(Bytes::copy_from_slice),
+            datum: None,
+        }
+    }
+}
+
 impl Datum {
     pub fn new(schema: &SchemaRef, value: Value) -> Self {
         Self { schema: Some(schema.clone()), value }

@@ -95,7 +95,8 @@ impl CompactedLog {
         // The end is the high watermark. The last stable offset could hide a transaction that has been committed.
         while view.end < end.offset {
             // A source that continued from an aborted offset would skip the records that were aborted with it.
-            let (records, next) = cluster.admin.read_committed_batches(partition, view.end).await?;
+            let read = cluster.admin.read_committed_batches(partition, view.end).await;
+            let (records, next) = read.map_err(|error| TaskError::in_operation("Read", error))?;
             if next <= view.end {
                 if cluster.runtime.mono().since_ms(now) > OPEN_TRANSACTION_MS_MAX {
                     return Err(TaskError::transient(format!(

@@ -53,20 +53,23 @@ impl Cluster {
     pub async fn describe(&self, topic: &str) -> TaskResult<Option<TopicDescription>> {
         match self.admin.describe_topics([topic]).await?.one() {
             Err(error) if error.code() == Some(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION) => Ok(None),
-            description => Ok(Some(description?)),
+            description => description.map(Some).map_err(|error| TaskError::in_operation("Describe", error)),
         }
     }
 
     pub async fn configs(&self, topic: &str) -> TaskResult<Config> {
         let configs =
-            self.admin.describe_configs([ConfigResource::new(ConfigKind::Topic, topic)]).await?.one()?;
+            self.admin.describe_configs([ConfigResource::new(ConfigKind::Topic, topic)]).await?.one();
+        let configs = configs.map_err(|error| TaskError::in_operation("DescribeConfigs", error))?;
         Ok(configs.into_iter().filter_map(|(key, entry)| Some((key, entry.value?))).collect_ordered())
     }
 
     /// Creates a topic, unless another client has just done so.
     pub async fn create(&self, topic: NewTopic) -> TaskResult<()> {
         match self.admin.create_topics([topic]).await?.one() {
-            Err(error) if error.code() != Some(ErrorCode::TOPIC_ALREADY_EXISTS) => Err(error.into()),
+            Err(error) if error.code() != Some(ErrorCode::TOPIC_ALREADY_EXISTS) => {
+                Err(TaskError::in_operation("Create", error))
+            }
             _ => Ok(()),
         }
     }

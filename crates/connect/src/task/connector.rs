@@ -1,10 +1,11 @@
 //! What a connector implements, and what it is given.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use klamm_client::runtime::{BoxFuture, Runtime};
-use klamm_client::{Partitions, TopicPartition};
+use klamm_client::{ConsumedRecord, Partitions, TopicPartition};
 use serde_json::Value as Json;
 use tokio::sync::{mpsc, watch};
 
@@ -29,7 +30,7 @@ pub type PartitionOffsets = BTreeMap<TopicPartition, i64>;
 pub type SinkPositions = BTreeMap<TopicPartition, SinkPosition>;
 
 /// Where a sink continues in a partition.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct SinkPosition {
     pub offset: i64,
     /// `None` if a user or an earlier release has stored the offset.
@@ -56,6 +57,8 @@ pub struct Environment {
     pub providers: Providers,
     pub secrets: Secrets,
     pub memory_bytes: usize,
+    /// The directories under which a connector may keep a store.
+    pub store_paths: Vec<PathBuf>,
 }
 
 pub trait Source: Send + Sync {
@@ -97,6 +100,11 @@ pub trait Sink: Send + Sync {
 
     /// Returns the largest number of records for one call of `write`.
     fn batch_records_max(&self) -> usize;
+
+    /// Returns the sink's buffer, if it collects records over many calls of `write`.
+    fn buffer(&mut self) -> Option<&mut dyn SinkBuffer> {
+        None
+    }
 
     /// Returns whether two records with the same offset would share a row in the target.
     fn keys_rows_by_offset(&self) -> bool {
@@ -158,6 +166,23 @@ pub trait Sink: Send + Sync {
     ) -> BoxFuture<'a, TaskResult<()>> {
         Box::pin(async { Ok(()) })
     }
+}
+
+/// Takes a sink's records one by one, including the bad ones. `Sink::write` then gets only the offsets that follow them, and
+/// confirms nothing.
+pub trait SinkBuffer: Send {
+    /// `record` has the reason if the converters or the transforms have failed.
+    fn add<'a>(
+        &'a mut self,
+        original: ConsumedRecord<'a>,
+        record: Result<&'a Record, &'a str>,
+    ) -> BoxFuture<'a, TaskResult<()>>;
+
+    /// Sends everything to the target, because the task is about to lose partitions or to stop.
+    fn flush(&mut self) -> BoxFuture<'_, TaskResult<()>>;
+
+    /// Returns the offsets that the target has confirmed since the last call.
+    fn take_confirmed(&mut self) -> PartitionOffsets;
 }
 
 /// Records from a source, and the offset from which the source would continue after them.

@@ -14,7 +14,7 @@ mod topic_creation;
 
 pub use self::connector::{
     Backlog, Batch, Connector, Environment, Findings, GAP_NOTICE, PartitionOffsets, SKIPS_KEY, Sink,
-    SinkPosition, SinkPositions, Skips, Source, SourceOutput, TableReport, TableStatus,
+    SinkBuffer, SinkPosition, SinkPositions, Skips, Source, SourceOutput, TableReport, TableStatus,
 };
 pub use self::pipeline::Pipeline;
 pub use self::progress::{Attempt, Phase, Progress, Stop};

@@ -261,7 +261,7 @@ async fn check_landmark(
 
     let (records, _) = match admin.read_batches(partition, offset).await {
         Err(error) if error.code() == Some(ErrorCode::OFFSET_OUT_OF_RANGE) => return Ok(UNCHANGED),
-        read => read?,
+        read => read.map_err(|error| TaskError::in_operation("Read", error))?,
     };
     let differs =
         records.iter().any(|record| record.offset() == offset && record.timestamp() != timestamp_ms);

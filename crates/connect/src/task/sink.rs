@@ -5,7 +5,6 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use bytes::Bytes;
 use futures_util::FutureExt as _;
 use klamm_client::{
     CommittedOffset, ConsumedRecord, Consumer, Error, ErrorCode, Event, Partitions, Position, Records,
@@ -16,7 +15,7 @@ use klamm_util::ordered::{CollectOrdered, singleton};
 use regex::Regex;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::connector::{PartitionOffsets, Sink, SinkPosition, SinkPositions};
+use super::connector::{PartitionOffsets, Sink, SinkBuffer, SinkPosition, SinkPositions};
 use super::dead_letters::{DeadLetters, Rejection};
 use super::pipeline::Pipeline;
 use super::positions::{COMMIT_METADATA, Locator};
@@ -187,7 +186,7 @@ impl Reader<'_> {
 
             let Some(event) = stop.unless_requested(runtime.timeout_at(commit_at, consumer.next())).await
             else {
-                return Ok(());
+                return self.flush_buffer().await;
             };
             match event.transpose().map(Option::flatten) {
                 Ok(Some(Event::Records(records))) => self.receive(consumer, &records).await?,
@@ -196,6 +195,7 @@ impl Reader<'_> {
                     healthy_at = Some(runtime.mono().plus_ms(HEALTHY_AFTER_IDLE_MS));
                 }
                 Ok(Some(Event::Revoking(partitions))) => {
+                    self.flush_buffer().await?;
                     self.commit(consumer).await;
                     self.close(&partitions);
                 }
@@ -220,9 +220,14 @@ impl Reader<'_> {
                     )
                     .await?;
                 }
-                Err(error) => return Err(error.into()),
+                Err(error) => return Err(TaskError::in_operation("Read", error)),
             }
         }
+    }
+
+    async fn flush_buffer(&mut self) -> TaskResult<()> {
+        let Some(buffer) = self.sink.buffer() else { return Ok(()) };
+        buffer.flush().await
     }
 
     async fn open(&mut self, consumer: &mut Consumer, partitions: &Partitions) -> TaskResult<()> {
@@ -245,6 +250,7 @@ impl Reader<'_> {
     /// Stores the positions at once. Otherwise a retry could start later, and miss the records in between.
     async fn start(&mut self, consumer: &mut Consumer, positions: SinkPositions) -> TaskResult<()> {
         self.sink.start(&positions).await?;
+        self.note_confirmed();
         for (partition, SinkPosition { offset, .. }) in positions {
             consumer.seek(&partition, Position::Offset(offset))?;
             self.written.insert(partition.clone(), offset);
@@ -329,8 +335,13 @@ impl Reader<'_> {
         Ok(())
     }
 
+    fn note_confirmed(&mut self) {
+        self.confirmed.extend(self.sink.buffer().map(SinkBuffer::take_confirmed).unwrap_or_default());
+    }
+
     /// A failed commit only means that records may be delivered again, so the task continues.
     async fn commit(&mut self, consumer: &Consumer) {
+        self.note_confirmed();
         if self.confirmed.is_empty() {
             return;
         }
@@ -359,7 +370,17 @@ impl Reader<'_> {
                 continue;
             }
 
-            match self.convert(original).await? {
+            let converted = self.convert(original).await?;
+            if let Some(buffer) = self.sink.buffer() {
+                let record = converted.as_ref().map(Option::as_ref).map_err(|rejection| &*rejection.message);
+                if let Some(record) = record.transpose() {
+                    buffer.add(original, record).await?;
+                    self.attempt.progress.records.fetch_add(1, Relaxed);
+                }
+                continue;
+            }
+
+            match converted {
                 Ok(Some(record)) => {
                     pending.size_bytes +=
                         original.key().map_or(0, <[u8]>::len) + original.value().map_or(0, <[u8]>::len);
@@ -408,11 +429,6 @@ impl Reader<'_> {
             value => value?,
         };
 
-        let headers = original.headers().map(|(name, value)| Header {
-            name: String::from_utf8_lossy(name).into_owned(),
-            value: value.map(Bytes::copy_from_slice),
-            datum: None,
-        });
         let source = value.change_operation().and_then(|_| value.member("source"));
         let source = source.map(|(schema, source)| Datum { schema: schema.cloned(), value: source.clone() });
         let mut record = Record {
@@ -421,7 +437,7 @@ impl Reader<'_> {
             key,
             value,
             timestamp_ms: Some(original.timestamp()).filter(|timestamp| *timestamp >= 0),
-            headers: headers.collect(),
+            headers: original.headers().map(Header::stored).collect(),
             origin: Some(Origin {
                 partition: original.topic_partition().clone(),
                 offset: original.offset(),
@@ -481,7 +497,9 @@ impl Reader<'_> {
         self.sink.write(records, &next).await?;
         next.keys().for_each(|partition| self.attempt.progress.note_topic(&partition.topic));
         self.written.extend(next.clone());
-        self.confirmed.append(&mut next);
+        if self.sink.buffer().is_none() {
+            self.confirmed.append(&mut next);
+        }
         self.attempt.progress.records.fetch_add(records.len() as u64, Relaxed);
         self.attempt.mark_healthy();
         Ok(())

@@ -118,6 +118,7 @@ impl Validation {
             providers: worker.settings.providers.clone(),
             secrets: secrets.clone(),
             memory_bytes: task_memory_bytes(&settings),
+            store_paths: worker.settings.store_paths.clone(),
         };
         let pipeline = Pipeline::from_settings(&settings, &environment, class.is_source);
         let role = match (class.build)(&settings, environment) {

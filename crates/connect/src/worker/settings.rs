@@ -1,5 +1,6 @@
 //! The worker's settings, which have the names of Kafka Connect's.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use klamm_client::runtime::Runtime;
@@ -57,6 +58,7 @@ pub struct WorkerSettings {
     pub(crate) offset_topic: TopicSpec,
     pub(crate) status_topic: TopicSpec,
     pub(crate) providers: Providers,
+    pub(crate) store_paths: Vec<PathBuf>,
     /// Settings that apply to each connector that does not have its own.
     pub(crate) defaults: Config,
     pub(crate) secrets: Secrets,
@@ -112,6 +114,7 @@ impl WorkerSettings {
             ),
             status_topic: topic(&settings.within("status.storage."), &format!("{group}-status"), 1),
             providers: Providers::from_settings(settings),
+            store_paths: settings.list("klamm.store.allowed.paths").into_iter().map(PathBuf::from).collect(),
             heartbeat_interval_ms: settings.number(
                 "heartbeat.interval.ms",
                 session_timeout_ms / 5,

@@ -26,6 +26,8 @@ impl Walk<'_> {
         let graph = self.graph;
         let mut types = TypeSet::NONE;
         let mut properties: BTreeMap<&String, Declarations> = BTreeMap::new();
+        let mut items = Declarations::new();
+        let mut other_properties = Declarations::new();
         for node in declarations.iter().flat_map(|index| graph.in_place_nodes(&graph.nodes[*index])) {
             self.steps += 1 + node.properties.len();
             if self.steps > OUTLINE_STEPS_MAX {
@@ -36,6 +38,8 @@ impl Walk<'_> {
             } else if node.values.iter().flatten().any(|value| value.starts_with('"')) {
                 types = types.union(TypeSet::STRING);
             }
+            items.extend(node.prefix_items.iter().chain(&node.additional_items));
+            other_properties.extend(node.pattern_properties.values().chain(&node.additional_properties));
             for (name, index) in &node.properties {
                 properties.entry(name).or_default().insert(*index);
             }
@@ -45,13 +49,30 @@ impl Walk<'_> {
             TypeSet::NONE | TypeSet::OBJECT if !properties.is_empty() => {
                 self.record(declarations, properties)
             }
-            TypeSet::OBJECT | TypeSet::ARRAY => Outline::Collection,
+            TypeSet::OBJECT => self.collection(declarations, other_properties, Outline::Map),
+            TypeSet::ARRAY => self.collection(declarations, items, Outline::List),
             TypeSet::BOOLEAN => Outline::Boolean,
             TypeSet::INTEGER => Outline::Int64,
             TypeSet::NUMBER => Outline::Number,
             TypeSet::STRING => Outline::String,
             _ => Outline::Unknown,
         }
+    }
+
+    fn collection(
+        &mut self,
+        declarations: Declarations,
+        members: Declarations,
+        of: fn(Box<Outline>) -> Outline,
+    ) -> Outline {
+        if self.enclosing.contains(&declarations) || self.enclosing.len() == OUTLINE_DEPTH_MAX {
+            return Outline::Collection;
+        }
+
+        self.enclosing.push(declarations);
+        let member = self.value(members);
+        self.enclosing.pop();
+        if member == Outline::Unknown { Outline::Collection } else { of(Box::new(member)) }
     }
 
     fn record(&mut self, declarations: Declarations, properties: BTreeMap<&String, Declarations>) -> Outline {

@@ -1,9 +1,10 @@
 //! Describes the fields of a Protobuf message as an [`Outline`].
 
+use super::logical::LogicalType;
 use super::pool::{FieldType, Kind, MessageIndex, Pool, WellKnown};
 use super::scalar::Scalar;
 use super::syntax::Label;
-use crate::outline::{OUTLINE_DEPTH_MAX, OUTLINE_STEPS_MAX, Outline, OutlineField};
+use crate::outline::{LogicalMessage, OUTLINE_DEPTH_MAX, OUTLINE_STEPS_MAX, Outline, OutlineField};
 
 struct Walk<'a> {
     pool: &'a Pool,
@@ -41,14 +42,28 @@ impl Walk<'_> {
             json_name: field.json_name.clone(),
             outline: self.field(field),
         });
-        let outline = Outline::Record(fields.collect());
+        let fields = fields.collect();
         self.enclosing.pop();
-        outline
+        match LogicalType::from_message(message) {
+            Some(LogicalType::BinaryDecimal | LogicalType::TextDecimal) => {
+                Outline::Logical(LogicalMessage::Decimal, fields)
+            }
+            Some(LogicalType::Date) => Outline::Logical(LogicalMessage::Date, fields),
+            Some(LogicalType::TimeOfDay) => Outline::Logical(LogicalMessage::TimeOfDay, fields),
+            None => Outline::Record(fields),
+        }
     }
 
     fn field(&mut self, field: &FieldType) -> Outline {
-        match field.kind {
-            _ if field.label == Label::Repeated => Outline::Collection,
+        match self.pool.as_map(field) {
+            Some((_, value)) => Outline::Map(Box::new(self.single(value.kind))),
+            None if field.label == Label::Repeated => Outline::List(Box::new(self.single(field.kind))),
+            None => self.single(field.kind),
+        }
+    }
+
+    fn single(&mut self, kind: Kind) -> Outline {
+        match kind {
             Kind::Message(index) => self.message(index),
             Kind::Enum(_) | Kind::Scalar(Scalar::String) => Outline::String,
             Kind::Scalar(Scalar::Bytes) => Outline::Bytes,
@@ -56,7 +71,7 @@ impl Walk<'_> {
             Kind::Scalar(Scalar::Float) => Outline::Float32,
             Kind::Scalar(Scalar::Double) => Outline::Float64,
             Kind::Scalar(Scalar::Int32 | Scalar::Sint32 | Scalar::Sfixed32) => Outline::Int32,
-            Kind::Scalar(Scalar::Uint64 | Scalar::Fixed64) => Outline::Number,
+            Kind::Scalar(Scalar::Uint64 | Scalar::Fixed64) => Outline::Unsigned64,
             Kind::Scalar(_) => Outline::Int64,
         }
     }

@@ -50,8 +50,10 @@ def klamm(*arguments, check=True, stdin=None):
 class Broker(Node):
     """A running Klamm node with a schema registry, whose groups form quickly."""
 
-    def __init__(self, settings=None, name="broker"):
+    def __init__(self, settings=None, name="broker", address=None):
         super().__init__(name, Klamm(KLAMM))
+        if address:
+            self.address, self.port = address, int(address.rpartition(":")[2])
         registry_address = free_address()
         self.registry = f"http://{registry_address}"
         defaults = {
@@ -165,7 +167,7 @@ class KlammWorker(Worker):
 
 
 class JavaWorker(Worker):
-    def __init__(self, broker, jvm_options=("-Xmx400m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1")):
+    def __init__(self, broker, jvm_options=("-Xmx400m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"), more=None):
         port = free_port()
         self.url = f"http://127.0.0.1:{port}"
         settings = {
@@ -182,7 +184,7 @@ class JavaWorker(Worker):
         }
         for topic in "config", "offset", "status":
             settings |= {f"{topic}.storage.topic": f"java-{topic}", f"{topic}.storage.replication.factor": 1}
-        file = write_properties("java.properties", settings)
+        file = write_properties("java.properties", settings | (more or {}))
         java = ["java", *jvm_options, "-Duser.timezone=UTC", "-cp", os.environ["JAVA_LIBS"] + "/*"]
         super().__init__("java", [*java, "org.apache.kafka.connect.cli.ConnectDistributed", file], port)
         self.start()

@@ -31,6 +31,13 @@ operation = "write"
 topic = "declared"
 """
 GATEWAY = 'receive.hook = { topic = "declared", verify = "hmac", signature-header = "X-S", secret-file = "hook" }'
+CONNECTOR = {
+    "connector.class": "http-sink",
+    "topics": "declared",
+    "http.url": "http://127.0.0.1:1",
+    "http.signing.secret": "${directory:/etc/klamm-connect-secrets:hook}",
+    "http.timeout.ms": 5000,
+}
 FEW_PARTITIONS = {
     "offsets.topic.num.partitions": 3,
     "group.initial.rebalance.delay.ms": 0,
@@ -371,6 +378,7 @@ def secured_cluster_restarts_without_a_failed_write():
             "external": {"type": "NodePort", "host": "localhost"},
             "apply": {"file": DECLARATION, "secretName": "users"},
             "gateway": {"file": GATEWAY, "secretName": "gateway"},
+            "connect": {"replicas": 1, "secretName": "gateway", "connectors": {"hook": CONNECTOR}},
             "backup": {"claimName": "backups", "keep": "1d", "restoreArgs": ["--rename=greetings=restored"]},
         }
     )
@@ -381,6 +389,10 @@ def secured_cluster_restarts_without_a_failed_write():
     assert "made 4 changes" in release.run_job("Job", "bus-klamm-apply")
     release.objects["Deployment", "bus-klamm-gateway"]["spec"]["template"]["spec"]["containers"][0]["args"] += ["--check"]
     assert "in order" in release.run_job("Deployment", "bus-klamm-gateway")
+    pod = release.objects["Deployment", "bus-klamm-connect"]["spec"]["template"]
+    worker = release.kubelet.start(pod | {"metadata": pod["metadata"] | {"name": "worker", "namespace": NAMESPACE}})
+    wait_until(worker.log, lambda: "is running connectors" in worker.stdout() or not worker.is_running())
+    assert worker.is_running(), worker.log()
     assert "its own login" in helm_template({"auth": {"secretName": "users"}, "gateway": {"file": GATEWAY}}).stderr
     assert "removed nothing" in release.run_job("CronJob", "bus-klamm-backup")
     assert "FAULTS" in release.run_job("CronJob", "bus-klamm-verify")

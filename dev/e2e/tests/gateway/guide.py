@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import subprocess
 from pathlib import Path
 
@@ -32,3 +33,6 @@ wait_until("the gateway is healthy", lambda: not gateway.problems())
 response = json.loads(run_guide(lambda line: not line.startswith(("klamm", "echo"))))
 record = read_topic(kafka.address, "payments")[response["partition"], response["offset"]]
 assert record.key() == b"pi_1" and early.next() == record.value().decode()
+
+manual = (Path(__file__).parents[4] / "docs/applications/gateway.md").read_text()
+assert set(re.findall(r"`(klamm_gateway_\w+)`", manual)) == set(re.findall(r"klamm_gateway_\w+", gateway.metrics()))

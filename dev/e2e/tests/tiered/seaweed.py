@@ -1,4 +1,4 @@
-"""SeaweedFS on loopback, with the bucket `archive` and the access key `test`."""
+"""SeaweedFS on loopback, with the bucket `archive` and the access key `test`. Any other bucket is left to the caller."""
 
 import contextlib
 import json
@@ -13,10 +13,10 @@ SECRET = "the+SECRET/key"
 
 
 class Seaweed(Process):
-    def __init__(self, bind="127.0.0.1"):
+    def __init__(self, bind="127.0.0.1", bucket="archive"):
         names = [f"{server}.port{kind}" for server in ("master", "volume", "filer", "s3") for kind in ("", ".grpc")]
         ports = {name: free_port() for name in [*names, "s3.port.iceberg"]}
-        actions = [f"{action}:archive" for action in ("Admin", "Read", "Write", "List")]
+        actions = [f"{action}:{bucket}" for action in ("Admin", "Read", "Write", "List")]
         identity = {"name": "test", "credentials": [{"accessKey": "test", "secretKey": SECRET}], "actions": actions}
         pathlib.Path("s3.json").write_text(json.dumps({"identities": [identity]}))
         pathlib.Path("seaweed").mkdir()
@@ -24,9 +24,11 @@ class Seaweed(Process):
         options += ["-s3.config=s3.json", "-master.volumeSizeLimitMB=64", "-volume.max=32", "-volume.minFreeSpace=0"]
         options += [f"-{name}={port}" for name, port in ports.items()]
         super().__init__("seaweed", ["weed", "server", *options], ports["s3.port"])
+        self.ports = ports
         self.start().ready()
-        self.bucket_url = f"http://127.0.0.1:{ports['filer.port']}/buckets/archive/"
-        opener.open(urllib.request.Request(self.bucket_url, method="POST"), timeout=60).close()
+        self.bucket_url = f"http://127.0.0.1:{ports['filer.port']}/buckets/{bucket}/"
+        if bucket == "archive":
+            opener.open(urllib.request.Request(self.bucket_url, method="POST"), timeout=60).close()
 
     def names(self, folder):
         """Lists a folder of the bucket, which need not exist."""

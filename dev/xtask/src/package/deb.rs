@@ -20,7 +20,7 @@ pub fn write(release: &Release) -> Result<Vec<u8>> {
     release.add_binaries(&mut data, "usr/bin/");
     data.file(CONFIGURATION, 0o644, release.server_properties("/var/lib/klamm")?);
     data.file(MIRROR_OPTIONS, 0o644, release.read_text("packaging/deb/mirror.env")?);
-    for unit in ["klamm.service", "klamm-mirror.service", "klamm-gateway.service"] {
+    for unit in ["klamm.service", "klamm-mirror.service", "klamm-gateway.service", "klamm-connect.service"] {
         let text = release.read_text(&format!("packaging/deb/{unit}"))?;
         data.file(&format!("usr/lib/systemd/system/{unit}"), 0o644, text);
     }

@@ -36,6 +36,7 @@ const PATHS: &[(&str, &str)] = &[
     ("exactly_once", "crates/*/src/transaction* crates/log/src/producer dev/e2e/src/exactly_once"),
     ("full_disk", "crates/log crates/storage"),
     ("gateway", "crates/gateway crates/http crates/cli/src/gateway.rs docs/*/gateway.md"),
+    ("iceberg", "crates/connect/src/lake crates/connect/src/connectors/iceberg_sink docs/*/iceberg-sink.md"),
     ("identity", "crates/kerberos crates/security crates/cli/src/identity_provider.rs"),
     ("java_tools", "crates/protocol crates/coordinator crates/broker dev/e2e/src"),
     ("kafka_directory", "crates/log crates/broker/src/kraft crates/coordinator/*record.rs"),

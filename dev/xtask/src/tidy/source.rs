@@ -37,6 +37,7 @@ const PURE_PATHS: &[&str] = &[
     "crates/client/src/config/",
     "crates/client/src/core/",
     "crates/connect/src/data/",
+    "crates/connect/src/lake/",
     "crates/connect/src/transform/",
     "crates/console/src/lag/",
     "crates/gateway/src/events.rs",
