@@ -56,12 +56,10 @@ pub struct Snapshot {
 }
 
 impl Metadata {
-    pub fn new(uuid: u128, location: &str, topic: &str, schema: &TableSchema, now_ms: i64) -> Self {
-        // The bits of a random UUID's version and variant.
-        let uuid = format!("{:032x}", uuid & !(0xf << 76 | 0x3 << 62) | 0x4 << 76 | 0x2 << 62);
+    pub fn new(uuid: &str, location: &str, topic: &str, schema: &TableSchema, now_ms: i64) -> Self {
         Self(json!({
             "format-version": 2,
-            "table-uuid": ([0..8, 8..12, 12..16, 16..20, 20..32].map(|digits| &uuid[digits]).join("-")),
+            "table-uuid": uuid,
             "location": location, "last-sequence-number": 0, "last-updated-ms": now_ms,
             "last-column-id": schema.last_id, "current-schema-id": 0, "schemas": [schema.to_json(0)],
             "default-spec-id": 0, "partition-specs": [{ "spec-id": 0, "fields": [] }], "last-partition-id": 999,
@@ -323,7 +321,7 @@ mod tests {
     use super::*;
 
     fn with_properties(properties: Json) -> Result<Metadata, LakeError> {
-        let mut json = Metadata::new(1, "s3://b/t", "t", &TableSchema::default(), 0).0;
+        let mut json = Metadata::new("1", "s3://b/t", "t", &TableSchema::default(), 0).0;
         json["properties"] = properties;
         Metadata::parse(json, "t")
     }

@@ -181,6 +181,8 @@ pub trait SinkBuffer: Send {
     /// Sends everything to the target, because the task is about to lose partitions or to stop.
     fn flush(&mut self) -> BoxFuture<'_, TaskResult<()>>;
 
+    fn is_empty(&self) -> bool;
+
     /// Returns the offsets that the target has confirmed since the last call.
     fn take_confirmed(&mut self) -> PartitionOffsets;
 }

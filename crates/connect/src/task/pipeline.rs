@@ -128,8 +128,16 @@ fn overrides(settings: &Settings<'_>, client: &str) -> Properties {
     let own = settings.within(&format!("{client}.override."));
     let mut properties = Properties::new();
     for (key, value) in own.all_within("") {
-        Pipeline::check_override(client, key, value).unwrap_or_else(|error| own.problem(key, error));
         properties = properties.set_verbatim(key, value.trim());
+    }
+
+    // A value can depend on another, as the session timeout does on the heartbeat interval.
+    let are_valid_together = Bootstrap::from(&properties).check().is_ok();
+    for (key, value) in own.all_within("") {
+        match Pipeline::check_override(client, key, value) {
+            Err(OverrideError::InvalidValue(_)) if are_valid_together => {}
+            outcome => outcome.unwrap_or_else(|error| own.problem(key, error)),
+        }
     }
     properties
 }

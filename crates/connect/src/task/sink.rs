@@ -180,7 +180,9 @@ impl Reader<'_> {
                 self.commit(consumer).await;
                 commit_at = runtime.mono().plus_ms(COMMIT_INTERVAL_MS);
             }
-            if healthy_at.take_if(|at| runtime.mono() >= *at).is_some() {
+            if healthy_at.take_if(|at| runtime.mono() >= *at).is_some()
+                && self.sink.buffer().is_none_or(|buffer| buffer.is_empty())
+            {
                 self.attempt.mark_healthy();
             }
 
@@ -282,6 +284,9 @@ impl Reader<'_> {
         }
 
         self.attempt.warn("sink", &self.sink.maintain().await?);
+        if self.note_confirmed() {
+            self.attempt.mark_healthy();
+        }
         for partition in self.paused.clone() {
             if self.sink.limit(&partition) > self.written[&partition] {
                 consumer.resume(&partition)?;
@@ -335,8 +340,12 @@ impl Reader<'_> {
         Ok(())
     }
 
-    fn note_confirmed(&mut self) {
-        self.confirmed.extend(self.sink.buffer().map(SinkBuffer::take_confirmed).unwrap_or_default());
+    /// Returns whether the target has confirmed records from the sink's buffer.
+    fn note_confirmed(&mut self) -> bool {
+        let mut offsets = self.sink.buffer().map(SinkBuffer::take_confirmed).unwrap_or_default();
+        let has_any = !offsets.is_empty();
+        self.confirmed.append(&mut offsets);
+        has_any
     }
 
     /// A failed commit only means that records may be delivered again, so the task continues.
@@ -499,9 +508,9 @@ impl Reader<'_> {
         self.written.extend(next.clone());
         if self.sink.buffer().is_none() {
             self.confirmed.append(&mut next);
+            self.attempt.mark_healthy();
         }
         self.attempt.progress.records.fetch_add(records.len() as u64, Relaxed);
-        self.attempt.mark_healthy();
         Ok(())
     }
 

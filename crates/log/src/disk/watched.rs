@@ -92,6 +92,10 @@ impl Disk for WatchedDisk {
         self.run(from, || self.inner.rename(from, to))
     }
 
+    fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.run(from, || self.inner.link(from, to))
+    }
+
     fn remove_file(&self, path: &Path) -> io::Result<()> {
         self.run(path, || self.inner.remove_file(path))
     }

@@ -5,7 +5,7 @@
 //! writes the new batches of all partitions to one preallocated file and flushes only that file. The segments
 //! are flushed within a second, after which the copies are no longer needed and are cleared. After a crash,
 //! recovery restores the batches that had not reached the segments (see [`restore`]).
-//! `docs/adr/0014-commit-journal.md` has the reasons and the measurements.
+//! `docs/adr/0002-group-commit.md` has the reasons and the measurements.
 //!
 //! Clearing leaves most bytes in place, so they are erased later (see [`residue`]). Rounds are padded to whole pages, and bypass the page cache if the file system allows that.
 //!

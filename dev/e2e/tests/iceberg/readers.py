@@ -15,6 +15,7 @@ from pyiceberg.table import StaticTable
 from seaweed import SECRET
 
 INSTANT = datetime.datetime(2027, 1, 6, 12, 30, 15, 123000, datetime.UTC)
+NOW = datetime.datetime.now(datetime.UTC).replace(microsecond=456000)
 JAVA_TYPES = {
     "BigDecimal": Decimal,
     "LocalDate": datetime.date.fromisoformat,
@@ -34,14 +35,14 @@ JSON_SCHEMA = {"properties": {"price": {"type": "number"}, "tags": {"type": "arr
 expected = {}
 
 
-def logical(base, name, **more):
-    return {"type": base, "logicalType": name} | more
+def logical(base, kind, **more):
+    return {"type": base, "logicalType": kind} | more
 
 
 def send(topic, value, row, **more):
     rows = expected.setdefault(topic, [])
-    rows.append({"_offset": len(rows), "_partition": 0, "_timestamp": INSTANT, "_headers": []} | row)
-    broker.produce(topic, [{"value": value, "timestamp": int(INSTANT.timestamp() * 1000)} | more])
+    rows.append({"_offset": len(rows), "_partition": 0, "_timestamp": NOW, "_headers": []} | row)
+    broker.produce(topic, [{"value": value, "timestamp": round(NOW.timestamp() * 1000)} | more])
 
 
 def send_avro(topic, schema, records, rows=None):
@@ -157,11 +158,16 @@ def comparable(value, engine=""):
 def check(engine, topic, rows):
     found = sorted((comparable(row, engine) for row in rows), key=lambda row: row["_offset"])
     wanted = [comparable(row, engine) for row in expected[topic]]
+    if engine == "pyiceberg":
+        # It reads a null list of structs as an empty one.
+        found = [{key: it for key, it in row.items() if (key, it) != ("lines", [])} for row in found]
     if engine == "clickhouse":
         found, wanted = (
             [{key: it for key, it in row.items() if key != "clock"} for row in rows] for rows in (found, wanted)
         )
-    assert found == wanted, f"{engine} reads {topic} as\n{found}\ninstead of\n{wanted}"
+    for row, other in zip(found, wanted, strict=True):
+        differences = {key: (row.get(key), other.get(key)) for key in row | other if row.get(key) != other.get(key)}
+        assert not differences, f"{engine} reads {topic} differently: {differences}"
 
 
 def read_with_clickhouse(table):
@@ -251,12 +257,13 @@ pattern = "types|changes|proto|json|connect.json|web-clicks"
 folder_sink = {key: it for key, it in lake.sink(pattern, registry).items() if not key.startswith("store.")} | {
     "store.url": f"file://{directory}"
 }
-for round_number in 0, 1:
-    for name, config in ("bucket", lake.sink(pattern, registry)), ("folder", folder_sink):
-        worker.create(name, config)
-        wait_until_copied(broker, worker, name, *expected)
-    if round_number == 0:
-        produce_changes(1)
+sinks = {"bucket": lake.sink(pattern, registry), "folder": folder_sink}
+for name, config in sinks.items():
+    worker.create(name, config)
+    wait_until_copied(broker, worker, name, *expected)
+produce_changes(1)
+for name in sinks:
+    wait_until_copied(broker, worker, name, "changes")
 expected["changes"][0]["item"]["b"] = None
 
 worker.wait_for_trace("bucket", "the table changes has new rows with _error")

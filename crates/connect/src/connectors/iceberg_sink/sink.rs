@@ -31,7 +31,7 @@ const ROW_GROUP_BYTES: usize = 16 << 20;
 const FILE_BYTES: usize = 128 << 20;
 /// The number of tables that are opened or committed at once.
 const CONCURRENCY: usize = 8;
-/// A table without rows gets its first ones this soon, so that a new user sees that the sink works.
+/// A table gets its first rows from a task this soon, which shows whether the task works.
 const FIRST_COMMIT_MS: u64 = 5_000;
 const COMMIT_INTERVAL_MS_MAX: i64 = 6 * 3_600_000;
 const HINT_INTERVAL_MS: u64 = 60_000;
@@ -64,6 +64,7 @@ pub struct IcebergSink {
 struct OpenTable {
     writer: Writer,
     commit_at: Option<MonoMs>,
+    has_committed_rows: bool,
     hint_at: MonoMs,
     upkeep_at: MonoMs,
     garbage: Vec<String>,
@@ -178,7 +179,8 @@ impl IcebergSink {
                     );
                 }
             }
-            self.tables.insert(topic, OpenTable::new(writer, now));
+            let row_problem = self.tables.get_mut(&topic).and_then(|earlier| earlier.row_problem.take());
+            self.tables.insert(topic, OpenTable { row_problem, ..OpenTable::new(writer, now) });
         }
         Ok(positions)
     }
@@ -206,7 +208,7 @@ impl IcebergSink {
         for (partition, offset) in next {
             let Some(table) = self.tables.get_mut(&partition.topic) else { continue };
             table.writer.position(partition.partition).offset = *offset;
-            let delay_ms = if table.writer.snapshot_count == 0 { FIRST_COMMIT_MS } else { u64::MAX };
+            let delay_ms = if table.has_committed_rows { u64::MAX } else { FIRST_COMMIT_MS };
             table.commit_at.get_or_insert(now.plus_ms(delay_ms.min(self.commit_interval_ms)));
         }
 
@@ -252,7 +254,7 @@ impl IcebergSink {
                 offsets
                     .insert(TopicPartition { topic: table.writer.topic.clone(), partition }, position.offset);
             }
-            table.commit_at = None;
+            table.has_committed_rows |= table.commit_at.take().is_some();
             committing.push(table.writer.commit(valid(&self.lake)).boxed());
         }
         run_all(committing).await?;
@@ -353,6 +355,7 @@ impl OpenTable {
         Self {
             writer,
             commit_at: None,
+            has_committed_rows: false,
             hint_at: now,
             upkeep_at: now,
             garbage: Vec::new(),
@@ -490,6 +493,10 @@ impl SinkBuffer for IcebergSink {
 
     fn flush(&mut self) -> BoxFuture<'_, TaskResult<()>> {
         Box::pin(self.commit_where(&|_| true))
+    }
+
+    fn is_empty(&self) -> bool {
+        self.tables.values().all(|table| table.commit_at.is_none())
     }
 
     fn take_confirmed(&mut self) -> PartitionOffsets {

@@ -59,8 +59,9 @@ impl Store {
         url.strip_prefix(&self.root).ok_or_else(outside)
     }
 
+    /// Returns a random UUID.
     pub fn random_name(&self) -> String {
-        format!("{:032x}", self.runtime.random())
+        uuid::Builder::from_random_bytes(self.runtime.random().to_be_bytes()).into_uuid().to_string()
     }
 
     pub async fn put(&self, key: &str, bytes: Bytes) -> TaskResult<()> {

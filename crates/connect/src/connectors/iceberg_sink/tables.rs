@@ -12,9 +12,8 @@ use crate::lake::{
     TableSchema, evolve,
 };
 
-/// The beginning of the name of each file that the sink may delete again. The files that it gives a catalog have another.
+/// The beginning of the name of each file that the sink may delete again. Some catalogs accept only a plain UUID.
 pub const OWN_PREFIX: &str = "klamm-";
-const CATALOG_PREFIX: &str = "sink-";
 /// Each conflict means that another writer has succeeded.
 const ATTEMPTS_MAX: u64 = 30;
 const BACKOFF_STEP_MS: u64 = 20;
@@ -98,13 +97,8 @@ impl Lake {
         let versions = Versions { store, folder: &folder };
         let mut schema = TableSchema::default();
         evolve(&mut schema, fields, FieldOrigin::Sink);
-        let metadata = Metadata::new(
-            store.runtime.random(),
-            &store.url(&folder),
-            topic,
-            &schema,
-            store.runtime.wall().0,
-        );
+        let metadata =
+            Metadata::new(&store.random_name(), &store.url(&folder), topic, &schema, store.runtime.wall().0);
         match catalog {
             None => drop(versions.commit(1, metadata.to_bytes()).await?),
             Some(catalog) => {
@@ -131,7 +125,7 @@ impl Lake {
     }
 
     fn new_url(&self, location: &str, folder: &str, extension: &str) -> String {
-        let prefix = if self.catalog.is_some() { CATALOG_PREFIX } else { OWN_PREFIX };
+        let prefix = if self.catalog.is_some() { "" } else { OWN_PREFIX };
         format!("{location}/{folder}/{prefix}{}.{extension}", self.store.random_name())
     }
 }
@@ -241,7 +235,7 @@ impl Table<'_> {
         id: i64,
         added: &[DataFile],
     ) -> TaskResult<Snapshot> {
-        let url = self.lake.new_url(self.metadata.location(), "metadata", "list.avro");
+        let url = self.lake.new_url(self.metadata.location(), "metadata", "avro");
         let bytes = Manifest::write_list(&mut manifests, id, self.metadata.next_sequence_number())
             .map_err(|error| self.error(error))?;
         self.lake.store.put(self.lake.store.key(&url)?, bytes.into()).await?;

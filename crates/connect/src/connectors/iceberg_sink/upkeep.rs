@@ -97,9 +97,7 @@ fn is_own(path: &str) -> bool {
         name.strip_prefix(OWN_PREFIX).and_then(|rest| rest.split_once('.')).map_or("", |(random, _)| random);
     let is_temporary =
         [".metadata.json.", "version-hint.text.", "klamm.clock.text."].iter().any(|part| name.contains(part));
-    !name.contains('/')
-        && (random.len() == 32 && random.bytes().all(|byte| byte.is_ascii_hexdigit())
-            || is_temporary && !name.starts_with('.'))
+    !name.contains('/') && (uuid::Uuid::try_parse(random).is_ok() || is_temporary && !name.starts_with('.'))
 }
 
 /// A table can have a million files, so only hashes are kept. A collision only spares a file.
