@@ -1,4 +1,4 @@
-//! Builds dead-letter records (KIP-1191): Kafka's six headers, plus the original key and value if the group
+//! Builds dead-letter records (KIP-1191): Kafka's six headers, plus the original key, value and headers if the group
 //! is configured to copy them.
 //!
 //! If the original record is deleted, unreadable or too large for the topic, its dead letter contains only
@@ -12,6 +12,7 @@ use klamm_coordinator::share_partition::{ArchiveReason, DeadLetters};
 use klamm_log::ReadError;
 use klamm_protocol::ids::Offset;
 use klamm_protocol::records::{BatchBuilder, BatchHeader, BatchRewriter, Record};
+use klamm_protocol::schedule::is_timing_header;
 use klamm_protocol::time::WallMs;
 use klamm_storage::partition::registry::DECOMPRESSED_BYTES_MAX;
 
@@ -112,10 +113,18 @@ impl PendingDeadLetters {
         let headers = headers.map(|(name, value)| (name.as_bytes(), Some(value.as_bytes())));
 
         let (key, value) = record.as_ref().map_or((None, None), |record| (record.key, record.value));
-        let fits =
-            batch.size_bytes() + BatchBuilder::record_bytes_max(key, value, &headers) <= self.batch_bytes_max;
+        // A producer must not forge a dead letter's origin, or delay it.
+        let mut all_headers = Vec::new();
+        for header in record.iter().flat_map(|record| record.headers) {
+            if !header.0.starts_with(b"__dlq.errors.") && !is_timing_header(&header) {
+                all_headers.push(header);
+            }
+        }
+        all_headers.extend(headers);
+        let fits = batch.size_bytes() + BatchBuilder::record_bytes_max(key, value, &all_headers)
+            <= self.batch_bytes_max;
         if fits {
-            batch.push(self.now.0, key, value, &headers);
+            batch.push(self.now.0, key, value, &all_headers);
         } else if batch.is_empty() {
             batch.push(self.now.0, None, None, &headers);
         } else {

@@ -1,6 +1,6 @@
 //! Finds the record that a dead letter stands for.
 //!
-//! The original is preferred, because a dead letter never has its headers, and by default not even its value.
+//! The original is preferred, because a dead letter has no copy by default, and Kafka 4.4.0's copy has no headers.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use klamm_client::{Admin, ConsumedRecord, ErrorCode, OwnedRecord, Position, TopicPartition};
+use klamm_protocol::schedule::{is_delivery_header, is_timing_header};
 use klamm_util::ordered::CollectOrdered;
 
 /// By how much a producer's clock may be ahead of the broker that wrote the dead letter.
@@ -52,6 +53,16 @@ impl Letter {
 
     pub(super) fn has_copy(&self) -> bool {
         self.record.get().key().or(self.record.get().value()).is_some()
+    }
+
+    /// Returns the headers that the record's producer has written, as far as they are known.
+    pub(super) fn headers(&self) -> Vec<(&[u8], Option<&[u8]>)> {
+        let mut headers = Vec::from_iter(self.original.as_ref().unwrap_or(&self.record).get().headers());
+        headers.retain(|header| {
+            let is_letters_own = self.original.is_none() && header.0.starts_with(b"__dlq.errors.");
+            !is_letters_own && !is_timing_header(header) && !is_delivery_header(header)
+        });
+        headers
     }
 
     /// Returns whether the original may be another record, in a topic that was created again.

@@ -18,7 +18,6 @@ use futures_util::FutureExt;
 use futures_util::future::OptionFuture;
 use klamm_client::admin::{ConfigKind, ConfigResource};
 use klamm_client::{Admin, Partitions, Position, Producer, Properties, Record, Records, TopicPartition};
-use klamm_protocol::schedule::{is_delivery_header, is_timing_header};
 use klamm_util::ordered::{CollectOrdered, singleton};
 
 use self::letter::{Fate, Letter, Originals};
@@ -247,7 +246,8 @@ impl Sender<'_> {
                     .send(&mut letter)
                     .await
                     .with_context(|| self.args.describe_obstacle(name, offset))?;
-                in_flight.push((offset, letter.origin, letter.original.is_some(), delivery));
+                let has_headers = letter.original.is_some() || !letter.headers().is_empty();
+                in_flight.push((offset, letter.origin, has_headers, delivery));
             }
             Ok(())
         };
@@ -317,9 +317,7 @@ impl Sender<'_> {
             bail!("{problem}; to pass over such dead letters, add --skip-missing");
         };
 
-        let headers = letter.original.iter().flat_map(|record| record.get().headers());
-        let headers =
-            Vec::from_iter(headers.filter(|header| !is_timing_header(header) && !is_delivery_header(header)));
+        let headers = letter.headers();
         let record =
             Record::to(&origin.topic).partition(origin.partition).key(source.key()).value(source.value());
         Ok(Some(self.producer.enqueue(record.headers(&headers)).await?))

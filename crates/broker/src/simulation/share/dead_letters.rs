@@ -53,10 +53,22 @@ fn dead_letters_include_the_cause_at_any_share_version() {
         assert_eq!((queue.start_and_lag().await, queue.metric("dead_letters_total")), ((3, 0), 3));
         assert_eq!(queue.metric("bare_dead_letters_total"), 0);
 
-        queue.set_group_config(TOPIC_NAME, "").await;
-        queue.produce(0, &["d"]).await;
+        let mut traced = BatchBuilder::new();
+        traced.push(
+            sim::WALL_START_MS,
+            None,
+            Some(b"d"),
+            &[(b"trace", Some(b"7")), (b"__dlq.errors.topic", Some(b"u"))],
+        );
+        queue.admin.call(&produce_request("t", 0, traced.build()), 9).await;
         member.acquire(1).await;
         member.acknowledge(3, 3, REJECT).await.unwrap();
+        assert_eq!(queue.read_dead_letters("dlq.t").await[3], "d 7 t 0 3 g 1 Offset rejected by client.");
+
+        queue.set_group_config(TOPIC_NAME, "").await;
+        queue.produce(0, &["e"]).await;
+        member.acquire(1).await;
+        member.acknowledge(4, 4, REJECT).await.unwrap();
         assert_eq!(queue.metric("dropped_records_total"), 1);
     });
 }
