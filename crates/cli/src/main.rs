@@ -29,6 +29,7 @@ mod quorum;
 mod registry;
 mod reserved_port;
 mod secure;
+mod secure_cluster;
 mod serve;
 mod server_log;
 mod server_scripts;

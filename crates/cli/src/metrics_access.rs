@@ -1,6 +1,6 @@
 //! Decides which names a caller sees in a broker's `/metrics`.
 //!
-//! The rule is that of `/metrics/lag`, except that a caller without a login still gets the totals.
+//! The rule is that of `/metrics/lag`, except that a caller without a login usually gets the totals.
 
 use std::net::IpAddr;
 
@@ -15,18 +15,26 @@ use klamm_client::{Admin, Error};
 use klamm_http::{Admission, Anonymous, AuthError, Authenticator, Credential, Peer, Port};
 use klamm_util::ordered::CollectOrdered;
 
-/// `is_secured` says whether the cluster's protocol keeps names from some callers.
-pub fn guard(router: Router, port: Port, authenticator: Authenticator, is_secured: bool) -> Router {
-    let is_public = !is_secured || port.settings.anonymous >= Anonymous::Lag;
+/// What a caller without a login sees, unless `klamm.console.anonymous` allows more.
+#[derive(Clone, Copy, PartialEq)]
+pub enum AnonymousView {
+    Everything,
+    Totals,
+    /// Only the probes.
+    Nothing,
+}
+
+pub fn guard(router: Router, port: Port, authenticator: Authenticator, view: AnonymousView) -> Router {
+    let is_public = view == AnonymousView::Everything || port.settings.anonymous >= Anonymous::Lag;
     router.layer(middleware::from_fn(move |Extension(Peer(ip)), mut request: Request, next: Next| {
         let (port, authenticator) = (port.clone(), authenticator.clone());
         async move {
-            let visible = match is_public || request.uri().path() != "/metrics" {
-                true => Ok(VisibleNames::All),
-                false => {
-                    visible_names(&port, &authenticator, Credential::from_headers(request.headers()), ip)
-                        .await
+            let visible = match Credential::from_headers(request.headers()) {
+                _ if is_public || request.uri().path() != "/metrics" => Ok(VisibleNames::All),
+                None if view == AnonymousView::Nothing => {
+                    Err((StatusCode::UNAUTHORIZED, "log in as a user of the cluster".to_owned()))
                 }
+                credential => visible_names(&port, &authenticator, credential, ip).await,
             };
             match visible {
                 Ok(visible) => _ = request.extensions_mut().insert(visible),

@@ -65,6 +65,7 @@ pub struct StartedRegistry {
     pub registry: Option<Registry>,
     /// The text for the banner: the registry's URL, or the reason why it is unavailable.
     pub banner_line: String,
+    pub port: Option<klamm_http::Port>,
 }
 
 struct Listener {
@@ -159,7 +160,7 @@ impl PreparedRegistry {
     /// Starts the registry. Must be called on the broker's runtime. A registry failure never stops the
     /// broker.
     pub async fn start(self, server: &BrokerServer, authenticator: Authenticator) -> StartedRegistry {
-        let off = |banner_line| StartedRegistry { registry: None, banner_line };
+        let off = |banner_line| StartedRegistry { registry: None, banner_line, port: None };
         let listener = match self.port {
             RegistryPort::Bound(listener) => listener,
             RegistryPort::Disabled => return off("off".to_owned()),
@@ -168,6 +169,7 @@ impl PreparedRegistry {
 
         let connector = server.registry_connector();
         let is_default = listener.is_default;
+        let port = Some(listener.port.port());
         let cluster =
             in_process_bootstrap(Handle::current(), move |name, port| connector.clone().open(name, port));
         let registry = Registry::new(self.settings, cluster, authenticator.clone());
@@ -184,7 +186,7 @@ impl PreparedRegistry {
                 tracing::warn!("the schema registry is unavailable: {error}");
             }
         });
-        StartedRegistry { registry: Some(registry), banner_line }
+        StartedRegistry { registry: Some(registry), banner_line, port }
     }
 }
 

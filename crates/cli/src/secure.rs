@@ -1,5 +1,5 @@
 //! `klamm serve --secure`: generates a certificate authority, a server certificate, an admin user and client
-//! configuration files.
+//! configuration files. Each node of a cluster has a copy of the directory, and issues its own certificate.
 //!
 //! **Invariants:** The password is stored only in `client.properties` and `kcat.conf`. Each file is replaced
 //! atomically, and before the metadata record that depends on it is written, so an interrupted startup can be
@@ -7,32 +7,28 @@
 #![allow(clippy::disallowed_methods, reason = "this code is never simulated and needs real files and timers")]
 
 use std::collections::BTreeSet;
-use std::fs::{self, DirBuilder, File};
+use std::fs;
 use std::io::{ErrorKind, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use klamm_broker::config::{BrokerConfig, HostPort, Listener, SecurityProtocol, Sources, parse_properties};
 use klamm_broker::host::Host;
-use klamm_security::jaas::SCRAM_MODULE;
+use klamm_commands::client_files::{CA_FILE, ClientFiles, JAVA_CLIENT_FILE, KCAT_FILE, write_private};
+use klamm_protocol::ids::Uuid;
 use klamm_security::stores::Store;
 use klamm_security::tls::Identity;
 use klamm_security::{authority, scram};
 use klamm_util::ordered::CollectOrdered;
 
-use crate::banner;
-
-use crate::host_name;
+use crate::secure_cluster::{CLUSTER_FILE, ClusterArgs, Membership, NODE_USER};
+use crate::{banner, host_name};
 
 pub const ADMIN: &str = "admin";
 pub const MECHANISM: &str = "SCRAM-SHA-512";
-pub const CA_FILE: &str = "ca.pem";
 const CA_KEY_FILE: &str = "ca-key.pem";
-const SERVER_FILE: &str = "server.pem";
-pub const JAVA_CLIENT_FILE: &str = "client.properties";
-pub const KCAT_FILE: &str = "kcat.conf";
 /// A marker file that exists from when a password is generated until the cluster metadata contains it.
 const PASSWORD_PENDING_FILE: &str = "password-is-new";
 /// A file in the data directory with the path of the generated files.
@@ -46,7 +42,10 @@ pub struct SecureSetup {
     pub dir: PathBuf,
     /// The host names and addresses that the certificate must be valid for.
     names: BTreeSet<String>,
+    /// Empty on a node of a cluster from which the administrator's files have been removed.
     pub password: String,
+    /// `None` for a single node.
+    pub cluster: Option<Membership>,
 }
 
 /// Sets the umask so that only the owner can access new files. The umask is left alone if the existing data
@@ -84,33 +83,82 @@ impl SecureSetup {
     /// The marker comes before any data, so that no crash can leave data without it.
     fn remember(&self, data_dir: &Path) -> anyhow::Result<()> {
         fs::create_dir_all(data_dir).with_context(|| format!("cannot create {}", data_dir.display()))?;
-        Self { dir: data_dir.to_owned(), ..self.clone() }
-            .write(MARKER_FILE, &format!("{}\n", self.dir.display()))
+        write_private(data_dir, MARKER_FILE, &format!("{}\n", self.dir.display()))
     }
 
     /// Adds the secure defaults for all keys that `sources` does not set. Writes no files.
-    pub fn configure(dir: &Path, sources: &mut Sources) -> anyhow::Result<Self> {
-        let dir = std::path::absolute(dir)?;
+    pub fn configure(dir: &Path, args: &ClusterArgs, sources: &mut Sources) -> anyhow::Result<Self> {
+        let mut setup = Self {
+            dir: std::path::absolute(dir)?,
+            names: BTreeSet::new(),
+            password: String::new(),
+            cluster: None,
+        };
+        setup.cluster = Membership::new(args, &setup.dir, setup.read(CLUSTER_FILE)?.as_deref())?;
         let (configured, _) = sources.merge()?;
-        let defaults = [
-            ("listeners", "SASL_SSL://127.0.0.1:9092"),
-            ("sasl.enabled.mechanisms", MECHANISM),
-            ("ssl.keystore.location", &dir.join(SERVER_FILE).display().to_string()),
-            ("authorizer.class.name", "org.apache.kafka.metadata.authorizer.StandardAuthorizer"),
-            ("super.users", &format!("User:{ADMIN}")),
+        let certificate = setup.path(&setup.certificate_file());
+
+        let mut defaults = vec![
+            ("ssl.keystore.location", certificate.clone()),
+            ("authorizer.class.name", "org.apache.kafka.metadata.authorizer.StandardAuthorizer".to_owned()),
         ];
-        let missing = defaults.iter().filter(|(key, _)| !configured.contains_key(*key));
-        sources.set.extend(missing.map(|(key, value)| format!("{key}={value}")));
-        Ok(Self { dir, names: BTreeSet::new(), password: String::new() })
+        let Some(cluster) = &setup.cluster else {
+            defaults.push(("listeners", "SASL_SSL://127.0.0.1:9092".to_owned()));
+            defaults.push(("sasl.enabled.mechanisms", MECHANISM.to_owned()));
+            defaults.push(("super.users", format!("User:{ADMIN}")));
+            return Ok(setup.with_defaults(defaults, &|key| configured.contains_key(key), sources));
+        };
+
+        for key in ["ssl.keystore.location", "ssl.truststore.location"] {
+            ensure!(
+                !configured.contains_key(key),
+                "remove {key}; to use your own certificates, save them as {certificate} and {}",
+                setup.path(CA_FILE)
+            );
+        }
+        ensure!(
+            cluster.controller_id().is_some() || configured.contains_key("node.id"),
+            "{} is not among the controllers {}; correct --host, or add a broker with an unused ID, such as --set node.id=4",
+            cluster.host,
+            cluster.addresses("", 9093)
+        );
+        // The nodes need these entries, whichever others the operator wants.
+        for (key, needed, separator) in [
+            ("sasl.enabled.mechanisms", format!("{MECHANISM},PLAIN"), ','),
+            ("super.users", format!("User:{ADMIN};User:{NODE_USER}"), ';'),
+        ] {
+            let mut list = needed.clone();
+            for entry in
+                configured.get(key).map_or("", |setting| &setting.value).split(separator).map(str::trim)
+            {
+                if !entry.is_empty() && !needed.split(separator).any(|known| known == entry) {
+                    list += &format!("{separator}{entry}");
+                }
+            }
+            sources.set.retain(|setting| setting.split('=').next().map(str::trim) != Some(key));
+            sources.set.push(format!("{key}={list}"));
+        }
+        defaults.append(&mut cluster.settings(&certificate, &setup.path(CA_FILE)));
+        Ok(setup.with_defaults(defaults, &|key| configured.contains_key(key), sources))
+    }
+
+    fn with_defaults(
+        self,
+        defaults: Vec<(&str, String)>,
+        is_set: &dyn Fn(&str) -> bool,
+        sources: &mut Sources,
+    ) -> Self {
+        for (key, value) in defaults.into_iter().filter(|(key, _)| !is_set(key)) {
+            sources.set.push(format!("{key}={value}"));
+        }
+        self
     }
 
     /// Creates any missing files, and configures the broker to create the admin user at startup.
     pub fn prepare(&mut self, config: &mut BrokerConfig) -> anyhow::Result<()> {
         ensure!(
-            config.controller_quorum.is_none(),
-            "--secure supports only a single node, because the nodes of a cluster must share a \
-             certificate authority; set ssl.keystore.location, ssl.truststore.location, sasl.* and \
-             super.users on each node as described in docs/operate/security.md"
+            config.controller_quorum.is_none() || self.cluster.is_some(),
+            "in a cluster, --secure needs --host NAME, and --controllers on the first node, in place of controller.quorum.*"
         );
         ensure!(
             config.has_authorizer,
@@ -132,36 +180,113 @@ impl SecureSetup {
         keep_new_data_private(config);
         let advertised_hosts =
             config.listeners.iter().filter_map(|listener| Some(listener.advertised.as_ref()?.host.clone()));
-        self.create_secrets(advertised_hosts.chain(host_name::canonical()).collect())?;
+        let own_host =
+            self.cluster.as_ref().map(|cluster| cluster.host.clone()).or_else(host_name::canonical);
+        let hosts = advertised_hosts.chain(own_host).collect();
+        match self.cluster.clone() {
+            Some(cluster) => self.join(&cluster, hosts, config)?,
+            None => self.create_secrets(hosts)?,
+        }
         self.remember(&config.metadata_log_dir)?;
 
         let admin = scram::Hash::Sha512.user_change(ADMIN, &self.password, Host::real().random());
-        config.bootstrap_users.admin = Some((admin, self.read(PASSWORD_PENDING_FILE)?.is_some()));
+        match self.cluster {
+            None => config.bootstrap_users.admin = Some((admin, self.read(PASSWORD_PENDING_FILE)?.is_some())),
+            Some(_) if self.password.is_empty() => {}
+            Some(_) => config.bootstrap_users.for_new_cluster.push(admin),
+        }
         Ok(())
+    }
+
+    /// Checks that the directory, the data and the running controllers belong to one cluster, or creates that cluster.
+    fn join(
+        &mut self,
+        cluster: &Membership,
+        hosts: Vec<String>,
+        config: &mut BrokerConfig,
+    ) -> anyhow::Result<()> {
+        let dir = self.dir.display().to_string();
+        let data_dir = config.metadata_log_dir.display();
+        let data_id = property_in(read(&config.metadata_log_dir.join("meta.properties"))?, "cluster.id")?;
+        let cluster_id =
+            cluster.cluster_id.as_ref().or(data_id.as_ref()).or(config.cluster_id.as_ref()).cloned();
+        let cluster_id = cluster_id.unwrap_or_else(|| Uuid::from_random(Host::real().random()).to_string());
+        for (other, source) in
+            [(&data_id, format!("the data in {data_dir}")), (&config.cluster_id, "this start".to_owned())]
+        {
+            if let Some(other) = other.as_ref().filter(|other| **other != cluster_id) {
+                bail!(
+                    "{dir} belongs to the cluster {cluster_id}, but {source} to {other}; copy the directory of that                      cluster from one of its nodes, or start with an empty data directory"
+                );
+            }
+        }
+
+        let is_new = cluster.cluster_id.is_none();
+        // The first start of a single node has left its authority here. A cluster's must not be replaced.
+        ensure!(
+            !is_new || data_id.is_none() || self.read(KCAT_FILE)?.is_some(),
+            "{dir} is not the directory that protects the data in {data_dir}; copy that one from another node"
+        );
+        if !is_new {
+            let pem = self
+                .read(CA_FILE)?
+                .with_context(|| format!("{dir} lacks {CA_FILE}; copy the whole directory"))?;
+            self.password = property_in(self.read(KCAT_FILE)?, "sasl.password")?.unwrap_or_default();
+            if data_id.is_none() {
+                ensure!(
+                    !self.password.is_empty() || cluster.controller_id().is_none(),
+                    "{dir} lacks {KCAT_FILE}, from which a new cluster takes its administrator; copy the whole directory"
+                );
+                if let Some(host) = cluster.find_stranger(&pem)? {
+                    bail!(
+                        "{dir} is not the directory that {host} has; all nodes need a copy of the one that the first created"
+                    );
+                }
+            }
+            self.issue_certificate(hosts)?;
+        } else {
+            self.create_secrets(hosts)?;
+            self.write_client_files(
+                &cluster.addresses("", 9092),
+                Some(&cluster.addresses("https://", 8081)),
+            )?;
+            let _ = fs::remove_file(self.dir.join(PASSWORD_PENDING_FILE));
+            self.write(CLUSTER_FILE, &cluster.to_file(&cluster_id))?;
+            let _ = std::io::stdout().write_all(self.next_steps(cluster).as_bytes());
+        }
+        config.cluster_id = Some(cluster_id);
+        Ok(())
+    }
+
+    fn next_steps(&self, cluster: &Membership) -> String {
+        let name = self.dir.file_name().unwrap_or_default().to_string_lossy();
+        let option =
+            if name == "klamm-secure" { String::new() } else { format!("={}", banner::quoted(&name)) };
+        let dir = banner::quoted(&self.path(""));
+        let mut text =
+            format!("{dir} has the keys of the new cluster, which starts once all its controllers run:\n");
+        for host in cluster.other_controllers() {
+            let target = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
+            text += &format!(
+                "  here:   scp -rp {dir} {target}:\n  there:  klamm serve --secure{option} --host {host}\n"
+            );
+        }
+        text
     }
 
     /// Creates what is missing of the authority, the password and a certificate for loopback and `hosts`.
     pub fn create_secrets(&mut self, hosts: Vec<String>) -> anyhow::Result<()> {
-        let created = DirBuilder::new().recursive(true).mode(0o700).create(&self.dir);
-        created.with_context(|| format!("cannot create {}", self.dir.display()))?;
-
         let host = Host::real();
         if self.read(CA_FILE)?.is_none() {
             let (key, certificate) = authority::create(host.wall())?;
-            self.write(SERVER_FILE, "")?;
+            self.write(&self.certificate_file(), "")?;
             self.write(CA_KEY_FILE, &key)?;
             self.write(CA_FILE, &certificate)?;
         }
+        self.issue_certificate(hosts)?;
 
-        self.names =
-            ["localhost", "127.0.0.1", "::1"].map(str::to_owned).into_iter().chain(hosts).collect_ordered();
-        self.renew()?;
-
-        let stored_password = parse_properties(&self.read(KCAT_FILE)?.unwrap_or_default())?
-            .into_iter()
-            .find(|property| property.key == "sasl.password");
-        if let Some(stored_password) = stored_password {
-            self.password = stored_password.value;
+        if let Some(stored_password) = property_in(self.read(KCAT_FILE)?, "sasl.password")? {
+            self.password = stored_password;
         } else {
             self.password = format!("{:032x}", host.random());
             self.write(PASSWORD_PENDING_FILE, "")?;
@@ -170,36 +295,29 @@ impl SecureSetup {
         Ok(())
     }
 
-    /// Writes the files with which clients connect to `address`.
-    pub fn write_client_files(&self, address: &str) -> anyhow::Result<()> {
-        let ca_path = self.dir.join(CA_FILE).display().to_string();
-        let password = &self.password;
-        let inline_ca = self.read(CA_FILE)?.unwrap_or_default().trim().replace('\n', " \\\n  ");
-
-        let common =
-            format!("bootstrap.servers={address}\nsecurity.protocol=SASL_SSL\nsasl.mechanism={MECHANISM}\n");
-        self.write(
-            KCAT_FILE,
-            &format!("{common}sasl.username={ADMIN}\nsasl.password={password}\nssl.ca.location={ca_path}\n"),
-        )?;
-        let jaas_config =
-            format!("sasl.jaas.config={SCRAM_MODULE} required username=\"{ADMIN}\" password=\"{password}\";");
-        self.write(
-            JAVA_CLIENT_FILE,
-            &format!(
-                "{common}{jaas_config}\nssl.truststore.type=PEM\nssl.truststore.certificates={inline_ca}\n"
-            ),
-        )
+    fn issue_certificate(&mut self, hosts: Vec<String>) -> anyhow::Result<()> {
+        self.names =
+            ["localhost", "127.0.0.1", "::1"].map(str::to_owned).into_iter().chain(hosts).collect_ordered();
+        self.renew()
     }
 
-    /// Completes the setup once the broker is serving at `address`. Writes the client files, starts a task
-    /// that renews the certificate, and returns the lines for the banner.
-    pub fn finish(self, address: &HostPort) -> anyhow::Result<Vec<(&'static str, String)>> {
-        self.write_client_files(&address.to_string())?;
-        let _ = fs::remove_file(self.dir.join(PASSWORD_PENDING_FILE));
-        let java_path = self.dir.join(JAVA_CLIENT_FILE).display().to_string();
-        let kcat_path = self.dir.join(KCAT_FILE).display().to_string();
+    /// Writes the files with which the administrator connects to `address`.
+    pub fn write_client_files(&self, address: &str, registry: Option<&str>) -> anyhow::Result<()> {
+        let authorities = self.read(CA_FILE)?;
+        let files = ClientFiles {
+            address,
+            protocol: "SASL_SSL",
+            mechanism: MECHANISM,
+            user: ADMIN,
+            password: &self.password,
+            authorities: authorities.as_deref(),
+            registry,
+        };
+        files.write(&self.dir)
+    }
 
+    /// Starts a task that renews the certificate. The listeners notice the new file.
+    pub fn keep_renewing(self) {
         tokio::spawn(async move {
             let day = Duration::from_hours(24);
             let mut daily = tokio::time::interval_at(tokio::time::Instant::now() + day, day);
@@ -210,66 +328,106 @@ impl SecureSetup {
                 }
             }
         });
+    }
+
+    /// Completes the setup once the broker is serving at `address`. Writes the client files, and returns the lines for the
+    /// banner.
+    pub fn finish(
+        &self,
+        address: &HostPort,
+        registry: Option<&klamm_http::Port>,
+    ) -> anyhow::Result<Vec<(&'static str, String)>> {
+        let port = address.port;
+        match &self.cluster {
+            Some(_) if self.password.is_empty() => return Ok(Vec::new()),
+            Some(cluster) => {
+                let registry =
+                    registry.map(|registry| cluster.addresses("https://", registry.address.port()));
+                self.write_client_files(&cluster.addresses("", port), registry.as_deref())?;
+            }
+            None => {
+                // On another machine, a loopback address would lead to another cluster's registry.
+                let is_local = ["localhost", "127.0.0.1"].contains(&address.host.as_str());
+                let registry = registry.filter(|registry| is_local && registry.address.ip().is_loopback());
+                self.write_client_files(
+                    &address.to_string(),
+                    registry.map(klamm_http::Port::url).as_deref(),
+                )?;
+            }
+        }
+        let _ = fs::remove_file(self.dir.join(PASSWORD_PENDING_FILE));
 
         let klamm = banner::program();
-        let connect_options = format!(" --command-config {}", banner::quoted(&java_path));
-        let port = address.port;
+        let connect_options = format!(" --command-config {}", banner::quoted(&self.path(JAVA_CLIENT_FILE)));
         let mut hints = banner::example_commands(&connect_options);
-        let remote_access = format!(
-            "add --set listeners=SASL_SSL://0.0.0.0:{port} --set advertised.listeners=SASL_SSL://NAME:{port}"
-        );
-        hints.extend([
-            ("add a user", format!("{klamm} user set app{connect_options}")),
-            ("", format!("{klamm} acl add --allow app --as producer --topic greetings{connect_options}")),
-            ("with kcat", format!("kcat -F {} -L", banner::quoted(&kcat_path))),
-            ("remote use", remote_access),
-        ]);
+        hints.push(("add an app", format!("{klamm} user add app --produce greetings{connect_options}")));
+        hints.push(("with kcat", format!("kcat -F {} -L", banner::quoted(&self.path(KCAT_FILE)))));
+        if self.cluster.is_none() {
+            let options = format!(
+                "--set listeners=SASL_SSL://0.0.0.0:{port} --set advertised.listeners=SASL_SSL://NAME:{port}"
+            );
+            hints.push(("remote use", format!("add {options}")));
+        }
         Ok(hints)
     }
 
     /// Issues a new certificate unless the current one covers exactly the required names and is valid for at
-    /// least `RENEWAL_MS`.
+    /// least `RENEWAL_MS`. In a cluster without the authority's key, the certificates are the operator's own.
     fn renew(&self) -> anyhow::Result<()> {
         let now = Host::real().wall();
         let mut renewal_horizon = now;
         renewal_horizon.0 += RENEWAL_MS;
-        let store = Store::read(self.read(SERVER_FILE)?.unwrap_or_default().as_bytes(), None, Some(""))
+        let file = self.certificate_file();
+        let current = self.read(&file)?;
+        let store = Store::read(current.as_deref().unwrap_or_default().as_bytes(), None, Some(""))
             .unwrap_or_default();
         if Identity::from_store(&store, renewal_horizon)
             .is_ok_and(|identity| identity.certificate.names == self.names)
         {
             return Ok(());
         }
-        let key = self.read(CA_KEY_FILE)?.with_context(|| {
-            format!("{CA_KEY_FILE} is missing; delete {CA_FILE} to generate a new certificate authority")
-        })?;
-        self.write(SERVER_FILE, &authority::issue(&key, "Klamm", self.names.iter().cloned().collect(), now)?)
+
+        match (self.read(CA_KEY_FILE)?, &self.cluster) {
+            (Some(key), _) => self
+                .write(&file, &authority::issue(&key, "Klamm", self.names.iter().cloned().collect(), now)?),
+            (None, Some(_)) if current.is_some() => Ok(()),
+            (None, Some(_)) => bail!(
+                "{} does not exist; save this node's key and certificate there, or copy {CA_KEY_FILE} from the first node",
+                self.path(&file)
+            ),
+            (None, None) => {
+                bail!("{CA_KEY_FILE} is missing; delete {CA_FILE} to generate a new certificate authority")
+            }
+        }
+    }
+
+    fn certificate_file(&self) -> String {
+        self.cluster
+            .as_ref()
+            .map_or("server.pem".to_owned(), |cluster| format!("server-{}.pem", cluster.host))
+    }
+
+    fn path(&self, name: &str) -> String {
+        self.dir.join(name).display().to_string().trim_end_matches('/').to_owned()
     }
 
     fn read(&self, name: &str) -> anyhow::Result<Option<String>> {
-        let path = self.dir.join(name);
-        match fs::read_to_string(&path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            result => result.map(Some).with_context(|| format!("cannot read {}", path.display())),
-        }
+        read(&self.dir.join(name))
     }
 
     pub fn write(&self, name: &str, text: &str) -> anyhow::Result<()> {
-        let path = self.dir.join(name);
-        let temporary = self.dir.join(format!("{name}.tmp"));
-        let write = || {
-            let _ = fs::remove_file(&temporary);
-            let mut file = File::options().write(true).create_new(true).mode(0o600).open(&temporary)?;
-            file.write_all(text.as_bytes())?;
-            file.sync_all()?;
-            fs::rename(&temporary, &path)?;
-            File::open(&self.dir)?.sync_all()
-        };
-        // An unchanged file is not rewritten, so that this step needs no space when the disk is full.
-        if self.read(name)?.as_deref() == Some(text) {
-            Ok(())
-        } else {
-            write().with_context(|| format!("cannot write {}", path.display()))
-        }
+        write_private(&self.dir, name, text)
     }
+}
+
+fn read(path: &Path) -> anyhow::Result<Option<String>> {
+    match fs::read_to_string(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        result => result.map(Some).with_context(|| format!("cannot read {}", path.display())),
+    }
+}
+
+fn property_in(file: Option<String>, key: &str) -> anyhow::Result<Option<String>> {
+    let properties = parse_properties(&file.unwrap_or_default())?;
+    Ok(properties.into_iter().find(|property| property.key == key).map(|property| property.value))
 }

@@ -21,9 +21,11 @@ use crate::banner::{Banner, STARTED_LINE};
 use crate::free_port::suggest_free_port;
 use crate::http_auth::HttpAuth;
 use crate::logging::{self, LogFormat};
+use crate::metrics_access::AnonymousView;
 use crate::probe::{self, ProbeSocket};
 use crate::process::{raise_open_files_limit, shutdown_signal};
 use crate::secure::SecureSetup;
+use crate::secure_cluster::ClusterArgs;
 use crate::supervised::Duties;
 use crate::{
     configuration, console, debug, dev_cluster, exporter, metrics_access, notify, registry, server_log, setup,
@@ -52,6 +54,8 @@ pub struct ServeArgs {
     /// configuration files in DIR.
     #[arg(long, value_name = "DIR", num_args = 0..=1, require_equals = true, default_missing_value = "klamm-secure", conflicts_with = "dev_cluster")]
     secure: Option<PathBuf>,
+    #[command(flatten)]
+    cluster: ClusterArgs,
     /// Bootstrap a new cluster with a SCRAM user: 'SCRAM-SHA-512=[name=NAME,password=PASSWORD]', or @FILE
     /// with one user per line.
     #[arg(long, value_name = "USER", conflicts_with = "dev_cluster")]
@@ -196,6 +200,10 @@ async fn serve(
     // The handlers are installed first, so that signals received during startup are not lost.
     let mut signals = Signals::install()?;
 
+    if let Some(secure) = secure.clone() {
+        secure.keep_renewing();
+    }
+
     let console = console::PreparedConsole::from_config(&config)?;
     let http_auth = HttpAuth::from_config(&config)?;
     let mut http_port = match &config.http_listener {
@@ -224,8 +232,12 @@ async fn serve(
     let log_dirs = config.log_dirs.iter().map(|dir| absolute(dir)).collect::<Vec<_>>();
     let is_plaintext = config.protocols[&config.listeners[0].name] == SecurityProtocol::Plaintext;
     let listeners = config.listeners.clone();
-    let is_secured =
-        config.has_authorizer || listeners.iter().all(|listener| config.protocols[&listener.name].has_sasl());
+    let has_only_sasl = listeners.iter().all(|listener| config.protocols[&listener.name].has_sasl());
+    let anonymous_view = match &secure {
+        Some(SecureSetup { cluster: Some(_), .. }) => AnonymousView::Nothing,
+        _ if config.has_authorizer || has_only_sasl => AnonymousView::Totals,
+        _ => AnonymousView::Everything,
+    };
 
     let start = BrokerServer::start(Host::real(), config, &progress);
     let server = tokio::select! { biased;
@@ -274,7 +286,7 @@ async fn serve(
             server.status().router(),
             port.port(),
             http_auth.authenticator(&server),
-            is_secured,
+            anonymous_view,
         );
         let router = console
             .router()
@@ -288,7 +300,10 @@ async fn serve(
     let http_port = http_port.map(|port| port.port());
 
     let advertised = first_advertised_address(&listeners, &server);
-    let hints = secure.zip(advertised).map(|(secure, advertised)| secure.finish(&advertised)).transpose()?;
+    let hints = secure
+        .zip(advertised)
+        .map(|(secure, advertised)| secure.finish(&advertised, registry.port.as_ref()))
+        .transpose()?;
     let banner = Banner {
         hints: hints.or_else(|| (!is_plaintext).then(Vec::new)),
         cluster_id: server.cluster_id(),
@@ -426,13 +441,16 @@ fn load_config(
     args: &ServeArgs,
     mut sources: Sources,
 ) -> anyhow::Result<(BrokerConfig, Option<SecureSetup>)> {
-    let mut secure =
-        args.secure.as_deref().map(|dir| SecureSetup::configure(dir, &mut sources)).transpose()?;
+    let mut secure = args
+        .secure
+        .as_deref()
+        .map(|dir| SecureSetup::configure(dir, &args.cluster, &mut sources))
+        .transpose()?;
     let mut loaded = configuration::load(&sources)?;
     if secure.is_none()
         && let Some(dir) = SecureSetup::remembered(&loaded.config)?
     {
-        secure = Some(SecureSetup::configure(&dir, &mut sources)?);
+        secure = Some(SecureSetup::configure(&dir, &args.cluster, &mut sources)?);
         loaded = configuration::load(&sources)?;
     }
 

@@ -6,6 +6,7 @@
 //! authenticate, 4 for partial success, and 130 for an interruption.
 
 mod acl;
+mod application;
 mod apply;
 mod backup;
 mod bench;
@@ -43,6 +44,7 @@ pub use crate::backup::BackupCommand;
 pub use crate::config::ConfigCommand;
 pub use crate::operations::migration::{Level, MigrateCommand, NodeChecks, Target};
 pub use crate::remote::RemoteCommand;
+pub use crate::support::client_files;
 pub use crate::support::contexts::context_properties;
 use crate::support::exit;
 pub use crate::support::exit::format_error;

@@ -9,6 +9,7 @@ use klamm_client::admin::{AdminResults, ScramChange, ScramMechanism};
 use klamm_util::ordered::{CollectOrdered, singleton};
 use klamm_util::text::{TextDecoder, UTF_8};
 
+use crate::application::{self, ApplicationArgs};
 use crate::support::exit::usage_error;
 use crate::support::report::row;
 use crate::support::session::{Consent, Session};
@@ -17,6 +18,8 @@ use crate::support::session::{Consent, Session};
 pub enum UserCommand {
     /// List the users and their SCRAM mechanisms.
     List,
+    /// Add an application: create a user with a random password, its ACLs, and its client files.
+    Add(ApplicationArgs),
     /// Create a user or change a password. Existing connections stay open. Prompts for the password, or reads
     /// it from stdin.
     Set {
@@ -60,6 +63,7 @@ pub(crate) async fn run(command: UserCommand, session: &mut Session) -> Result<(
     };
 
     match command {
+        UserCommand::Add(args) => application::add(args, &admin, session).await?,
         UserCommand::List => {
             let users = admin.list_users().await?;
             session.report.table(

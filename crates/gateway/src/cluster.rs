@@ -14,8 +14,7 @@ pub(crate) const STORE_TIME_MAX: Duration = Duration::from_secs(10);
 /// The bodies that one endpoint may have in flight.
 pub(crate) const IN_FLIGHT_BYTES_MAX: usize = 64 << 20;
 const CALL_MS_MAX: u64 = 5_000;
-pub(crate) const REGISTRY_ADVICE: &str =
-    "check the properties schema.registry.url and, on a secure cluster, basic.auth.user.info=USER:PASSWORD";
+pub(crate) const REGISTRY_ADVICE: &str = "check the properties schema.registry.url and, on a secure cluster, basic.auth.credentials.source=SASL_INHERIT";
 
 /// The cluster of a gateway. Creating it makes no connection.
 pub struct Cluster {

@@ -7,10 +7,11 @@ mod stores;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 
+use klamm_e2e::java::Tools;
 use klamm_e2e::node::{Node, Options};
 use klamm_e2e::process;
 use klamm_e2e::raw::{self, Reply};
-use klamm_e2e::{python, wait};
+use klamm_e2e::{pages, python, skip, wait};
 use klamm_protocol::messages::metadata::MetadataRequest;
 use klamm_protocol::messages::sasl_handshake::SaslHandshakeRequest;
 
@@ -40,13 +41,9 @@ fn the_commands_that_secure_mode_prints_work() {
 
     let options = shell.options("SASL_SSL").argument(&secure);
     let broker = options.start();
-    let run_printed_command = |verb: &str| {
-        shell.sh(&format!(
-            "exec <<< SECRET; {}",
-            &broker.line_with(&[verb, " --command-config"])["  add a user ".len()..]
-        ))
-    };
-    assert_eq!([" produce ", " consume ", " user set ", " acl add "].map(run_printed_command)[1], "hello\n");
+    let run_printed_command =
+        |verb: &str| shell.sh(&broker.line_with(&[verb, " --command-config"])["  add an app ".len()..]);
+    assert_eq!([" produce ", " consume ", " user add "].map(run_printed_command)[1], "hello\n");
     let java_command = format!(
         "kafka-topics.sh --bootstrap-server {} --command-config secure/client.properties --list",
         broker.address()
@@ -63,15 +60,25 @@ fn the_commands_that_secure_mode_prints_work() {
     assert!(startup_error(&shell.options("PLAINTEXT")).contains("--secure"));
     let _broker = options.start();
 
-    shell.sh("sed 's/=admin/=app/; s/password=.*/password=SECRET/' secure/kcat.conf > app.conf");
-    shell.assert_fails("echo no | kcat -F app.conf -t other -P", "Topic authorization failed");
+    shell.assert_fails("echo no | kcat -F app/kcat.conf -t other -P", "Topic authorization failed");
     assert!(
         shell.sh("kcat -m 30 -F secure/kcat.conf -L").contains(" 1 topics:"),
         "the unauthorized request created a topic"
     );
-    shell.sh("echo again | kcat -F app.conf -t greetings -P");
-    shell.assert_fails("kcat -m 30 -F app.conf -t greetings -C -e", "Topic authorization failed");
+    shell.sh("echo again | kcat -F app/kcat.conf -t greetings -P");
+    shell.assert_fails("kcat -m 30 -F app/kcat.conf -t greetings -C -e", "Topic authorization failed");
     assert_eq!(shell.sh("kcat -m 30 -F secure/kcat.conf -t greetings -C -e"), "hello\nagain\n");
+}
+
+#[test]
+#[ignore = "interop: needs Python, Java and kcat"]
+fn the_manuals_secure_cluster_serves_an_application_and_refuses_strangers() {
+    crate::connect::scenario("security/secure_cluster.py", |name, command| {
+        let blocks = |heading| pages::blocks_in("docs/operate/security.md", heading, "console");
+        command.env("MANUAL", ["Secure a cluster", "Add an application"].map(blocks).join("\n"));
+        command.env("JAVA_LIBS", Tools::require(name)?.libs());
+        skip::require(name, "kcat").map(drop)
+    });
 }
 
 #[test]

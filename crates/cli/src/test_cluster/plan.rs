@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use klamm_broker::config::{LoadedConfig, Sources, test_defaults};
+use klamm_commands::client_files::{CA_FILE, JAVA_CLIENT_FILE, KCAT_FILE};
 use klamm_declaration::DeclarationFile;
 use klamm_security::jaas::SCRAM_MODULE;
 use klamm_util::ordered::CollectOrdered;
@@ -15,7 +16,8 @@ use super::args::TestClusterArgs;
 use super::embedded;
 use crate::configuration;
 use crate::reserved_port::ReservedPort;
-use crate::secure::{ADMIN, CA_FILE, JAVA_CLIENT_FILE, KCAT_FILE, MECHANISM, SecureSetup};
+use crate::secure::{ADMIN, MECHANISM, SecureSetup};
+use crate::secure_cluster::ClusterArgs;
 use crate::supervisor::{HTTP_LISTENER, LISTENERS, Node, PER_NODE_KEYS, REGISTRY_LISTENER};
 
 /// The user as which the nodes connect to each other.
@@ -219,7 +221,7 @@ fn secure(
     arguments: &mut Vec<String>,
 ) -> Result<SecureSetup> {
     let mut sources = Sources { set: render(settings), ..Sources::default() };
-    let mut setup = SecureSetup::configure(&directory.join("secure"), &mut sources)?;
+    let mut setup = SecureSetup::configure(&directory.join("secure"), &ClusterArgs::default(), &mut sources)?;
     setup.create_secrets(Vec::new())?;
 
     *settings = parse(&sources.set)?;
@@ -256,7 +258,7 @@ fn node_login(setup: &SecureSetup, node_count: usize) -> String {
 }
 
 fn credentials(setup: SecureSetup, bootstrap: &str) -> Result<Credentials> {
-    setup.write_client_files(bootstrap)?;
+    setup.write_client_files(bootstrap, None)?;
     Ok(Credentials {
         ca: setup.dir.join(CA_FILE),
         username: ADMIN,

@@ -107,6 +107,15 @@ impl std::fmt::Debug for HttpClient {
 }
 
 impl HttpClient {
+    /// Returns whether requests are encrypted or stay on this machine.
+    #[cfg(feature = "schema-registry")]
+    pub(crate) fn is_private(&self) -> bool {
+        let host = self.url.host().unwrap_or_default().trim_matches(['[', ']']);
+        self.tls.is_some()
+            || host == "localhost"
+            || host.parse().is_ok_and(|address: std::net::IpAddr| address.is_loopback())
+    }
+
     /// Creates a client for `url`. For an `https:` URL, `ssl` supplies the `ssl.*` properties. If it has
     /// none, the system's certificate authorities are trusted.
     ///

@@ -158,7 +158,8 @@ impl SchemaRegistry {
     /// The supported properties are `basic.auth.user.info`, `bearer.auth.*`, `http.read.timeout.ms` and
     /// `ssl.*`. Each can also be given with the prefix `schema.registry.`, and the prefixed form takes
     /// precedence. With `bearer.auth.credentials.source=OAUTHBEARER` or `SASL_OAUTHBEARER_INHERIT`, the client
-    /// fetches and renews its own tokens.
+    /// fetches and renews its own tokens. With `basic.auth.credentials.source=SASL_INHERIT`, it sends the SASL user and
+    /// password, but only over HTTPS or to loopback.
     ///
     /// # Errors
     ///

@@ -115,6 +115,11 @@ impl Servers {
             None => get("bearer.auth.token")?.map(|token| format!("Bearer {token}")),
         };
 
+        let inherits = get("basic.auth.credentials.source")?
+            .is_some_and(|source| source.trim().eq_ignore_ascii_case("SASL_INHERIT"));
+        let inherited_authorization =
+            if inherits { sasl_authorization(properties).map_err(SetupError::Property)? } else { None };
+
         let ssl_with_prefix = |prefix| {
             let selected =
                 properties.iter().filter_map(|(key, value)| Some((key.strip_prefix(prefix)?, value)));
@@ -134,13 +139,14 @@ impl Servers {
             let mut http = HttpClient::new(url, &ssl).map_err(SetupError::InvalidUrl)?;
             // A client that acts for a caller must not send these.
             let url_authorization = http.authorization.take();
+            let inherited = inherited_authorization.clone().filter(|_| http.is_private());
             let transport: Arc<dyn RegistryTransport> = match runtime {
                 Some(runtime) => Arc::new(OnRuntime { http, runtime: runtime.clone() }),
                 None => Arc::new(http),
             };
             all.push(Server {
                 transport,
-                authorization: url_authorization.or(default_authorization.clone()),
+                authorization: url_authorization.or(default_authorization.clone()).or(inherited),
             });
         }
         if all.is_empty() {
@@ -299,6 +305,24 @@ impl std::fmt::Debug for RegistryRequest<'_> {
     }
 }
 
+/// Returns the header with the user and the password of a Kafka client, if the properties have them.
+fn sasl_authorization(properties: &Properties) -> Result<Option<String>, Error> {
+    let get = |key: &str| properties.resolved(key, &resolve_config_provider);
+    let mut login = [get("sasl.username")?, get("sasl.password")?];
+    #[cfg(feature = "tls")]
+    if let Some(module) =
+        get("sasl.jaas.config")?.and_then(|text| klamm_security::jaas::parse(&text).ok()?.into_iter().next())
+    {
+        for (field, name) in login.iter_mut().zip(["username", "password"]) {
+            *field = field.take().or_else(|| module.options.get(name).cloned());
+        }
+    }
+    Ok(login[0]
+        .take()
+        .zip(login[1].take())
+        .map(|(user, password)| basic_auth_header(format!("{user}:{password}"))))
+}
+
 /// Returns whether the properties name both a source of tokens and its endpoint.
 fn can_fetch_tokens(
     properties: &Properties,
@@ -326,6 +350,22 @@ mod tests {
         assert_eq!(token.unwrap(), Some(format!("Bearer {}", std::env::var("CARGO").unwrap())));
         let error = authorization("basic.auth.user.info", "${env:KLAMM_UNSET}").unwrap_err();
         assert!(error.to_string().contains("KLAMM_UNSET is not set"), "{error}");
+    }
+
+    #[test]
+    fn the_clusters_password_is_inherited_only_on_request_and_never_in_the_clear() {
+        let login =
+            Properties::new().set("sasl.jaas.config", r#"Module required username="ann" password="p";"#);
+        let inheriting = login.clone().set("basic.auth.credentials.source", "SASL_INHERIT");
+        for (url, properties, is_sent) in [
+            ("http://localhost:8081", &inheriting, true),
+            ("http://[::1]:8081", &inheriting, true),
+            ("http://registry:8081", &inheriting, false),
+            ("http://localhost:8081", &login, false),
+        ] {
+            let servers = Servers::from_urls(url, properties, None).unwrap();
+            assert_eq!(servers.all[0].authorization, is_sent.then(|| basic_auth_header("ann:p")), "{url}");
+        }
     }
 
     #[test]

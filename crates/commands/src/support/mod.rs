@@ -1,6 +1,7 @@
 //! What several commands share. No module here is a command.
 
 pub(crate) mod advice;
+pub mod client_files;
 pub(crate) mod contexts;
 pub(crate) mod exit;
 pub(crate) mod load;

@@ -219,6 +219,7 @@ impl Release {
             tree.file(&format!("{folder}{name}"), 0o644, self.read_text(name)?);
         }
         tree.file(&format!("{folder}THIRD-PARTY-LICENSES"), 0o644, self.licences.clone());
+        self.add_pages(tree, folder, "changelogs")?;
         self.add_pages(tree, folder, "docs")
     }
 

@@ -55,7 +55,10 @@ const PATHS: &[(&str, &str)] = &[
     ("queues", "crates/*/share/* crates/*/share_* docs/*/queues.md"),
     ("recovery", "crates/archive docs/*-recovery.md"),
     ("registry", "crates/registry crates/schema crates/client/src/schema_registry docs/*/schema-registry.md"),
-    ("security", "crates/security crates/broker/src/security crates/cli/src/secure.rs"),
+    (
+        "security",
+        "crates/security crates/broker/src/security crates/cli/src/secure.rs crates/cli/src/secure_cluster.rs",
+    ),
     ("stream_processing", "crates/streams crates/commands/src/streams"),
     ("streams", "crates/assignment crates/coordinator/src/group/streams"),
     ("test_cluster", "crates/cli packaging/python"),
