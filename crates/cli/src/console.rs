@@ -177,6 +177,7 @@ impl PreparedConsole {
         port: Option<Port>,
         authenticator: Authenticator,
         registry: Option<Router>,
+        is_private: bool,
     ) -> Result<Console> {
         let monitor_connector = server.monitor_connector();
         let broker_runtime = tokio::runtime::Handle::current();
@@ -192,6 +193,7 @@ impl PreparedConsole {
             has_authorizer: self.has_authorizer,
             registry,
             node_info,
+            is_private,
         };
         Console::start(self.settings, Some(local_cluster), port, self.state_file)
             .context("cannot start the console")

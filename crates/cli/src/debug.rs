@@ -38,9 +38,9 @@ pub enum DebugCommand {
 /// Options of `klamm debug bundle`.
 #[derive(Args)]
 pub struct BundleArgs {
-    /// URL of the broker's HTTP port.
-    #[arg(long, default_value = "http://127.0.0.1:8080")]
-    url: String,
+    /// URL of the broker's HTTP port [default: 127.0.0.1:8080, with HTTPS if the file's schema registry has it]
+    #[arg(long)]
+    url: Option<String>,
     /// A client.properties file with a user that has the Alter permission on the cluster and, for https://,
     /// the CA to trust.
     #[arg(long, value_name = "FILE")]
@@ -118,7 +118,10 @@ async fn fetch(args: &BundleArgs) -> Result<String> {
         ))),
         None => ClientLogin::of_client(&properties),
     };
-    let url = format!("{}{ROUTE}", args.url.trim_end_matches('/'));
+    // A node's HTTP ports have one key store.
+    let has_tls = file_properties.get("schema.registry.url").is_some_and(|url| url.starts_with("https:"));
+    let default_url = if has_tls { "https://127.0.0.1:8080" } else { "http://127.0.0.1:8080" };
+    let url = format!("{}{ROUTE}", args.url.as_deref().unwrap_or(default_url).trim_end_matches('/'));
     let request = klamm_http::get(&url, &properties, login.as_ref(), BUNDLE_BYTES_MAX);
     let advice = "no broker is responding; use --url for a different HTTP port, or --offline to read the files of \
          a stopped broker";

@@ -30,6 +30,9 @@ pub fn guard(router: Router, port: Port, authenticator: Authenticator, view: Ano
         let (port, authenticator) = (port.clone(), authenticator.clone());
         async move {
             let visible = match Credential::from_headers(request.headers()) {
+                _ if view == AnonymousView::Nothing && request.uri().path() == "/" => {
+                    return StatusCode::NOT_FOUND.into_response();
+                }
                 _ if is_public || request.uri().path() != "/metrics" => Ok(VisibleNames::All),
                 None if view == AnonymousView::Nothing => {
                     Err((StatusCode::UNAUTHORIZED, "log in as a user of the cluster".to_owned()))

@@ -18,16 +18,19 @@ use klamm_broker::config::{BrokerConfig, HostPort, Listener, SecurityProtocol, S
 use klamm_broker::host::Host;
 use klamm_commands::client_files::{CA_FILE, ClientFiles, JAVA_CLIENT_FILE, KCAT_FILE, write_private};
 use klamm_protocol::ids::Uuid;
+use klamm_security::certificate::Certificate;
 use klamm_security::stores::Store;
 use klamm_security::tls::Identity;
 use klamm_security::{authority, scram};
 use klamm_util::ordered::CollectOrdered;
 
-use crate::secure_cluster::{CLUSTER_FILE, ClusterArgs, Membership, NODE_USER};
+use crate::secure_cluster::{CLUSTER_FILE, ClusterArgs, Membership, NODE_USER, Peer};
 use crate::{banner, host_name};
 
 pub const ADMIN: &str = "admin";
 pub const MECHANISM: &str = "SCRAM-SHA-512";
+const SERVER_FILE: &str = "server.pem";
+const COMMON_NAME: &str = "Klamm";
 const CA_KEY_FILE: &str = "ca-key.pem";
 /// A marker file that exists from when a password is generated until the cluster metadata contains it.
 const PASSWORD_PENDING_FILE: &str = "password-is-new";
@@ -138,7 +141,11 @@ impl SecureSetup {
             sources.set.retain(|setting| setting.split('=').next().map(str::trim) != Some(key));
             sources.set.push(format!("{key}={list}"));
         }
-        defaults.append(&mut cluster.settings(&certificate, &setup.path(CA_FILE)));
+        defaults.append(&mut cluster.settings(
+            configured.get("listeners").map(|setting| &*setting.value),
+            &certificate,
+            &setup.path(CA_FILE),
+        ));
         Ok(setup.with_defaults(defaults, &|key| configured.contains_key(key), sources))
     }
 
@@ -216,60 +223,94 @@ impl SecureSetup {
         {
             if let Some(other) = other.as_ref().filter(|other| **other != cluster_id) {
                 bail!(
-                    "{dir} belongs to the cluster {cluster_id}, but {source} to {other}; copy the directory of that                      cluster from one of its nodes, or start with an empty data directory"
+                    "{dir} belongs to the cluster {cluster_id}, but {source} to {other}; copy that cluster's directory from \
+                     one of its nodes, or start with an empty data directory"
                 );
             }
         }
+        if let Some(owner) = cluster.owner_of(config.node_id.0).filter(|owner| *owner != cluster.host) {
+            bail!("node.id={} belongs to {owner}; choose an unused ID", config.node_id);
+        }
 
-        let is_new = cluster.cluster_id.is_none();
-        // The first start of a single node has left its authority here. A cluster's must not be replaced.
-        ensure!(
-            !is_new || data_id.is_none() || self.read(KCAT_FILE)?.is_some(),
-            "{dir} is not the directory that protects the data in {data_dir}; copy that one from another node"
-        );
-        if !is_new {
-            let pem = self
-                .read(CA_FILE)?
-                .with_context(|| format!("{dir} lacks {CA_FILE}; copy the whole directory"))?;
-            self.password = property_in(self.read(KCAT_FILE)?, "sasl.password")?.unwrap_or_default();
-            if data_id.is_none() {
-                ensure!(
-                    !self.password.is_empty() || cluster.controller_id().is_none(),
-                    "{dir} lacks {KCAT_FILE}, from which a new cluster takes its administrator; copy the whole directory"
-                );
-                if let Some(host) = cluster.find_stranger(&pem)? {
-                    bail!(
-                        "{dir} is not the directory that {host} has; all nodes need a copy of the one that the first created"
-                    );
-                }
+        match cluster.cluster_id {
+            Some(_) => {
+                self.check_copy(cluster, data_id.is_none()).and_then(|()| self.issue_certificate(hosts))?
             }
-            self.issue_certificate(hosts)?;
-        } else {
-            self.create_secrets(hosts)?;
-            self.write_client_files(
-                &cluster.addresses("", 9092),
-                Some(&cluster.addresses("https://", 8081)),
-            )?;
-            let _ = fs::remove_file(self.dir.join(PASSWORD_PENDING_FILE));
-            self.write(CLUSTER_FILE, &cluster.to_file(&cluster_id))?;
-            let _ = std::io::stdout().write_all(self.next_steps(cluster).as_bytes());
+            None => {
+                ensure!(
+                    data_id.is_none() || self.read(SERVER_FILE)?.is_some(),
+                    "{dir} has not protected the data in {data_dir} as a single node; copy the directory from another node of \
+                     its cluster, or first run the single node with --secure alone"
+                );
+                self.create_cluster(cluster, &cluster_id, hosts)?;
+            }
         }
         config.cluster_id = Some(cluster_id);
         Ok(())
     }
 
+    /// A node with data has been checked before, and must start without waiting for the others.
+    fn check_copy(&mut self, cluster: &Membership, is_first_start: bool) -> anyhow::Result<()> {
+        let dir = self.dir.display();
+        let pem = self
+            .read(CA_FILE)?
+            .with_context(|| format!("{dir} lacks {CA_FILE}; copy the whole directory"))?;
+        self.password = property_in(self.read(KCAT_FILE)?, "sasl.password")?.unwrap_or_default();
+        if !is_first_start {
+            return Ok(());
+        }
+
+        ensure!(
+            !self.password.is_empty() || cluster.controller_id().is_none(),
+            "{dir} lacks {KCAT_FILE}, from which a new cluster takes its administrator; copy the whole directory"
+        );
+        if let Some(Peer { host, shares_authority: false }) = cluster.find_peer(&pem)? {
+            bail!(
+                "{dir} is not the directory that {host} has; all nodes need a copy of the one that the first created"
+            );
+        }
+        Ok(())
+    }
+
+    fn create_cluster(
+        &mut self,
+        cluster: &Membership,
+        cluster_id: &str,
+        hosts: Vec<String>,
+    ) -> anyhow::Result<()> {
+        let (_, any_authority) = authority::create(Host::real().wall())?;
+        if let Some(Peer { host, .. }) = cluster.find_peer(&any_authority)? {
+            bail!("{host} already runs a cluster; to join it, copy its directory to {}", self.dir.display());
+        }
+        let certificate = self.certificate_file();
+        ensure!(
+            self.read(CA_FILE)?.is_some() || self.read(&certificate)?.is_none_or(|pem| pem.is_empty()),
+            "{} has a certificate; save its authority as {CA_FILE} beside it",
+            self.path(&certificate)
+        );
+
+        self.create_secrets(hosts)?;
+        self.write_client_files(&cluster.addresses("", 9092), Some(&cluster.addresses("https://", 8081)))?;
+        let _ = fs::remove_file(self.dir.join(PASSWORD_PENDING_FILE));
+        self.write(CLUSTER_FILE, &cluster.to_file(cluster_id))?;
+        // Without this file, nobody can take the data for a single node's again.
+        let _ = fs::remove_file(self.dir.join(SERVER_FILE));
+        let _ = std::io::stdout().write_all(self.next_steps(cluster).as_bytes());
+        Ok(())
+    }
+
+    /// The copy fails if the other host has a directory, so that it never replaces a cluster's keys.
     fn next_steps(&self, cluster: &Membership) -> String {
         let name = self.dir.file_name().unwrap_or_default().to_string_lossy();
         let option =
             if name == "klamm-secure" { String::new() } else { format!("={}", banner::quoted(&name)) };
-        let dir = banner::quoted(&self.path(""));
+        let [dir, name] = [&*self.path(""), &name].map(banner::quoted);
         let mut text =
             format!("{dir} has the keys of the new cluster, which starts once all its controllers run:\n");
         for host in cluster.other_controllers() {
             let target = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
-            text += &format!(
-                "  here:   scp -rp {dir} {target}:\n  there:  klamm serve --secure{option} --host {host}\n"
-            );
+            text += &format!("  here:   ssh {host} mkdir -m 700 {name} && scp -p {dir}/* {target}:{name}\n");
+            text += &format!("  there:  klamm serve --secure{option} --host {host}\n");
         }
         text
     }
@@ -372,7 +413,7 @@ impl SecureSetup {
     }
 
     /// Issues a new certificate unless the current one covers exactly the required names and is valid for at
-    /// least `RENEWAL_MS`. In a cluster without the authority's key, the certificates are the operator's own.
+    /// least `RENEWAL_MS`. A cluster leaves the operator's own certificates alone.
     fn renew(&self) -> anyhow::Result<()> {
         let now = Host::real().wall();
         let mut renewal_horizon = now;
@@ -387,9 +428,16 @@ impl SecureSetup {
             return Ok(());
         }
 
+        let is_foreign = |der: &klamm_security::rustls::pki_types::CertificateDer<'_>| {
+            Certificate::parse(der)
+                .is_some_and(|certificate| certificate.common_name.as_deref() != Some(COMMON_NAME))
+        };
         match (self.read(CA_KEY_FILE)?, &self.cluster) {
-            (Some(key), _) => self
-                .write(&file, &authority::issue(&key, "Klamm", self.names.iter().cloned().collect(), now)?),
+            (_, Some(_)) if store.certificates.iter().any(is_foreign) => Ok(()),
+            (Some(key), _) => self.write(
+                &file,
+                &authority::issue(&key, COMMON_NAME, self.names.iter().cloned().collect(), now)?,
+            ),
             (None, Some(_)) if current.is_some() => Ok(()),
             (None, Some(_)) => bail!(
                 "{} does not exist; save this node's key and certificate there, or copy {CA_KEY_FILE} from the first node",
@@ -402,9 +450,7 @@ impl SecureSetup {
     }
 
     fn certificate_file(&self) -> String {
-        self.cluster
-            .as_ref()
-            .map_or("server.pem".to_owned(), |cluster| format!("server-{}.pem", cluster.host))
+        self.cluster.as_ref().map_or(SERVER_FILE.to_owned(), |cluster| format!("server-{}.pem", cluster.host))
     }
 
     fn path(&self, name: &str) -> String {

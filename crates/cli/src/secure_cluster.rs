@@ -48,6 +48,12 @@ pub struct Membership {
     password: String,
 }
 
+/// Another controller that is running.
+pub struct Peer<'a> {
+    pub host: &'a str,
+    pub shares_authority: bool,
+}
+
 impl Membership {
     /// Returns `None` for a single node. `file` is the content of [`CLUSTER_FILE`] in `dir`.
     pub fn new(args: &ClusterArgs, dir: &Path, file: Option<&str>) -> Result<Option<Self>> {
@@ -55,7 +61,8 @@ impl Membership {
         let Some(host) = args.host.as_deref().map(checked_host).transpose()? else {
             ensure!(
                 file.is_none(),
-                "{} belongs to a cluster; start with --secure and --host NAME",
+                "{} belongs to a cluster; start with --secure and --host NAME, or delete its {CLUSTER_FILE} if no \
+                 other node has ever joined",
                 dir.display()
             );
             return Ok(None);
@@ -73,8 +80,7 @@ impl Membership {
             })?;
             ensure!(
                 controllers.is_empty() || controllers == stored.controllers,
-                "{} belongs to a cluster with other controllers; leave out --controllers, or use --secure=DIR for a new \
-                 cluster",
+                "{} has other controllers; leave out --controllers, or correct that file if the cluster has never started",
                 path.display()
             );
             return Ok(Some(stored));
@@ -114,7 +120,7 @@ impl Membership {
             host,
             cluster_id: Some(cluster_id),
             controllers,
-            password: get("node.password")?.to_owned(),
+            password: get("node.password").filter(|password| !password.is_empty())?.to_owned(),
         })
     }
 
@@ -131,6 +137,10 @@ impl Membership {
         self.controllers.iter().find(|(_, host)| *host == self.host).map(|(node_id, _)| *node_id)
     }
 
+    pub fn owner_of(&self, node_id: i32) -> Option<&str> {
+        self.controllers.iter().find(|(id, _)| *id == node_id).map(|(_, host)| host.as_str())
+    }
+
     pub fn other_controllers(&self) -> impl Iterator<Item = &str> {
         self.controllers.iter().map(|(_, host)| host.as_str()).filter(|host| *host != self.host)
     }
@@ -141,7 +151,12 @@ impl Membership {
     }
 
     /// Returns the node's default settings. `certificate` and `authority` are paths.
-    pub fn settings(&self, certificate: &str, authority: &str) -> Vec<(&'static str, String)> {
+    pub fn settings(
+        &self,
+        own_listeners: Option<&str>,
+        certificate: &str,
+        authority: &str,
+    ) -> Vec<(&'static str, String)> {
         let at = |host: &str, port| HostPort { host: host.to_owned(), port };
         // A name can stand for an address that this machine does not have, as it does behind NAT.
         let bound = match self.host.parse::<IpAddr>() {
@@ -149,10 +164,15 @@ impl Membership {
             Ok(IpAddr::V6(_)) => "::",
             _ => "0.0.0.0",
         };
-        let listeners = |host: &str| match self.controller_id() {
-            Some(_) => format!("SASL_SSL://{},CONTROLLER://{}", at(host, 9092), at(host, CONTROLLER_PORT)),
-            None => format!("SASL_SSL://{}", at(host, 9092)),
-        };
+        let mut listeners = format!("SASL_SSL://{}", at(bound, 9092));
+        if self.controller_id().is_some() {
+            listeners += &format!(",CONTROLLER://{}", at(bound, CONTROLLER_PORT));
+        }
+        let advertised = own_listeners.unwrap_or(&listeners).split(',').filter_map(|listener| {
+            let (name, address) = listener.trim().split_once("://")?;
+            Some(format!("{name}://{}", at(&self.host, HostPort::parse(address)?.port)))
+        });
+        let advertised = Vec::from_iter(advertised).join(",");
         let login = format!(
             "org.apache.kafka.common.security.plain.PlainLoginModule required username=\"{NODE_USER}\" password=\"{0}\" \
              user_{NODE_USER}=\"{0}\";",
@@ -163,8 +183,8 @@ impl Membership {
         let mut settings = vec![
             ("process.roles", roles.to_owned()),
             ("controller.quorum.bootstrap.servers", self.addresses("", CONTROLLER_PORT)),
-            ("listeners", listeners(bound)),
-            ("advertised.listeners", listeners(&self.host)),
+            ("listeners", listeners),
+            ("advertised.listeners", advertised),
             ("controller.listener.names", "CONTROLLER".to_owned()),
             ("listener.security.protocol.map", "SASL_SSL:SASL_SSL,CONTROLLER:SASL_SSL".to_owned()),
             ("security.inter.broker.protocol", "SASL_SSL".to_owned()),
@@ -181,8 +201,8 @@ impl Membership {
         settings
     }
 
-    /// Returns a controller with another authority, unless one has the authority in `pem`. This blocks.
-    pub fn find_stranger(&self, pem: &str) -> Result<Option<&str>> {
+    /// Returns a running controller, preferably one with the authority in `pem`. This blocks.
+    pub fn find_peer(&self, pem: &str) -> Result<Option<Peer<'_>>> {
         let config =
             Ciphers::new(&[], &[])?.client(None, &Store::read(pem.as_bytes(), None, None)?, false)?;
         let handshake = |host: &str| {
@@ -197,10 +217,10 @@ impl Membership {
         let mut stranger = None;
         for host in self.other_controllers() {
             match handshake(host) {
-                Some(Ok(_)) => return Ok(None),
+                Some(Ok(_)) => return Ok(Some(Peer { host, shares_authority: true })),
                 Some(Err(Ok(rustls::Error::InvalidCertificate(
                     CertificateError::UnknownIssuer | CertificateError::BadSignature,
-                )))) => stranger = stranger.or(Some(host)),
+                )))) => stranger = stranger.or(Some(Peer { host, shares_authority: false })),
                 _ => {}
             }
         }
@@ -240,6 +260,8 @@ mod tests {
         let node = membership("B", &[], Some(FORMAT_1)).unwrap();
         assert_eq!((node.controller_id(), node.addresses("", 1)), (Some(2), "a:1,b:1,[::1]:1".to_owned()));
         assert_eq!(node.to_file(node.cluster_id.as_ref().unwrap()), FORMAT_1);
+        let settings = node.settings(Some("SASL_SSL://0.0.0.0:19092"), "", "");
+        assert!(settings.contains(&("advertised.listeners", "SASL_SSL://b:19092".to_owned())));
         assert_eq!(membership("c", &[], Some(FORMAT_1)).unwrap().controller_id(), None);
     }
 

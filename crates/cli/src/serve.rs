@@ -280,6 +280,7 @@ async fn serve(
         http_port.as_ref().map(HttpPort::port),
         http_auth.authenticator(&server),
         schemas,
+        anonymous_view == AnonymousView::Nothing,
     )?;
     if let Some(port) = &mut http_port {
         let status = metrics_access::guard(

@@ -1,8 +1,9 @@
 //! `klamm user add`, which gives an application a login, its ACLs and its client files.
 //!
-//! **Invariant:** the files are written first and the user last. So no password is lost, and a command that has failed can be
-//! repeated.
+//! **Invariant:** the files are written first and the user last. So no password is lost. A command that fails takes
+//! back what it has added, and the application gets no right that the command has not printed.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -10,13 +11,15 @@ use anyhow::{Context as _, Result, bail, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use clap::Args;
 use klamm_admin::acls::{Role, mistake_in};
-use klamm_client::admin::{Acl, PatternType, Permission, ResourceType, ScramChange, ScramMechanism};
+use klamm_client::admin::{
+    Acl, AclFilter, Operation, PatternType, Permission, ResourceType, ScramChange, ScramMechanism,
+};
 use klamm_client::runtime::{Runtime as _, TokioRuntime};
 use klamm_client::{Admin, Bootstrap, Properties};
 use klamm_security::stores::Store;
 use klamm_util::ordered::singleton;
 
-use crate::support::client_files::{ClientFiles, JAVA_CLIENT_FILE, KCAT_FILE};
+use crate::support::client_files::{CA_FILE, ClientFiles, JAVA_CLIENT_FILE, KCAT_FILE};
 use crate::support::exit::usage_error;
 use crate::support::report::row;
 use crate::support::session::Session;
@@ -41,7 +44,7 @@ pub struct ApplicationArgs {
     /// Let it produce with this transactional ID.
     #[arg(long = "transactional-id", value_name = "ID", requires = "produce")]
     transactional_ids: Vec<String>,
-    /// Treat the topics, groups and IDs as prefixes.
+    /// Treat the given topics, groups and IDs as prefixes.
     #[arg(long)]
     prefixed: bool,
     /// The directory for the client files [default: NAME]
@@ -60,16 +63,17 @@ impl ApplicationArgs {
             (Role::Consumer, ResourceType::Topic, &self.consume),
             (Role::Consumer, ResourceType::Group, groups),
         ] {
+            // The application `bill` must not get the group of `billing`.
+            let is_prefix = self.prefixed && !(resource_type == ResourceType::Group && has_own_group);
             for name in names {
+                if name.is_empty() {
+                    return Err(usage_error("a topic, a group or an ID is empty"));
+                }
                 for &operation in role.operations(resource_type) {
                     let acl = Acl {
                         resource_type,
                         name: name.clone(),
-                        pattern_type: if self.prefixed {
-                            PatternType::Prefixed
-                        } else {
-                            PatternType::Literal
-                        },
+                        pattern_type: if is_prefix { PatternType::Prefixed } else { PatternType::Literal },
                         principal: format!("User:{}", self.name),
                         host: "*".to_owned(),
                         operation,
@@ -96,7 +100,7 @@ pub(crate) async fn add(args: ApplicationArgs, admin: &Admin, session: &mut Sess
             "the name must begin with a letter or a digit, and may also have . _ - and @",
         ));
     }
-    let acls = args.acls()?;
+    let mut acls = args.acls()?;
 
     // The application connects in the same way as this command.
     let own = Bootstrap::from(&session.properties).common()?;
@@ -106,10 +110,20 @@ pub(crate) async fn add(args: ApplicationArgs, admin: &Admin, session: &mut Sess
         "this connection has no login, so the application's would have none either; add --command-config with an \
          administrator's file"
     );
+    ensure!(name != "ANONYMOUS", "that name stands for everybody without a login; choose another");
     ensure!(
         !admin.list_users().await?.contains_key(name),
-        "the user {name} exists; change its rights with klamm acl add, or first delete it with klamm user delete"
+        "the user {name} exists; choose another name, or change its rights with klamm acl add"
     );
+    let principal = Some(format!("User:{name}"));
+    let grants = AclFilter { principal, permission: Some(Permission::Allow), ..AclFilter::default() };
+    let earlier = admin.describe_acls(&grants).await?;
+    if let Some(other) = earlier.iter().find(|acl| !acls.contains(acl)) {
+        bail!(
+            "{name} would inherit {other}; first run klamm acl remove --allow {name}, or choose another name"
+        );
+    }
+
     let dir = args.dir.unwrap_or_else(|| name.into());
     let [java_file, kcat_file] = [JAVA_CLIENT_FILE, KCAT_FILE].map(|file| dir.join(file));
     if let Some(file) = [&java_file, &kcat_file].into_iter().find(|file| file.exists()) {
@@ -120,6 +134,13 @@ pub(crate) async fn add(args: ApplicationArgs, admin: &Admin, session: &mut Sess
         own.get("sasl.mechanism").and_then(|name| name.parse().ok()).unwrap_or(ScramMechanism::Sha512);
     let password = format!("{:032x}", TokioRuntime::current().random());
     let authorities = authorities(&own)?;
+    let has_other_authorities =
+        std::fs::read(dir.join(CA_FILE)).is_ok_and(|pem| pem != authorities.as_bytes());
+    ensure!(
+        !has_other_authorities,
+        "{} has another {CA_FILE}; choose another directory with --dir",
+        dir.display()
+    );
     let files = ClientFiles {
         address: own.get("bootstrap.servers").unwrap_or_default(),
         protocol: &protocol,
@@ -131,26 +152,35 @@ pub(crate) async fn add(args: ApplicationArgs, admin: &Admin, session: &mut Sess
     };
     files.write(&dir)?;
 
-    let added = async {
-        let added = admin.create_acls(acls).await?;
+    let set_user =
+        async |change| admin.alter_users(singleton::<BTreeMap<_, _>, _>((name.clone(), change))).await?.all();
+    let mut has_user = false;
+    let adding = async {
+        let added = admin.create_acls(acls.clone()).await?;
         added.clone().all()?;
-        let credential = ScramChange::Set(mechanism, password.clone(), ITERATIONS);
-        admin
-            .alter_users(singleton::<std::collections::BTreeMap<_, _>, _>((name.clone(), credential)))
-            .await?
-            .all()?;
+        set_user(ScramChange::Set(mechanism, password.clone(), ITERATIONS)).await?;
+        has_user = true;
+
+        let application = log_in(&Properties::from_file(&java_file)?).await;
+        let application = application
+            .with_context(|| format!("{name} cannot log in; check that the brokers accept {mechanism}"))?;
+        ensure!(
+            !application.cluster_operations().await?.contains(&Operation::Alter),
+            "{name} could change every ACL, as a super user can; choose another name, or create it with klamm user set"
+        );
         anyhow::Ok(added)
     };
-    let added = added
-        .await
-        .inspect_err(|_| [&java_file, &kcat_file].map(std::fs::remove_file).into_iter().for_each(drop))?;
-    session.report.done("added", added);
-    check_login(&Properties::from_file(&java_file)?).await.with_context(|| {
-        format!(
-            "{name} was added, but cannot log in with {}; check that the brokers accept {mechanism}",
-            java_file.display()
-        )
-    })?;
+    match adding.await {
+        Ok(added) => session.report.done("added", added),
+        Err(error) => {
+            acls.retain(|acl| !earlier.contains(acl));
+            let _ = admin.delete_acls(acls.into_iter().map(AclFilter::from)).await;
+            if !has_user || set_user(ScramChange::Delete(mechanism)).await.is_ok() {
+                let _ = [&java_file, &kcat_file].map(std::fs::remove_file);
+            }
+            return Err(error);
+        }
+    }
 
     let rows = [("klamm and Java", java_file), ("kcat and librdkafka", kcat_file)];
     session.report.table(
@@ -184,12 +214,12 @@ fn authorities(properties: &Properties) -> Result<String> {
     Ok(pem)
 }
 
-async fn check_login(properties: &Properties) -> Result<(), klamm_client::Error> {
+async fn log_in(properties: &Properties) -> Result<Admin, klamm_client::Error> {
     for _ in 1..LOGIN_ATTEMPTS {
         match Admin::connect(properties).await {
             Err(klamm_client::Error::NotLetIn { .. }) => tokio::time::sleep(LOGIN_PAUSE).await,
-            outcome => return outcome.map(drop),
+            outcome => return outcome,
         }
     }
-    Admin::connect(properties).await.map(drop)
+    Admin::connect(properties).await
 }

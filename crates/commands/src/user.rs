@@ -5,7 +5,9 @@ use std::io::{IsTerminal, Read as _};
 
 use anyhow::{Result, ensure};
 use clap::Subcommand;
+use klamm_client::Bootstrap;
 use klamm_client::admin::{AdminResults, ScramChange, ScramMechanism};
+use klamm_http::{ClientLogin, Credential};
 use klamm_util::ordered::{CollectOrdered, singleton};
 use klamm_util::text::{TextDecoder, UTF_8};
 
@@ -83,6 +85,16 @@ pub(crate) async fn run(command: UserCommand, session: &mut Session) -> Result<(
         }
         UserCommand::Delete { names, mechanism, consent } => {
             let users = admin.list_users().await?;
+            let own = Bootstrap::from(&session.properties).common()?;
+            let own_mechanism = own.get("sasl.mechanism").and_then(|name| name.parse().ok());
+            if let Some(ClientLogin::Fixed(Credential::Password(own_name, _))) = ClientLogin::of_client(&own)
+            {
+                ensure!(
+                    !names.contains(&own_name)
+                        || !mechanisms(mechanism).any(|deleted| Some(deleted) == own_mechanism),
+                    "this command is logged in as {own_name}, and would lock itself out; run it as another administrator"
+                );
+            }
             session.report.table(
                 "plan",
                 "user",

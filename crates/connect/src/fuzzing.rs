@@ -92,6 +92,6 @@ fn parse_row(schema_type: SchemaType, data: &[u8]) -> Option<Datum> {
     let schema = klamm_schema::Schema::parse(schema_type, text, &[], Validation::Strict).ok()?;
     let outline = schema.outline(schema.message_of(payload));
     let json = Json::parse(&schema.decode(payload).ok()?).ok()?;
-    crate::lake::check_datum(&NestedType::new(outline.clone()).datum(&json, true)?);
+    crate::lake::check_datum(&NestedType::new(outline.clone()).datum(&json, 0, true).ok()?);
     Some(RowType::new(outline, &FieldUsage::default()).datum(&json))
 }

@@ -148,7 +148,16 @@ impl Args {
                     "{} seems to define a connector, but has no connector.class",
                     path.display()
                 );
-                properties.extend(file.config);
+                // A client's file also has the keys with which other tools reach the schema registry.
+                let is_client_file = self.command_config.as_ref() == Some(path);
+                let is_for_others = |key: &str| {
+                    ["schema.registry.", "basic.auth.", "bearer.auth."]
+                        .iter()
+                        .any(|prefix| key.starts_with(prefix))
+                };
+                properties.extend(
+                    file.config.into_iter().filter(|(key, _)| !(is_client_file && is_for_others(key))),
+                );
             } else if connectors.iter().any(|other| other.name == file.name) {
                 bail!("two files define the connector {}", file.name);
             } else {

@@ -48,6 +48,8 @@ pub struct LocalCluster {
     pub registry: Option<Router>,
     /// The information about this node that the home page shows.
     pub node_info: NodeInfo,
+    /// Whether that information and the cluster's ID are kept from callers without a login.
+    pub is_private: bool,
 }
 
 /// A handle to a running console.
@@ -96,6 +98,7 @@ impl Console {
         for (name, (_, authenticator)) in &settings.remote_clusters {
             add(name, authenticator.clone(), authenticator.requires_credential(), None);
         }
+        let is_private = local.as_ref().is_some_and(|local| local.is_private);
         let (local, node_info) = match local {
             Some(local) => {
                 add(&settings.local_name, local.authenticator, local.has_authorizer, local.registry);
@@ -114,6 +117,7 @@ impl Console {
                 base: settings.base.clone(),
                 clusters,
                 node_info,
+                is_private,
                 is_monitoring,
                 failed_notifications: failed_notifications.clone(),
                 signer: Signer::default(),

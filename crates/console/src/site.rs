@@ -36,6 +36,7 @@ pub(crate) struct Site {
     pub(crate) clusters: BTreeMap<String, Cluster>,
     /// Set if the console runs inside a broker.
     pub(crate) node_info: Option<NodeInfo>,
+    pub(crate) is_private: bool,
     pub(crate) is_monitoring: bool,
     pub(crate) failed_notifications: Arc<AtomicU64>,
     pub(crate) signer: Signer,

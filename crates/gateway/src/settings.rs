@@ -10,6 +10,7 @@ use klamm_admin::topics::Roles;
 use klamm_http::PortSettings;
 use klamm_protocol::address::{is_valid_host, split_host_port};
 use klamm_protocol::topics::check_topic_name;
+use klamm_util::sort::SharedSort as _;
 
 use crate::signature::{STRIPE_HEADER, Scheme};
 
@@ -125,7 +126,7 @@ impl FromStr for Settings {
             problems.push(Problem::new(None, format_args!("TLS needs {KEY_STORE}")));
         }
 
-        settings.endpoints.sort_by_key(|endpoint| endpoint.line);
+        settings.endpoints.shared_sort_by_key(|endpoint| endpoint.line);
         settings.distrust_raw_topics();
         Problems::check(problems).map(|()| settings)
     }

@@ -7,6 +7,7 @@ use klamm_client::admin::{
     ConfigChange, ConfigKind, ConfigResource, QuotaEntity, ScramChange, ScramMechanism,
 };
 use klamm_client::{Admin, Error, ErrorCode, Properties};
+use klamm_util::ordered::TryCollectOrdered as _;
 use klamm_util::ordered::{CollectOrdered, singleton};
 
 use super::exception::Exception;
@@ -195,9 +196,8 @@ fn parse_config_pairs(text: &str) -> Result<Changes> {
         Some((key.trim().to_owned(), Some(value.replace(['[', ']'], "").trim().to_owned())))
     };
     parts
-        .map(pair)
-        .collect::<Option<_>>()
-        .context("Invalid entity config: expected key=val or key=[val1,val2]")
+        .map(|part| pair(part).context("Invalid entity config: expected key=val or key=[val1,val2]"))
+        .try_collect_ordered()
 }
 
 async fn names(admin: &Admin, kind: ConfigKind) -> Result<Vec<String>> {

@@ -6,6 +6,7 @@ use super::exception::Exception;
 use super::options::{Options, Syntax};
 use super::print::out;
 use super::{Tool, java, json};
+use klamm_util::ordered::TryCollectOrdered as _;
 
 pub(super) const TOOL: Tool = Tool {
     name: "kafka-delete-records",
@@ -22,7 +23,8 @@ async fn run(options: &Options) -> Result<()> {
     let offsets = json::partitions(&file)?
         .into_iter()
         .map(|(topic_partition, entry)| Some((topic_partition, entry["offset"].as_i64()?)));
-    let offsets = offsets.collect::<Option<_>>().context("each partition needs an offset")?;
+    let offsets =
+        offsets.map(|offset| offset.context("each partition needs an offset")).try_collect_ordered()?;
     out!("Executing records delete operation");
     let results = options.admin().await?.delete_records(offsets).await?;
     out!("Records delete operation completed:");

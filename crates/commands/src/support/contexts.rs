@@ -8,6 +8,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 use klamm_client::Properties;
+use klamm_util::ordered::singleton;
 use toml::{Table, Value};
 
 use crate::support::exit::usage_error;
@@ -70,7 +71,7 @@ impl Contexts {
         let path = path().context("neither XDG_CONFIG_HOME nor HOME is set")?;
         let path = path.canonicalize().unwrap_or(path);
 
-        let mut file = Table::from_iter([("context".to_owned(), Value::Table(self.by_name))]);
+        let mut file = singleton::<Table, _>(("context".to_owned(), Value::Table(self.by_name)));
         if let Some(name) = self.current {
             file.insert("current".to_owned(), name.into());
         }

@@ -6,6 +6,7 @@ use std::io::{self, IsTerminal, Write};
 
 pub(crate) use klamm_admin::wording::{abbreviate, counted};
 use klamm_client::admin::AdminResults;
+use klamm_util::ordered::CollectOrdered as _;
 use klamm_util::ordered::singleton;
 use serde_json::{Value, json};
 use unicode_width::UnicodeWidthStr as _;
@@ -48,7 +49,9 @@ impl Report {
             self.text += &render(columns, &rows, is_bold);
         }
         if self.is_json {
-            let objects = rows.into_iter().map(|row| columns.split(' ').zip(row).collect::<Value>());
+            let objects = rows
+                .into_iter()
+                .map(|row| Value::Object(columns.split(' ').map(str::to_owned).zip(row).collect_ordered()));
             self.object.insert(name.to_owned(), objects.collect());
         }
     }

@@ -15,8 +15,8 @@ use crate::error::{TaskError, TaskResult};
 use crate::settings::Settings;
 
 const URL: &str = "schema.registry.url";
-/// The transforms with which a user keeps data out of a target.
-const HIDING_TRANSFORMS: [&str; 4] = ["ReplaceField", "MaskField", "ExtractField", "DropHeaders"];
+/// The transforms with which a user keeps data out of a target, besides a `ReplaceField` that does more than rename.
+const HIDING_TRANSFORMS: [&str; 3] = ["MaskField", "ExtractField", "DropHeaders"];
 
 pub struct AutoConverter {
     pub(super) registry: Option<RegistryConverter>,
@@ -34,8 +34,11 @@ pub(super) fn is_for_tables(settings: &Settings<'_>) -> bool {
 pub fn hides_fields(settings: &Settings<'_>) -> bool {
     let connector = settings.root().unrecorded();
     connector.list("transforms").iter().any(|alias| {
-        let class = connector.optional(&format!("transforms.{alias}.type")).unwrap_or_default();
-        HIDING_TRANSFORMS.iter().any(|name| class.contains(name))
+        let setting = |key: &str| connector.optional(&format!("transforms.{alias}.{key}"));
+        let class = setting("type").unwrap_or_default();
+        let selects =
+            ["exclude", "include", "blacklist", "whitelist"].into_iter().any(|key| setting(key).is_some());
+        class.contains("ReplaceField") && selects || HIDING_TRANSFORMS.iter().any(|name| class.contains(name))
     })
 }
 
@@ -46,10 +49,12 @@ impl AutoConverter {
         let registry_settings = [settings.clone(), connector.within("value.converter.")];
         let registry_settings =
             registry_settings.into_iter().find(|settings| settings.optional(URL).is_some());
+        let mut json = JsonReader::default();
+        json.is_exact = true;
         Self {
             registry: registry_settings
                 .and_then(|settings| RegistryConverter::from_settings(&settings, is_key, true, runtime)),
-            json: JsonReader::default(),
+            json,
             is_key,
             parses_text: !connector.list("transforms").is_empty(),
         }
@@ -66,7 +71,7 @@ impl AutoConverter {
         let Some((id, _)) =
             klamm_schema::split_record(id_header, data).filter(|(id, _)| *id != SchemaId::Id(0))
         else {
-            return Ok(Decoded::plain(data).text.map_or_else(bytes, |text| self.read_text(&text)));
+            return Decoded::plain(data).text.map_or_else(|| Ok(bytes()), |text| self.read_text(&text));
         };
 
         let may_be_number = id_header.is_none() && data.len() == size_of::<i64>();
@@ -90,13 +95,20 @@ impl AutoConverter {
         }
     }
 
-    fn read_text(&mut self, text: &str) -> Datum {
+    /// Only an envelope whose payload contradicts its schema is an error.
+    fn read_text(&mut self, text: &str) -> TaskResult<Datum> {
         let may_have_schema = text.trim_start().starts_with('{') && text.contains("\"payload\"");
-        let datum =
-            (self.parses_text || may_have_schema).then(|| self.json.read(text.as_bytes()).ok()).flatten();
-        let is_wanted = |datum: &Datum| {
-            datum.schema.is_some() || self.parses_text && matches!(datum.value, Value::Map(_))
-        };
-        datum.filter(is_wanted).unwrap_or_else(|| Datum::schemaless(Value::string(text)))
+        if self.parses_text || may_have_schema {
+            match self.json.read(text.as_bytes()) {
+                Ok(datum)
+                    if datum.schema.is_some() || self.parses_text && matches!(datum.value, Value::Map(_)) =>
+                {
+                    return Ok(datum);
+                }
+                Err(error) if !self.is_key => return Err(TaskError::bad_record(error)),
+                _ => {}
+            }
+        }
+        Ok(Datum::schemaless(Value::string(text)))
     }
 }

@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use klamm_protocol::varint;
-use klamm_schema::limits::record_bytes_max;
 
 use super::avro_read::{AvroType, Shape};
+use super::budget::Budget;
 use super::error::{ConvertError, ConvertResult};
 use crate::data::{Datum, Decimal, Kind, Value};
 
@@ -20,7 +20,7 @@ struct Decoder<'a> {
     /// All strings and bytes of a record share this buffer.
     payload: &'a Bytes,
     input: AvroInput<'a>,
-    values_left: usize,
+    budget: Budget,
     replaces_bad_text: bool,
 }
 
@@ -28,8 +28,8 @@ impl AvroType {
     /// With `replaces_bad_text`, invalid UTF-8 becomes U+FFFD, as in Java.
     pub fn datum(&self, payload: &[u8], replaces_bad_text: bool) -> ConvertResult<Datum> {
         let payload = &Bytes::copy_from_slice(payload);
-        let values_left = record_bytes_max(payload.len()) / size_of::<Value>();
-        let mut decoder = Decoder { payload, input: AvroInput(payload), values_left, replaces_bad_text };
+        let budget = Budget::of_record(payload.len());
+        let mut decoder = Decoder { payload, input: AvroInput(payload), budget, replaces_bad_text };
 
         // Serializers write a record that is only bytes without a length.
         let value = match self.shape {
@@ -85,7 +85,7 @@ impl<'a> AvroInput<'a> {
 
 impl Decoder<'_> {
     fn value(&mut self, avro: &AvroType) -> ConvertResult<Value> {
-        self.spend(1)?;
+        self.budget.spend(1)?;
         let no_choice = || invalid("a branch or a symbol is out of range");
 
         Ok(match (&avro.shape, &avro.schema.kind) {
@@ -107,7 +107,7 @@ impl Decoder<'_> {
                     return Ok(value);
                 }
 
-                self.spend(avro.children.len())?;
+                self.budget.spend(avro.children.len())?;
                 let mut values = vec![Value::Null; avro.children.len()];
                 values[index] = value;
                 Value::Struct(values)
@@ -181,14 +181,6 @@ impl Decoder<'_> {
             Err(_) if self.replaces_bad_text => Ok(Value::string(&*String::from_utf8_lossy(bytes))),
             Err(_) => Err(invalid("a string is not UTF-8")),
         }
-    }
-
-    fn spend(&mut self, value_count: usize) -> ConvertResult<()> {
-        self.values_left = self
-            .values_left
-            .checked_sub(value_count)
-            .ok_or_else(|| invalid("the record has too many values"))?;
-        Ok(())
     }
 }
 

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use klamm_protocol::varint;
 use klamm_util::ordered::CollectOrdered;
+use klamm_util::ordered::TryCollectOrdered as _;
 use serde_json::{Map, Value as Json, json};
 
 use super::error::{ConvertError, ConvertResult};
@@ -129,7 +130,15 @@ fn add_attributes(schema: &Schema, avro: &mut Map<String, Json>) {
     set("connect.default", default_of(schema));
     set(
         "connect.parameters",
-        (!schema.parameters.is_empty()).then(|| schema.parameters.iter().cloned().collect()),
+        (!schema.parameters.is_empty()).then(|| {
+            Json::Object(
+                schema
+                    .parameters
+                    .iter()
+                    .map(|(key, value)| (key.clone(), value.as_str().into()))
+                    .collect_ordered(),
+            )
+        }),
     );
 
     if let Some(scale) = schema.decimal_scale() {
@@ -170,8 +179,12 @@ fn reader_default(schema: &Schema, value: &Value) -> Option<Json> {
         (Kind::Struct(fields), Value::Struct(values)) => fields
             .iter()
             .zip(values)
-            .map(|(field, value)| Some((field.name.clone(), reader_default(&field.schema, value)?)))
-            .collect(),
+            .map(|(field, value)| {
+                reader_default(&field.schema, value).map(|json| (field.name.clone(), json)).ok_or(())
+            })
+            .try_collect_ordered()
+            .ok()
+            .map(Json::Object),
         _ => simple_default(value),
     }
 }

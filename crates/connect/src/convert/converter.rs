@@ -167,7 +167,9 @@ impl Converter {
             true => Envelope::Required,
             false => Envelope::Absent,
         };
-        Self::Json(JsonReader::new(envelope, options.replaces_null_with_default), JsonWriter::new(options))
+        let mut reader = JsonReader::new(envelope, options.replaces_null_with_default);
+        reader.is_exact = is_for_tables(settings);
+        Self::Json(reader, JsonWriter::new(options))
     }
 
     /// Returns the bytes of the record's key or value, or `None` for a null. They are valid until the next call.

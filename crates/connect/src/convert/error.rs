@@ -7,6 +7,11 @@ pub enum ConvertError {
     #[error("{field}: {cause}")]
     InField { field: String, cause: Box<Self> },
 
+    #[error("the record has too many values")]
+    TooManyValues,
+    #[error("the record has properties or types that its schema does not declare")]
+    Undeclared,
+
     // Reading JSON.
     #[error("the data is not JSON, because it is not valid UTF-8")]
     NotUtf8,

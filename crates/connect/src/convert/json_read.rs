@@ -7,6 +7,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use klamm_schema::json::{Json, Object};
 
+use super::budget::Budget;
 use super::error::{ConvertError, ConvertResult};
 use crate::data::{DECIMAL, Datum, Decimal, Field, Kind, Schema, SchemaRef, Value};
 
@@ -24,6 +25,8 @@ pub enum Envelope {
 pub struct JsonReader {
     envelope: Envelope,
     replaces_null_with_default: bool,
+    /// Whether a payload is refused if its schema would drop a member, or turn a number into an infinity. Java accepts both.
+    pub(super) is_exact: bool,
     /// The recent schemas, each with the start of a compact envelope up to the payload. A schema is usually much
     /// longer than its payload, and comparing it is much faster than parsing it.
     known_schemas: VecDeque<(String, SchemaRef)>,
@@ -37,7 +40,7 @@ impl Default for JsonReader {
 
 impl JsonReader {
     pub(super) fn new(envelope: Envelope, replaces_null_with_default: bool) -> Self {
-        Self { envelope, replaces_null_with_default, known_schemas: VecDeque::new() }
+        Self { envelope, replaces_null_with_default, is_exact: false, known_schemas: VecDeque::new() }
     }
 
     pub fn read(&mut self, data: &[u8]) -> ConvertResult<Datum> {
@@ -48,13 +51,14 @@ impl JsonReader {
             Err(_) => return Err(ConvertError::NotUtf8),
         };
 
+        let budget = &mut Budget::of_record(data.len());
         // If the text begins with a known schema, only its payload has to be parsed.
         let known =
             self.known_schemas.iter().find_map(|(start, schema)| Some((text.strip_prefix(start)?, schema)));
         if let Some((rest, schema)) = known
             && let Some(Ok(payload)) = rest.strip_suffix('}').map(Json::parse)
         {
-            return Ok(Datum::new(schema, self.value(schema, &payload)?));
+            return Ok(Datum::new(schema, self.value(schema, &payload, budget)?));
         }
 
         let json = match Json::parse(text) {
@@ -69,7 +73,7 @@ impl JsonReader {
         match object.and_then(|object| object.get("schema").zip(object.get("payload"))) {
             Some((Json::Null, payload)) => Ok(Datum::schemaless(schemaless(payload))),
             Some((schema, payload)) => match self.known_schema(schema) {
-                Ok(schema) => Ok(Datum::new(&schema, self.value(&schema, payload)?)),
+                Ok(schema) => Ok(Datum::new(&schema, self.value(&schema, payload, budget)?)),
                 Err(_) if is_lenient => Ok(Datum::schemaless(schemaless(&json))),
                 Err(error) => Err(ConvertError::InvalidSchema(Box::new(error))),
             },
@@ -122,12 +126,12 @@ impl JsonReader {
             reader_default: None,
         };
         if let Some(default) = object.get("default").filter(|default| **default != Json::Null) {
-            schema.default = Some(self.value(&schema, default)?);
+            schema.default = Some(self.value(&schema, default, &mut Budget::of_record(0))?);
         }
         Ok(Arc::new(schema))
     }
 
-    fn value(&self, schema: &Schema, json: &Json) -> ConvertResult<Value> {
+    fn value(&self, schema: &Schema, json: &Json, budget: &mut Budget) -> ConvertResult<Value> {
         let value = match (&schema.kind, json) {
             (_, Json::Null) => match &schema.default {
                 Some(default) if self.replaces_null_with_default || !schema.is_optional => {
@@ -142,30 +146,44 @@ impl JsonReader {
                 BASE64_STANDARD.decode(text).ok().map(|bytes| Value::Bytes(bytes.into()))
             }
             (Kind::Array(items), Json::Array(values)) => Some(Value::Array(
-                values.iter().map(|value| self.value(items, value)).collect::<Result<_, _>>()?,
+                values.iter().map(|value| self.value(items, value, budget)).collect::<Result<_, _>>()?,
             )),
             (Kind::Map(_, values), Json::Object(object)) => {
-                let entries =
-                    object.iter().map(|(key, value)| Ok((Value::string(key), self.value(values, value)?)));
+                let entries = object
+                    .iter()
+                    .map(|(key, value)| Ok((Value::string(key), self.value(values, value, budget)?)));
                 Some(Value::Map(entries.collect::<ConvertResult<_>>()?))
             }
             (Kind::Map(keys, values), Json::Array(pairs)) => {
                 let entries = pairs.iter().map(|pair| match pair.as_array() {
-                    Some([key, value]) => Ok((self.value(keys, key)?, self.value(values, value)?)),
+                    Some([key, value]) => {
+                        Ok((self.value(keys, key, budget)?, self.value(values, value, budget)?))
+                    }
                     _ => Err(ConvertError::InvalidMapEntry),
                 });
                 Some(Value::Map(entries.collect::<Result<_, _>>()?))
             }
-            (Kind::Struct(fields), Json::Object(object)) => Some(self.fields(fields, object)?),
+            (Kind::Struct(fields), Json::Object(object)) => Some(self.fields(fields, object, budget)?),
+            (kind, Json::Number(_)) if self.is_exact => scalar(kind, json).filter(|value| match value {
+                Value::Float32(number) => number.is_finite(),
+                Value::Float64(number) => number.is_finite(),
+                _ => true,
+            }),
             (kind, _) => scalar(kind, json),
         };
         value.ok_or_else(|| ConvertError::WrongJsonType { expected: schema.kind.name() })
     }
 
-    fn fields(&self, fields: &[Field], object: &Object) -> ConvertResult<Value> {
+    fn fields(&self, fields: &[Field], object: &Object, budget: &mut Budget) -> ConvertResult<Value> {
+        budget.spend(fields.len())?;
+        if self.is_exact
+            && fields.iter().filter(|field| object.get(&field.name).is_some()).count() < object.iter().count()
+        {
+            return Err(ConvertError::Undeclared);
+        }
         let values = fields.iter().map(|field| {
             let json = object.get(&field.name).unwrap_or(&Json::Null);
-            self.value(&field.schema, json).map_err(|error| error.in_field(&field.name))
+            self.value(&field.schema, json, budget).map_err(|error| error.in_field(&field.name))
         });
         Ok(Value::Struct(values.collect::<Result<_, _>>()?))
     }

@@ -4,6 +4,7 @@ mod auto;
 mod avro_read;
 mod avro_values;
 mod avro_write;
+mod budget;
 mod cloud_events;
 mod converter;
 mod error;

@@ -10,6 +10,8 @@ use klamm_schema::json::{Json, Quoted};
 use klamm_schema::{LogicalMessage, Outline, OutlineField};
 use klamm_util::sort::SharedSort as _;
 
+use super::budget::Budget;
+use super::error::{ConvertError, ConvertResult};
 use super::rows::{field_schema, field_value};
 use crate::data::{
     DATE, DECIMAL, DateTime, Datum, Field, Kind, PRECISION_PARAMETER, Schema, SchemaRef, Value,
@@ -28,16 +30,26 @@ impl NestedType {
         Self { schema: schema_of(&outline, false), schema_with_extras: schema_of(&outline, true), outline }
     }
 
-    /// Converts a record from its readable JSON form. Returns `None` if it needs `_extra`, and `allows_extras` is false.
-    pub fn datum(&self, json: &Json, allows_extras: bool) -> Option<Datum> {
-        if let Some(value) = value_of(&self.outline, json, false) {
-            return Some(Datum::new(&self.schema, value));
+    /// Converts a record of `size_bytes` from its readable JSON form. Fails if it needs `_extra`, and `allows_extras` is false.
+    pub fn datum(&self, json: &Json, size_bytes: usize, allows_extras: bool) -> ConvertResult<Datum> {
+        for (schema, has_extras) in [(&self.schema, false), (&self.schema_with_extras, true)] {
+            if has_extras && !allows_extras {
+                return Err(ConvertError::Undeclared);
+            }
+            let mut reader = Reader { has_extras, budget: Budget::of_record(size_bytes) };
+            let value = value_of(&self.outline, json, &mut reader);
+            reader.budget.spend(0)?;
+            if let Some(value) = value {
+                return Ok(Datum::new(schema, value));
+            }
         }
-        allows_extras.then(|| match value_of(&self.outline, json, true) {
-            Some(value) => Datum::new(&self.schema_with_extras, value),
-            None => Datum::schemaless(Value::string(json.to_string())),
-        })
+        Ok(Datum::schemaless(Value::string(json.to_string())))
     }
+}
+
+struct Reader {
+    has_extras: bool,
+    budget: Budget,
 }
 
 fn schema_of(outline: &Outline, has_extras: bool) -> SchemaRef {
@@ -73,18 +85,18 @@ fn schema_of(outline: &Outline, has_extras: bool) -> SchemaRef {
 }
 
 /// Returns `None` if the value does not have the type.
-fn value_of(outline: &Outline, json: &Json, has_extras: bool) -> Option<Value> {
+fn value_of(outline: &Outline, json: &Json, reader: &mut Reader) -> Option<Value> {
     match (outline, json) {
         (_, Json::Null) => Some(Value::Null),
-        (Outline::Record(fields), _) => struct_of(fields, json, has_extras),
+        (Outline::Record(fields), _) => struct_of(fields, json, reader),
         (Outline::List(items), _) => json
             .as_array()?
             .iter()
-            .map(|item| value_of(items, item, has_extras))
+            .map(|item| value_of(items, item, reader))
             .collect::<Option<_>>()
             .map(Value::Array),
         (Outline::Map(values), _) => {
-            let entry = |(key, value)| Some((Value::string(key), value_of(values, value, has_extras)?));
+            let entry = |(key, value)| Some((Value::string(key), value_of(values, value, reader)?));
             json.as_object()?.iter().map(entry).collect::<Option<_>>().map(Value::Map)
         }
         (Outline::Logical(LogicalMessage::Decimal, _), _) => json.as_str().map(Value::string),
@@ -103,17 +115,18 @@ fn value_of(outline: &Outline, json: &Json, has_extras: bool) -> Option<Value> {
     }
 }
 
-fn struct_of(fields: &[OutlineField], json: &Json, has_extras: bool) -> Option<Value> {
+fn struct_of(fields: &[OutlineField], json: &Json, reader: &mut Reader) -> Option<Value> {
     let object = json.as_object()?;
-    let mut values = Vec::with_capacity(fields.len() + usize::from(has_extras));
+    reader.budget.spend(fields.len()).ok()?;
+    let mut values = Vec::with_capacity(fields.len() + usize::from(reader.has_extras));
     let mut taken = Vec::new();
     for field in fields {
-        let value = object.get(&field.json_name).and_then(|json| value_of(&field.outline, json, has_extras));
+        let value = object.get(&field.json_name).and_then(|json| value_of(&field.outline, json, reader));
         taken.extend(value.is_some().then_some(field.json_name.as_str()));
         values.push(value.unwrap_or_default());
     }
 
-    if has_extras {
+    if reader.has_extras {
         taken.shared_sort();
         let others = object.iter().filter(|(name, _)| taken.binary_search(name).is_err());
         let members = Vec::from_iter(others.map(|(name, value)| format!("{}:{value}", Quoted(name))));
@@ -155,7 +168,7 @@ mod tests {
         let schema = klamm_schema::Schema::parse(SchemaType::Json, schema, &[], Validation::Strict).unwrap();
         let nested = NestedType::new(schema.outline(None));
         let read = |json, allows_extras| {
-            let datum = nested.datum(&Json::parse(json).unwrap(), allows_extras)?;
+            let datum = nested.datum(&Json::parse(json).unwrap(), 100, allows_extras).ok()?;
             plain_json(datum.schema.as_deref(), &datum.value).ok()
         };
 
@@ -166,5 +179,7 @@ mod tests {
             r#"{"a":[{"n":null,"_extra":"{\"n\":9007199254740993}"}],"_extra":"{\"b\":1}"}"#
         );
         assert_eq!(read(odd, false), None);
+        let many = format!(r#"{{"a":[{}{{}}]}}"#, "{},".repeat(100_000));
+        assert_eq!(read(&many, true), None);
     }
 }

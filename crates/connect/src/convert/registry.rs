@@ -182,9 +182,7 @@ impl RegistryConverter {
         match message_type {
             MessageType::Row(row) => Ok(row.datum(&json)),
             MessageType::Nested { nested, allows_extras } => {
-                nested.datum(&json, *allows_extras).ok_or_else(|| {
-                    undecodable(id, "the record has properties or types that its schema does not declare")
-                })
+                nested.datum(&json, payload.len(), *allows_extras).map_err(|error| undecodable(id, error))
             }
         }
     }

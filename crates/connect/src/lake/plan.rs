@@ -14,9 +14,9 @@ const COLUMNS_MAX: usize = 1_000;
 const LEVELS_MAX: usize = 32;
 /// Parquet has no struct without fields.
 const PLACEHOLDER: &str = "_empty";
-/// The names of the columns that every row has, and of the one for text.
-const RESERVED: [&str; 8] =
-    ["_partition", "_offset", "_timestamp", "_key", "_headers", "_raw", "_error", "_value"];
+/// The names of the columns that every row has, of the one for text, and of those that Iceberg's engines add.
+const RESERVED: &str = "_partition _offset _timestamp _key _headers _raw _error _value \
+                        _file _pos _deleted _spec_id _row_id _last_updated_sequence_number";
 
 /// Who has named the fields. A producer's field with a reserved name gets an underscore at its end.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -128,9 +128,17 @@ impl Plan {
     pub fn new(table: &TableSchema, fields: &[Field], origin: Origin, others: Option<&Self>) -> Self {
         let mut members = Members::new(&table.columns, fields, origin, "", 0);
         match others {
-            Some(others) => members
-                .absent
-                .retain(|leaf| others.0.fitting.iter().all(|(_, node)| !node.leaves.contains(leaf))),
+            Some(others) => {
+                let is_theirs =
+                    |leaf: &usize| others.0.fitting.iter().any(|(_, node)| node.leaves.contains(leaf));
+                members.absent.retain(|leaf| !is_theirs(leaf));
+                while let Some(index) =
+                    members.fitting.iter().position(|(_, node)| is_theirs(&node.leaves.start))
+                {
+                    let (position, node) = members.fitting.remove(index);
+                    members.unfit.push((position, format!("{} is a column of the sink", node.path)));
+                }
+            }
             None => members.absent.clear(),
         }
         Self(members)
@@ -159,7 +167,7 @@ impl Members {
                      columns and {LEVELS_MAX} levels"
                 )),
                 Some(&index) if is_taken[index] => {
-                    Err(format!("{path} differs from another field only in case"))
+                    Err(format!("{path} has the same column as another field"))
                 }
                 Some(&index) => Node::new(&columns[index], &field.schema, path, starts[index])
                     .inspect(|_| is_taken[index] = true),
@@ -215,10 +223,11 @@ fn parts(schema: &Schema) -> Vec<&SchemaRef> {
     }
 }
 
+/// With a dot, a column could have the same path as a nested one, and most engines would refuse the table.
 fn column_name(field: &Field, origin: Origin) -> String {
     let is_reserved =
-        origin == Origin::Producer && RESERVED.iter().any(|name| name.eq_ignore_ascii_case(&field.name));
-    format!("{}{}", field.name, if is_reserved { "_" } else { "" })
+        origin == Origin::Producer && RESERVED.split(' ').any(|name| name.eq_ignore_ascii_case(&field.name));
+    format!("{}{}", field.name.replace('.', "_"), if is_reserved { "_" } else { "" })
 }
 
 fn indexes_by_name(columns: &[Column]) -> BTreeMap<String, usize> {

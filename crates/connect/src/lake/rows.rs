@@ -12,9 +12,13 @@ use super::plan::{Action, Members, Node, Plan};
 use super::types::{Column, TableSchema};
 use crate::data::Value;
 
+/// The most levels that the lists and maps of one row may add. Each entry adds one to every column below it.
+const ROW_LEVELS_MAX: usize = 4 << 20;
+
 pub struct Rows {
     pub(super) leaves: Vec<Leaf>,
     misfit: Option<Misfit>,
+    levels_left: usize,
 }
 
 /// The values of one Parquet column.
@@ -57,11 +61,12 @@ impl Rows {
 
         let mut leaves = Vec::new();
         table.columns.iter().for_each(|column| add(column, false, &mut leaves));
-        Self { leaves, misfit: None }
+        Self { leaves, misfit: None, levels_left: 0 }
     }
 
     /// Adds one plan's part of a row. The plan must be for this table's schema.
     pub fn add(&mut self, plan: &Plan, values: &[Value]) -> Option<Misfit> {
+        self.levels_left = ROW_LEVELS_MAX;
         self.members(&plan.0, values, Levels::default());
         self.misfit.take()
     }
@@ -106,6 +111,10 @@ impl Rows {
                 }
             },
             (Action::Struct(members), Value::Struct(values)) => self.members(members, values, present),
+            (Action::Repeated(_), _) if !self.has_room(node, value) => {
+                self.nulls(node, levels);
+                self.report(false, format_args!("{} has too many entries", node.path));
+            }
             (Action::Repeated(nodes), Value::Array(items)) if nodes.len() == 1 => {
                 for (index, item) in items.iter().enumerate() {
                     self.value(&nodes[0], item, present.of_entry(index));
@@ -144,6 +153,18 @@ impl Rows {
             }
         }
         seen.len()
+    }
+
+    fn has_room(&mut self, node: &Node, value: &Value) -> bool {
+        let count = match value {
+            Value::Array(items) => items.len(),
+            Value::Map(entries) => entries.len(),
+            _ => 0,
+        };
+        self.levels_left
+            .checked_sub(count * node.leaves.len())
+            .inspect(|left| self.levels_left = *left)
+            .is_some()
     }
 
     fn nulls(&mut self, node: &Node, levels: Levels) {
@@ -246,6 +267,23 @@ mod tests {
             [vec![1 << 40], vec![], vec![7]]
         );
         assert_eq!(TableSchema::parse(&table.to_json(0), 3).unwrap(), table);
+    }
+
+    #[test]
+    fn no_name_makes_a_path_ambiguous() {
+        let mut table = TableSchema::default();
+        add(&mut table, &fields(&[("a.b", Kind::Int8), ("_file", Kind::Int8)]), &[]);
+        assert_eq!([1, 2].map(|id| table.name_of(id).unwrap()), ["a_b", "_file_"]);
+    }
+
+    #[test]
+    fn a_long_list_of_wide_structs_is_reported() {
+        let wide =
+            Vec::from_iter((0..900).map(|index| Field::new(format!("f{index}"), Schema::new(Kind::Int8))));
+        let list = fields(&[("a", Kind::Array(Arc::new(Schema::new(Kind::Struct(wide)))))]);
+        let (rows, misfit) =
+            add(&mut TableSchema::default(), &list, &[Value::Array(vec![Value::Null; 5_000])]);
+        assert_eq!((misfit.unwrap().as_str(), rows.size_bytes()), ("a has too many entries", 3_600));
     }
 
     #[test]

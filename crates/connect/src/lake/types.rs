@@ -182,6 +182,11 @@ impl TableSchema {
         self.columns.iter().find(|column| column.name == name).map(|column| column.id)
     }
 
+    /// Returns the name of a column at the top level.
+    pub fn name_of(&self, id: i32) -> Option<&str> {
+        self.columns.iter().find(|column| column.id == id).map(|column| column.name.as_str())
+    }
+
     pub fn column_count(&self) -> usize {
         self.columns.len()
     }

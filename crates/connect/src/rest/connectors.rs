@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use klamm_admin::connect::config_from_json;
 use klamm_http::lenient::{from_object, or_default};
+use klamm_util::ordered::CollectOrdered as _;
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
 
@@ -45,9 +46,14 @@ pub async fn list(worker: &Shared, request: &Request) -> ApiResult {
         let info = has_info.then(|| ("info", info(name, connector)));
         let status =
             statuses.as_ref().map(|statuses| ("status", json!(status_of(name, connector, statuses))));
-        (name.as_str(), info.into_iter().chain(status).collect::<Json>())
+        (
+            name.clone(),
+            Json::Object(
+                info.into_iter().chain(status).map(|(key, part)| (key.to_owned(), part)).collect_ordered(),
+            ),
+        )
     });
-    Reply::ok(expanded.collect())
+    Reply::ok(Json::Object(expanded.collect_ordered()))
 }
 
 pub fn info(name: &str, connector: &StoredConnector) -> Json {

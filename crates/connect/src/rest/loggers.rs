@@ -32,7 +32,9 @@ impl Loggers {
     }
 
     pub(super) fn list(&self) -> ApiResult {
-        Reply::ok(self.lock().iter().map(|(name, level)| (name.as_str(), describe(level))).collect())
+        Reply::ok(serde_json::Value::Object(
+            self.lock().iter().map(|(name, level)| (name.clone(), describe(level))).collect_ordered(),
+        ))
     }
 
     pub(super) fn get(&self, name: &str) -> ApiResult {

@@ -92,6 +92,7 @@ async fn route(site: &Site, request: &Parts, ip: IpAddr) -> Result<Response, Api
         },
         path => match path.trim_end_matches('/').split('/').nth(3) {
             Some(name) => burrow::respond(&lags_for(Some(&percent_decode(name))).await?, path, host),
+            None if site.is_private => burrow::respond(&lags_for(None).await?, path, host),
             // This route reveals only cluster names and IDs.
             None => {
                 let lags = site.clusters.iter().map(|(name, cluster)| (name.clone(), cluster.lag.get()));

@@ -3,6 +3,7 @@
 //! Each fact, column, link and chart has the key of its [`Label`]. Sizes, durations and counts are plain
 //! numbers.
 
+use klamm_util::ordered::CollectOrdered as _;
 use serde_json::{Map, Value, json};
 
 use super::model::{Block, Cell, Label, Page};
@@ -33,9 +34,12 @@ pub(crate) fn render(page: &Page) -> String {
             Block::Chart(chart) => document[chart.title.key()] = json!(chart.points),
             Block::Table(table) => {
                 let row = |row: &Vec<Cell>| {
-                    Map::from_iter(
-                        table.columns.iter().zip(row).map(|(name, cell)| (name.key(), value(cell))),
-                    )
+                    table
+                        .columns
+                        .iter()
+                        .zip(row)
+                        .map(|(name, cell)| (name.key(), value(cell)))
+                        .collect_ordered::<Map<_, _>>()
                 };
                 document[table.name] = table.rows.iter().map(row).collect();
                 if let Some((_, _, [_, Some(next)])) = &table.pagination {

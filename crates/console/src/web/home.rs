@@ -45,7 +45,7 @@ pub(crate) async fn handle(site: &Site, sessions: &Sessions, request: &Parts, ip
     let [metrics, live, ready] = ["/metrics", "/livez", "/readyz"]
         .map(|path| if site.base.as_str().is_empty() { link(path) } else { path.into() });
     let lag = link("/metrics/lag");
-    if let Some(node_info) = &site.node_info {
+    if let Some(node_info) = site.node_info.as_ref().filter(|_| !site.is_private) {
         page.heading("This node");
         page.add(Block::Facts(
             node_info().into_iter().map(|(name, value)| (Label::new(name), value.into())).collect(),

@@ -445,8 +445,11 @@ impl<'a> RequestHandler<'a> {
                 && self.permissions.can_describe(name)
         });
         let to_response = |association: &Value| {
-            Value::from_iter(
-                ASSOCIATION_FIELDS.into_iter().filter_map(|key| Some((key, association.get(key)?.clone()))),
+            Value::Object(
+                ASSOCIATION_FIELDS
+                    .into_iter()
+                    .filter_map(|key| Some((key.to_owned(), association.get(key)?.clone())))
+                    .collect_ordered(),
             )
         };
         Ok(self.request.paginate(associations)?.map(to_response).collect())

@@ -10,6 +10,7 @@
 //! starts later finds the highest ID in the cluster's metadata, and jumps from there.
 
 use imbl::OrdMap;
+use klamm_util::ordered::CollectOrdered as _;
 use serde_json::{Value, json};
 
 use super::record::{Key, Record};
@@ -83,7 +84,9 @@ impl State {
     }
 
     pub(super) fn highest_ids_record(&self) -> Record {
-        let all = Value::from_iter(self.highest_ids.iter().map(|(context, id)| (context, *id)));
+        let all = Value::Object(
+            self.highest_ids.iter().map(|(context, id)| (context.clone(), (*id).into())).collect_ordered(),
+        );
         let mut value = json!({ "highestIds": all });
         if self.has_jumped() {
             value["idSkip"] = json!(self.id_skip);

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use klamm_util::ordered::CollectOrdered;
+use klamm_util::ordered::singleton;
 use serde_json::{Map, Value, json};
 
 use super::contract;
@@ -198,7 +199,7 @@ impl State {
         if mode == IMPORT && self.mode(scope) != IMPORT && !is_forced && has_schemas() {
             refuse!(NotPermitted, "schemas already exist; use force=true to enter IMPORT mode anyway");
         }
-        let changes = Map::from_iter([("mode".to_owned(), mode)]);
+        let changes = singleton::<Map<_, _>, _>(("mode".to_owned(), mode));
         let records = self.update_records(&Key::Mode(scope.to_owned()), scope, changes.clone());
         Ok(Decision { records, response: changes.into() })
     }

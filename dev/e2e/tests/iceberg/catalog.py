@@ -52,7 +52,7 @@ worker.create("lake", config)
 produce(range(10))
 catalog.load_table("topics.orders").delete("customer = 'c1' or id = 0")
 with catalog.load_table("topics.orders").update_schema() as update:
-    update.add_column("remark", StringType())
+    update.add_column("remark", StringType()).rename_column("_partition", "part")
 produce(range(10, 14), note="n")
 assert ids_in_table() == [2, 4, 6, 8, 10, 11, 12, 13]
 
@@ -61,6 +61,8 @@ worker.start().ready()
 for start in range(14, 20, 2):
     produce(range(start, start + 2), remark="r")
 assert ids_in_table() == [2, 4, 6, 8, *range(10, 20)]
+columns = catalog.load_table("topics.orders").scan().to_arrow().to_pydict()
+assert "_partition" not in columns and columns["part"] == [it % 2 for it in columns["id"]], columns
 
 catalog.create_table("topics.foreign", Schema(NestedField(1, "a", StringType())))
 worker.create("foreign", lake.sink("foreign", settings))

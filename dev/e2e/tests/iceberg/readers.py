@@ -126,6 +126,9 @@ def produce_other_formats():
 
     day = {"field": "day", "type": "int32", "name": "io.debezium.time.Date"}
     envelope = json.dumps({"schema": {"type": "struct", "fields": [day]}, "payload": {"day": 1}})
+    undeclared = envelope.replace('"day": 1', '"day": 1, "other": 2').encode()
+    reason = "value: the record has properties or types that its schema does not declare"
+    send("connect.json", undeclared, {"_raw": undeclared, "_error": reason})
     send("connect.json", envelope, {"day": datetime.date(1970, 1, 2)})
 
     for text in ' {"page":  "/", "n": 1.10}', "007", "", envelope:

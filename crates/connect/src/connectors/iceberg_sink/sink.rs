@@ -278,8 +278,11 @@ impl IcebergSink {
             // One task is enough for each table.
             if lake.catalog.is_none() && table.writer.assigned.contains(&0) && runtime.mono() < deadline {
                 match table.clean_up(lake, self.retention_ms, upkeep_ms, deadline).boxed().await {
-                    Err(TaskError::Transient { message, .. }) => table.upkeep_problem = Some(message),
-                    outcome => outcome?,
+                    Err(TaskError::Transient { message, .. }) => {
+                        table.upkeep_problem = Some(message);
+                        table.upkeep_at = table.upkeep_at.min(table.hint_at);
+                    }
+                    exists => self.has_lost_rows |= !exists?,
                 }
             }
             table.add_warnings(now, &mut warnings);
@@ -307,14 +310,19 @@ impl IcebergSink {
 
     async fn write_offsets(&self, changes: &[(TopicPartition, Option<i64>)]) -> TaskResult<()> {
         for (name, offset) in changes {
+            let is_read = self.topics.iter().any(|topic| **topic == *name.topic)
+                || self.topic_pattern.as_ref().is_some_and(|pattern| pattern.matches(&name.topic));
+            if !is_read {
+                return Err(TaskError::Fatal(format!("this connector does not read {}", name.topic)));
+            }
             let Some(mut table) = self.lake().load(&name.topic).boxed().await? else { continue };
+            let from = table.positions()?.remove(&name.partition);
             if offset.is_none() && table.metadata.manifest_list().is_some() {
                 let location = table.metadata.location();
                 return Err(TaskError::Fatal(format!(
                     "the table would get its rows twice; to start again, delete {location} first"
                 )));
             }
-            let from = table.positions()?.remove(&name.partition);
             let to = offset.map(|offset| StoredPosition { offset, ..StoredPosition::default() });
             table.append(&[], &[Move { partition: name.partition, from, to }]).boxed().await?;
         }
@@ -343,6 +351,7 @@ impl IcebergSink {
             headers: &parts.headers,
             value: record.map(|record| &record.value),
             stored_value: original.value().filter(|_| !self.hides_fields),
+            has_schema_header: original.header(klamm_schema::VALUE_SCHEMA_ID_HEADER).is_some(),
         };
         let table =
             self.tables.get_mut(original.topic()).expect("a partition is opened before its first record");
@@ -364,19 +373,22 @@ impl OpenTable {
         }
     }
 
+    /// Returns whether the table still exists.
     async fn clean_up(
         &mut self,
         lake: &Lake,
         retention_ms: Option<i64>,
         interval_ms: u64,
         deadline: MonoMs,
-    ) -> TaskResult<()> {
+    ) -> TaskResult<bool> {
         let Writer { topic, uuid, .. } = &self.writer;
         let runtime = &lake.store.runtime;
         let now = runtime.mono();
         if now >= self.hint_at {
             self.hint_at = now.plus_ms(HINT_INTERVAL_MS);
-            Versions { store: &lake.store, folder: &lake.folder(topic) }.newest().await?;
+            if (Versions { store: &lake.store, folder: &lake.folder(topic) }).newest().await?.is_none() {
+                return Ok(false);
+            }
         }
 
         if now >= self.upkeep_at {
@@ -395,7 +407,7 @@ impl OpenTable {
             lake.store.delete(&key).await?;
         }
         self.garbage = garbage;
-        Ok(())
+        Ok(true)
     }
 
     fn add_warnings(&mut self, now: MonoMs, warnings: &mut Vec<String>) {

@@ -139,6 +139,19 @@ impl Table<'_> {
         self.metadata.positions().map_err(|error| self.error(error))
     }
 
+    /// A table that has moved to a catalog must not be read by its folder, which would show deleted rows and no new ones.
+    pub async fn retire_hint(&self) -> TaskResult<()> {
+        let Lake { store, catalog } = self.lake;
+        let versions = Versions { store, folder: &self.lake.folder(self.topic) };
+        if catalog.is_some()
+            && self.metadata.location() == store.url(versions.folder)
+            && versions.hinted().await?.is_some()
+        {
+            store.delete(&versions.hint_key()).await?;
+        }
+        Ok(())
+    }
+
     /// Makes room for `fields`, and returns the table's schema. Files need the new IDs, so this is a commit of its own.
     pub async fn evolve(&mut self, fields: &[Field], origin: FieldOrigin) -> TaskResult<TableSchema> {
         loop {

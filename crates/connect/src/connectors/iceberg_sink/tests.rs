@@ -156,6 +156,7 @@ async fn add_rows(lake: &Lake, writer: &mut Writer, count: i64) -> TaskResult<()
             headers: &[],
             value: Ok(&value),
             stored_value: None,
+            has_schema_header: false,
         };
         writer.add(lake, row).await?;
     }

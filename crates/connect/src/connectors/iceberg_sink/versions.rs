@@ -102,7 +102,7 @@ impl Versions<'_> {
         self.store.put(&self.hint_key(), version.to_string().into()).await
     }
 
-    fn hint_key(&self) -> String {
+    pub fn hint_key(&self) -> String {
         format!("{}/metadata/version-hint.text", self.folder)
     }
 }

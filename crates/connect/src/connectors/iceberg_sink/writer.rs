@@ -16,6 +16,7 @@ use crate::lake::{
     DataFile, FieldOrigin, LakeError, Misfit, ParquetFile, Plan, Rows, StoredPosition, TableSchema,
 };
 
+const PARTITION_ID: i32 = 1;
 const PLANS_MAX: usize = 32;
 /// Half the age at which a file that is not committed counts as garbage.
 const UNCOMMITTED_MS_MAX: i64 = 12 * 3_600_000;
@@ -51,6 +52,7 @@ pub struct Row<'a> {
     pub value: Result<&'a Datum, &'a str>,
     /// The value's bytes in the log, unless they have fields that the table must not get.
     pub stored_value: Option<&'a [u8]>,
+    pub has_schema_header: bool,
 }
 
 pub struct Writer {
@@ -81,7 +83,8 @@ pub struct Writer {
 impl Writer {
     pub async fn open(lake: &Lake, topic: Arc<str>) -> TaskResult<Self> {
         let mut table = lake.load_or_create(&topic, &OWN_FIELDS).await?;
-        let schema = table.evolve(&OWN_FIELDS, FieldOrigin::Sink).await?;
+        table.retire_hint().await?;
+        let (schema, own_plan) = add_own_columns(&mut table, &topic).await?;
         Ok(Self {
             uuid: table.metadata.uuid().to_owned(),
             location: table.metadata.location().to_owned(),
@@ -90,7 +93,7 @@ impl Writer {
             pending: BTreeMap::new(),
             snapshot_count: table.metadata.manifest_lists().len(),
             problem: None,
-            own_plan: own_plan(&topic, &schema)?,
+            own_plan,
             plans: Vec::new(),
             rows: Rows::new(&schema),
             schema,
@@ -143,7 +146,7 @@ impl Writer {
             raw = row.stored_value.map(Bytes::copy_from_slice).or_else(transformed);
         }
 
-        self.add_own_columns(&row, raw, problem);
+        self.add_own_values(&row, raw, problem);
         self.position(row.partition).landmark = Some((row.offset, row.stored_timestamp_ms));
         Ok(())
     }
@@ -228,6 +231,7 @@ impl Writer {
     fn is_only_text(&self, row: &Row<'_>) -> bool {
         self.schema.column_count() == OWN_FIELDS.len() + 1
             && self.schema.id_of("_value").is_some()
+            && !row.has_schema_header
             && row.stored_value.is_some_and(|bytes| bytes.trim_ascii_start().starts_with(b"{"))
     }
 
@@ -254,14 +258,13 @@ impl Writer {
 
     async fn adopt_schema(&mut self, table: &mut Table<'_>) -> TaskResult<()> {
         assert!(self.file.is_none() && self.row_bytes() == 0);
-        self.schema = table.evolve(&OWN_FIELDS, FieldOrigin::Sink).await?;
-        self.own_plan = own_plan(&self.topic, &self.schema)?;
+        (self.schema, self.own_plan) = add_own_columns(table, &self.topic).await?;
         self.rows = Rows::new(&self.schema);
         self.plans.clear();
         Ok(())
     }
 
-    fn add_own_columns(&mut self, row: &Row<'_>, raw: Option<Bytes>, problem: Option<String>) {
+    fn add_own_values(&mut self, row: &Row<'_>, raw: Option<Bytes>, problem: Option<String>) {
         let header = |header: &Header| {
             Value::Struct(vec![
                 Value::string(header.name.as_str()),
@@ -296,11 +299,17 @@ impl Writer {
     }
 }
 
-fn own_plan(topic: &str, schema: &TableSchema) -> TaskResult<Plan> {
-    let plan = Plan::new(schema, &OWN_FIELDS, FieldOrigin::Sink, None);
+/// Spark reserves the name `_partition`, so that column is followed by its ID, and can be renamed.
+async fn add_own_columns(table: &mut Table<'_>, topic: &str) -> TaskResult<(TableSchema, Plan)> {
+    let mut fields = OWN_FIELDS.clone();
+    if let Some(name) = table.schema()?.name_of(PARTITION_ID) {
+        fields[0] = field(name, Kind::Int32);
+    }
+    let schema = table.evolve(&fields, FieldOrigin::Sink).await?;
+    let plan = Plan::new(&schema, &fields, FieldOrigin::Sink, None);
     match plan.problem() {
         Some(problem) => Err(TaskError::Fatal(format!("the table of {topic} has been altered: {problem}"))),
-        None => Ok(plan),
+        None => Ok((schema, plan)),
     }
 }
 

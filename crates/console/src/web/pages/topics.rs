@@ -1,6 +1,7 @@
 //! The read-only topic pages: the list of topics and the details of one topic.
 
 use klamm_admin::topics::is_internal;
+use klamm_util::ordered::singleton;
 use klamm_util::sort::SharedSort;
 
 use super::components::{Bounds, SortColumn, joined, show_missing, show_throughput};
@@ -113,7 +114,7 @@ pub(super) async fn detail(context: &RequestContext<'_>, page: &mut Page, name: 
     show_facts(page, &topic.id, row, &bounds);
     show_throughput(page, context.cluster.lag.get().throughput([name].into_iter()));
     show_groups(context, page, row)?;
-    show_scheduled(context, page, [name.to_owned()].into()).await?;
+    show_scheduled(context, page, singleton(name.to_owned())).await?;
 
     page.heading("Partitions");
     let partitions = Vec::from_iter(topic.topic_partitions().zip(&topic.partitions));
