@@ -100,7 +100,7 @@ def connect(run: Run) -> None:
 def iceberg(run: Run) -> None:
     if not run.klamm.with_name("klamm-connect").exists():
         run.link(tools.build("klamm-connect", "klamm-connect"), "klamm-connect")
-    os.environ |= {"JAVA_LIBS": str(tools.iceberg_sink_libraries()), "JAVA_PLUGINS": ""}
+    os.environ |= {"JAVA_LIBS": str(tools.iceberg_sink_libraries()), "JAVA_PLUGINS": "plugins"}
     scenario("iceberg.py")(run)
 
 

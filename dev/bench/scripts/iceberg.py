@@ -132,15 +132,16 @@ def main() -> None:
     records = encode_records(struct.pack(">bi", 0, 1))
     produce(broker, ["orders"], records)
 
+    Path(os.environ["JAVA_PLUGINS"]).mkdir()
     libs = os.environ["JAVA_LIBS"]
     subprocess.run(
         ["javac", "-proc:none", "-cp", f"{libs}/*", "-d", "classes", Path(__file__).with_name("AvroConverter.java")],
         check=True,
     )
     os.environ["JAVA_LIBS"] = f"classes:{libs}"
-    with JavaWorker(
-        broker, ["-Xmx1g"], {"plugin.discovery": "only_scan", "exactly.once.source.support": "disabled"}
-    ).ready() as java:
+    # An idle task hears of a commit only when its worker flushes.
+    settings = {"plugin.discovery": "only_scan", "exactly.once.source.support": "disabled"}
+    with JavaWorker(broker, ["-Xmx1g"], settings | {"offset.flush.interval.ms": 1000}).ready() as java:
         theirs = [copy(java, f"java-{it}", java_sink(f"java-{it}")) for it in range(1 + ROUNDS)][1:]
         print(f"peak memory of Java: {java.resident_mib('VmHWM'):.0f} MiB")
     with KlammWorker(broker, settings={"klamm.store.allowed.paths": TABLES}) as worker:

@@ -60,6 +60,8 @@ fn the_commands_that_secure_mode_prints_work() {
     assert!(startup_error(&shell.options("PLAINTEXT")).contains("--secure"));
     let _broker = options.start();
 
+    // The node has a new port.
+    shell.sh("sed -i \"1s/.*/$(head -1 secure/kcat.conf)/\" app/kcat.conf");
     shell.assert_fails("echo no | kcat -F app/kcat.conf -t other -P", "Topic authorization failed");
     assert!(
         shell.sh("kcat -m 30 -F secure/kcat.conf -L").contains(" 1 topics:"),

@@ -53,6 +53,7 @@ impl ParquetFile {
             column.close()?;
         }
         group.close()?;
+        self.0.inner_mut().shrink_to_fit();
         Ok(())
     }
 
@@ -82,7 +83,10 @@ fn has_repeated_values(leaf: &Leaf) -> bool {
         };
         distinct.insert(cell.hash());
     }
-    4 * distinct.len() <= 3 * sample.len()
+
+    // A sample of n with r repeats comes from about n² / 2r values, and each should occur twice in the rows.
+    let repeats = sample.len() - distinct.len();
+    4 * repeats >= sample.len() || repeats * leaf.numbers.len() >= sample.len().pow(2)
 }
 
 fn write_column(writer: &mut ColumnWriter<'_>, leaf: Leaf) -> Result<usize, ParquetError> {
@@ -113,11 +117,25 @@ fn write_column(writer: &mut ColumnWriter<'_>, leaf: Leaf) -> Result<usize, Parq
             writer.write_batch(&each(numbers, |bits| f64::from_bits(*bits as u64)), definitions, repetitions)
         }
         ColumnWriter::ByteArrayColumnWriter(writer) => {
-            writer.write_batch(&each(numbers, next_array), definitions, repetitions)
+            // The file keeps its bounds until it ends. If they were slices, it would keep all values with them.
+            let values = each(numbers, next_array);
+            let all = || values.iter().map(ByteArray::data);
+            let [min, max] =
+                [all().min(), all().max()].map(|bound| bound.map(|bound| ByteArray::from(bound.to_vec())));
+            writer.write_batch_with_statistics(
+                &values,
+                definitions,
+                repetitions,
+                min.as_ref(),
+                max.as_ref(),
+                None,
+            )
         }
-        ColumnWriter::FixedLenByteArrayColumnWriter(writer) => {
-            writer.write_batch(&each(numbers, |end| next_array(end).into()), definitions, repetitions)
-        }
+        ColumnWriter::FixedLenByteArrayColumnWriter(writer) => writer.write_batch(
+            &each(numbers, |end| next_array(end).data().to_vec().into()),
+            definitions,
+            repetitions,
+        ),
         ColumnWriter::Int96ColumnWriter(_) => unreachable!("no column has this type"),
     }
 }

@@ -73,7 +73,9 @@ impl Rows {
 
     pub fn size_bytes(&self) -> usize {
         let size = |leaf: &Leaf| {
-            8 * leaf.numbers.len() + leaf.bytes.len() + 2 * (leaf.definitions.len() + leaf.repetitions.len())
+            8 * leaf.numbers.capacity()
+                + leaf.bytes.capacity()
+                + 2 * (leaf.definitions.capacity() + leaf.repetitions.capacity())
         };
         self.leaves.iter().map(size).sum()
     }
@@ -283,7 +285,10 @@ mod tests {
         let list = fields(&[("a", Kind::Array(Arc::new(Schema::new(Kind::Struct(wide)))))]);
         let (rows, misfit) =
             add(&mut TableSchema::default(), &list, &[Value::Array(vec![Value::Null; 5_000])]);
-        assert_eq!((misfit.unwrap().as_str(), rows.size_bytes()), ("a has too many entries", 3_600));
+        assert_eq!(
+            (misfit.unwrap().as_str(), rows.leaves[0].definitions.len()),
+            ("a has too many entries", 1)
+        );
     }
 
     #[test]

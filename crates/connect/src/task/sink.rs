@@ -120,13 +120,15 @@ pub async fn run_sink(
         .bootstrap
         .clone()
         .set("client.id", format!("connector-consumer-{}-{}", attempt.name, attempt.task));
+    // A sink with a buffer takes records as fast as they come, and has a better use for the memory.
+    let fetched_bytes_max = pipeline.memory_bytes / if sink.buffer().is_some() { 16 } else { 4 };
     let bootstrap = bootstrap
         .set("isolation.level", "read_committed")
         .set("enable.auto.commit", false)
         .set("max.poll.records", sink.batch_records_max())
         .set("metadata.max.age.ms", METADATA_AGE_MS)
-        .set("fetch.max.bytes", pipeline.memory_bytes / 8)
-        .set("klamm.fetch.buffer.bytes", pipeline.memory_bytes / 4)
+        .set("fetch.max.bytes", fetched_bytes_max / 2)
+        .set("klamm.fetch.buffer.bytes", fetched_bytes_max)
         .and(&pipeline.consumer_overrides)
         .set("auto.offset.reset", "none");
 

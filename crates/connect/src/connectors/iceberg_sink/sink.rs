@@ -50,7 +50,7 @@ pub struct IcebergSink {
     topic_pattern: Option<Pattern>,
     commit_interval_ms: u64,
     retention_ms: Option<i64>,
-    /// The share of the task's memory for rows and files. The consumer takes the rest.
+    /// The share of the task's memory for rows and files. The consumer, the encoder and the allocator take the rest.
     buffer_bytes_max: usize,
     hides_fields: bool,
 
@@ -121,7 +121,7 @@ impl IcebergSink {
             commit_interval_ms: settings.number("commit.interval.ms", 300_000, 0..=COMMIT_INTERVAL_MS_MAX)
                 as u64,
             retention_ms,
-            buffer_bytes_max: environment.memory_bytes / 2,
+            buffer_bytes_max: environment.memory_bytes / 8 * 3,
             hides_fields: hides_fields(settings),
             is_checked: false,
             tables: BTreeMap::new(),
