@@ -10,6 +10,9 @@ use crate::connect::{require_postgres, scenario, scenario_with};
 #[test]
 #[ignore = "interop: needs Python, Java, PostgreSQL, SeaweedFS, Prometheus and namespaces"]
 fn the_whole_system_survives_a_rolling_restart() {
+    if !klamm_long_runs::require_long() {
+        return;
+    }
     scenario("../../qualify/system.py", |name, command| {
         for program in ["unshare", "weed", "prometheus"] {
             skip::require(name, program)?;

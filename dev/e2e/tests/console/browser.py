@@ -51,7 +51,9 @@ def audit():
             browser.save_screenshot(f"{folder}/{len(audited):02}-{width}.png")
         # Only these rules depend on the colours or the width, so the others run once.
         only = {"runOnly": ["color-contrast", "link-in-text-block", "target-size"]} if scheme == "dark" else {}
-        violations = run(
+        # All pages have one style sheet, so the short run checks its dark colours on every fourth.
+        is_skipped = only and key is shape and len(audited) % 4 != 1
+        violations = not is_skipped and run(
             "return axe.run({preload: false, resultTypes: ['violations'], rules: {'target-size': {enabled: true}}, ...arguments[0]})"
             ".then(all => all.violations.map(it => [it.id, it.nodes[0].html, it.nodes[0].failureSummary]))",
             only,

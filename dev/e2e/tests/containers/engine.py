@@ -147,8 +147,9 @@ def _load_images():
         return
 
     binary = os.environ["KLAMM_BIN"]
-    for placeholder in scratch().glob("storage/overlay/*/diff/usr/bin/klamm"):
-        shutil.copy(binary, placeholder)
+    for name in "klamm", "klamm-connect":
+        for placeholder in scratch().glob(f"storage/overlay/*/diff/usr/bin/{name}"):
+            shutil.copy(Path(binary).with_name(name), placeholder)
     # This binary is not static. The images with Kerberos have a layer of their own for it, with their own libraries.
     layer = sh(f"podman image inspect --format '{{{{.GraphDriver.Data.UpperDir}}}}' {_tags['klamm']}").strip()
     libraries = re.findall(r"(/\S+) \(0x", sh(f"ldd {shlex.quote(binary)}"))
