@@ -381,6 +381,13 @@ impl SecureSetup {
         let port = address.port;
         match &self.cluster {
             Some(_) if self.password.is_empty() => return Ok(Vec::new()),
+            // A further broker's ports say nothing about those of the controllers.
+            Some(cluster) if cluster.controller_id().is_none() => {
+                self.write_client_files(
+                    &cluster.addresses("", 9092),
+                    Some(&cluster.addresses("https://", 8081)),
+                )?;
+            }
             Some(cluster) => {
                 let registry =
                     registry.map(|registry| cluster.addresses("https://", registry.address.port()));
