@@ -24,10 +24,11 @@ import tools
 from bank.plan import BACKUPS, FAILOVERS, VARIANTS
 from power_cuts import plan
 
-PREVIOUS_RELEASE = "e8b06434"
+PREVIOUS_RELEASE = "fde648e2"
 PREVIOUS_PROGRAMS = ["klamm", "klamm-connect", "balances"]
 BUILDS = tools.TARGET / "qualify"
-SHARED_MODULES = ["python", "qualify", "e2e/tests/connect", "bench/runner", "e2e/tests/tiered"]
+SHARED_MODULES = ["python", "qualify", "e2e/tests/connect", "e2e/tests/gateway", "bench/runner", "e2e/tests/tiered"]
+TABLE_READER = "pyiceberg[pyarrow]==0.12.0"
 # The selections of `cargo xtask test` that run seeded simulations.
 SIMULATIONS = [
     "-p broker histories cluster::tiered",
@@ -157,8 +158,9 @@ def system(options: argparse.Namespace, directory: Path) -> Iterator[str]:
     )
     run("cargo", "build", "--package", "klamm-e2e", "--package", "klamm-workspace-hack", "--bin", "balances")
 
+    python = tools.environment(tools.CLIENT_PACKAGE, TABLE_READER)
     script = DEV / "qualify/system.py"
-    yield from output(sys.executable, "-B", script, str(options.seed), str(options.minutes), cwd=directory)
+    yield from output(python, "-B", script, str(options.seed), str(options.minutes), cwd=directory)
 
 
 def disasters(options: argparse.Namespace, directory: Path) -> Iterator[str]:

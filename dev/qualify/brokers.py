@@ -112,7 +112,7 @@ class Broker(Process):
             "leader.imbalance.check.interval.seconds": 20,
             "klamm.disk.max.bytes": CAP_MIB << 20,
             "klamm.disk.min.retention.ms": 10_000,
-            "klamm.disk.keep.topics": "jobs.*,balances.*",
+            "klamm.disk.keep.topics": "jobs.*,balances.*,webhooks",
             "klamm.remote.cache.bytes": REMOTE_CACHE_MIB << 20,
             **bucket_settings(store_port, TIERED_PREFIX),
         }
@@ -143,10 +143,13 @@ class Cluster:
         wait_until(lambda: f"the cluster is healthy: {attempt('cluster', 'health')}", is_healthy, PATIENCE_S, 1)
 
     def upgrade(self) -> None:
-        """Follows the manual."""
+        """Follows the manual, except that the last node is killed, so that the new release replays its journal."""
         for node in self.voters:
             run("cluster", "can-stop", str(node.id), "--wait")
-            assert node.stop() == 0, f"node {node.id} did not stop cleanly"
+            if node is self.voters[-1]:
+                node.kill()
+            else:
+                assert node.stop() == 0, f"node {node.id} did not stop cleanly"
             node.run(KLAMM)
             self.wait_for_health()
 

@@ -5,8 +5,11 @@ import json
 import re
 import time
 from collections.abc import Callable, Iterable
+from functools import partial
 from pathlib import Path
 
+import tables
+import web
 from brokers import PARTITIONS, PATIENCE_S, TIERED_PREFIX, attempt, bucket_settings, group_offsets, run
 from klamm_nodes import wait_until
 from ledger import Ledger, keys_after
@@ -125,6 +128,16 @@ def jobs(workload: Workload) -> str:
     return f"{workload.ticks} jobs were done, with {repeats} repeats; none of {len(due_ms)} delayed ones was early"
 
 
+def webhooks(workload: Workload) -> str:
+    records = (line.split(" ", 2) for line in read(web.TOPIC))
+    return workload.web.check({(int(partition), int(offset)): body for partition, offset, body in records})
+
+
+def iceberg_tables(workload: Workload) -> str:
+    counts = [expect(f"the table {it}", partial(workload.tables.rows, it), read(it)) for it in tables.TOPICS]
+    return f"the Iceberg tables have each of {sum(counts)} committed records once"
+
+
 def replicas(_: Workload) -> str:
     # The balancer may still be copying a replica, which cannot be compared yet.
     wait_until("no replica is moving", lambda: "not verified" not in attempt("cluster", "verify").stdout, PATIENCE_S, 5)
@@ -233,5 +246,5 @@ def logs() -> str:
 
 
 # The copies come last, when the applications have stopped writing.
-DATA_CHECKS = [events, transactions, databases, balances, jobs, replicas, acls]
+DATA_CHECKS = [events, transactions, databases, balances, jobs, webhooks, iceberg_tables, replicas, acls]
 DATA_CHECKS += [standby, bucket, previous_backups, backups, objects]

@@ -20,7 +20,7 @@ from reporting import progress
 from workload import Workload
 
 BRIEF_S_MAX = 12
-PAUSED_PROGRAMS = ["connect", "mirror", "streams-1", "worker"]
+PAUSED_PROGRAMS = ["connect", "gateway", "mirror", "streams-1", "tables", "worker"]
 # All are forward, because the certificates have only just become valid. Healing is the jump back.
 CLOCK_SHIFTS_S = [60, 3600, 30 * 86400]
 

@@ -13,7 +13,8 @@ MINUTES = {"m": 1, "h": 60, "d": 1440}
 
 
 class Prometheus(Process):
-    def __init__(self, mirror_address: str) -> None:
+    def __init__(self, programs: dict[str, str]) -> None:
+        """`programs` has the address of each job besides the nodes."""
         rules = re.sub(r"\b(\d+)([mhd])\b", lambda time: f"{int(time[1]) * MINUTES[time[2]]}s", RULES.read_text())
         Path("rules.yml").write_text(rules.replace("* 3600", "* 60"))
         config = {
@@ -21,7 +22,7 @@ class Prometheus(Process):
             "rule_files": ["rules.yml"],
             "scrape_configs": [
                 {"job_name": "klamm", "file_sd_configs": [{"files": ["targets/nodes.json"]}]},
-                {"job_name": "mirror", "static_configs": [{"targets": [mirror_address]}]},
+                *({"job_name": job, "static_configs": [{"targets": [address]}]} for job, address in programs.items()),
             ],
         }
         Path("prometheus.yml").write_text(json.dumps(config))

@@ -32,7 +32,12 @@ class System:
     def __init__(self, seed: int) -> None:
         self.cluster = Cluster()
         self.workload = Workload(seed, self.cluster.store_port)
-        self.prometheus = Prometheus(self.workload.mirror_address)
+        self.programs = {
+            "mirror": self.workload.mirror_address,
+            "gateway": self.workload.web.metrics_address,
+            "tables": self.workload.tables.metrics_address,
+        }
+        self.prometheus = Prometheus(self.programs)
         self.prometheus.watch([node.http_address for node in self.cluster.voters])
         self.faults = Faults(seed, self.cluster, self.workload, self.prometheus)
         self.resources = Resources(self.faults.veteran)
@@ -71,7 +76,7 @@ class System:
 
     def alerts(self) -> str:
         self.workload.check_alive()
-        targets = {self.workload.mirror_address, *(node.http_address for node in self.cluster.running())}
+        targets = {*self.programs.values(), *(node.http_address for node in self.cluster.running())}
         active = partial(self.prometheus.alerts, "firing|pending")
 
         def is_quiet() -> bool:

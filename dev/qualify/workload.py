@@ -6,8 +6,11 @@
     librdkafka --> events (tiered) --> a consumer group of librdkafka
     librdkafka --> noise, which the disk cap evicts
     librdkafka's transactions --> ledger (tiered), keys (compacted)
+    signed requests --gateway--> webhooks --gateway--> a viewer of the feed
+    events, ledger, webhooks --sink--> Iceberg tables
 
-The mirror and the backups copy all of these but `noise` and `keys`. Klamm's programs start on the previous release.
+The mirror and the backups copy all of these but `noise`, `keys` and `webhooks`. Klamm's programs start on the previous
+release, except for the gateway and the tables' worker, which that release lacks.
 """
 
 import json
@@ -21,11 +24,13 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from pathlib import Path
 
+import tables
 from brokers import BOOTSTRAP, MECHANISM, PARTITIONS, PASSWORD, PATIENCE_S, PREVIOUS_KLAMM, attempt, group_offsets, run
 from confluent_kafka import Consumer, KafkaError, Message, Producer
 from harness import KLAMM, Postgres, Session, java_command
 from klamm_nodes import Klamm, Node, Process, free_address, wait_until, write_properties
 from ledger import Ledger
+from web import Web
 
 ACCOUNTS = 100
 GROUPS = ["audit", "balances", "workers"]
@@ -34,6 +39,8 @@ TABLES = ["accounts", "transfers"]
 SELECTION = ["--topics", r"bank\..*|balances|events|ledger|jobs.*"]
 TICK_S = 0.05
 TRANSACTION_INTERVAL_S = 0.3
+WEBHOOK_INTERVAL_S = 0.1
+VIEWER_PAUSE_S = 0.01
 BACKOFF_MS = 2000
 NOISE_BYTES = 16 << 10
 BACKUP_INTERVAL_S = 30
@@ -83,7 +90,10 @@ class Workload:
         standby = single_node("standby", {}, PREVIOUS_KLAMM)
         link = ["--from-config", "admin.client", "-b", standby.address, "--listen", self.mirror_address]
         mirror = Process("mirror", [PREVIOUS_KLAMM, "mirror", "run", *link, *SELECTION])
-        self.programs = [standby, *(program.start() for program in [mirror, *applications(self.database)])]
+        self.web = Web()
+        self.tables = tables.Tables(store_port)
+        others = [mirror, self.web.gateway, self.tables.worker, *applications(self.database)]
+        self.programs = [standby, *(program.start() for program in others)]
 
         self.producer = Producer(LIBRDKAFKA | {"enable.idempotence": True, "message.timeout.ms": 0})
         self.consumer = Consumer(LIBRDKAFKA | {"group.id": "audit", "auto.offset.reset": "earliest"})
@@ -91,6 +101,8 @@ class Workload:
         self.ledger = Ledger(LIBRDKAFKA)
         self._repeat(self._tick, TICK_S)
         self._repeat(self.ledger.transact, TRANSACTION_INTERVAL_S)
+        self._repeat(self.web.send, WEBHOOK_INTERVAL_S)
+        self._repeat(self.web.view, VIEWER_PAUSE_S)
 
     def back_up_with_previous_release(self) -> None:
         self._back_up(PREVIOUS_KLAMM)
@@ -177,14 +189,15 @@ class Workload:
 
     def _positions(self) -> dict[str, int]:
         """Returns nothing while a group is unavailable, which would otherwise be exempt from advancing."""
-        groups = group_offsets(*GROUPS)
+        groups = group_offsets(*GROUPS, tables.GROUP)
         standby = {f"standby {name}": offset for name, offset in group_offsets("audit", client="standby").items()}
         self._check_passed(groups | standby)
-        if not standby or {name.split()[0] for name in groups} != set(GROUPS):
+        if not standby or {name.split()[0] for name in groups} != {*GROUPS, tables.GROUP}:
             return {}
 
         rows = int(self.database.psql("select count(*) from transfers", "copy").stdout or 0)
-        return groups | standby | {"sink": rows, "ledger": len(self.ledger.committed)}
+        web = {"webhooks": len(self.web.acknowledged), "viewer": len(self.web.events)}
+        return groups | standby | web | {"sink": rows, "ledger": len(self.ledger.committed)}
 
     def _repeat(self, step: Callable[[], None], interval_s: float) -> None:
         outcome: Future[None] = Future()

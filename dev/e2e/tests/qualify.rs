@@ -5,7 +5,7 @@ use klamm_e2e::java::Tools;
 use klamm_e2e::{binary, python, skip};
 
 use crate::backup::with_java;
-use crate::connect::{require_postgres, scenario, scenario_with};
+use crate::connect::{require_postgres, scenario_with};
 
 #[test]
 #[ignore = "interop: needs Python, Java, PostgreSQL, SeaweedFS, Prometheus and namespaces"]
@@ -13,7 +13,7 @@ fn the_whole_system_survives_a_rolling_restart() {
     if !klamm_long_runs::require_long() {
         return;
     }
-    scenario("../../qualify/system.py", |name, command| {
+    scenario_with("../../qualify/system.py", &["pyiceberg[pyarrow]==0.12.0"], |name, command| {
         for program in ["unshare", "weed", "prometheus"] {
             skip::require(name, program)?;
         }
@@ -22,7 +22,9 @@ fn the_whole_system_survives_a_rolling_restart() {
             .env("KLAMM_PREVIOUS_BIN", binary::klamm())
             .env("PREVIOUS_BALANCES", env!("CARGO_BIN_EXE_balances"))
             .env("BALANCES", env!("CARGO_BIN_EXE_balances"));
-        require_postgres(name).and(with_java(name, command))
+        require_postgres(name).and(with_java(name, command))?;
+        command.env("PYTHONPATH", python::module_path(&["e2e/tests/gateway", "e2e/tests/tiered"]));
+        Some(())
     });
 }
 

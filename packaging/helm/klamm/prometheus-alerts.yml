@@ -292,6 +292,14 @@ groups:
 
   - name: klamm-gateway
     rules:
+      - alert: KlammGatewayDown
+        # Gateways keep no state and get new addresses, so this counts a job and not an instance.
+        expr: max by (job) (last_over_time(klamm_gateway_problems[1d])) unless on (job) klamm_gateway_problems
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "No gateway of {{ $labels.job }} is left. Check their processes and their logs."
+
       - alert: KlammGatewayProblems
         expr: klamm_gateway_problems > 0
         for: 5m

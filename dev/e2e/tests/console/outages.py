@@ -13,7 +13,6 @@ from klamm_nodes import CLUSTER_ID, Cluster, Klamm, Node, free_address, wait_unt
 from selenium.webdriver import ActionChains
 
 
-
 class Relay:
     """Forwards connections to an address. While it is blocked, it holds back all bytes."""
 

@@ -85,18 +85,23 @@ class Viewer:
         assert self.response.status == 200, self.response.read()
         self.last_id = last_id
 
-    def next(self):
-        """Returns a record's data, `GAP`, or None at the end of the stream."""
+    def next_event(self):
+        """Returns the type, the data and the ID, or None at the end of the stream. A comment has no type."""
         fields = []
         for line in self.response:
             if line != b"\n":
                 fields.append(line.decode()[:-1].partition(": ")[::2])
                 continue
             named, data = dict(fields), "\n".join(value for name, value in fields if name == "data")
-            fields = []
             self.last_id = named.get("id", self.last_id)
-            if "data" in named and named.get("event") != "position":
-                return named["event"].upper() if "event" in named else data
+            return named.get("event", "message") if "data" in named else None, data, self.last_id
+        return None
+
+    def next(self):
+        """Returns a record's data, `GAP`, or None at the end of the stream."""
+        for kind, data, _ in iter(self.next_event, None):
+            if kind not in (None, "position"):
+                return data if kind == "message" else kind.upper()
         return None
 
 
@@ -123,3 +128,21 @@ def read_topic(address, topic):
 def place(response):
     assert response.status == 200, (response.status, response.body)
     return response.json["partition"], response.json["offset"]
+
+
+def offsets(event_id):
+    return [int(mark.partition("~")[0]) for mark in event_id.split(".")[1:]]
+
+
+def check_events(events, values):
+    """Returns the number of gaps. Between them, no record may be missing or repeated."""
+    unseen = {}
+    for kind, data, event_id in events:
+        ends = offsets(event_id)
+        if kind == "gap" or not unseen:
+            unseen = {it: sorted(at for of, at in values if of == it and at >= end) for it, end in enumerate(ends)}
+        elif kind == "message":
+            [partition] = [it for it, end in enumerate(ends) if unseen[it] and unseen[it][0] < end]
+            assert values[partition, unseen[partition].pop(0)] == data
+    assert not any(unseen.values()), unseen
+    return sum(kind == "gap" for kind, _, _ in events)

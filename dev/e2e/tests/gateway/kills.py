@@ -11,7 +11,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 from chromium import Chromium
-from gateways import Gateway, place, read_topic, request, stripe_header
+from gateways import Gateway, check_events, offsets, place, read_topic, request, stripe_header
 from harness import IS_LONG, KLAMM, klamm
 from klamm_nodes import CLUSTER_ID, Cluster, Klamm, Node, free_port, wait_until
 
@@ -58,24 +58,6 @@ def send(gateway):
         assert response.status in ((401,) if is_forged else (200, 503)), response.body
         if response.status == 200:
             assert acknowledged.setdefault(place(response), body) == body
-
-
-def offsets(event_id):
-    return [int(mark.partition("~")[0]) for mark in event_id.split(".")[1:]]
-
-
-def check_events(events, records):
-    """Returns the number of gaps. Between them, no record may be missing or repeated."""
-    unseen = {}
-    for kind, data, event_id in events:
-        ends = offsets(event_id)
-        if kind == "gap" or not unseen:
-            unseen = {it: sorted(at for of, at in records if of == it and at >= end) for it, end in enumerate(ends)}
-        elif kind == "message":
-            [partition] = [it for it, end in enumerate(ends) if unseen[it] and unseen[it][0] < end]
-            assert records[partition, unseen[partition].pop(0)].value().decode() == data
-    assert not any(unseen.values()), unseen
-    return sum(kind == "gap" for kind, _, _ in events)
 
 
 nodes = [Node(f"node-{it}", Klamm(KLAMM, ["--cluster-id", CLUSTER_ID]), it) for it in (1, 2, 3)]
@@ -129,7 +111,8 @@ assert not forged & {record.value() for record in records.values()}
 
 ends = [max(at for of, at in records if of == it) + 1 for it in range(3)]
 wait_until("the browser has caught up", lambda: offsets(browser.execute_script("return seen.at(-1)[2]")) == ends)
-gap_count = check_events(browser.execute_script("return seen"), records)
+values = {at: record.value().decode() for at, record in records.items()}
+gap_count = check_events(browser.execute_script("return seen"), values)
 print(
     f"{KILL_COUNT} kills: {len(acknowledged)} acknowledged of {len(records)} records; the browser had {gap_count} gaps"
 )

@@ -511,6 +511,21 @@ tests:
             exp_annotations:
               summary: "The mirror a has problems. Its /health and its log name them."
 
+  - name: KlammGatewayDown fires only if no gateway of a job is left
+    interval: 1m
+    input_series:
+      - {series: 'klamm_gateway_problems{job="k",instance="a"}', values: 0 stale}
+      - {series: 'klamm_gateway_problems{job="l",instance="old"}', values: 0 stale}
+      - {series: 'klamm_gateway_problems{job="l",instance="new"}', values: _ _ 0x20}
+    alert_rule_test:
+      - {alertname: KlammGatewayDown, eval_time: 4m}
+      - alertname: KlammGatewayDown
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: k}
+            exp_annotations:
+              summary: "No gateway of k is left. Check their processes and their logs."
+
   - name: KlammGatewayProblems fires only for a lasting problem
     interval: 1m
     input_series:
