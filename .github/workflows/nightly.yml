@@ -15,9 +15,7 @@ jobs:
     timeout-minutes: 300
     steps:
       - uses: actions/checkout@v5
-      - uses: mamba-org/setup-micromamba@v3
-        with:
-          init-shell: none
+      - uses: ./.github/actions/languages
       - name: Allow user namespaces, in which the tests run their networks and containers
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run --full
@@ -34,9 +32,7 @@ jobs:
       - uses: actions/checkout@v5
         with:
           fetch-depth: 0
-      - uses: mamba-org/setup-micromamba@v3
-        with:
-          init-shell: none
+      - uses: ./.github/actions/languages
       - name: Allow user namespaces, in which the nodes run
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/install compiler && .ci/install tools

@@ -19,9 +19,7 @@ jobs:
       - name: Check that the tag matches the version
         if: github.event_name == 'push'
         run: grep -qxF "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
-      - uses: mamba-org/setup-micromamba@v3
-        with:
-          init-shell: none
+      - uses: ./.github/actions/languages
       - name: Allow user namespaces, in which the tests run their networks and containers
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run --full
@@ -39,12 +37,9 @@ jobs:
       ARCH: ${{ matrix.arch }}
     steps:
       - uses: actions/checkout@v5
-      - run: sudo apt-get update && sudo apt-get install -y build-essential bash-static busybox-static libgssapi-krb5-2 maven
-      # Without Maven, the jar would be skipped. It needs at least this version of Java.
-      - uses: actions/setup-java@v5
-        with:
-          distribution: temurin
-          java-version: 17
+      - run: sudo apt-get update && sudo apt-get install -y build-essential bash-static busybox-static libgssapi-krb5-2
+      # Without Maven, the jar would be skipped.
+      - uses: ./.github/actions/languages
       - run: cargo xtask package
       - run: cargo xtask package --kerberos
       # A dynamically linked binary needs at least the glibc that it was built with. The images bring their own.

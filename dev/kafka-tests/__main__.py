@@ -1,6 +1,6 @@
 """Run Apache Kafka's own integration tests, unchanged, against Klamm.
 
-It needs Linux, Python 3.11, JDK 17, Maven and iproute2. The exit code is 0 if only the expected tests have failed.
+It needs Linux, Python 3.15, JDK 25, Maven and iproute2. The exit code is 0 if only the expected tests have failed.
 docs/dev/kafka-tests.md explains how it works.
 """
 

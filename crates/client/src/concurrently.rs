@@ -1,14 +1,13 @@
 //! Runs futures side by side, with a limit. Every caller shares one compiled scheduler, which keeps the build small.
 
 use std::cell::RefCell;
-use std::convert::Infallible;
 
 use futures_util::future::LocalBoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 
 /// Runs at most `limit` futures at a time, and returns their outputs in the order of the futures.
 pub async fn all<T>(limit: usize, futures: impl IntoIterator<Item: Future<Output = T>>) -> Vec<T> {
-    let Ok(outputs) = try_all(limit, futures.into_iter().map(|future| future.map(Ok::<_, Infallible>))).await;
+    let Ok(outputs) = try_all(limit, futures.into_iter().map(|future| future.map(Ok::<_, !>))).await;
     outputs
 }
 

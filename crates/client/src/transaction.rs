@@ -318,6 +318,7 @@ impl<'p> Transaction<'p> {
     /// }
     /// # Ok(()) }
     /// ```
+    #[expect(clippy::result_large_err, reason = "the error hands the transaction back")]
     pub async fn commit(mut self) -> Result<(), CommitError<'p>> {
         let offsets = self
             .consumer
@@ -386,6 +387,7 @@ impl<'p> Transaction<'p> {
         self.stage = Stage::Inactive;
     }
 
+    #[expect(clippy::result_large_err, reason = "the error hands the transaction back")]
     async fn wait_for_commit(mut self) -> Result<(), CommitError<'p>> {
         let Stage::Committing(promise) = &self.stage else {
             unreachable!("this is only called after a commit has started")
@@ -481,6 +483,7 @@ impl<'p> PendingCommit<'p> {
     /// # Errors
     ///
     /// Fails in the same cases as [`Transaction::commit`].
+    #[expect(clippy::result_large_err, reason = "the error hands the transaction back")]
     pub async fn retry(self) -> Result<(), CommitError<'p>> {
         self.transaction.wait_for_commit().await
     }

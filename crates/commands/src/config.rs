@@ -100,7 +100,6 @@ fn resource(kind: ConfigKind, name: &str) -> ConfigResource {
 
 impl ConfigCommand {
     /// Runs the command, prints any error, and returns the exit code.
-    #[must_use]
     pub fn run(self) -> ExitCode {
         let (Self::Get(Get { options, .. })
         | Self::Set(Set { options, .. })

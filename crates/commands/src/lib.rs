@@ -114,7 +114,6 @@ pub struct WithOptions<V: Subcommand> {
 
 impl Command {
     /// Runs the command, prints any error, and returns the exit code.
-    #[must_use]
     pub fn run(self) -> ExitCode {
         match self {
             Self::Produce(args) => Session::run(args.options.clone(), args, produce::run),

@@ -21,7 +21,7 @@ pub(crate) fn encode(clusters: &BTreeMap<String, Arc<ClusterLag>>) -> Vec<u8> {
     let histories =
         Vec::from_iter(clusters.values().flat_map(|lag| lag.groups.values()).map(|group| &group.history));
     let body =
-        postcard::to_allocvec(&(clusters, histories)).expect("maps of plain values can always be serialized");
+        postcard::to_vec(&(clusters, histories)).expect("maps of plain values can always be serialized");
     [FORMAT, &crc32c(&body).to_be_bytes(), &body].concat()
 }
 

@@ -44,7 +44,7 @@ pub trait Coordinator: Sized + Send + 'static {
     type Record: Codec + Send;
     /// Identifies a timer.
     type Timer: Ord + Clone + Send;
-    /// Work that the host performs outside this partition, or [`std::convert::Infallible`] if there is none.
+    /// Work that the host performs outside this partition, or `!` if there is none.
     type Effect: Send;
     /// The configuration, which may change between any two calls.
     type Settings: Send + Sync;

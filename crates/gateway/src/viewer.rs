@@ -3,7 +3,6 @@
 //! A browser's `EventSource` gives up for good on any status but 200. So a viewer that should come back later gets 200, and
 //! a stream that only says when.
 
-use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -56,7 +55,7 @@ pub(crate) fn open(
     feed.status
         .feed()
         .viewers
-        .fetch_update(Relaxed, Relaxed, add_viewer)
+        .try_update(Relaxed, Relaxed, add_viewer)
         .map_err(|_| Outcome::TooManyViewers)?;
 
     // A page that opens a new `EventSource` cannot set the header. When that reconnects, the header is the newer one.
@@ -77,7 +76,7 @@ pub(crate) fn open(
     viewer.read();
 
     let chunks = futures_util::stream::unfold(Box::new(viewer), async |mut viewer| {
-        Some((Ok::<_, Infallible>(viewer.next_chunk().await?), viewer))
+        Some((Ok::<_, !>(viewer.next_chunk().await?), viewer))
     });
     let mut response = stream_response(Body::from_stream(chunks));
     // The number of viewers and the size of a chunk already limit the memory.

@@ -124,7 +124,7 @@ impl ReferenceClock {
 
     /// Returns how far the system's clock is ahead of the reference, or 0 if the two agree.
     pub fn skew_ms(&self, system: WallMs, now: BootMs) -> i64 {
-        let earliest = Some(&self.earliest_ms).filter(|_| !self.is_unknown.load(Relaxed));
+        let earliest = (!self.is_unknown.load(Relaxed)).then_some(&self.earliest_ms);
         let mut references = [&self.estimate_ms].into_iter().chain(earliest).map(|offset| read(offset, now));
         references.find(|reference| !agree(system, *reference)).map_or(0, |reference| system.0 - reference.0)
     }

@@ -4,7 +4,6 @@
 //! A peer that sends or reads nothing keeps its connection only for a limited time, or until another peer
 //! needs the slot (see [`crate::connections`]).
 
-use std::convert::Infallible;
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::pin::pin;
@@ -261,7 +260,7 @@ async fn serve_http(stream: impl AsyncRead + AsyncWrite + Unpin, mut client: Cli
             let Ok(response) = response.await;
             let send_time = response.extensions().get().map_or(0, |SendTime(time)| time.as_secs());
             send_seconds.store(send_time, Relaxed);
-            Ok::<_, Infallible>(track_unsent_bytes(response, busy))
+            Ok::<_, !>(track_unsent_bytes(response, busy))
         }
     });
     let mut http = http1::Builder::new();

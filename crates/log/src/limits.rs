@@ -105,7 +105,7 @@ fn to_words(limits: &LogLimits) -> [u64; WORDS] {
     words[0] = limits.log_start.0 as u64;
     let log_positions =
         [limits.end, limits.flushed, limits.durable, limits.high_watermark, limits.last_stable];
-    for (log_position, words) in log_positions.iter().zip(words[1..].chunks_exact_mut(3)) {
+    for (log_position, words) in log_positions.iter().zip(words[1..].as_chunks_mut::<3>().0) {
         words[0] = log_position.offset.0 as u64;
         words[1] = log_position.segment_base.0 as u64;
         words[2] = u64::from(log_position.position);

@@ -107,7 +107,8 @@ fn encode(entries: &[ListedSegment]) -> Vec<u8> {
 }
 
 fn decode(bytes: &[u8]) -> Vec<ListedSegment> {
-    let intact = bytes.chunks_exact(ENTRY_BYTES).filter_map(|mut bytes| {
+    let intact = bytes.as_chunks::<ENTRY_BYTES>().0.iter().filter_map(|bytes| {
+        let mut bytes = bytes.as_slice();
         let crc = crc32c(&bytes[..ENTRY_BYTES - 4]);
         let entry = ListedSegment {
             base: Offset(bytes.get_i64()),

@@ -1,7 +1,7 @@
 """Build Klamm and run a benchmark. Start it with `cargo xtask bench`.
 
 The default suite, `brokers`, runs Klamm beside Apache Kafka on loopback and prints one table.
-It needs Linux, Python 3.11, a JDK 17 or later, Maven, kcat, openssl, 8 GB of memory and 10 GB of disk space.
+It needs Linux, Python 3.15, JDK 25, Maven, kcat, openssl, 8 GB of memory and 10 GB of disk space.
 """
 
 import argparse

@@ -37,7 +37,7 @@ class Input:
     record_bytes: int
 
     @classmethod
-    def create(cls, directory: Path, count: int, record_bytes: int) -> "Input":
+    def create(cls, directory: Path, count: int, record_bytes: int) -> Input:
         """Write events that resemble JSON, and that compress to between a quarter and a half."""
         path = directory / f"input-{count}-{record_bytes}"
         generator = random.Random(0)

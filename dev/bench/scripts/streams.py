@@ -4,7 +4,7 @@
     cargo xtask bench streams [OPTIONS]
 
 The script starts a broker on loopback, writes the input, runs both sides in turn with one
-worker thread each, and checks their committed output. It needs Linux, a JDK 17 or later,
+worker thread each, and checks their committed output. It needs Linux, a JDK 25 or later,
 and about 5 GB of disk space. The rows are:
 
 1. CPU time per record of a stateless map. It is that of the whole process during the

@@ -8,7 +8,7 @@ use std::process::Command;
 use std::time::Duration;
 
 /// The kafka-python release that the tests use.
-const KAFKA_PYTHON: &str = "kafka-python==3.0.12";
+const KAFKA_PYTHON: &str = "kafka-python==3.0.13";
 const FETCH_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Returns the path of a Python interpreter with kafka-python installed. If Python is missing, reports the

@@ -9,7 +9,7 @@ use klamm_e2e::java::Tools;
 use klamm_e2e::process::run;
 use klamm_e2e::{binary, node, python, skip};
 
-const PYTHON_PACKAGES: [&str; 2] = ["confluent-kafka==2.16.2", "fastavro==1.14.0"];
+const PYTHON_PACKAGES: [&str; 2] = ["confluent-kafka==2.16.2", "fastavro==1.16.0"];
 /// Each wait in a script has a shorter limit. This one allows for a long run of `crashes.py` or `migrations.py`.
 const TIMEOUT: Duration = Duration::from_secs(3_600);
 

@@ -56,7 +56,7 @@ fn chart_runs_and_restarts_without_a_failed_write() {
 fn testcontainers_modules_run_the_manuals_lines() {
     if klamm_long_runs::require_long() {
         // Python's module uses `packaging` without depending on it.
-        let packages = [PACKAGES[0], "testcontainers==4.15.0", "packaging==26.4"];
+        let packages = [PACKAGES[0], "testcontainers==4.16.0", "packaging==26.4"];
         run("languages.py", &["java", "mvn", "go", "npm"], &packages);
     }
 }

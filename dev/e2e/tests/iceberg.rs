@@ -10,10 +10,10 @@ use crate::connect::{require_postgres, scenario_with};
 
 /// DuckDB would download its extensions from its own servers, which a test cannot rely on.
 const PACKAGES: [&str; 6] = [
-    "duckdb==1.5.5",
-    "duckdb-extension-iceberg==1.5.5",
-    "duckdb-extension-avro==1.5.5",
-    "duckdb-extension-httpfs==1.5.5",
+    "duckdb==2.0.0",
+    "duckdb-extension-iceberg==2.0.0",
+    "duckdb-extension-avro==2.0.0",
+    "duckdb-extension-httpfs==2.0.0",
     "chdb==4.6.0",
     "pyiceberg[pyarrow]==0.12.0",
 ];

@@ -12,7 +12,7 @@ use crate::shell::{AUTHORIZER, PLAIN, Shell};
 
 mod logical_types;
 
-const PYTHON_PACKAGES: [&str; 2] = ["confluent-kafka[avro,json,protobuf]==2.16.2", "grpcio-tools==1.86.0"];
+const PYTHON_PACKAGES: [&str; 2] = ["confluent-kafka[avro,json,protobuf]==2.16.2", "grpcio-tools==1.86.1"];
 
 fn prelude(address: &str, registry: &str) -> String {
     let helpers = include_str!("client/words.sh");

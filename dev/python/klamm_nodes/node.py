@@ -44,7 +44,7 @@ class Node(Process):
         controller = [f"CONTROLLER://{self.controller_address}"] if self.is_voter else []
         return ",".join(broker + controller)
 
-    def configure(self, settings: Settings, voters: "list[Node] | None" = None) -> Self:
+    def configure(self, settings: Settings, voters: list[Node] | None = None) -> Self:
         """Writes the properties file. A setting overrides the generated one, and None removes it.
 
         Without `voters`, the node runs alone. Klamm then gets no settings for a quorum, as in the quick start.

@@ -2,13 +2,11 @@
 
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
 # Long enough for several JVMs to start on a machine that is busy with other tests.
 TIMEOUT_S = 180
 PAUSE_S = 0.1
 
-T = TypeVar("T")
 Description = str | Callable[[], str]
 
 
@@ -16,7 +14,7 @@ class NodeError(Exception):
     """A process has failed, or a wait has timed out."""
 
 
-def wait_until(
+def wait_until[T](
     what: Description, check: Callable[[], T | None], seconds: float = TIMEOUT_S, pause_s: float = PAUSE_S
 ) -> T:
     """Returns the first true result of `check`. If `what` is a function, it describes the state at the timeout."""

@@ -90,31 +90,27 @@ impl Machine<'_> {
         succeed(self.tests()?.env("KLAMM_BIN", script).arg("--package=e2e").args(EMULATED_TESTS))
     }
 
-    /// Returns a cargo command for `target`. It builds the standard library too, so one toolchain serves all targets.
+    /// Returns a cargo command for `target`.
     fn cross(&self, subcommand: &str, target: &str) -> Result<Command> {
-        let rust = self.tools.join("cross-rust/bin");
         let zig = self.tools.join("zig/bin");
-        let program = if target == ARM64 { rust.join("cargo") } else { zig.join("cargo-zigbuild") };
-        ensure!(program.exists(), "{} is missing; run `.ci/install platforms`", program.display());
+        ensure!(zig.exists(), "{} is missing; run `.ci/install platforms`", zig.display());
 
-        let mut command = Command::new(program);
-        command.current_dir(self.root).env("CARGO", rust.join("cargo")).env_remove("LD_LIBRARY_PATH");
+        let mut command = Command::new(if target == ARM64 { cargo()? } else { zig.join("cargo-zigbuild") });
+        command.current_dir(self.root).env_remove("LD_LIBRARY_PATH");
         let path = std::env::var_os("PATH").unwrap_or_default();
-        command
-            .env("PATH", std::env::join_paths([rust, zig].into_iter().chain(std::env::split_paths(&path)))?);
+        command.env("PATH", std::env::join_paths([zig].into_iter().chain(std::env::split_paths(&path)))?);
         command.env("CARGO_TARGET_DIR", self.target_directory()).env("CARGO_INCREMENTAL", "0");
         command.env("CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER", "aarch64-linux-gnu-gcc");
-        command.env("RUSTC_BOOTSTRAP", "1").env("RUSTFLAGS", "--deny=warnings");
+        command.env("RUSTFLAGS", "--deny=warnings");
 
-        command.args([subcommand, "--locked", "--keep-going", "-Zbuild-std", "--target", target]);
+        command.args([subcommand, "--locked", "--keep-going", "--target", target]);
         // librdkafka's configure script cannot cross-compile, and a type check does not need the library.
         command.arg("--config").arg(format!("target.{target}.rdkafka.rustc-link-lib=[]"));
         Ok(command)
     }
 
     fn tests(&self) -> Result<Command> {
-        let mut command =
-            Command::new(std::env::var_os("CARGO").context("run this as `cargo xtask platforms`")?);
+        let mut command = Command::new(cargo()?);
         command.current_dir(self.root).args(["xtask", "test"]);
         Ok(command)
     }
@@ -122,6 +118,10 @@ impl Machine<'_> {
     fn target_directory(&self) -> PathBuf {
         self.root.join("target/platforms")
     }
+}
+
+fn cargo() -> Result<PathBuf> {
+    std::env::var_os("CARGO").map(PathBuf::from).context("run this as `cargo xtask platforms`")
 }
 
 fn succeed(command: &mut Command) -> Result<()> {

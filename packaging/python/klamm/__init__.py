@@ -1,7 +1,5 @@
 """A Kafka-compatible cluster with a schema registry, for tests. It is a thin wrapper of `klamm test-cluster`."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess
@@ -10,10 +8,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from importlib import metadata
 from pathlib import Path
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from typing_extensions import Self  # noqa: UP035  Python 3.9 and 3.10 lack it.
+from typing import Self
 
 __all__ = ["Cluster", "KlammError"]
 

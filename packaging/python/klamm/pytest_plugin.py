@@ -1,7 +1,5 @@
 """The fixture `klamm_cluster`, which pytest finds through an entry point."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterator
 from typing import Any

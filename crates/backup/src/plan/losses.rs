@@ -196,7 +196,7 @@ pub(super) fn only_in_archive(
     obstacle: Obstacle,
 ) -> Option<Loss> {
     let ArchivedTopic { name, folder, .. } = topic;
-    let count: i64 = topic.later_counts(Some(backup).filter(|_| obstacle != Obstacle::OtherTopic)).sum();
+    let count: i64 = topic.later_counts((obstacle != Obstacle::OtherTopic).then_some(backup)).sum();
     let cause = if matches!(obstacle, Obstacle::OtherTopic | Obstacle::Begun) {
         Cause::Unasked
     } else {

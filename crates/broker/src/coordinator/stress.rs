@@ -61,7 +61,7 @@ impl Coordinator for TimerCoordinator {
     type Reply = ();
     type Record = GroupRecord;
     type Timer = u64;
-    type Effect = std::convert::Infallible;
+    type Effect = !;
     type Settings = ();
 
     fn decide(&mut self, cx: &Ctx<'_, ()>, key: ReplyKey, delay_ms: u64, out: &mut Outcome<Self>) {
@@ -147,7 +147,7 @@ impl Coordinator for WritingCoordinator {
     type Reply = ();
     type Record = GroupRecord;
     type Timer = ();
-    type Effect = std::convert::Infallible;
+    type Effect = !;
     type Settings = ();
 
     fn decide(&mut self, _: &Ctx<'_, ()>, key: ReplyKey, in_transaction: bool, out: &mut Outcome<Self>) {

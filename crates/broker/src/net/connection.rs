@@ -317,7 +317,7 @@ impl Connection {
     }
 
     /// Runs turns until there is a reason to close. A turn reads, handles, sends and commits, in that order.
-    async fn run_turns(&mut self) -> Result<std::convert::Infallible, CloseReason> {
+    async fn run_turns(&mut self) -> Result<!, CloseReason> {
         loop {
             self.turn_us = self.broker.host.mono_us();
             let read_bytes = self.read()?;

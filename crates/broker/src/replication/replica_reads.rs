@@ -79,8 +79,10 @@ pub(super) async fn describe(broker: &Broker, node: NodeId, key: Key) -> Result<
         local: Offset(local.offset)..end,
         unreadable: local
             .unreadable_offsets
-            .chunks_exact(2)
-            .map(|pair| Offset(pair[0])..Offset(pair[1]))
+            .as_chunks()
+            .0
+            .iter()
+            .map(|&[start, end]| Offset(start)..Offset(end))
             .collect(),
         tombstone_end: Offset(local.tombstone_end),
         is_in_sync: broker

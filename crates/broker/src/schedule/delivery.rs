@@ -3,8 +3,6 @@
 //! **Invariant:** a batch is written only after its step is committed, and the next step begins only after the target has
 //! confirmed that batch.
 
-use std::convert::Infallible;
-
 use klamm_coordinator::schedule::{Entry, Landmark, Progress, Step};
 use klamm_host::Pool;
 use klamm_protocol::api_key::ApiKey;
@@ -30,7 +28,7 @@ const SLEEP_MS_MAX: u64 = 1_000;
 const SEQUENCE_MAX: i32 = 1 << 30;
 
 /// Delivers until the log has to be read again. `distrusts_target` says that the target may have lost records.
-pub(super) async fn run(cx: &Context, distrusts_target: bool) -> Result<Infallible, ScheduleError> {
+pub(super) async fn run(cx: &Context, distrusts_target: bool) -> Result<!, ScheduleError> {
     let end = committed_end(cx).await;
     let reader = LogReader::new(&cx.broker, &cx.live.log);
     let found = cx.broker.host.offload(Pool::ColdRead, move || reader.last_step(Offset(0)..end)).await?;
@@ -216,7 +214,7 @@ impl Delivery<'_> {
 }
 
 /// Only counts the pending records, until they may be delivered.
-async fn hold(cx: &Context, progress: Progress) -> Result<Infallible, ScheduleError> {
+async fn hold(cx: &Context, progress: Progress) -> Result<!, ScheduleError> {
     let mut pending = Pending::load(cx, &progress.delivered, &progress.delivered).await?;
     cx.live.status().failure = None;
     while let Err(hold) = Target::find_enabled(cx) {

@@ -5,7 +5,6 @@
 //! listener.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::fmt::Display;
 use std::sync::Arc;
 
@@ -167,7 +166,7 @@ impl ListenerSecurity {
             load_store(configs, "keystore", &["key", "certificate.chain"], key_password, |store| {
                 Identity::from_store(&store, now)
             })?;
-        let trusted = load_store(configs, "truststore", &["certificates"], None, Ok::<_, Infallible>)?;
+        let trusted = load_store(configs, "truststore", &["certificates"], None, Ok::<_, !>)?;
 
         // A trust store is required. Without one, Java would trust every public CA.
         let trust = |peers: &str| {

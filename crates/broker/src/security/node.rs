@@ -292,7 +292,7 @@ impl NodeSecurity {
         let next = |until| (now.0 >= until).then_some(now.0 + WARNING_INTERVAL_MS);
         if self.listeners[listener]
             .quiet_until_ms
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, next)
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, next)
             .is_ok()
         {
             tracing::warn!(listener, %peer, "connection closed: {reason}");

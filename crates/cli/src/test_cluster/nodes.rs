@@ -115,7 +115,7 @@ impl<'a> Nodes<'a> {
                 .open(self.log(number))
                 .context("cannot create a log")?,
         );
-        let temporary_directory = Some(self.directory.path.clone()).filter(|_| !self.directory.is_kept);
+        let temporary_directory = (!self.directory.is_kept).then_some(self.directory.path.clone());
         self.running.insert(number, Process::spawn(command, &Duties { temporary_directory, ..duties })?);
         Ok(())
     }

@@ -41,9 +41,9 @@ impl Proxies {
     pub fn new(setting: Option<&str>, environment: &[(String, String)]) -> Option<Self> {
         let matcher = match setting {
             None => return Some(from_variables(environment)),
-            Some(word) if word.eq_ignore_ascii_case("none") => Matcher::builder().build(),
+            Some(word) if word.eq_ignore_ascii_case("none") => Matcher::builder().build_lossy(),
             // The scheme is required, so that a word such as "off" is not taken for a host.
-            Some(url) if url.contains("://") && is_usable(url) => Matcher::builder().all(url).build(),
+            Some(url) if url.contains("://") && is_usable(url) => Matcher::builder().all(url).build_lossy(),
             Some(_) => return None,
         };
         Some(Self { matcher, java: None, includes_loopback: true })
@@ -206,7 +206,7 @@ fn matcher(http: &str, https: &str, exceptions: &str) -> Matcher {
         }
         _ => entry.rsplit_once(':').map_or(entry, |(host, _)| host).trim_matches(['*', '[', ']']),
     });
-    Matcher::builder().http(http).https(https).no(Vec::from_iter(exceptions).join(",")).build()
+    Matcher::builder().http(http).https(https).no(Vec::from_iter(exceptions).join(",")).build_lossy()
 }
 
 /// A password with an unescaped `@`, `/`, `?` or `#` is rejected, because a part of it would be shown as the host.

@@ -51,7 +51,8 @@ impl LogEnd {
     /// Decodes a heartbeat's list.
     #[must_use]
     pub fn decode_all(list: &[u8]) -> BTreeMap<(TopicId, PartitionIndex), Self> {
-        let entries = list.chunks_exact(Self::ENCODED_BYTES).map(|mut entry| {
+        let entries = list.as_chunks::<{ Self::ENCODED_BYTES }>().0.iter().map(|entry| {
+            let mut entry = entry.as_slice();
             let key = (TopicId(Uuid(entry.get_u128())), PartitionIndex(entry.get_i32()));
             (
                 key,

@@ -54,7 +54,6 @@ enum Verb {
 
 impl BackupCommand {
     /// Runs the command, prints any error, and returns the exit code.
-    #[must_use]
     pub fn run(self, open: StoreOpener) -> ExitCode {
         Session::run(self.options, self.command, async |verb, session| {
             let outcome = match verb {

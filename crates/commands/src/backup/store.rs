@@ -97,7 +97,7 @@ pub(super) async fn watch<T>(
     };
     let showing = async {
         let line = session.progress(unit);
-        for count in 1_u64.. {
+        for count in 1..u64::MAX {
             tokio::time::sleep(PROGRESS_INTERVAL).await;
             let done = job.progress.done.get();
             let total = job.progress.total.get();

@@ -126,7 +126,9 @@ impl<'s> Records<'s> {
                 header
             }
             _ if is_skipped || line.is_empty() => {
-                self.header = Some(line.to_vec()).filter(|_| is_skipped).or(self.header.take());
+                if is_skipped {
+                    self.header = Some(line.to_vec());
+                }
                 return Ok(true);
             }
             _ if self.shape.skipped_lines == Some(0) => return Ok(false),

@@ -300,7 +300,7 @@ impl Sender<'_> {
                  created again, add --trust-offsets"
             );
         }
-        let copy = Some(&letter.record).filter(|_| is_queue && letter.has_copy());
+        let copy = (is_queue && letter.has_copy()).then_some(&letter.record);
         let Some(source) = letter.original.as_ref().or(copy).map(|record| record.get()) else {
             if self.args.skip_missing {
                 return Ok(None);

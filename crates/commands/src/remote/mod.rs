@@ -44,7 +44,6 @@ enum Verb {
 
 impl RemoteCommand {
     /// Runs the command, prints any error, and returns the exit code.
-    #[must_use]
     pub fn run(self, open: StoreOpener) -> ExitCode {
         Session::run(self.options, self.command, async |verb, session| match verb {
             Verb::Check(args) => check::run(args, open, session).await,

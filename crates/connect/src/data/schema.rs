@@ -209,7 +209,7 @@ impl<T> SchemaCache<T> {
     }
 
     pub fn get_or(&mut self, schema: &SchemaRef, derive: impl FnOnce() -> T) -> &T {
-        let Ok(derived) = self.get_or_try(schema, || Ok::<T, std::convert::Infallible>(derive()));
+        let Ok(derived) = self.get_or_try(schema, || Ok::<T, !>(derive()));
         derived
     }
 }

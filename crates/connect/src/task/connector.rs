@@ -91,7 +91,7 @@ pub trait Source: Send + Sync {
         offset: Option<Json>,
         state: SourceState,
         output: &'a SourceOutput<'a>,
-    ) -> BoxFuture<'a, TaskResult<std::convert::Infallible>>;
+    ) -> BoxFuture<'a, TaskResult<!>>;
 }
 
 pub trait Sink: Send + Sync {

@@ -14,7 +14,6 @@ mod record;
 mod state;
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 
 use klamm_cluster::config::ConfigLayers;
 use klamm_cluster::controller::ApiError;
@@ -138,7 +137,7 @@ impl Coordinator for ShareCoordinator {
     type Reply = ShareReply;
     type Record = ShareRecord;
     type Timer = ColdSnapshots;
-    type Effect = Infallible;
+    type Effect = !;
     type Settings = ShareStateSettings;
 
     // There is no soft state to repair.

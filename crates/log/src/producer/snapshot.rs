@@ -143,17 +143,17 @@ fn decode(bytes: &[u8]) -> Option<Vec<(ProducerId, ProducerEntry)>> {
     let header = bytes.first_chunk::<HEADER_BYTES>()?;
     let crc = u32::from_be_bytes(header[2..6].try_into().expect("four bytes"));
     let count = usize::try_from(i32::from_be_bytes(header[6..10].try_into().expect("four bytes"))).ok()?;
-    let entries = bytes[HEADER_BYTES..].chunks_exact(ENTRY_BYTES);
+    let (entries, rest) = bytes[HEADER_BYTES..].as_chunks::<ENTRY_BYTES>();
     let is_intact = header[..2] == VERSION.to_be_bytes()
         && crc == crc32c(&bytes[6..])
         && entries.len() == count
-        && entries.remainder().is_empty();
+        && rest.is_empty();
     if !is_intact {
         return None;
     }
 
     let mut producers: Vec<(ProducerId, ProducerEntry)> = Vec::new();
-    for (id, entry) in entries.map(decode_entry) {
+    for (id, entry) in entries.iter().map(decode_entry) {
         match (producers.last_mut(), entry.batches()) {
             (Some((previous_id, previous)), [batch]) if *previous_id == id => previous.push_batch(*batch),
             _ => producers.push((id, entry)),
@@ -162,7 +162,7 @@ fn decode(bytes: &[u8]) -> Option<Vec<(ProducerId, ProducerEntry)>> {
     Some(producers)
 }
 
-fn decode_entry(bytes: &[u8]) -> (ProducerId, ProducerEntry) {
+fn decode_entry(bytes: &[u8; ENTRY_BYTES]) -> (ProducerId, ProducerEntry) {
     let i64_at = |at: usize| i64::from_be_bytes(bytes[at..at + 8].try_into().expect("eight bytes"));
     let i32_at = |at: usize| i32::from_be_bytes(bytes[at..at + 4].try_into().expect("four bytes"));
 

@@ -258,7 +258,7 @@ impl FileRegion {
     #[must_use]
     pub fn fd(&self) -> Option<(BorrowedFd<'_>, usize)> {
         let len_bytes = self.file.tail_start().saturating_sub(self.position).min(self.len_bytes.into());
-        Some((self.handle.fd()?, len_bytes as usize)).filter(|_| len_bytes > 0)
+        (len_bytes > 0).then_some((self.handle.fd()?, len_bytes as usize))
     }
 
     /// Returns whether the region ends in the segment's tail, which `sendfile` cannot send.

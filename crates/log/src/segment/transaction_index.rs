@@ -154,9 +154,8 @@ impl TransactionIndex {
         let is_in_order = |entry: &AbortedTransaction| {
             std::mem::replace(&mut previous, entry.last_offset) < entry.last_offset
         };
-        let entries = AbortedList::from_entries(
-            bytes.chunks_exact(ENTRY_BYTES).map_while(decode).take_while(is_in_order),
-        );
+        let entries =
+            AbortedList::from_entries(bytes.as_chunks().0.iter().map_while(decode).take_while(is_in_order));
         *slot = Some(Arc::clone(&entries));
         Ok(entries)
     }
@@ -252,13 +251,13 @@ pub(crate) fn encode(entry: &AbortedTransaction) -> [u8; ENTRY_BYTES] {
     let mut bytes = [0; ENTRY_BYTES];
     // The first two bytes are the version, 0.
     let fields = [entry.producer_id.0, entry.first_offset.0, entry.last_offset.0, entry.last_stable_offset.0];
-    for (out, field) in bytes[2..].chunks_exact_mut(8).zip(fields) {
-        out.copy_from_slice(&field.to_be_bytes());
+    for (out, field) in bytes[2..].as_chunks_mut().0.iter_mut().zip(fields) {
+        *out = field.to_be_bytes();
     }
     bytes
 }
 
-pub(crate) fn decode(bytes: &[u8]) -> Option<AbortedTransaction> {
+pub(crate) fn decode(bytes: &[u8; ENTRY_BYTES]) -> Option<AbortedTransaction> {
     let field = |at: usize| {
         i64::from_be_bytes(bytes[at..at + 8].try_into().expect("slice should be eight bytes long"))
     };

@@ -111,6 +111,6 @@ pub fn offset_before_timestamp(time_index: &[u8], base: Offset, timestamp: i64) 
 /// Decodes a transaction index. Returns `None` if any entry is invalid.
 #[must_use]
 pub fn decode_aborted(index: &[u8]) -> Option<Vec<AbortedTransaction>> {
-    let entries = index.chunks_exact(TRANSACTION_ENTRY_BYTES);
-    entries.remainder().is_empty().then(|| entries.map(decode_transaction).collect())?
+    let (entries, []) = index.as_chunks::<TRANSACTION_ENTRY_BYTES>() else { return None };
+    entries.iter().map(decode_transaction).collect()
 }

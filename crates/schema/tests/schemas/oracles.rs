@@ -229,7 +229,7 @@ fn json_schema_agrees_with_python() {
     let pair_count = seed_count(3_000);
     const VALUE_COUNT: u64 = 80;
     let dir = OracleDir::new();
-    dir.run("python3 -m venv python && python/bin/pip -q install jsonschema==4.25.1");
+    dir.run("python3 -m venv python && python/bin/pip -q install jsonschema==4.26.0");
     dir.write(
         "oracle.py",
         "import json, jsonschema\nfor schema, values in map(json.loads, open('questions')):\n    \

@@ -63,7 +63,7 @@ impl Partition {
 
     /// Reports that neither this tiered replica nor remote storage has `offset`.
     pub fn report_unarchived(&self, offset: Offset) {
-        self.damage().unarchived = Some(offset).filter(|_| !self.is_sole_replica());
+        self.damage().unarchived = (!self.is_sole_replica()).then_some(offset);
         self.report_corruption();
     }
 

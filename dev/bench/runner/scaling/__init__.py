@@ -27,7 +27,7 @@ WORKLOADS = [*FIXED_WORKLOADS, *SIZED_WORKLOADS]
 
 def measure(
     options: argparse.Namespace, programs: Mapping[str, Klamm], directory: Path
-) -> Generator[tuple[str, Samples], None, None]:
+) -> Generator[tuple[str, Samples]]:
     """Run the selected workloads, each on new clusters, and yield the product and the samples as soon as one ends."""
     names = [name for name in WORKLOADS if name in (options.workload or WORKLOADS)]
     if not names:

@@ -35,7 +35,7 @@ class Counts(NamedTuple):
     def flushes(self) -> int:
         return self.fsync + self.fdatasync + self.syncfs
 
-    def since(self, earlier: "Counts") -> "Counts":
+    def since(self, earlier: Counts) -> Counts:
         return Counts(*(now - before for now, before in zip(self, earlier, strict=True)))
 
 
@@ -60,7 +60,7 @@ class SlowDisk:
                 raise BenchmarkError("the slow disk needs a dynamically linked binary")
             yield cluster
 
-    def running(self, klamm: Klamm) -> "SlowDisk":
+    def running(self, klamm: Klamm) -> SlowDisk:
         """Return the same disk with another binary."""
         return replace(self, klamm=replace(klamm, wrapper=self.klamm.wrapper))
 

@@ -149,7 +149,7 @@ impl Source for Generator<'_> {
 
     fn nullable_string(&mut self, flexible: bool) -> Result<Option<WireStr>, DecodeError> {
         let text = self.string(flexible)?;
-        Ok(Some(text).filter(|_| self.one_of(&[true, true, false])))
+        Ok(self.one_of(&[true, true, false]).then_some(text))
     }
 
     fn string(&mut self, _: bool) -> Result<WireStr, DecodeError> {

@@ -11,13 +11,13 @@ use klamm_e2e::{binary, cache, python, skip};
 use super::{TIMEOUT, find_by_suffix};
 
 /// The newest release of Spring Boot with Spring's broker for ZooKeeper, and the newest of all.
-const SPRING_BOOT_VERSIONS: [&str; 2] = ["3.5.16", "4.2.0"];
+const SPRING_BOOT_VERSIONS: [&str; 2] = ["3.5.16", "4.2.1"];
 const QUICK_JVM: &str = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC";
 const INSTALL_FILE: &str = "org.apache.maven.plugins:maven-install-plugin:3.1.4:install-file";
 const KLAMM_RUNS: &str = "@EmbeddedKafka runs Klamm on";
 
 pub fn check_wheel(package: &Path, folder: &Path) {
-    let Some(python) = python::require_with("the wheel", &["confluent-kafka==2.16.2", "pytest==8.4.2"])
+    let Some(python) = python::require_with("the wheel", &["confluent-kafka==2.16.2", "pytest==9.2.0"])
     else {
         return;
     };

@@ -24,7 +24,7 @@ pub(super) fn write(release: &Release) -> Result<Option<Vec<u8>>> {
     let Some(mut tree) = compile(&release.root)? else { return Ok(None) };
 
     let binary = format!("klamm/testing/linux-{}/klamm", release.arch.rust);
-    let digest = String::from_iter(Sha256::digest(&release.binary).iter().map(|byte| format!("{byte:02x}")));
+    let digest = hex::encode(Sha256::digest(&release.binary));
     tree.file(&binary, 0o755, release.binary.clone());
     tree.file(&format!("{binary}.sha256"), 0o644, digest);
 
@@ -60,7 +60,7 @@ fn compile(root: &Path) -> Result<Option<Tree>> {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         status => status.context("cannot run mvn")?,
     };
-    ensure!(status.success(), "failed to compile packaging/java, which needs JDK 17 or later");
+    ensure!(status.success(), "failed to compile packaging/java, which needs JDK 25 or later");
 
     let mut tree = Tree::default();
     add_files(&mut tree, &output.path().join("classes"), "").context("cannot read the compiled classes")?;

@@ -120,7 +120,7 @@ fn installers(release: &Release, linking: Linking) -> Result<Vec<Package>> {
     ];
     match jar::write(release)? {
         Some(bytes) => packages.push((jar::name(release), bytes)),
-        None => eprintln!("skipping the jar; it needs Maven, and JDK 17 or later"),
+        None => eprintln!("skipping the jar; it needs Maven, and JDK 25 or later"),
     }
     Ok(packages)
 }

@@ -68,7 +68,7 @@ impl MemoryClaim {
         }
         let more = bytes - self.bytes;
         let within = |used: usize| used.checked_add(more).filter(|sum| *sum <= used_bytes_max);
-        let claimed = self.budget.used_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, within);
+        let claimed = self.budget.used_bytes.try_update(Ordering::Relaxed, Ordering::Relaxed, within);
         if claimed.is_ok() {
             self.bytes = bytes;
         }

@@ -104,7 +104,7 @@ impl Clients<'_> {
     }
 
     async fn run_worker(&self, worker: u64) {
-        for number in 0u64.. {
+        for number in 0..u64::MAX {
             self.pause(200).await;
             self.run_session(
                 Session { member: format!("{worker} {number}"), topic: self.topic, epoch: 0 },

@@ -65,7 +65,6 @@ struct Check {
 
 impl MigrateCommand {
     /// Runs the command, prints any error, and returns the exit code.
-    #[must_use]
     pub fn run(self, checks: &dyn NodeChecks) -> ExitCode {
         let Verb::Check(check) = self.command;
         Session::run(self.options, check, async |check, session| run(check, checks, session).await)

@@ -145,7 +145,7 @@ fn read_config(settings: &Settings<'_>) -> Option<StoreConfig> {
         profile: text("profile"),
         proxy: text("proxy"),
         kms_key: text("kms.key"),
-        is_path_style: Some(settings.flag("path.style", true)).filter(|_| text("path.style").is_some()),
+        is_path_style: text("path.style").is_some().then_some(settings.flag("path.style", true)),
         checksum: text("checksum"),
         ..location.clone().unwrap_or_default()
     };

@@ -1,7 +1,5 @@
 //! The connection on which snapshots read tables, in the order of their keys.
 
-use std::convert::Infallible;
-
 use postgres_protocol::escape::escape_literal;
 
 use super::catalog::{Catalog, Definition};
@@ -135,7 +133,7 @@ impl Scanner {
         &self,
         options: &'a Options,
         environment: &'a Environment,
-    ) -> impl Future<Output = TaskResult<Infallible>> + use<'a> {
+    ) -> impl Future<Output = TaskResult<!>> + use<'a> {
         const SQL: &str = "select pg_terminate_backend($1) where exists (
             select from pg_locks where not granted and locktype = 'relation' and $1 = any (pg_blocking_pids(pid)))";
         let process = self.process.clone();

@@ -1,6 +1,5 @@
 //! The source's life cycle: check the position, publish the tables, take a snapshot, and follow the stream.
 
-use std::convert::Infallible;
 use std::sync::atomic::Ordering::Relaxed;
 
 use klamm_client::runtime::BoxFuture;
@@ -45,7 +44,7 @@ impl PostgresSource {
         offset: Option<Json>,
         state: SourceState,
         output: &SourceOutput<'_>,
-    ) -> TaskResult<Infallible> {
+    ) -> TaskResult<!> {
         let position = offset.as_ref().map(Position::from_json).transpose().map_err(TaskError::fatal)?;
         let mut session = Session::open(&self.options, &self.environment, output, position, &state).await?;
         drop(state);
@@ -62,8 +61,8 @@ impl PostgresSource {
     }
 
     /// Runs `heartbeat.action.query` at its interval. The source does not depend on it, so an error is only a warning.
-    async fn beat(&self, output: &SourceOutput<'_>) -> Infallible {
-        let Some((sql, interval_ms)) = &self.options.heartbeat else { return std::future::pending().await };
+    async fn beat(&self, output: &SourceOutput<'_>) -> ! {
+        let Some((sql, interval_ms)) = &self.options.heartbeat else { std::future::pending::<!>().await };
 
         let mut kept: Option<Connection> = None;
         loop {
@@ -94,7 +93,7 @@ impl PostgresSource {
     }
 }
 
-async fn follow(session: &mut Session<'_>) -> Result<Infallible, Halt> {
+async fn follow(session: &mut Session<'_>) -> Result<!, Halt> {
     let mut replication = continuity::connect_for_replication(session).await?;
     let confirmed = continuity::check(session, &mut replication).await?;
     session.review.is_slot_new = confirmed.is_none();
@@ -182,7 +181,7 @@ impl Source for PostgresSource {
         offset: Option<Json>,
         state: SourceState,
         output: &'a SourceOutput<'a>,
-    ) -> BoxFuture<'a, TaskResult<Infallible>> {
+    ) -> BoxFuture<'a, TaskResult<!>> {
         Box::pin(async move {
             tokio::select! {
                 biased;

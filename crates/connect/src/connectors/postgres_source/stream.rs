@@ -2,7 +2,6 @@
 //!
 //! **Invariant:** the slot is confirmed only up to an offset that Kafka has committed.
 
-use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -61,7 +60,7 @@ pub async fn follow(
     session: &mut Session<'_>,
     mut connection: Connection,
     confirmed: Lsn,
-) -> Result<Infallible, Halt> {
+) -> Result<!, Halt> {
     let Session { options, environment, output, .. } = *session;
     let last_change = session.position.last_change(&options.publication);
     // The committed offset may be that of another timeline, which must never be confirmed.

@@ -211,7 +211,7 @@ impl DirState {
         let is_cleared = cleared.is_ok();
         match cleared.and_then(|()| journal.erase(&full, host.mono())) {
             // Even overwriting takes space on a copy-on-write file system.
-            Err(error) if error.is_full() => *uncleared = Some(full).filter(|_| !is_cleared),
+            Err(error) if error.is_full() => *uncleared = (!is_cleared).then_some(full),
             Err(error) => self.fail(&error),
             Ok(()) => {}
         }
