@@ -280,37 +280,7 @@ fn both_implementations_write_the_same_bytes() {
     assert_eq!(versions, VERSIONS_THEY_LACK);
 }
 
-const VERSIONS_THEY_LACK: &[&str] = &[
-    "AddRaftVoterRequest 1",
-    "AddRaftVoterResponse 1",
-    "ApiVersionsRequest 5",
-    "ApiVersionsResponse 5",
-    "BrokerHeartbeatRequest 2",
-    "BrokerHeartbeatResponse 2",
-    "DeleteGroupsRequest 3",
-    "DeleteGroupsResponse 3",
-    "DescribeLogDirsRequest 5",
-    "DescribeLogDirsResponse 5",
-    "DescribeShareGroupOffsetsRequest 1",
-    "DescribeShareGroupOffsetsResponse 1",
-    "InitProducerIdRequest 6",
-    "ListOffsetsRequest 11",
-    "ListOffsetsResponse 11",
-    "OffsetCommitRequest 10",
-    "OffsetFetchRequest 10",
-    "ReadShareGroupStateSummaryRequest 1",
-    "ReadShareGroupStateSummaryResponse 1",
-    "ShareAcknowledgeRequest 2",
-    "ShareAcknowledgeResponse 2",
-    "ShareFetchRequest 2",
-    "ShareFetchResponse 2",
-    "TxnOffsetCommitRequest 6",
-    "TxnOffsetCommitResponse 6",
-    "WriteShareGroupStateRequest 1",
-    "WriteShareGroupStateResponse 1",
-    "WriteTxnMarkersRequest 2",
-    "WriteTxnMarkersResponse 2",
-];
+const VERSIONS_THEY_LACK: &[&str] = &["InitProducerIdRequest 6"];
 
 /// `kafka-protocol` does have `LeaderChangeMessage` and `VotersRecord`, but it rejects their valid versions
 /// as soon as they contain a voter.

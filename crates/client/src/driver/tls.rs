@@ -91,11 +91,14 @@ fn read_store_bytes(values: &ConfigValues, keys: &[Key]) -> Result<Option<(Key, 
 fn trust_store(values: &ConfigValues) -> Result<Store, Error> {
     let location = Key::SslTruststoreLocation;
     let Some((key, bytes)) = read_store_bytes(values, &[location, Key::SslTruststoreCertificates])? else {
-        let certificates = rustls_native_certs::load_native_certs().certs;
-        if certificates.is_empty() {
-            return Err(values.error(location, "is not set, and no system CA bundle was found"));
+        let system = rustls_native_certs::load_native_certs();
+        if system.certs.is_empty() {
+            let cause = system.errors.first().map(|error| format!(": {error}")).unwrap_or_default();
+            return Err(
+                values.error(location, format!("is not set, and no system CA bundle was found{cause}"))
+            );
         }
-        return Ok(Store { keys: Vec::new(), certificates });
+        return Ok(Store { keys: Vec::new(), certificates: system.certs });
     };
     Store::read(&bytes, values.optional(Key::SslTruststorePassword), None)
         .map_err(|error| values.error(key, error))
