@@ -50,8 +50,10 @@ impl Library {
             let Some(file) = files.find(|file| file.ends_with(".rmeta")) else { continue };
             dependency_options.push(format!("--extern={}={file}", text(&dependency["name"])));
         }
-        let test = std::env::current_exe().unwrap();
-        dependency_options.push(format!("-Ldependency={}", test.parent().unwrap().display()));
+        // Cargo builds each crate in a folder of its own.
+        let files = artifacts.iter().flat_map(|artifact| items(&artifact["filenames"])).map(text);
+        let folders = BTreeSet::from_iter(files.filter_map(|file| Path::new(file).parent()));
+        dependency_options.extend(folders.iter().map(|folder| format!("-Ldependency={}", folder.display())));
         Some(Self { package, dependency_options })
     }
 

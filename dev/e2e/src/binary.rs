@@ -29,9 +29,9 @@ pub fn workspace_root() -> &'static Path {
 }
 
 fn build() -> PathBuf {
-    // …/target/<profile>/deps/<test>-<hash>
+    // …/target/<profile>/build/<package>/<hash>/out/<test>-<hash>
     let test = std::env::current_exe().expect("get the path of the test binary");
-    let profile_folder = test.ancestors().nth(2).expect("the profile directory is the parent of deps");
+    let profile_folder = test.ancestors().nth(5).expect("the test is in a build directory");
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut command = Command::new(cargo);
     command

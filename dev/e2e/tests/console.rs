@@ -10,7 +10,7 @@ use klamm_e2e::{cache, process, python, skip, wait};
 use crate::connect::{scenario, scenario_with};
 use crate::shell::{AUTHORIZER, PLAIN, Shell};
 
-pub(crate) const SELENIUM: &str = "selenium==4.55.0";
+pub(crate) const SELENIUM: &str = "selenium==4.51.0";
 const AXE: &str = "axe-core@4.14.1";
 const TIMEOUT: Duration = Duration::from_mins(15);
 
