@@ -72,6 +72,8 @@ fn a_batch_that_arrives_after_the_abort_does_not_begin_a_transaction() {
         // The backoff is long enough that the producer does not retry during the test.
         .set("retry.backoff.ms", "20000")
         .set("retry.backoff.max.ms", "20000")
+        // A new bootstrap would close the coordinator's connection too, and the abort would wait for that backoff.
+        .set("metadata.recovery.strategy", "none")
         .create_with_context(Deliveries::default())
         .expect("create a producer");
     producer.init_transactions(clients::TIMEOUT).expect("init");

@@ -56,10 +56,10 @@ assert "no longer has the record" in refusal(cluster, *redrive, "--yes")
 cluster.set("jobs", "cleanup.policy", "compact")
 assert "--allow-compacted" in refusal(cluster, *redrive, "--yes")
 assert report(cluster, *redrive, "--yes", "--skip-missing", "--allow-compacted")["redriven"] == [
-    {"topic": "jobs", "sent": 1, "without_headers": 1, "skipped": 1},
+    {"topic": "jobs", "sent": 1, "without_headers": 0, "skipped": 1},
     {"topic": "other", "sent": 0, "without_headers": 0, "skipped": 1},
 ]
-assert drain() == ["key copied "] and cluster.end("other") == 0
+assert drain() == ["key copied trace=1"] and cluster.end("other") == 0
 
 # A record that cannot be written does not make each run repeat those after it.
 cluster.set("jobs", "cleanup.policy", "delete")
