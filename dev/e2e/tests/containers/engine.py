@@ -152,7 +152,8 @@ def _load_images():
             shutil.copy(Path(binary).with_name(name), placeholder)
     # This binary is not static. The images with Kerberos have a layer of their own for it, with their own libraries.
     layer = sh(f"podman image inspect --format '{{{{.GraphDriver.Data.UpperDir}}}}' {_tags['klamm']}").strip()
-    libraries = re.findall(r"(/\S+) \(0x", sh(f"ldd {shlex.quote(binary)}"))
+    listing = sh(f"LD_LIBRARY_PATH=/lib/$(uname -m)-linux-gnu ldd {shlex.quote(binary)}")
+    libraries = re.findall(r"(/\S+) \(0x", listing)
     sh(f"cp --parents --dereference {shlex.join(libraries)} {layer}")
 
 

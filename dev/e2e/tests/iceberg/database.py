@@ -30,7 +30,7 @@ def view_rows():
 
 def rows_in_table():
     try:
-        return lake.duckdb().sql(f"select count(*) from iceberg_scan('{lake.url}/shop_public_orders')").fetchone()[0]
+        return lake.duckdb().sql(f"select count(*) from iceberg_scan('{lake.url}/shop_public_orders')").fetchall()[0][0]
     except duckdb.Error:
         return 0
 

@@ -13,12 +13,15 @@ pub fn is_installed() -> bool {
     debian::is_installed(KERBEROS_PACKAGE)
 }
 
-/// Adds the libraries at the paths where the loader finds them on this machine. `arch` is Rust's name.
+/// Adds Debian's libraries at their usual paths. `arch` is Rust's name.
 pub fn add_to(tree: &mut Tree, arch: &str, binaries: &[&Path]) -> Result<()> {
     let kerberos = format!("/usr/lib/{arch}-linux-gnu/libgssapi_krb5.so.2");
     let mut libraries = BTreeSet::from([kerberos.clone()]);
     for file in binaries.iter().copied().chain([Path::new(&kerberos)]) {
-        let output = Command::new("ldd").arg(file).output().context("cannot run ldd")?;
+        // This machine may prefer another compiler's libraries, in a folder that the image's loader does not search.
+        let mut ldd = Command::new("ldd");
+        ldd.env("LD_LIBRARY_PATH", format!("/lib/{arch}-linux-gnu"));
+        let output = ldd.arg(file).output().context("cannot run ldd")?;
         ensure!(output.status.success(), "{} is not dynamically linked", file.display());
         let words = String::from_utf8_lossy(&output.stdout);
         libraries.extend(words.split_whitespace().filter(|word| word.starts_with('/')).map(str::to_owned));
