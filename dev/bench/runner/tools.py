@@ -83,7 +83,7 @@ def iceberg_sink_libraries() -> Path:
     """Return the jars of Iceberg's sink, with the last release of Kafka Connect that it runs on."""
     artifacts = [
         ("org.apache.kafka", "connect-runtime", "4.3.1"),
-        ("org.apache.hadoop", "hadoop-client-runtime", "3.4.2"),
+        ("org.apache.hadoop", "hadoop-client-runtime", "3.5.0"),
     ]
     artifacts += [("org.apache.iceberg", f"iceberg-{it}", "1.12.0") for it in ("kafka-connect", "parquet", "orc")]
     return download("iceberg-sink-1.12.0", artifacts) / "libs"

@@ -120,7 +120,7 @@ impl Tools {
             let artifacts = [
                 ("org.apache.iceberg", "iceberg-data", ICEBERG_VERSION),
                 ("org.apache.iceberg", "iceberg-parquet", ICEBERG_VERSION),
-                ("org.apache.hadoop", "hadoop-client-runtime", "3.4.2"),
+                ("org.apache.hadoop", "hadoop-client-runtime", "3.5.0"),
             ];
             download(&skip::require(name, "mvn")?, &home, &artifacts, &["-DoutputDirectory=libs"]);
             Some(())

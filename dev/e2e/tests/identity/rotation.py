@@ -34,7 +34,7 @@ if sys.argv[1:] != ["inside"]:
 SETUP = """ip link set lo up
     echo 127.0.0.1 provider.test >hosts
     openssl genrsa -out signer.pem 2048
-    openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=ca -keyout ca.key -out ca.crt
+    openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=ca -addext keyUsage=keyCertSign -keyout ca.key -out ca.crt
     openssl req -x509 -CA ca.crt -CAkey ca.key -key signer.pem -subj /CN=provider \\
       -addext basicConstraints=CA:FALSE -addext subjectAltName=DNS:provider.test | cat signer.pem - >tls.pem"""
 subprocess.run(["sh", "-ec", SETUP], check=True, capture_output=True)
