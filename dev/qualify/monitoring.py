@@ -5,6 +5,7 @@ import re
 import urllib.parse
 from pathlib import Path
 
+from brokers import PASSWORD
 from harness import opener
 from klamm_nodes import Process, free_port, wait_until
 
@@ -17,12 +18,15 @@ class Prometheus(Process):
         """`programs` has the address of each job besides the nodes."""
         rules = re.sub(r"\b(\d+)([mhd])\b", lambda time: f"{int(time[1]) * MINUTES[time[2]]}s", RULES.read_text())
         Path("rules.yml").write_text(rules.replace("* 3600", "* 60"))
+        # The worker of a secure cluster asks for a login.
+        login = {"basic_auth": {"username": "admin", "password": PASSWORD}}
+        jobs = [{"job_name": job, "static_configs": [{"targets": [target]}]} for job, target in programs.items()]
         config = {
             "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
             "rule_files": ["rules.yml"],
             "scrape_configs": [
                 {"job_name": "klamm", "file_sd_configs": [{"files": ["targets/nodes.json"]}]},
-                *({"job_name": job, "static_configs": [{"targets": [address]}]} for job, address in programs.items()),
+                *(job | login for job in jobs),
             ],
         }
         Path("prometheus.yml").write_text(json.dumps(config))
