@@ -160,7 +160,7 @@ class Faults:
             query = f"klamm_log_directory_cap_bytes == {CAP_MIB << 20}"
             wait_until("the cap is raised", lambda: not self.prometheus.labels(query, "instance"), PATIENCE_S, 1)
             run("cluster", "drain", str(spare.id), "--yes")
-            run("config", "set", "broker", "default", f"klamm.disk.max.bytes={CAP_MIB}MiB")
+            run("config", "set", "broker", "default", f"klamm.disk.max.bytes={CAP_MIB}MiB", "--yes")
 
             assert spare.stop() == 0, f"node {spare.id} did not stop cleanly"
             run("cluster", "decommission", str(spare.id), "--yes")
