@@ -42,8 +42,7 @@ def isolate() -> None:
         ip link add switch address 02:00:00:00:00:01 up type bridge
         ip address add {OUTSIDE}/24 dev switch""")
     source = Path(__file__).with_name("sick_node.c")
-    flags = ["-std=gnu23", "-Wall", "-Wextra", "-Werror", "-shared", "-fPIC"]
-    subprocess.run(["cc", *flags, "-o", "sick_node.so", source], check=True)
+    subprocess.run(["cc", "-Wall", "-Wextra", "-Werror", "-shared", "-fPIC", "-o", "sick_node.so", source], check=True)
 
 
 class Sickness:

@@ -41,7 +41,7 @@ impl<T: Clone + Send + 'static> Payload for T {}
 /// -1 for null, and then its bytes.
 ///
 /// `Json` and `Registered` sort each `HashMap` and `HashSet` in a key. They refuse infinity and NaN if these cannot be
-/// read back, as in JSON, except in a value for an output topic.
+/// read back, as in JSON.
 ///
 /// # Examples
 ///

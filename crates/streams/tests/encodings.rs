@@ -83,7 +83,7 @@ fn only_the_hasher_of_the_map_itself_decides_whether_it_is_sorted() {
 }
 
 #[test]
-fn nan_is_null_in_an_output_topic_but_refused_in_a_repartition_topic() {
+fn nan_is_refused_in_an_output_topic_and_in_a_repartition_topic() {
     for is_repartitioned in [false, true] {
         let topology = topology(|b| {
             let means = b.stream::<String, f64>("in").map_values(Json);
@@ -91,12 +91,7 @@ fn nan_is_null_in_an_output_topic_but_refused_in_a_repartition_topic() {
         });
         let mut driver = TestDriver::new(&topology).unwrap();
         let sent = driver.input("in").send("k", f64::NAN);
-        if is_repartitioned {
-            assert!(sent.unwrap_err().to_string().contains("NaN"));
-        } else {
-            sent.unwrap();
-            assert_eq!(driver.values::<String>("out").unwrap(), ["null"]);
-        }
+        assert!(sent.unwrap_err().to_string().contains("NaN"));
     }
 }
 

@@ -82,11 +82,7 @@ pub(crate) fn send<K: Data, V: Data>(
     let key_bytes = scratch.len();
     let has_value = !record.value.is_null();
     if has_value {
-        // The readers of an output topic have types of their own, which may accept the null that stands for NaN.
-        let values = cx.app.services.values(topic, Some(headers));
-        record
-            .value
-            .encode(&mut scratch, &DataContext { is_read_back: is_repartition_sink(cx), ..values })?;
+        record.value.encode(&mut scratch, &cx.app.services.values(topic, Some(headers)))?;
     }
 
     let (key, value) = scratch.split_at(key_bytes);

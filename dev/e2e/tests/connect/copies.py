@@ -8,6 +8,7 @@ import concurrent.futures
 import json
 import re
 import shutil
+import subprocess
 import sys
 
 import confluent_kafka
@@ -261,6 +262,24 @@ def a_chosen_column_stays_while_values_fit():
     copy.reports('FAILED.*ALTER COLUMN "price" TYPE numeric')
     copy.start()
     copy.expect("1|1.50|mine|smallint 2|1.555|mine|smallint", "select *, pg_typeof(id) from t order by id")
+
+
+def money_needs_two_decimal_places():
+    locale = database.folder / "japanese"
+    subprocess.run(["localedef", "-i", "ja_JP", "-f", "UTF-8", locale], check=True, user=database.user)
+    copy = Copy("yen", id="int32", price="int32")
+    copy.sql(f"""create role yen superuser login password 'yen'; alter role yen set lc_monetary = '{locale}';
+        create table t (id int primary key, price money)""")
+    copy.send([1, 1234])
+    copy.start({"connection.user": "yen", "connection.password": "yen"})
+    copy.follow_advice("run: (ALTER .*;)")
+    copy.expect("1|1234")
+
+    dollars = Copy("dollars", id="int32", price="double")
+    dollars.sql("create table t (id int primary key, price money)")
+    dollars.send([1, 12.34])
+    dollars.start()
+    dollars.expect("1|$12.34")
 
 
 def a_key_changes_with_a_snapshot():
@@ -673,6 +692,7 @@ SCENARIOS = [
     a_user_with_few_rights_gets_the_fix,
     columns_follow_their_fields,
     a_chosen_column_stays_while_values_fit,
+    money_needs_two_decimal_places,
     a_key_changes_with_a_snapshot,
     a_restored_copy_replays_or_fails,
     trimmed_markers_are_no_loss_but_a_recreated_topic_is,

@@ -31,6 +31,9 @@ const DEFINITION: &str = "
     from pg_attribute a join pg_type t on t.oid = a.atttypid
     where a.attrelid = to_regclass($1) and a.attnum > 0 and not a.attisdropped
     order by a.attnum";
+/// The session writes `money` with two decimal places. Other sessions read it with those of the database's locale.
+const HAS_OTHER_MONEY: &str =
+    "set lc_monetary to default; select scale(0::money::numeric) <> 2; set lc_monetary = 'C'";
 
 #[derive(Default, PartialEq, Eq)]
 pub struct Table {
@@ -42,6 +45,8 @@ pub struct Table {
     pub is_ordinary: bool,
     /// Whether a sink has created it.
     pub is_own: bool,
+    /// Whether it has a `money` column whose values others would read with more or fewer decimal places.
+    pub has_other_money: bool,
     /// The name of the constraint.
     pub primary_key: Option<String>,
     /// The columns of each unique index, starting with the primary key.
@@ -65,6 +70,12 @@ pub struct Column {
     pub has_default: bool,
 }
 
+impl Column {
+    pub fn is_money(&self) -> bool {
+        self.type_name.trim_end_matches("[]") == "money"
+    }
+}
+
 impl Table {
     pub async fn load(connection: &mut Connection, name: &str) -> PgResult<Self> {
         let rows = connection.query(DEFINITION, &[Text(name)]).await?;
@@ -83,9 +94,13 @@ impl Table {
                 has_default: row.flag(11),
             })
         });
+        let columns: Vec<_> = columns.collect::<PgResult<_>>()?;
+        let has_other_money = columns.iter().any(Column::is_money)
+            && connection.execute(HAS_OTHER_MONEY).await?.iter().any(|row| row.flag(0));
         Ok(Self {
             full_name: first.text(7).to_owned(),
-            columns: columns.collect::<PgResult<_>>()?,
+            columns,
+            has_other_money,
             is_ordinary: first.flag(8),
             is_own: first.optional(12).is_some_and(|comment| comment.contains(OWN_COMMENT)),
             primary_key: first.optional(9).map(str::to_owned),

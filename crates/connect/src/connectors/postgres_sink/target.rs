@@ -313,6 +313,9 @@ impl Target {
                     .map_err(|error| Obstacle::Invalid(format!("{}: {error}", input.column)))?
             }
         };
+        if text.is_some() && column.is_money() && self.table.has_other_money {
+            return Err(self.retype(column, &column.type_name.replace("money", "numeric"), false));
+        }
         if text.as_ref().is_none_or(|text| fits(text, &field, &column.type_name, column.modifier)) {
             return Ok(text);
         }
@@ -330,7 +333,7 @@ impl Target {
     fn retype(&self, column: &Column, wider: &str, is_automatic: bool) -> Obstacle {
         let Column { quoted_name: name, declared_type, .. } = column;
         // A direct cast of a floating-point number would round it.
-        let step = if column.type_name == "money" { "" } else { "::text" };
+        let step = if column.is_money() { "" } else { "::text" };
         Obstacle::Alteration {
             reason: format!(
                 "the column {name} has the type {declared_type}, which cannot hold the value exactly"
