@@ -6,10 +6,12 @@ its own topic, table and sink, and several run at the same time.
 
 import concurrent.futures
 import json
+import os
 import re
 import shutil
 import subprocess
 import sys
+import tempfile
 
 import confluent_kafka
 from confluent_kafka.admin import AdminClient, NewTopic
@@ -18,6 +20,8 @@ from klamm_nodes import wait_until
 
 broker = Broker()
 worker = KlammWorker(broker, settings={"consumer.heartbeat.interval.ms": 300})
+locales = os.environ["LOCPATH"] = tempfile.mkdtemp()
+os.chmod(locales, 0o755)
 database = Postgres({"max_prepared_transactions": 1})
 admin = AdminClient({"bootstrap.servers": broker.address})
 producer = confluent_kafka.Producer({"bootstrap.servers": broker.address})
@@ -265,10 +269,9 @@ def a_chosen_column_stays_while_values_fit():
 
 
 def money_needs_two_decimal_places():
-    locale = database.folder / "japanese"
-    subprocess.run(["localedef", "-i", "ja_JP", "-f", "UTF-8", locale], check=True, user=database.user)
+    subprocess.run(["localedef", "-i", "ja_JP", "-f", "UTF-8", f"{locales}/ja_JP.UTF-8"], check=True)
     copy = Copy("yen", id="int32", price="int32")
-    copy.sql(f"""create role yen superuser login password 'yen'; alter role yen set lc_monetary = '{locale}';
+    copy.sql("""create role yen superuser login password 'yen'; alter role yen set lc_monetary = 'ja_JP.UTF-8';
         create table t (id int primary key, price money)""")
     copy.send([1, 1234])
     copy.start({"connection.user": "yen", "connection.password": "yen"})
