@@ -2,7 +2,6 @@
 
 from harness import KLAMM
 from klamm_nodes import Process, free_address, write_properties
-from pyiceberg.table import StaticTable
 from seaweed import SECRET
 
 GROUP = "connect-lake"
@@ -32,6 +31,9 @@ class Tables:
 
     def rows(self, topic: str) -> list[str]:
         """Returns the partition, the offset and the value of each row."""
+        # The other stages import this module too, and run without pyiceberg.
+        from pyiceberg.table import StaticTable
+
         keys = {"s3.access-key-id": "test", "s3.secret-access-key": SECRET}
         store = {"s3.endpoint": self.endpoint, "s3.region": "us-east-1", **keys}
         rows = StaticTable.from_metadata(f"{URL}/{topic}", store).scan().to_arrow().to_pylist()

@@ -127,7 +127,7 @@ pub(crate) async fn add(args: ApplicationArgs, admin: &Admin, session: &mut Sess
     let dir = args.dir.unwrap_or_else(|| name.into());
     let [java_file, kcat_file] = [JAVA_CLIENT_FILE, KCAT_FILE].map(|file| dir.join(file));
     if let Some(file) = [&java_file, &kcat_file].into_iter().find(|file| file.exists()) {
-        bail!("{} exists; delete it, or choose another directory with --dir", file.display());
+        bail!("{} exists; choose another directory with --dir", file.display());
     }
 
     let mechanism =

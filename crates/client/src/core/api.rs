@@ -410,7 +410,13 @@ impl BrokerVersions {
     ) -> Result<i16, Error> {
         let unsupported = |reason| Error::Unsupported { api: api.name(), reason };
         let served = self.versions.get(&api.code());
-        let served = served.ok_or_else(|| unsupported(format!(", which requires Kafka {since} or later")))?;
+        let served = served.ok_or_else(|| {
+            if api == ApiKey::Metadata && self.versions.contains_key(&ApiKey::Vote.code()) {
+                unsupported(", because this port is a controller's; use that of a broker".to_owned())
+            } else {
+                unsupported(format!(", which requires Kafka {since} or later"))
+            }
+        })?;
         let known = api.versions();
         let lowest = *known.start().max(usable.start());
         let highest = version_max.min(*known.end().min(usable.end()));

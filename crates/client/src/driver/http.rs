@@ -306,7 +306,12 @@ impl HttpClient {
                 return Ok(HttpResponse { sender, response });
             }
             let mut sender = self.connect(runtime).await?;
-            let response = sender.http.send_request(self.addressed(request, &sender)?).await?;
+            let response = match sender.http.send_request(self.addressed(request, &sender)?).await {
+                Err(error) if error.is_parse() && self.tls.is_none() => {
+                    return Err(format!("{error}; if the port uses TLS, begin the URL with https://").into());
+                }
+                outcome => outcome?,
+            };
             Ok(HttpResponse { sender, response })
         })
     }

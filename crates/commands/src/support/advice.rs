@@ -1,5 +1,6 @@
-//! Suggests the next step after the mistakes that a new user makes: no running broker, or a misspelt name.
+//! Suggests the next step after the mistakes that a new user makes: no running broker, no login, or a misspelt name.
 
+use klamm_client::runtime::{Runtime as _, SocketBuffers, TokioRuntime};
 use klamm_client::{Admin, Error, ErrorCode, Properties};
 use klamm_util::nearest::nearest_key;
 
@@ -12,10 +13,18 @@ pub(crate) async fn next_step(
     default_address: Option<&str>,
 ) -> Option<String> {
     match error.root_cause() {
-        Error::Network { address, .. } if default_address == Some(address) => Some(
-            "no broker is running at the default address; start one with `klamm serve`, or name yours with -b HOST:PORT"
-                .to_owned(),
-        ),
+        Error::Network { address, .. } | Error::NotLetIn { address, .. } => {
+            let step = if is_listening(address).await? {
+                properties.get("security.protocol").is_none().then_some(
+                    "if the cluster is secured, add --command-config with a client file, such as klamm-secure/client.properties",
+                )
+            } else {
+                (default_address == Some(address)).then_some(
+                    "no broker is running at the default address; start one with `klamm serve`, or name yours with -b HOST:PORT",
+                )
+            };
+            step.map(str::to_owned)
+        }
         Error::Refused { code: ErrorCode::UNKNOWN_TOPIC_OR_PARTITION, about, .. } => {
             let name = about.strip_prefix("topic ").unwrap_or(about);
             unknown_name("topic", name, &topic_names(&Admin::connect(properties).await.ok()?).await?)
@@ -27,6 +36,14 @@ pub(crate) async fn next_step(
         }
         _ => None,
     }
+}
+
+async fn is_listening(address: &str) -> Option<bool> {
+    let (host, port) = address.rsplit_once(':')?;
+    let runtime = TokioRuntime::current();
+    let connecting =
+        runtime.connect(host.trim_matches(['[', ']']), port.parse().ok()?, SocketBuffers::default());
+    Some(connecting.await.is_ok())
 }
 
 pub(crate) async fn topic_names(admin: &Admin) -> Option<Vec<String>> {

@@ -24,3 +24,10 @@ pub use self::endpoint::{Endpoint, url_parts};
 pub use self::error::{PgError, PgResult};
 pub use self::startup::connect;
 pub use self::wire::{Lsn, Row};
+
+/// Selects the decimal places of `money` in the session's locale, and the OIDs of that type and its arrays and domains.
+pub const CURRENCY: &str = "
+    with recursive types (id) as (
+        select 'money'::regtype::oid union select oid from pg_type join types on id in (typelem, typbasetype)
+    )
+    select scale(0::money::numeric) as digits, array(select id::int8 from types) as types";

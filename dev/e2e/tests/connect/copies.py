@@ -272,7 +272,8 @@ def money_needs_two_decimal_places():
     subprocess.run(["localedef", "-i", "ja_JP", "-f", "UTF-8", f"{locales}/ja_JP.UTF-8"], check=True)
     copy = Copy("yen", id="int32", price="int32")
     copy.sql("""create role yen superuser login password 'yen'; alter role yen set lc_monetary = 'ja_JP.UTF-8';
-        create table t (id int primary key, price money)""")
+        create domain amount as money; create domain price as amount;
+        create table t (id int primary key, price price)""")
     copy.send([1, 1234])
     copy.start({"connection.user": "yen", "connection.password": "yen"})
     copy.follow_advice("run: (ALTER .*;)")

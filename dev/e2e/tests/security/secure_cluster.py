@@ -78,7 +78,9 @@ refused("echo no | klamm produce orders --command-config billing/client.properti
 sh("""echo '"string"' | klamm schema register invoices-value - --type avro --command-config billing/client.properties""")
 assert "min.insync.replicas" in sh(f"klamm topic describe invoices {ADMIN}")
 
-refused(f"klamm topic list -b {NETWORK}.1:9092 --timeout 1s", "1", "")
+refused(f"klamm topic list -b {NETWORK}.1:9092 --timeout 1s", "1", "add --command-config")
+refused(f"klamm topic list -b {NETWORK}.1:9093 {ADMIN}", "1", "a controller's")
+refused(f"klamm schema list --registry http://{NETWORK}.1:8081 --timeout 1s", "1", "https://")
 statuses = [get(1, 8080, path) for path in ("/readyz", "/metrics", "/metrics/lag", "/v3/kafka")] + [get(1, 8081, "/subjects")]
 assert statuses == [200, 401, 401, 401, 401], statuses
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::postgres::{Connection, Parameter::Text, PgError, PgResult, quote};
+use crate::postgres::{CURRENCY, Connection, Parameter::Text, PgError, PgResult, Row, quote};
 
 /// Starts a transaction that soon gives up on a locked table, so that the others can be written. It outlasts the default
 /// `deadlock_timeout`, after which autovacuum yields its lock.
@@ -27,13 +27,11 @@ const DEFINITION: &str = "
             ))
             from pg_index where indrelid = to_regclass($1) and indisunique order by indisprimary desc, indexrelid
         )),
-        a.atthasdef or a.attidentity <> '' or t.typdefault is not null, (select obj_description(to_regclass($1), 'pg_class'))
+        a.atthasdef or a.attidentity <> '' or t.typdefault is not null, (select obj_description(to_regclass($1), 'pg_class')),
+        a.atttypid, t.typtype = 'd' or t.typcategory = 'A' or t.oid = 'money'::regtype
     from pg_attribute a join pg_type t on t.oid = a.atttypid
     where a.attrelid = to_regclass($1) and a.attnum > 0 and not a.attisdropped
     order by a.attnum";
-/// The session writes `money` with two decimal places. Other sessions read it with those of the database's locale.
-const HAS_OTHER_MONEY: &str =
-    "set lc_monetary to default; select scale(0::money::numeric) <> 2; set lc_monetary = 'C'";
 
 #[derive(Default, PartialEq, Eq)]
 pub struct Table {
@@ -45,8 +43,6 @@ pub struct Table {
     pub is_ordinary: bool,
     /// Whether a sink has created it.
     pub is_own: bool,
-    /// Whether it has a `money` column whose values others would read with more or fewer decimal places.
-    pub has_other_money: bool,
     /// The name of the constraint.
     pub primary_key: Option<String>,
     /// The columns of each unique index, starting with the primary key.
@@ -68,12 +64,8 @@ pub struct Column {
     pub is_insert_only: bool,
     pub is_required: bool,
     pub has_default: bool,
-}
-
-impl Column {
-    pub fn is_money(&self) -> bool {
-        self.type_name.trim_end_matches("[]") == "money"
-    }
+    /// Whether it holds `money` that other sessions would not read with the two decimal places that the sink writes.
+    pub has_other_money: bool,
 }
 
 impl Table {
@@ -81,6 +73,8 @@ impl Table {
         let rows = connection.query(DEFINITION, &[Text(name)]).await?;
         let Some(first) = rows.first() else { return Ok(Self::default()) };
 
+        let may_have_money = rows.iter().any(|row| row.flag(14));
+        let money_types = if may_have_money { other_money_types(connection).await? } else { Vec::new() };
         let columns = rows.iter().map(|row| {
             Ok(Column {
                 name: row.text(0).to_owned(),
@@ -92,15 +86,12 @@ impl Table {
                 is_insert_only: row.flag(5),
                 is_required: row.flag(6),
                 has_default: row.flag(11),
+                has_other_money: money_types.iter().any(|oid| oid.text(0) == row.text(13)),
             })
         });
-        let columns: Vec<_> = columns.collect::<PgResult<_>>()?;
-        let has_other_money = columns.iter().any(Column::is_money)
-            && connection.execute(HAS_OTHER_MONEY).await?.iter().any(|row| row.flag(0));
         Ok(Self {
             full_name: first.text(7).to_owned(),
-            columns,
-            has_other_money,
+            columns: columns.collect::<PgResult<_>>()?,
             is_ordinary: first.flag(8),
             is_own: first.optional(12).is_some_and(|comment| comment.contains(OWN_COMMENT)),
             primary_key: first.optional(9).map(str::to_owned),
@@ -119,6 +110,12 @@ impl Table {
     pub fn column(&self, name: &str) -> Option<&Column> {
         self.columns.iter().find(|column| column.name == name)
     }
+}
+
+/// Returns the OIDs of all types that hold `money`, unless the database's locale gives it two decimal places.
+async fn other_money_types(connection: &mut Connection) -> PgResult<Vec<Row>> {
+    let types = format!("select unnest(types) from ({CURRENCY}) as currency where digits <> 2");
+    connection.execute(&format!("set lc_monetary to default; {types}; set lc_monetary = 'C'")).await
 }
 
 /// Returns the spelling of a type that the sink uses for new columns.

@@ -313,8 +313,8 @@ impl Target {
                     .map_err(|error| Obstacle::Invalid(format!("{}: {error}", input.column)))?
             }
         };
-        if text.is_some() && column.is_money() && self.table.has_other_money {
-            return Err(self.retype(column, &column.type_name.replace("money", "numeric"), false));
+        if text.is_some() && column.has_other_money {
+            return Err(self.refuse_money(column));
         }
         if text.as_ref().is_none_or(|text| fits(text, &field, &column.type_name, column.modifier)) {
             return Ok(text);
@@ -330,10 +330,26 @@ impl Target {
         Err(self.retype(column, &wider, input.schema.is_some() && is_trusted))
     }
 
+    fn refuse_money(&self, column: &Column) -> Obstacle {
+        let name = &column.quoted_name;
+        let numeric = if column.type_name.ends_with("[]") { "numeric[]" } else { "numeric" };
+        Obstacle::Alteration {
+            reason: format!(
+                "the column {name} holds money, which needs an lc_monetary with two decimal places. It can be \
+                 numeric instead, once no constraint or view uses it as money"
+            ),
+            sql: format!(
+                "ALTER TABLE {} ALTER COLUMN {name} TYPE {numeric} USING {name}::{numeric};",
+                self.name.sql
+            ),
+            is_automatic: false,
+        }
+    }
+
     fn retype(&self, column: &Column, wider: &str, is_automatic: bool) -> Obstacle {
         let Column { quoted_name: name, declared_type, .. } = column;
         // A direct cast of a floating-point number would round it.
-        let step = if column.is_money() { "" } else { "::text" };
+        let step = if column.type_name.trim_end_matches("[]") == "money" { "" } else { "::text" };
         Obstacle::Alteration {
             reason: format!(
                 "the column {name} has the type {declared_type}, which cannot hold the value exactly"

@@ -69,11 +69,6 @@ const COLUMNS: &str = "
     from pg_attribute a
     where a.attrelid = any ($1::text[]::oid[]) and a.attnum > 0 and not a.attisdropped
     order by a.attrelid, a.attnum";
-const CURRENCY: &str = "
-    with recursive types (id) as (
-        select 'money'::regtype::oid union select oid from pg_type join types on id in (typelem, typbasetype)
-    )
-    select scale(0::money::numeric) as digits, array(select id::int8 from types) as types";
 const FINGERPRINT: &str = "
     select sum(hashtext(xmin::text)) from (
         select xmin from pg_class where oid >= 16384 and relpersistence = 'p'
@@ -200,8 +195,10 @@ impl Inventory {
         connection
             .execute("begin isolation level repeatable read read only; set local lc_monetary to default")
             .await?;
-        let currency =
-            objects(connection, CURRENCY, &[]).await?.pop().ok_or_else(|| PgError::malformed("result"))?;
+        let currency = objects(connection, crate::postgres::CURRENCY, &[])
+            .await?
+            .pop()
+            .ok_or_else(|| PgError::malformed("result"))?;
         let publication = objects(connection, PUBLICATION, &name).await?.pop();
         let tables = objects(connection, &for_version(TABLES, server_version), &name).await?;
         let mut inventory = Self { server_version, publication, currency, tables };
