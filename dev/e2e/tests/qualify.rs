@@ -40,7 +40,10 @@ fn applications_carry_on_after_a_restore_and_a_failover() {
         |name, command| {
             skip::require(name, "weed").and(require_postgres(name))?;
             command.env("JAVA_LIBS", Tools::require(name)?.streams_libs(name)?);
-            command.env("PYTHONPATH", python::module_path(&["qualify", "e2e/tests/tiered"]));
+            command.env(
+                "PYTHONPATH",
+                python::module_path(&["qualify", "e2e/tests/gateway", "e2e/tests/tiered"]),
+            );
             Some(())
         },
     );
