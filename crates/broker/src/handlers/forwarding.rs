@@ -2,8 +2,9 @@
 //! sent unchanged in an envelope, together with the client's identity, and the controller's response is
 //! passed back.
 //!
-//! The response waits until this broker has applied the change, so that the client's next request finds it. Kafka's
-//! controllers do not say what to wait for.
+//! The response waits until this broker has applied the change, so that the client's next request finds it. A list of
+//! reassignments waits too, because a move that only the metadata still shows looks like a higher replication factor.
+//! Kafka's controllers do not say what to wait for.
 //!
 //! If no controller responds, the connection is closed and the client retries.
 
@@ -97,7 +98,7 @@ pub(super) fn forward(
 
         match reply.response_data {
             Some(data) if reply.error_code == ErrorCode::None.code() => {
-                if !matches!(frame.api, ApiKey::DescribeQuorum | ApiKey::ListPartitionReassignments) {
+                if frame.api != ApiKey::DescribeQuorum {
                     wait_until_applied(&cx.broker, Offset(reply.committed_offset)).await;
                 }
 

@@ -141,8 +141,8 @@ struct Mover<'a> {
 }
 
 impl Mover<'_> {
-    /// Fetches the cluster's state until it shows the end of every finished move. A plan would otherwise keep the old
-    /// and the new replicas, and so raise the replication factor.
+    /// Fetches the cluster's state until it shows the end of every finished move, which a Kafka broker or a slow one may
+    /// learn late. A plan would otherwise keep the old and the new replicas, and so raise the replication factor.
     async fn fetch_cluster(&mut self) -> Result<ClusterState> {
         loop {
             let cluster = ClusterState::fetch(self.admin).await?;
@@ -170,7 +170,7 @@ impl Mover<'_> {
 
     /// Stops throttling the goal's running moves, so that a resumed command follows its own options.
     async fn lift_earlier_throttle(&mut self) -> Result<()> {
-        let cluster = ClusterState::fetch(self.admin).await?;
+        let cluster = self.fetch_cluster().await?;
         let covered = self.covered_moves(&cluster);
         let mut others = cluster.running_moves();
         others.retain(|change| !covered.contains(change));

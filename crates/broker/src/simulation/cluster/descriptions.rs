@@ -1,16 +1,17 @@
 //! Tests what followers and controllers say about partitions, voters and users.
 
 use klamm_protocol::error_code::ErrorCode;
-use klamm_protocol::ids::Uuid;
+use klamm_protocol::ids::{NodeId, Uuid};
 use klamm_protocol::messages::describe_delegation_token::DescribeDelegationTokenRequest;
 use klamm_protocol::messages::describe_producers::{DescribeProducersRequest, TopicRequest};
 use klamm_protocol::messages::describe_user_scram_credentials::DescribeUserScramCredentialsRequest;
 use klamm_protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
+use klamm_protocol::messages::list_partition_reassignments::ListPartitionReassignmentsRequest;
 use klamm_protocol::messages::offset_for_leader_epoch::{
     OffsetForLeaderEpochRequest, OffsetForLeaderPartition, OffsetForLeaderTopic,
 };
 
-use super::{NODES, STATIC_QUORUM, host_name, run};
+use super::{CONTROLLER, NODES, STATIC_QUORUM, host_name, run};
 use crate::peers::connection::Peer;
 use crate::security::OutboundIdentity;
 
@@ -59,5 +60,27 @@ fn a_controller_describes_users_tokens_and_static_voters() {
             cluster.drive(describe).await,
             [ErrorCode::None, ErrorCode::DelegationTokenRequestNotAllowed]
         );
+    });
+}
+
+#[test]
+fn a_broker_knows_the_end_of_each_move_that_it_no_longer_lists() {
+    run(1, &[], async |cluster| {
+        cluster.use_dedicated_controller();
+        cluster.start(CONTROLLER);
+        cluster.start(3);
+        cluster.start(2);
+        cluster.start_with_topic(&[1]).await;
+        cluster.machine(3).disk.set_slow("/data", 500);
+        cluster.reassign("t", 0, &[2]).await;
+
+        let list = ListPartitionReassignmentsRequest::default();
+        cluster
+            .wait_until("the move has ended", async |cluster| {
+                cluster.send_request(1, &list).await.unwrap().topics.is_empty()
+            })
+            .await;
+        assert!(cluster.send_request(3, &list).await.unwrap().topics.is_empty());
+        assert_eq!(cluster.partition_states(3, "t")[0].replicas, [NodeId(2)]);
     });
 }

@@ -192,7 +192,7 @@ impl<'a> Batch<'a> {
 
     async fn have_tables_changed(&mut self) -> PgResult<bool> {
         for (_, target) in &self.targets {
-            if Table::load(self.connection, &target.name.sql).await? != target.table {
+            if target.table.has_changed(self.connection, &target.name.sql).await? {
                 return Ok(true);
             }
         }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::postgres::{CURRENCY, Connection, Parameter::Text, PgError, PgResult, Row, quote};
+use crate::postgres::{CURRENCY, Connection, Parameter::Text, PgError, PgResult, quote};
 
 /// Starts a transaction that soon gives up on a locked table, so that the others can be written. It outlasts the default
 /// `deadlock_timeout`, after which autovacuum yields its lock.
@@ -47,6 +47,7 @@ pub struct Table {
     pub primary_key: Option<String>,
     /// The columns of each unique index, starting with the primary key.
     pub unique_keys: Vec<BTreeSet<String>>,
+    other_money_types: Vec<String>,
 }
 
 #[derive(PartialEq, Eq)]
@@ -64,17 +65,28 @@ pub struct Column {
     pub is_insert_only: bool,
     pub is_required: bool,
     pub has_default: bool,
-    /// Whether it holds `money` that other sessions would not read with the two decimal places that the sink writes.
-    pub has_other_money: bool,
+    /// The OID of the type, if that could hold `money`.
+    possible_money_type: Option<String>,
 }
 
 impl Table {
     pub async fn load(connection: &mut Connection, name: &str) -> PgResult<Self> {
+        let mut table = Self::read(connection, name, Vec::new()).await?;
+        if table.columns.iter().any(|column| column.possible_money_type.is_some()) {
+            table.other_money_types = other_money_types(connection).await?;
+        }
+        Ok(table)
+    }
+
+    /// Returns whether `name` now has another definition than this one.
+    pub async fn has_changed(&self, connection: &mut Connection, name: &str) -> PgResult<bool> {
+        Ok(Self::read(connection, name, self.other_money_types.clone()).await? != *self)
+    }
+
+    async fn read(connection: &mut Connection, name: &str, other_money_types: Vec<String>) -> PgResult<Self> {
         let rows = connection.query(DEFINITION, &[Text(name)]).await?;
         let Some(first) = rows.first() else { return Ok(Self::default()) };
 
-        let may_have_money = rows.iter().any(|row| row.flag(14));
-        let money_types = if may_have_money { other_money_types(connection).await? } else { Vec::new() };
         let columns = rows.iter().map(|row| {
             Ok(Column {
                 name: row.text(0).to_owned(),
@@ -86,7 +98,7 @@ impl Table {
                 is_insert_only: row.flag(5),
                 is_required: row.flag(6),
                 has_default: row.flag(11),
-                has_other_money: money_types.iter().any(|oid| oid.text(0) == row.text(13)),
+                possible_money_type: row.flag(14).then(|| row.text(13).to_owned()),
             })
         });
         Ok(Self {
@@ -96,7 +108,14 @@ impl Table {
             is_own: first.optional(12).is_some_and(|comment| comment.contains(OWN_COMMENT)),
             primary_key: first.optional(9).map(str::to_owned),
             unique_keys: serde_json::from_str(first.text(10)).map_err(|_| PgError::malformed("index"))?,
+            other_money_types,
         })
+    }
+
+    /// Returns whether the column holds `money` that other sessions would not read with the two decimal places that the
+    /// sink writes.
+    pub fn has_other_money(&self, column: &Column) -> bool {
+        column.possible_money_type.as_ref().is_some_and(|oid| self.other_money_types.contains(oid))
     }
 
     pub fn exists(&self) -> bool {
@@ -113,9 +132,11 @@ impl Table {
 }
 
 /// Returns the OIDs of all types that hold `money`, unless the database's locale gives it two decimal places.
-async fn other_money_types(connection: &mut Connection) -> PgResult<Vec<Row>> {
+async fn other_money_types(connection: &mut Connection) -> PgResult<Vec<String>> {
     let types = format!("select unnest(types) from ({CURRENCY}) as currency where digits <> 2");
-    connection.execute(&format!("set lc_monetary to default; {types}; set lc_monetary = 'C'")).await
+    let rows =
+        connection.execute(&format!("set lc_monetary to default; {types}; set lc_monetary = 'C'")).await?;
+    Ok(rows.iter().map(|row| row.text(0).to_owned()).collect())
 }
 
 /// Returns the spelling of a type that the sink uses for new columns.

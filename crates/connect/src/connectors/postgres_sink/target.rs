@@ -313,7 +313,7 @@ impl Target {
                     .map_err(|error| Obstacle::Invalid(format!("{}: {error}", input.column)))?
             }
         };
-        if text.is_some() && column.has_other_money {
+        if text.is_some() && self.table.has_other_money(column) {
             return Err(self.refuse_money(column));
         }
         if text.as_ref().is_none_or(|text| fits(text, &field, &column.type_name, column.modifier)) {
