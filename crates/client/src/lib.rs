@@ -7,6 +7,7 @@ pub mod admin;
 #[cfg(feature = "blocking")]
 pub mod blocking;
 mod bootstrap;
+#[cfg(feature = "wire")]
 mod concurrently;
 mod config;
 mod consumer;

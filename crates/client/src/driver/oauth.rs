@@ -18,7 +18,9 @@ use klamm_util::sync::Poison as _;
 use super::files;
 use super::runtime::{BoxFuture, Runtime, TokenSource};
 use super::token_request::TokenRequest;
-use crate::config::{ConfigValues, Key, Properties};
+#[cfg(any(feature = "wire", feature = "schema-registry"))]
+use crate::config::Properties;
+use crate::config::{ConfigValues, Key};
 use crate::error::Error;
 
 const ENDPOINT_URL_KEY: Key = Key::SaslOauthbearerTokenEndpointUrl;

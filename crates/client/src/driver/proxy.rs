@@ -37,6 +37,7 @@ pub(super) struct Proxy {
 
 impl Proxies {
     /// Follows `setting`, which is `none` or a URL, or else the variables in `environment`. Returns `None` if it is invalid.
+    #[cfg(any(test, feature = "wire"))]
     #[must_use]
     pub fn new(setting: Option<&str>, environment: &[(String, String)]) -> Option<Self> {
         let matcher = match setting {
