@@ -119,6 +119,32 @@ fn a_classic_group_is_upgraded_and_downgraded_again() {
 }
 
 #[test]
+fn a_partition_that_is_not_revoked_stays_with_its_member_through_a_downgrade_and_an_upgrade() {
+    let (mut world, _) = world(&[]);
+    classic_group(&mut world);
+    send(&mut world, join("first", &["t"]));
+    send(&mut world, heartbeat("first", -1));
+    world.advance(0);
+
+    let joined = send(&mut world, join("second", &["t"]));
+    assert_eq!(joined.assignment.unwrap().topic_partitions, []);
+}
+
+#[test]
+fn a_static_member_that_downgrades_the_group_gets_no_partition_that_is_not_revoked() {
+    let (mut world, _) = world(&[]);
+    let a = classic_group(&mut world);
+    send(&mut world, with_instance_id("i", join("new", &["t"])));
+
+    let key = world.join("b", instance("i"));
+    let joined = world.join_response(key);
+    world.advance(0);
+    let key = sync_with(&mut world, &joined.member_id, joined.generation_id, &[]);
+    assert_eq!(world.sync_response(key).error_code, ErrorCode::RebalanceInProgress.code());
+    assert_ne!(world.heartbeat(&a, 1), ErrorCode::None);
+}
+
+#[test]
 fn the_rebalance_after_a_downgrade_survives_a_crash() {
     let (mut world, t) = world(&[]);
     let a = classic_group(&mut world);

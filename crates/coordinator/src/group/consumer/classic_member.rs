@@ -207,9 +207,8 @@ impl GroupCoordinator {
         out.cancel_timer(GroupTimer::Consumer(id.clone(), ConsumerTimer::Join(member_id.clone())));
         match downgrade_from {
             Some(old_id) => {
-                let must_rebalance = group.assignment_epoch < epoch;
                 let replaced = (&*old_id, &*member_id, &updated);
-                migration::downgrade_on_replace(cx, &id, group, replaced, must_rebalance, out)?;
+                migration::downgrade_on_replace(cx, &id, group, replaced, epoch, out)?;
             }
             None => {
                 let session_timeout_ms = u64::try_from(request.session_timeout_ms).unwrap_or(0);

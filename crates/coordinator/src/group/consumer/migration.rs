@@ -8,6 +8,8 @@
 //! - One batch contains both the old group's tombstones and the new group's records.
 //! - `apply` performs the change. A timer that fires immediately then starts a downgraded group in the same
 //!   way as a load would.
+//! - A downgraded group records the partitions that its members hold. Kafka records their targets, so it can give a
+//!   partition to a second member before the first has revoked it.
 //! - If the members of a downgraded group must rejoin, its record names no leader, so this requirement
 //!   survives a crash.
 
@@ -196,10 +198,9 @@ pub(super) fn try_downgrade_on_leave(
     if !is_possible {
         return false;
     }
-    let members =
-        remaining().map(|(member_id, member)| (&**member_id, member, group.targets().get(member_id)));
+    let members: Vec<_> = remaining().map(|(member_id, member)| (&**member_id, member)).collect();
     // If a subscription cannot be decoded, the group stays a consumer group.
-    let Ok(record) = classic_group_record(cx, id, group, members.collect(), true) else { return false };
+    let Ok(record) = classic_group_record(cx, id, group, &members, true) else { return false };
     out.records.extend(records::group_tombstones(id, group, None));
     out.write(record);
     finish_downgrade(cx, id, group, out);
@@ -214,20 +215,21 @@ pub(super) fn can_downgrade_on_replace(cx: &GroupCtx<'_>, group: &ConsumerGroup,
         && group.members().len() <= cx.settings.max_size
 }
 
-/// Downgrades the group after a classic member has replaced the last member that used the consumer protocol.
+/// Downgrades the group after a classic member has replaced the last member that used the consumer protocol. It
+/// rebalances unless every member has the assignment of `epoch`.
 pub(super) fn downgrade_on_replace(
     cx: &GroupCtx<'_>,
     id: &Arc<str>,
     group: &ConsumerGroup,
     (old_id, new_id, joining): (&str, &str, &Member),
-    must_rebalance: bool,
+    epoch: i32,
     out: &mut GroupOutcome,
 ) -> Result<(), Rejection> {
     let remaining = group.members().iter().filter(|(member_id, _)| ***member_id != *old_id);
-    let mut members: Vec<_> =
-        remaining.map(|(member_id, member)| (&**member_id, member, group.targets().get(member_id))).collect();
-    members.push((new_id, joining, group.targets().get(old_id)));
-    let record = classic_group_record(cx, id, group, members, must_rebalance).map_err(|error| {
+    let mut members: Vec<_> = remaining.map(|(member_id, member)| (&**member_id, member)).collect();
+    members.push((new_id, joining));
+    let must_rebalance = members.iter().any(|(_, member)| !member.is_reconciled_to(epoch));
+    let record = classic_group_record(cx, id, group, &members, must_rebalance).map_err(|error| {
         let message = format!("Cannot downgrade the classic group {id}: {error}.");
         Rejection::new(ErrorCode::GroupIdNotFound, message)
     })?;
@@ -244,21 +246,24 @@ fn finish_downgrade(cx: &GroupCtx<'_>, id: &Arc<str>, group: &ConsumerGroup, out
     out.set_timer(GroupTimer::Consumer(id.clone(), ConsumerTimer::Downgraded), cx.mono);
 }
 
-/// Builds the record of a classic group with these members, each of which is assigned its target.
+/// Builds the record of a classic group with these members, each of which is assigned what it holds.
 fn classic_group_record(
     cx: &GroupCtx<'_>,
     id: &str,
     group: &ConsumerGroup,
-    members: Vec<(&str, &Member, Option<&Assignment>)>,
+    members: &[(&str, &Member)],
     must_rebalance: bool,
 ) -> Result<GroupRecord, DecodeError> {
-    let protocol = select_protocol(&members);
-    let empty_assignment = Assignment::new();
+    let protocol = select_protocol(members);
     let mut member_records = Vec::with_capacity(members.len());
-    for (member_id, member, target) in &members {
+    for (member_id, member) in members {
         let Some(classic) = &member.classic else { continue };
         let chosen = classic.protocols.iter().find(|(name, _)| Some(&**name) == protocol);
         let metadata = chosen.map_or(&[][..], |(_, metadata)| metadata);
+        let mut held = Assignment::new();
+        for (topic, partition) in member.held() {
+            held.entry(topic).or_default().insert(partition);
+        }
         member_records.push(MemberMetadata {
             member_id: records::wire(member_id),
             group_instance_id: member.instance_id.as_deref().map(records::wire),
@@ -267,7 +272,7 @@ fn classic_group_record(
             rebalance_timeout: member.rebalance_timeout_ms,
             session_timeout: classic.session_timeout_ms,
             subscription: Bytes::copy_from_slice(metadata),
-            assignment: embedded::encode_assignment(cx.image, metadata, target.unwrap_or(&empty_assignment))?,
+            assignment: embedded::encode_assignment(cx.image, metadata, &held)?,
         });
     }
 
@@ -287,8 +292,8 @@ fn classic_group_record(
 }
 
 /// Selects the protocol that most members prefer among those that all members support.
-fn select_protocol<'a>(members: &[(&str, &'a Member, Option<&Assignment>)]) -> Option<&'a str> {
-    let classic = || members.iter().filter_map(|(_, member, _)| member.classic.as_deref());
+fn select_protocol<'a>(members: &[(&str, &'a Member)]) -> Option<&'a str> {
+    let classic = || members.iter().filter_map(|(_, member)| member.classic.as_deref());
     let supports = |member: &ClassicMember, name: &str| {
         member.protocols.iter().any(|(supported, _)| **supported == *name)
     };
