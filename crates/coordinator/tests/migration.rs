@@ -1,6 +1,6 @@
 //! Online migration of groups between the classic and the consumer protocol (KIP-848).
 
-use crate::classic_client::{instance, member, text};
+use crate::classic_client::{instance, member, protocols, subscription, text};
 use crate::consumer_client::{describe, error_of, heartbeat, join, owning, send, with_instance_id};
 use crate::world::World;
 use bytes::Bytes;
@@ -142,6 +142,56 @@ fn a_static_member_that_downgrades_the_group_gets_no_partition_that_is_not_revok
     let key = sync_with(&mut world, &joined.member_id, joined.generation_id, &[]);
     assert_eq!(world.sync_response(key).error_code, ErrorCode::RebalanceInProgress.code());
     assert_ne!(world.heartbeat(&a, 1), ErrorCode::None);
+}
+
+#[test]
+fn an_upgrade_leaves_a_cooperative_member_the_partitions_that_it_still_owns() {
+    for is_interrupted in [true, false] {
+        let (mut world, _) = world(&[]);
+        let a = classic_group(&mut world);
+        let b = world.new_id("b");
+        world.join("b", member(&b));
+        assert_eq!(join_classic(&mut world, rejoin_owning(&a, &[0, 1, 2, 3])), (ErrorCode::None, 2));
+        if is_interrupted {
+            let c = world.new_id("c");
+            world.join("c", member(&c));
+        } else {
+            sync_with(&mut world, &a, 2, &[(&a, assignment(&[0, 1], None)), (&b, assignment(&[], None))]);
+        }
+
+        let joined = send(&mut world, join("new", &["t"]));
+        assert_eq!(joined.assignment.unwrap().topic_partitions, [], "interrupted: {is_interrupted}");
+    }
+}
+
+#[test]
+fn a_static_member_that_upgrades_an_unsettled_group_starts_a_new_assignment() {
+    // The initial rebalance is still waiting, or the leader has left partitions out.
+    for (delay_ms, assigned) in [("3000", None), ("0", Some([0, 1]))] {
+        let (mut world, _) = world(&[("group.initial.rebalance.delay.ms", delay_ms)]);
+        let key = world.join("a", instance("i"));
+        world.advance(0);
+        if let Some(assigned) = assigned {
+            let id = world.join_response(key).member_id.to_string();
+            sync_with(&mut world, &id, 1, &[(&id, assignment(&assigned, None))]);
+        }
+
+        let joined = send(&mut world, with_instance_id("i", join("new", &["t"])));
+        assert!(joined.member_epoch > 0);
+        assert_eq!(joined.assignment.unwrap().topic_partitions[0].partitions, [0, 1, 2, 3]);
+    }
+}
+
+#[test]
+fn a_static_member_that_downgrades_the_group_learns_its_protocol() {
+    let (mut world, _) = world(&[]);
+    classic_group(&mut world);
+    send(&mut world, with_instance_id("i", join("new", &["t"])));
+
+    let protocols =
+        protocols(&[("cooperative-sticky", subscription(&["t"])), ("range", subscription(&["t"]))]);
+    let key = world.join("b", JoinGroupRequest { protocols, ..instance("i") });
+    assert_eq!(world.join_response(key).protocol_name.as_deref(), Some("range"));
 }
 
 #[test]

@@ -27,6 +27,8 @@ use crate::request::{CloseReason, Frame, HandlerOutcome, RequestMeta, Response};
 
 /// The longest wait for a change to arrive. It is committed by then, so a broker that lags must still confirm it.
 const APPLY_WAIT_MS_MAX: u64 = 2_000;
+/// The same for a list of reassignments. Monitoring tools ask for several within their timeout.
+const LIST_WAIT_MS_MAX: u64 = 500;
 
 macro_rules! forwarded {
     ($($api:ident => $module:ident::$response:ident;)*) => {
@@ -98,8 +100,13 @@ pub(super) fn forward(
 
         match reply.response_data {
             Some(data) if reply.error_code == ErrorCode::None.code() => {
-                if frame.api != ApiKey::DescribeQuorum {
-                    wait_until_applied(&cx.broker, Offset(reply.committed_offset)).await;
+                let offset = Offset(reply.committed_offset);
+                match frame.api {
+                    ApiKey::DescribeQuorum => {}
+                    ApiKey::ListPartitionReassignments => {
+                        wait_until_applied(&cx.broker, offset, LIST_WAIT_MS_MAX).await
+                    }
+                    _ => wait_until_applied(&cx.broker, offset, APPLY_WAIT_MS_MAX).await,
                 }
 
                 let response = reencode_response(frame.meta(), data);
@@ -119,9 +126,9 @@ pub(super) fn forward(
     }))
 }
 
-async fn wait_until_applied(Broker { follower, host, .. }: &Broker, offset: Offset) {
+async fn wait_until_applied(Broker { follower, host, .. }: &Broker, offset: Offset, wait_ms_max: u64) {
     tokio::select! { biased;
         () = follower.wait_for(|| follower.applied_offset() >= offset) => {}
-        () = host.sleep_until(host.mono().plus_ms(APPLY_WAIT_MS_MAX)) => {}
+        () = host.sleep_until(host.mono().plus_ms(wait_ms_max)) => {}
     }
 }

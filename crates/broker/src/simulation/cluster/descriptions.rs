@@ -71,7 +71,7 @@ fn a_broker_knows_the_end_of_each_move_that_it_no_longer_lists() {
         cluster.start(3);
         cluster.start(2);
         cluster.start_with_topic(&[1]).await;
-        cluster.machine(3).disk.set_slow("/data", 500);
+        cluster.machine(3).disk.set_slow("/data", 150);
         cluster.reassign("t", 0, &[2]).await;
 
         let list = ListPartitionReassignmentsRequest::default();

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use klamm_protocol::error_code::ErrorCode;
 
-use super::{CallContext, ClassicGroup};
+use super::{CallContext, ClassicGroup, State};
 use crate::group::{Group, GroupCoordinator, GroupCtx, GroupOutcome};
 
 /// The state that a consumer group inherits from a classic group (KIP-848).
@@ -17,6 +17,8 @@ pub(in crate::group) struct UpgradeSnapshot {
     pub(in crate::group) generation: i32,
     /// The selected protocol, or `None` before the first rebalance completes.
     pub(in crate::group) protocol: Option<Arc<str>>,
+    /// Whether the last rebalance has completed.
+    pub(in crate::group) is_stable: bool,
     /// The members that have joined.
     pub(in crate::group) members: Vec<UpgradeMember>,
 }
@@ -58,6 +60,7 @@ impl ClassicGroup {
         UpgradeSnapshot {
             generation: self.generation,
             protocol: self.protocol.clone(),
+            is_stable: self.state == State::Stable,
             members: members.collect(),
         }
     }

@@ -195,7 +195,7 @@ impl GroupCoordinator {
             context.reconcile(group, &member_id, updated, &target, has_changed, Some(&owned))?
         };
 
-        let response = JoinGroupResponse {
+        let mut response = JoinGroupResponse {
             member_id: records::wire(&member_id),
             generation_id: updated.member_epoch,
             protocol_type: Some(WireStr::from_static(embedded::PROTOCOL_TYPE)),
@@ -208,7 +208,8 @@ impl GroupCoordinator {
         match downgrade_from {
             Some(old_id) => {
                 let replaced = (&*old_id, &*member_id, &updated);
-                migration::downgrade_on_replace(cx, &id, group, replaced, epoch, out)?;
+                response.protocol_name =
+                    migration::downgrade_on_replace(cx, &id, group, replaced, epoch, out)?;
             }
             None => {
                 let session_timeout_ms = u64::try_from(request.session_timeout_ms).unwrap_or(0);

@@ -8,6 +8,8 @@
 //! - One batch contains both the old group's tombstones and the new group's records.
 //! - `apply` performs the change. A timer that fires immediately then starts a downgraded group in the same
 //!   way as a load would.
+//! - An upgraded member holds its assignment, and the unassigned partitions that it owned when it last joined. A
+//!   cooperative member consumes those until it rejoins.
 //! - A downgraded group records the partitions that its members hold. Kafka records their targets, so it can give a
 //!   partition to a second member before the first has revoked it.
 //! - If the members of a downgraded group must rejoin, its record names no leader, so this requirement
@@ -17,9 +19,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use klamm_cluster::image::MetadataImage;
 use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::ids::TopicId;
 use klamm_protocol::messages::group_records::{GroupMetadataKey, GroupMetadataValue, MemberMetadata};
-use klamm_protocol::wire::DecodeError;
+use klamm_protocol::wire::{DecodeError, WireStr};
 use klamm_util::ordered::CollectOrdered;
 
 use super::super::assignor::Assignment;
@@ -30,6 +34,14 @@ use super::group::ConsumerGroup;
 use super::heartbeat::cancel_timers;
 use super::member::{ClassicMember, Member};
 use super::{ConsumerTimer, Rejection, embedded, records, set_timer};
+
+/// A classic group in the terms of a consumer group.
+struct Converted {
+    epoch: i32,
+    members: BTreeMap<Arc<str>, Member>,
+    /// Whether a finished rebalance has assigned every subscribed partition.
+    is_settled: bool,
+}
 
 impl GroupCoordinator {
     /// Returns the consumer group that a joining member creates, either from scratch or by upgrading a
@@ -48,29 +60,28 @@ impl GroupCoordinator {
                 Ok(Some(Box::default()))
             }
             Some((id, Group::Classic(group))) => {
-                let members = self.convert_classic_members(cx, id, group)?;
+                let converted = self.convert_classic_members(cx, id, group)?;
                 let id = id.clone();
                 group.write_tombstones(&id, out);
-                Ok(Some(self.upgrade(cx, &id, members, out)))
+                Ok(Some(self.upgrade(cx, &id, converted, out)))
             }
             Some((_, Group::Share(_) | Group::Streams(_))) => Err(Rejection::not_a_consumer_group(id)),
         }
     }
 
-    /// Converts the members of a classic group into consumer group members, and returns their epoch with
-    /// them.
+    /// Converts the members of a classic group into consumer group members.
     fn convert_classic_members(
         &self,
         cx: &GroupCtx<'_>,
         id: &str,
         group: &ClassicGroup,
-    ) -> Result<(i32, BTreeMap<Arc<str>, Member>), Rejection> {
+    ) -> Result<Converted, Rejection> {
         let reject = |reason: &str| {
             let message = format!("Cannot upgrade classic group {id} to consumer group because {reason}");
             Rejection::new(ErrorCode::GroupIdNotFound, message)
         };
 
-        let UpgradeSnapshot { generation, protocol, members } = group.upgrade_snapshot();
+        let UpgradeSnapshot { generation, protocol, is_stable, members } = group.upgrade_snapshot();
         if !cx.settings.consumer.migration_policy.allows_upgrade() {
             return Err(reject("online upgrade is disabled."));
         }
@@ -83,12 +94,14 @@ impl GroupCoordinator {
 
         let malformed = |_: DecodeError| reject("the embedded consumer protocol is malformed.");
         let mut upgraded = BTreeMap::new();
+        let mut claims = Vec::new();
         for member in members {
             let chosen = member.protocols.iter().find(|(name, _)| Some(name) == protocol.as_ref());
             let Some((_, metadata)) = chosen.or(member.protocols.first()) else {
                 return Err(reject("the embedded consumer protocol is malformed."));
             };
             let subscription = embedded::decode_subscription(metadata).map_err(malformed)?;
+            claims.push((member.member_id.clone(), embedded::owned_partitions(cx.image, &subscription)));
 
             // A member that has not fetched an assignment yet has none.
             let assigned = if member.assignment.is_empty() {
@@ -133,7 +146,24 @@ impl GroupCoordinator {
                 },
             );
         }
-        Ok((generation, upgraded))
+
+        let mut unassigned = unassigned_partitions(cx.image, &upgraded);
+        let is_settled = is_stable && unassigned.is_empty();
+        for (member_id, owned) in claims {
+            let member = upgraded.get_mut(&member_id).expect("it was added above");
+            for topic in owned {
+                let id = TopicId(topic.topic_id);
+                for partition in topic.partitions {
+                    if unassigned.remove(&(id, partition)) {
+                        Arc::make_mut(&mut member.assigned)
+                            .entry(id)
+                            .or_default()
+                            .insert(partition, generation);
+                    }
+                }
+            }
+        }
+        Ok(Converted { epoch: generation, members: upgraded, is_settled })
     }
 
     /// Writes the records of a consumer group with these members, and returns the group that those records
@@ -142,12 +172,12 @@ impl GroupCoordinator {
         &mut self,
         cx: &GroupCtx<'_>,
         id: &Arc<str>,
-        (epoch, members): (i32, BTreeMap<Arc<str>, Member>),
+        Converted { epoch, members, is_settled }: Converted,
         out: &mut GroupOutcome,
     ) -> Box<ConsumerGroup> {
-        let names: BTreeSet<Arc<str>> =
-            members.values().flat_map(|member| member.subscribed.iter().cloned()).collect_ordered();
-        let hash = self.topics.hash(cx.image, names.iter());
+        let hash = self.topics.hash(cx.image, subscribed_topics(&members).into_iter());
+        // A wrong hash makes the joining member start a new epoch, even if it only replaces a static member.
+        let hash = if is_settled { hash } else { !hash };
 
         let start = out.records.len();
         for (member_id, member) in &members {
@@ -179,6 +209,24 @@ impl GroupCoordinator {
             _ => Box::default(),
         }
     }
+}
+
+fn subscribed_topics(members: &BTreeMap<Arc<str>, Member>) -> BTreeSet<&Arc<str>> {
+    members.values().flat_map(|member| member.subscribed.iter()).collect_ordered()
+}
+
+/// Returns the partitions of the subscribed topics that no member holds.
+fn unassigned_partitions(
+    image: &MetadataImage,
+    members: &BTreeMap<Arc<str>, Member>,
+) -> BTreeSet<(TopicId, i32)> {
+    let topics = subscribed_topics(members).into_iter().filter_map(|name| image.topic_by_name(name));
+    let mut partitions: BTreeSet<_> =
+        topics.flat_map(|topic| topic.partitions.keys().map(|index| (topic.id, index.0))).collect_ordered();
+    for held in members.values().flat_map(Member::held) {
+        partitions.remove(&held);
+    }
+    partitions
 }
 
 /// Downgrades the group to a classic group if the leaving members are the last that use the consumer
@@ -216,7 +264,7 @@ pub(super) fn can_downgrade_on_replace(cx: &GroupCtx<'_>, group: &ConsumerGroup,
 }
 
 /// Downgrades the group after a classic member has replaced the last member that used the consumer protocol. It
-/// rebalances unless every member has the assignment of `epoch`.
+/// rebalances unless every member has the assignment of `epoch`. Returns the classic group's protocol.
 pub(super) fn downgrade_on_replace(
     cx: &GroupCtx<'_>,
     id: &Arc<str>,
@@ -224,7 +272,7 @@ pub(super) fn downgrade_on_replace(
     (old_id, new_id, joining): (&str, &str, &Member),
     epoch: i32,
     out: &mut GroupOutcome,
-) -> Result<(), Rejection> {
+) -> Result<Option<WireStr>, Rejection> {
     let remaining = group.members().iter().filter(|(member_id, _)| ***member_id != *old_id);
     let mut members: Vec<_> = remaining.map(|(member_id, member)| (&**member_id, member)).collect();
     members.push((new_id, joining));
@@ -236,7 +284,7 @@ pub(super) fn downgrade_on_replace(
     out.records.extend(records::group_tombstones(id, group, Some((old_id, new_id))));
     out.write(record);
     finish_downgrade(cx, id, group, out);
-    Ok(())
+    Ok(select_protocol(&members).map(records::wire))
 }
 
 fn finish_downgrade(cx: &GroupCtx<'_>, id: &Arc<str>, group: &ConsumerGroup, out: &mut GroupOutcome) {
