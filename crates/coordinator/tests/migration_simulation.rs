@@ -1,6 +1,6 @@
 //! A simulation of a group with both protocols in virtual time. Members of either protocol join, pause,
-//! vanish and leave, so the group is repeatedly upgraded and downgraded. The clock is adjusted, and the
-//! coordinator crashes.
+//! vanish and leave, and static ones restart with either protocol, so the group is repeatedly upgraded and
+//! downgraded. The clock is adjusted, and the coordinator crashes.
 //!
 //! The test checks that:
 //! - no two members of the group consume the same partition;
@@ -10,8 +10,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::classic_client::{consumer, member, text};
-use crate::consumer_client::{self, error_of, heartbeat, join};
+use crate::classic_client::{member, text};
+use crate::consumer_client::{self, error_of, heartbeat, join, with_instance_id};
 use crate::world::{CLOCK_OFFSETS_MS, World};
 use bytes::Bytes;
 use klamm_coordinator::contract::ReplyKey;
@@ -20,7 +20,8 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::TopicId;
 use klamm_protocol::messages::consumer_group_heartbeat::RequestTopicPartitions;
 use klamm_protocol::messages::consumer_protocol::{
-    ConsumerProtocolAssignment, ConsumerProtocolAssignmentTopicPartition,
+    ConsumerProtocolAssignment, ConsumerProtocolAssignmentTopicPartition, ConsumerProtocolSubscription,
+    ConsumerProtocolSubscriptionTopicPartition,
 };
 use klamm_protocol::messages::join_group::JoinGroupResponse;
 use klamm_protocol::messages::offset_fetch::{OffsetFetchRequestGroup, OffsetFetchRequestTopics};
@@ -37,6 +38,12 @@ const QUIET_ROUNDS: usize = 100;
 #[derive(Clone, Debug)]
 enum Op {
     Start {
+        is_classic: bool,
+        is_static: bool,
+    },
+    /// A new process takes over the instance ID of a static one.
+    Replace {
+        index: usize,
         is_classic: bool,
     },
     Step {
@@ -73,7 +80,8 @@ enum Op {
 fn op() -> impl Strategy<Value = Op> {
     let index = 0..6_usize;
     prop_oneof![
-        3 => any::<bool>().prop_map(|is_classic| Op::Start { is_classic }),
+        3 => any::<(bool, bool)>().prop_map(|(is_classic, is_static)| Op::Start { is_classic, is_static }),
+        2 => (index.clone(), any::<bool>()).prop_map(|(index, is_classic)| Op::Replace { index, is_classic }),
         24 => index.clone().prop_map(|index| Op::Step { index }),
         1 => index.clone().prop_map(|index| Op::Pause { index }),
         1 => index.clone().prop_map(|index| Op::Resume { index }),
@@ -95,10 +103,11 @@ enum Phase {
     Heartbeat,
 }
 
-/// A consumer process. A classic consumer revokes all its partitions before it joins.
+/// A consumer process. An eager classic consumer revokes all its partitions before it joins.
 #[derive(Debug)]
 struct Process {
     id: String,
+    instance_id: Option<String>,
     is_classic: bool,
     epoch: i32,
     phase: Phase,
@@ -114,10 +123,11 @@ struct Simulation {
     committed: BTreeMap<i32, i64>,
     started_count: usize,
     may_downgrade: bool,
+    is_cooperative: bool,
 }
 
 impl Simulation {
-    fn new(policy: &str) -> Self {
+    fn new(policy: &str, is_cooperative: bool) -> Self {
         let configs = [
             ("group.consumer.migration.policy", policy),
             ("group.initial.rebalance.delay.ms", "0"),
@@ -133,7 +143,30 @@ impl Simulation {
             committed: BTreeMap::new(),
             started_count: 0,
             may_downgrade: policy == "bidirectional",
+            is_cooperative,
         }
+    }
+
+    fn start(&mut self, is_classic: bool, instance_id: Option<String>) {
+        self.started_count += 1;
+        self.processes.push(Process {
+            id: if is_classic { String::new() } else { format!("m{}", self.started_count) },
+            instance_id,
+            is_classic,
+            epoch: 0,
+            phase: Phase::Join,
+            owned: BTreeMap::new(),
+            is_paused: false,
+        });
+    }
+
+    fn replace(&mut self, index: usize, is_classic: bool) {
+        let Some(instance_id) = self.processes[index].instance_id.clone() else { return };
+        let old = self.processes.remove(index);
+        if !old.is_classic {
+            consumer_client::send(&mut self.world, with_instance_id(&instance_id, heartbeat(&old.id, -2)));
+        }
+        self.start(is_classic, Some(instance_id));
     }
 
     fn apply(&mut self, op: &Op) {
@@ -141,16 +174,13 @@ impl Simulation {
         let pick = |index: usize| (count > 0).then(|| index % count);
 
         match *op {
-            Op::Start { is_classic } if count < 6 => {
-                self.started_count += 1;
-                self.processes.push(Process {
-                    id: if is_classic { String::new() } else { format!("m{}", self.started_count) },
-                    is_classic,
-                    epoch: 0,
-                    phase: Phase::Join,
-                    owned: BTreeMap::new(),
-                    is_paused: false,
-                });
+            Op::Start { is_classic, is_static } if count < 6 => {
+                self.start(is_classic, is_static.then(|| format!("i{}", self.started_count)));
+            }
+            Op::Replace { index, is_classic } => {
+                if let Some(index) = pick(index) {
+                    self.replace(index, is_classic);
+                }
             }
             Op::Start { .. } => {}
             Op::Step { index } => {
@@ -225,6 +255,7 @@ impl Simulation {
         } else {
             heartbeat(&process.id, process.epoch)
         };
+        request.instance_id = process.instance_id.as_deref().map(text);
         let topic = RequestTopicPartitions { topic_id: self.topic.0, partitions: owned };
         request.topic_partitions = Some(if topic.partitions.is_empty() { Vec::new() } else { vec![topic] });
 
@@ -241,7 +272,7 @@ impl Simulation {
                 self.processes[index].epoch = 0;
                 self.processes[index].owned.clear();
             }
-            ErrorCode::NotCoordinator => {}
+            ErrorCode::NotCoordinator | ErrorCode::UnreleasedInstanceId => {}
             other => panic!("{other}"),
         }
     }
@@ -253,8 +284,14 @@ impl Simulation {
 
         match process.phase {
             Phase::Join => {
-                self.revoke_all(index);
-                let request = if id.is_empty() { consumer() } else { member(&id) };
+                // A member that has been expelled is outside the group's guarantees.
+                if !self.is_cooperative || !self.members().contains(&id) {
+                    self.revoke_all(index);
+                }
+                let process = &self.processes[index];
+                let mut request = member(&id);
+                request.group_instance_id = process.instance_id.as_deref().map(text);
+                request.protocols[0].metadata = subscription(process.owned.keys().copied().collect());
                 self.processes[index].phase = Phase::AwaitJoin(self.world.join("c", request));
             }
             Phase::AwaitJoin(key) => {
@@ -292,9 +329,19 @@ impl Simulation {
         process.epoch = response.generation_id;
 
         let ids: Vec<&str> = response.members.iter().map(|member| member.member_id.as_str()).collect();
+        let mut owners = BTreeMap::new();
+        for (index, member) in response.members.iter().enumerate() {
+            let (_, subscription) =
+                decode_versioned::<ConsumerProtocolSubscription>(member.metadata.clone()).unwrap();
+            owners.extend(
+                subscription.owned_partitions[0].partitions.iter().map(|partition| (*partition, index)),
+            );
+        }
         let assignments = ids.iter().enumerate().map(|(index, id)| {
+            // A partition goes to nobody until its owner has revoked it.
             let partitions = (0..PARTITION_COUNT)
-                .filter(|partition| usize::try_from(*partition).unwrap() % ids.len() == index);
+                .filter(|partition| usize::try_from(*partition).unwrap() % ids.len() == index)
+                .filter(|partition| owners.get(partition).is_none_or(|owner| *owner == index));
             SyncGroupRequestAssignment { member_id: text(id), assignment: assignment(partitions.collect()) }
         });
         let request = SyncGroupRequest {
@@ -319,7 +366,9 @@ impl Simulation {
             partitions =
                 assignment.assigned_partitions.into_iter().flat_map(|topic| topic.partitions).collect();
         }
-        self.processes[index].phase = Phase::Heartbeat;
+        let process = &mut self.processes[index];
+        let must_revoke = process.owned.keys().any(|partition| !partitions.contains(partition));
+        process.phase = if must_revoke { Phase::Join } else { Phase::Heartbeat };
         self.assign(index, partitions);
     }
 
@@ -330,7 +379,7 @@ impl Simulation {
         match error {
             ErrorCode::RebalanceInProgress | ErrorCode::MemberIdRequired | ErrorCode::NotCoordinator => {}
             ErrorCode::IllegalGeneration => process.owned.clear(),
-            ErrorCode::UnknownMemberId => {
+            ErrorCode::UnknownMemberId | ErrorCode::FencedInstanceId => {
                 process.owned.clear();
                 process.id.clear();
             }
@@ -467,6 +516,13 @@ impl Simulation {
     }
 }
 
+fn subscription(partitions: Vec<i32>) -> Bytes {
+    let owned_partitions = vec![ConsumerProtocolSubscriptionTopicPartition { topic: text("t"), partitions }];
+    let subscription =
+        ConsumerProtocolSubscription { topics: vec![text("t")], owned_partitions, ..Default::default() };
+    encode_versioned(&subscription, 1).unwrap()
+}
+
 fn assignment(partitions: Vec<i32>) -> Bytes {
     let assigned_partitions = vec![ConsumerProtocolAssignmentTopicPartition { topic: text("t"), partitions }];
     encode_versioned(&ConsumerProtocolAssignment { assigned_partitions, user_data: None }, 1).unwrap()
@@ -479,9 +535,10 @@ proptest! {
     fn mixed_group_invariants_hold_under_faults(
         ops in prop::collection::vec(op(), 1..100),
         ends_classic in any::<bool>(),
+        is_cooperative in any::<bool>(),
         policy in prop::sample::select(vec!["bidirectional", "bidirectional", "upgrade"]),
     ) {
-        let mut simulation = Simulation::new(policy);
+        let mut simulation = Simulation::new(policy, is_cooperative);
         for op in &ops {
             simulation.apply(op);
         }
