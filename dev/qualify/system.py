@@ -4,12 +4,13 @@ KLAMM is the new binary and KLAMM_PREVIOUS_BIN the one to start with, each with 
 PREVIOUS_BALANCES are the streams application of each release, and JAVA_LIBS is the directory with Kafka's jars.
 """
 
+import json
 import subprocess
 import sys
 import time
 from functools import partial
 
-from brokers import PATIENCE_S, Cluster
+from brokers import PATIENCE_S, Cluster, run
 from checks import DATA_CHECKS, failover, logs
 from faults import Faults
 from klamm_nodes import wait_until
@@ -21,7 +22,7 @@ from workload import Workload
 
 # A run proves little about a feature that never had any work. The upgrade has reset these counters.
 WORK = {
-    "evicted": "klamm_topic_evicted_bytes_total{topic='noise'}",
+    "evicted": "klamm_topic_evicted_bytes_total",
     "compacted": "klamm_cleaner_removed_bytes_total",
     "tiered": "klamm_remote_copied_bytes_total",
     "read from the bucket": "klamm_remote_read_bytes_total",
@@ -72,6 +73,10 @@ class System:
     def work(self) -> str:
         idle = [name for name, counter in WORK.items() if not self.prometheus.labels(f"{counter} > 0", "instance")]
         assert not idle, f"nothing was {' or '.join(idle)}"
+
+        # Prometheus has no login at the nodes, so its series do not name the topic.
+        offsets = json.loads(run("topic", "offsets", "noise", "--output", "json"))["offsets"]
+        assert all(row["start"] > 0 for row in offsets), f"noise has kept its first records: {offsets}"
         return f"records were {', '.join(WORK)}"
 
     def alerts(self) -> str:
