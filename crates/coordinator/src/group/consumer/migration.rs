@@ -10,8 +10,8 @@
 //!   way as a load would.
 //! - An upgraded member holds its assignment, and the unassigned partitions that it owned when it last joined. A
 //!   cooperative member consumes those until it rejoins.
-//! - A downgraded group records the partitions that its members hold. Kafka records their targets, so it can give a
-//!   partition to a second member before the first has revoked it.
+//! - A downgraded group records the partitions that its members hold. With their targets, a partition could go to a
+//!   second member before the first has revoked it.
 //! - If the members of a downgraded group must rejoin, its record names no leader, so this requirement
 //!   survives a crash.
 
