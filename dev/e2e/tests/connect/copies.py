@@ -28,6 +28,8 @@ producer = confluent_kafka.Producer({"bootstrap.servers": broker.address})
 LOGICAL = {
     "date": {"type": "int32", "name": "io.debezium.time.Date"},
     "timestamp": {"type": "int64", "name": "io.debezium.time.Timestamp"},
+    "nanos": {"type": "int64", "name": "io.debezium.time.NanoTimestamp"},
+    "zoned": {"type": "string", "name": "io.debezium.time.ZonedTimestamp"},
     "json": {"type": "string", "name": "io.debezium.data.Json"},
     "ints": {"type": "array", "items": {"type": "int32"}},
     "vector": {"type": "array", "items": {"type": "double"}, "name": "io.debezium.data.DoubleVector"},
@@ -284,6 +286,21 @@ def money_needs_two_decimal_places():
     dollars.send([1, 12.34])
     dollars.start()
     dollars.expect("1|$12.34")
+
+
+def keys_within_a_microsecond_do_not_share_a_row():
+    for kind, keys in [("nanos", [1000, 1001, 1002]), ("zoned", [f"2027-01-02T03:04:05.00000100{n}Z" for n in "012"])]:
+        copy = Copy(kind, at=kind, n="int32")
+        for number, key in enumerate(keys):
+            copy.send([key, number])
+        copy.start()
+        copy.reports("FAILED .*cannot hold nanoseconds")
+
+        copy.stop()
+        copy.sql("drop table if exists t; create table t (at text primary key, n int)")
+        assert worker.call("DELETE", f"/connectors/{kind}/offsets")[0] == 200
+        copy.resume()
+        copy.expect("0 1 2", "select n from t order by n")
 
 
 def a_key_changes_with_a_snapshot():
@@ -697,6 +714,7 @@ SCENARIOS = [
     columns_follow_their_fields,
     a_chosen_column_stays_while_values_fit,
     money_needs_two_decimal_places,
+    keys_within_a_microsecond_do_not_share_a_row,
     a_key_changes_with_a_snapshot,
     a_restored_copy_replays_or_fails,
     trimmed_markers_are_no_loss_but_a_recreated_topic_is,

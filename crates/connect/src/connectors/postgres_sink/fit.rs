@@ -64,6 +64,11 @@ pub fn fits(text: &str, field: &str, column: &str, modifier: i32) -> bool {
     }
 }
 
+/// Returns whether the text of a time, or of an array of times, is finer than PostgreSQL's microseconds.
+pub fn has_nanoseconds(text: &str) -> bool {
+    text.split(',').any(|time| fraction_digits(time) > 6)
+}
+
 /// Returns a type without a length that can hold the values of both types.
 pub fn common_type(column: &str, field: &str) -> String {
     if let (Some(column), Some(field)) = (column.strip_suffix("[]"), field.strip_suffix("[]")) {

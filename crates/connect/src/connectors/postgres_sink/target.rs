@@ -13,11 +13,11 @@ use serde::{Deserialize, Serialize};
 
 use super::catalog::{Column, Table};
 use super::changes::{Change, Input};
-use super::fit::{common_type, fits};
+use super::fit::{common_type, fits, has_nanoseconds};
 use super::naming::{Dialect, TableName};
 use super::options::Options;
 use super::statements::{Action, Cells, RowChange};
-use super::values::{column_text, column_type, is_postgis};
+use super::values::{column_text, column_type, is_clock, is_postgis};
 use crate::data::{JSON_NAME_PARAMETER, SchemaRef};
 use crate::postgres::quote;
 
@@ -291,6 +291,9 @@ impl Target {
             let Some(index) = index.filter(|index| is_key || !self.table.columns[*index].is_generated) else {
                 continue;
             };
+            if is_key {
+                require_distinct_times(input, &self.table.columns[index])?;
+            }
             if cells.insert(index, self.cell(change, input, index)?).is_some() && input.schema.is_some() {
                 return Err(Obstacle::Invalid(format!("two fields would share the column {}", input.column)));
             }
@@ -365,6 +368,20 @@ impl Target {
 
 pub fn key_list(change: &Change<'_>) -> String {
     change.key.iter().map(|input| quote(&input.column)).collect::<Vec<_>>().join(", ")
+}
+
+/// Refuses a key that would lose its nanoseconds, because records with different keys would then replace each other.
+fn require_distinct_times(input: &Input<'_>, column: &Column) -> Result<(), Obstacle> {
+    let whole_text = || column_text(input.schema, &input.value, "text[]").ok().flatten();
+    if !is_clock(&column.type_name) || !whole_text().is_some_and(|text| has_nanoseconds(&text)) {
+        return Ok(());
+    }
+
+    Err(Obstacle::Invalid(format!(
+        "the key's column {} has the type {}, which cannot hold nanoseconds, so different keys would share a row. \
+         Create the table anew with text as that column's type, and fill it with klamm connector reset",
+        column.quoted_name, column.declared_type
+    )))
 }
 
 fn field_type(input: &Input<'_>) -> Option<String> {

@@ -133,6 +133,11 @@ pub fn column_text(
         {
             u8::from(*value).to_string()
         }
+        (Value::Int(nanos), "NanoTime" | "NanoTimestamp") if nanos % 1_000 != 0 && !is_clock(target) => {
+            let micros = DateTime::from_micros(nanos.div_euclid(1_000));
+            let time = format!("{}{:03}", micros.time(6), nanos.rem_euclid(1_000));
+            if logical == "NanoTime" { time } else { format!("{} {time}+00", date_time_text(micros, false)) }
+        }
         (Value::Int(number), _) => temporal_text(logical, *number).unwrap_or_else(|| number.to_string()),
         (Value::Bytes(bytes), "Bits") => {
             bits(bytes, schema.and_then(bit_length).filter(|_| target != "varbit"))
@@ -174,6 +179,11 @@ pub fn is_placeholder(value: &Value, placeholder: &str) -> bool {
         }
         _ => false,
     }
+}
+
+/// Returns whether the type has a time that PostgreSQL stores in microseconds.
+pub fn is_clock(target: &str) -> bool {
+    matches!(target.trim_end_matches("[]"), "time" | "timetz" | "timestamp" | "timestamptz" | "interval")
 }
 
 pub fn is_postgis(target: &str) -> bool {
@@ -276,6 +286,19 @@ mod tests {
             let schema = Schema::logical(Kind::String, &format!("io.debezium.{name}"));
             assert_eq!(column_type(Some(&schema), &value).unwrap(), expected_type);
             assert_eq!(column_text(Some(&schema), &value, expected_type).unwrap().unwrap(), expected);
+        }
+    }
+
+    #[test]
+    fn a_text_column_keeps_nanoseconds() {
+        for (name, nanos, target, expected) in [
+            ("NanoTimestamp", -1, "text", "1969-12-31 23:59:59.999999999+00"),
+            ("NanoTimestamp", -1, "timestamp", "1969-12-31 23:59:59.999999+00"),
+            ("NanoTimestamp", 2_000, "text", "1970-01-01 00:00:00.000002+00"),
+            ("NanoTime", 1_002, "text", "00:00:00.000001002"),
+        ] {
+            let schema = Schema::logical(Kind::Int64, &format!("io.debezium.time.{name}"));
+            assert_eq!(column_text(Some(&schema), &Value::Int(nanos), target).unwrap().unwrap(), expected);
         }
     }
 }
