@@ -134,10 +134,9 @@ pub(crate) async fn add(args: ApplicationArgs, admin: &Admin, session: &mut Sess
         own.get("sasl.mechanism").and_then(|name| name.parse().ok()).unwrap_or(ScramMechanism::Sha512);
     let password = format!("{:032x}", TokioRuntime::current().random());
     let authorities = authorities(&own)?;
-    let has_other_authorities =
-        std::fs::read(dir.join(CA_FILE)).is_ok_and(|pem| pem != authorities.as_bytes());
+    let earlier_authorities = std::fs::read(dir.join(CA_FILE)).ok();
     ensure!(
-        !has_other_authorities,
+        earlier_authorities.as_ref().is_none_or(|pem| pem == authorities.as_bytes()),
         "{} has another {CA_FILE}; choose another directory with --dir",
         dir.display()
     );
@@ -177,6 +176,9 @@ pub(crate) async fn add(args: ApplicationArgs, admin: &Admin, session: &mut Sess
             let _ = admin.delete_acls(acls.into_iter().map(AclFilter::from)).await;
             if !has_user || set_user(ScramChange::Delete(mechanism)).await.is_ok() {
                 let _ = [&java_file, &kcat_file].map(std::fs::remove_file);
+                if earlier_authorities.is_none() {
+                    let _ = std::fs::remove_file(dir.join(CA_FILE));
+                }
             }
             return Err(error);
         }

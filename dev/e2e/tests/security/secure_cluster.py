@@ -64,6 +64,7 @@ for node in nodes:
 sh(manual("user add"))
 refused(manual("user add"), "1", "exists")
 refused(f"klamm user add klamm-node --produce x {ADMIN}", "1", "as a super user can")
+assert not list(Path("1/klamm-node").glob("*"))
 refused(f"klamm user delete admin --yes {ADMIN}", "1", "lock itself out")
 sh(f"klamm acl add --allow old --operation read --topic secret {ADMIN}")
 refused(f"klamm user add old --consume other {ADMIN}", "1", "would inherit")
