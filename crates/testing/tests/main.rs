@@ -13,6 +13,7 @@ mod peer;
 mod producer;
 mod quotas;
 mod real_time;
+mod reassignments;
 mod share;
 mod support;
 #[path = "../examples/tour.rs"]

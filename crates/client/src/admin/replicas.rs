@@ -245,12 +245,34 @@ impl Admin {
         &self,
         replicas: BTreeMap<TopicPartition, Option<Vec<i32>>>,
     ) -> Result<AdminResults<TopicPartition, ()>, Error> {
-        self.reassign_boxed(replicas).await
+        self.reassign_boxed(replicas, true).await
+    }
+
+    /// Like [`Admin::reassign`], but the controller refuses to change a partition's number of replicas.
+    ///
+    /// Such a partition gets the code `INVALID_REPLICATION_FACTOR`. Kafka before 4.1 cannot make that check, so the
+    /// call fails with [`Error::Unsupported`].
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use klamm_client::*;
+    /// # async fn example(admin: Admin) -> Result<(), Box<dyn std::error::Error>> {
+    /// let replicas = [(TopicPartition::new("orders", 0), Some(vec![2, 3, 4]))];
+    /// admin.reassign_keeping_factor(replicas.into()).await?.all()?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn reassign_keeping_factor(
+        &self,
+        replicas: BTreeMap<TopicPartition, Option<Vec<i32>>>,
+    ) -> Result<AdminResults<TopicPartition, ()>, Error> {
+        self.reassign_boxed(replicas, false).await
     }
 
     fn reassign_boxed(
         &self,
         replicas: BTreeMap<TopicPartition, Option<Vec<i32>>>,
+        allow_replication_factor_change: bool,
     ) -> Call<'_, AdminResults<TopicPartition, ()>> {
         Box::pin(async move {
             use alter_partition_reassignments::*;
@@ -267,7 +289,7 @@ impl Admin {
                 AlterPartitionReassignmentsRequest {
                     timeout_ms: self.timeout_ms(),
                     topics: by_topic(partitions, |name, partitions| ReassignableTopic { name, partitions }),
-                    ..Default::default()
+                    allow_replication_factor_change,
                 }
             };
 

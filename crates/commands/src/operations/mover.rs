@@ -13,7 +13,7 @@ use clap::Args;
 use klamm_admin::cluster::state::{ClusterState, partition_of};
 use klamm_admin::cluster::throttles::is_among;
 use klamm_balance::{Move, Obstacle};
-use klamm_client::{Admin, ErrorCode};
+use klamm_client::{Admin, AdminResults, ErrorCode, TopicPartition};
 use klamm_util::ordered::CollectOrdered;
 use klamm_util::size::format_bytes;
 
@@ -115,6 +115,23 @@ pub(super) async fn run(
     ))
 }
 
+/// Starts moves. A move that ended just before this command began can still have its old and its new replicas in the
+/// metadata, so the controller checks that a move which keeps the replication factor really does.
+async fn reassign(admin: &Admin, moves: &[Move]) -> Result<AdminResults<TopicPartition, ()>> {
+    let target = |change: &Move| (partition_of(change), Some(change.to.clone()));
+    let keeping = moves.iter().filter(|change| change.to.len() == change.from.len());
+    let mut results = match admin.reassign_keeping_factor(keeping.map(target).collect_ordered()).await {
+        // Kafka before 4.1 cannot check that.
+        Err(klamm_client::Error::Unsupported { .. }) => AdminResults(BTreeMap::new()),
+        results => results?,
+    };
+
+    let others = moves.iter().filter(|change| !results.contains_key(&partition_of(change)));
+    let others = admin.reassign(others.map(target).collect_ordered()).await?;
+    results.0.extend(others);
+    Ok(results)
+}
+
 struct Mover<'a> {
     goal: &'a Goal,
     options: &'a MoveOptions,
@@ -123,9 +140,9 @@ struct Mover<'a> {
     /// The moves of the current plan that have not started.
     pending: Vec<Move>,
     /// The partitions that have been planned or seen moving.
-    touched: BTreeSet<klamm_client::TopicPartition>,
+    touched: BTreeSet<TopicPartition>,
     /// The moves that were started or seen running, and when that last happened.
-    recent: BTreeMap<klamm_client::TopicPartition, (Move, Instant)>,
+    recent: BTreeMap<TopicPartition, (Move, Instant)>,
     /// The latest reason that the controller gave for refusing a move.
     refusal: Option<klamm_client::Error>,
     down_since: BTreeMap<i32, Instant>,
@@ -213,8 +230,7 @@ impl Mover<'_> {
 
     async fn start(&mut self, moves: &[Move]) -> Result<()> {
         self.remember(moves);
-        let targets = moves.iter().map(|change| (partition_of(change), Some(change.to.clone())));
-        let results = self.admin.reassign(targets.collect_ordered()).await?;
+        let results = reassign(self.admin, moves).await?;
         self.pending.retain(|change| !results.contains_key(&partition_of(change)));
         for error in results.into_iter().filter_map(|(_, result)| result.err()) {
             match error.code() {
