@@ -291,13 +291,15 @@ def money_needs_two_decimal_places():
 def keys_within_a_microsecond_do_not_share_a_row():
     for kind, keys in [("nanos", [1000, 1001, 1002]), ("zoned", [f"2027-01-02T03:04:05.00000100{n}Z" for n in "012"])]:
         copy = Copy(kind, at=kind, n="int32")
-        for number, key in enumerate(keys):
-            copy.send([key, number])
+        copy.send([keys[0], 0])
         copy.start()
+        copy.expect("0", "select n from t")
+        copy.send([keys[1], 1])
+        copy.send([keys[2], 2])
         copy.reports("FAILED .*cannot hold nanoseconds")
 
         copy.stop()
-        copy.sql("drop table if exists t; create table t (at text primary key, n int)")
+        copy.sql("alter table t rename to old; create table t (at text primary key, n int)")
         assert worker.call("DELETE", f"/connectors/{kind}/offsets")[0] == 200
         copy.resume()
         copy.expect("0 1 2", "select n from t order by n")

@@ -18,7 +18,7 @@ use super::naming::{Dialect, TableName};
 use super::options::Options;
 use super::statements::{Action, Cells, RowChange};
 use super::values::{column_text, column_type, is_clock, is_postgis};
-use crate::data::{JSON_NAME_PARAMETER, SchemaRef};
+use crate::data::{JSON_NAME_PARAMETER, SchemaRef, Value};
 use crate::postgres::quote;
 
 /// A new column is text if it would have one of these types, and the database lacks the extension.
@@ -304,8 +304,11 @@ impl Target {
     fn cell(&self, change: &Change<'_>, input: &Input<'_>, index: usize) -> Result<Option<String>, Obstacle> {
         let column = &self.table.columns[index];
         let field = field_type(input).unwrap_or_default();
-        // A column that has been widened has the text of the field's own type, so that it can be narrowed again.
+        // A column that has been widened has the text of the field's own type, so that it can be narrowed again. A
+        // count of time has the same text for both types, apart from the nanoseconds that the column must keep.
+        let is_count_of_time = is_clock(&field) && matches!(*input.value, Value::Int(_));
         let is_widened = self.following.contains(&index)
+            && !is_count_of_time
             && ["text", "varbit"].contains(&column.type_name.trim_end_matches("[]"));
         let takes_exact_text =
             || !matches!(&*column.type_name, "json" | "jsonb") && !is_postgis(&column.type_name);
@@ -379,7 +382,8 @@ fn require_distinct_times(input: &Input<'_>, column: &Column) -> Result<(), Obst
 
     Err(Obstacle::Invalid(format!(
         "the key's column {} has the type {}, which cannot hold nanoseconds, so different keys would share a row. \
-         Create the table anew with text as that column's type, and fill it with klamm connector reset",
+         Rename the table, create a new one with text as that column's type, and fill it with klamm connector reset. \
+         Keep the old one for the rows that the topic no longer has",
         column.quoted_name, column.declared_type
     )))
 }

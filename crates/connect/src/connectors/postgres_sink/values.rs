@@ -133,7 +133,9 @@ pub fn column_text(
         {
             u8::from(*value).to_string()
         }
-        (Value::Int(nanos), "NanoTime" | "NanoTimestamp") if nanos % 1_000 != 0 && !is_clock(target) => {
+        (Value::Int(nanos), "NanoTime" | "NanoTimestamp")
+            if is_between_micros(*nanos) && !is_clock(target) =>
+        {
             let micros = DateTime::from_micros(nanos.div_euclid(1_000));
             let time = format!("{}{:03}", micros.time(6), nanos.rem_euclid(1_000));
             if logical == "NanoTime" { time } else { format!("{} {time}+00", date_time_text(micros, false)) }
@@ -220,6 +222,11 @@ fn temporal_text(logical: &str, number: i64) -> Option<String> {
     })
 }
 
+/// The lowest and the highest count stand for infinity, and not for a nanosecond.
+fn is_between_micros(nanos: i64) -> bool {
+    nanos % 1_000 != 0 && !matches!(nanos, i64::MIN | i64::MAX)
+}
+
 /// PostgreSQL does not accept ISO 8601's signed years, or its year 0.
 fn zoned_timestamp(text: &str) -> String {
     let end_of_year =
@@ -295,6 +302,7 @@ mod tests {
             ("NanoTimestamp", -1, "text", "1969-12-31 23:59:59.999999999+00"),
             ("NanoTimestamp", -1, "timestamp", "1969-12-31 23:59:59.999999+00"),
             ("NanoTimestamp", 2_000, "text", "1970-01-01 00:00:00.000002+00"),
+            ("NanoTimestamp", i64::MAX, "text", "2262-04-11 23:47:16.854775+00"),
             ("NanoTime", 1_002, "text", "00:00:00.000001002"),
         ] {
             let schema = Schema::logical(Kind::Int64, &format!("io.debezium.time.{name}"));
