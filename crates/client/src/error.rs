@@ -373,6 +373,7 @@ impl ErrorCode {
         GROUP_AUTHORIZATION_FAILED = GroupAuthorizationFailed,
         CLUSTER_AUTHORIZATION_FAILED = ClusterAuthorizationFailed,
         TOPIC_ALREADY_EXISTS = TopicAlreadyExists,
+        INVALID_REPLICATION_FACTOR = InvalidReplicationFactor,
         NON_EMPTY_GROUP = NonEmptyGroup,
         GROUP_ID_NOT_FOUND = GroupIdNotFound,
         FENCED_INSTANCE_ID = FencedInstanceId,

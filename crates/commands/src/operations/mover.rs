@@ -13,7 +13,8 @@ use clap::Args;
 use klamm_admin::cluster::state::{ClusterState, partition_of};
 use klamm_admin::cluster::throttles::is_among;
 use klamm_balance::{Move, Obstacle};
-use klamm_client::{Admin, AdminResults, ErrorCode, TopicPartition};
+use klamm_client::admin::AdminResults;
+use klamm_client::{Admin, ErrorCode, TopicPartition};
 use klamm_util::ordered::CollectOrdered;
 use klamm_util::size::format_bytes;
 
@@ -109,10 +110,11 @@ pub(super) async fn run(
         }
     }
 
-    Err(mover.refusal.map_or_else(
-        || anyhow!("something else keeps reassigning these partitions; run the command again once it has finished"),
-        Into::into,
-    ))
+    Err(mover.refusal.unwrap_or_else(|| {
+        anyhow!(
+            "something else keeps reassigning these partitions; run the command again once it has finished"
+        )
+    }))
 }
 
 /// Starts moves. A move that ended just before this command began can still have its old and its new replicas in the
@@ -144,7 +146,7 @@ struct Mover<'a> {
     /// The moves that were started or seen running, and when that last happened.
     recent: BTreeMap<TopicPartition, (Move, Instant)>,
     /// The latest reason that the controller gave for refusing a move.
-    refusal: Option<klamm_client::Error>,
+    refusal: Option<anyhow::Error>,
     down_since: BTreeMap<i32, Instant>,
     /// The dead brokers that a warning has named as holding up a move.
     awaited_brokers: BTreeSet<i32>,
@@ -237,7 +239,12 @@ impl Mover<'_> {
                 Some(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION) => {}
                 Some(ErrorCode::CLUSTER_AUTHORIZATION_FAILED) => return Err(error.into()),
                 // The cluster may have changed since the plan was made, so the next plan tries again.
-                _ => self.refusal = Some(error),
+                Some(ErrorCode::INVALID_REPLICATION_FACTOR) => {
+                    let advice =
+                        "a broker's metadata is out of date; run the command again once it has caught up";
+                    self.refusal = Some(anyhow!(error).context(advice));
+                }
+                _ => self.refusal = Some(error.into()),
             }
         }
         Ok(())
