@@ -1,14 +1,14 @@
 //! Renders a time series as SVG. The labels are outside the drawing, because the drawing stretches with the
 //! window.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::model::{Cell, Chart};
 
 /// The row limit of the table below the chart. Each row shows the maximum of its time range.
 const ROWS_MAX: usize = 30;
 
-pub(super) fn render(Chart { title, unit, step_ms, points }: &Chart) -> Markup {
+pub(super) fn render(Chart { title, unit, step_ms, points }: &Chart) -> Html {
     let Some(&(first, _)) = points.first() else { return html! {} };
     let Some(&(last, value)) = points.last() else { return html! {} };
     let highest = |points: &[(i64, i64)]| points.iter().map(|&(_, value)| value).max().unwrap_or(0);

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use klamm_http::Signer;
-use maud::{DOCTYPE, Markup, Render, html};
+use maud::{DOCTYPE, Html, Output, ToHtml, html};
 use similar::{ChangeTag, TextDiff};
 
 use super::assets::ASSETS;
@@ -80,7 +80,7 @@ pub(crate) fn render(page: &Page, frame: &Frame<'_>) -> String {
     document.into_string()
 }
 
-fn age(page: &Page) -> Markup {
+fn age(page: &Page) -> Html {
     let age_ms = jiff::Timestamp::now().as_millisecond() - page.time();
     html! {
         small.age {
@@ -90,7 +90,7 @@ fn age(page: &Page) -> Markup {
     }
 }
 
-fn header(frame: &Frame<'_>) -> Markup {
+fn header(frame: &Frame<'_>) -> Html {
     let section = match frame.path.get(2..).unwrap_or_default() {
         ["configs", "topic", ..] | ["new-topic"] => "topics",
         ["configs", "group", ..] => "groups",
@@ -121,7 +121,7 @@ fn header(frame: &Frame<'_>) -> Markup {
     }
 }
 
-fn problem(page: &Page) -> Markup {
+fn problem(page: &Page) -> Html {
     let Some((parameter, text)) = &page.problem else { return html! {} };
     let mut fields = page
         .blocks
@@ -131,7 +131,7 @@ fn problem(page: &Page) -> Markup {
     html! { p.note.bad role="alert" { @if let Some(name) = name { b { (name) } ": " } (visible(text)) } }
 }
 
-fn block(block: &Block, index: usize, page: &Page, frame: &Frame<'_>) -> Markup {
+fn block(block: &Block, index: usize, page: &Page, frame: &Frame<'_>) -> Html {
     match block {
         Block::Heading(text) => html! { h2 { (text) } },
         Block::Text(text) => html! { p { (text) } },
@@ -165,7 +165,7 @@ fn block(block: &Block, index: usize, page: &Page, frame: &Frame<'_>) -> Markup 
     }
 }
 
-fn difference(old: &str, new: &str) -> Markup {
+fn difference(old: &str, new: &str) -> Html {
     let lines = TextDiff::configure().timeout(Duration::from_millis(100)).diff_lines(old, new);
     html! {
         pre {
@@ -180,7 +180,7 @@ fn difference(old: &str, new: &str) -> Markup {
     }
 }
 
-fn table(Table { name, columns, rows, sort_links, pagination }: &Table) -> Markup {
+fn table(Table { name, columns, rows, sort_links, pagination }: &Table) -> Html {
     let classes: Vec<_> = (0..columns.len())
         .map(|index| rows.iter().any(|row| is_number(&row[index])).then_some("n"))
         .collect();
@@ -226,7 +226,7 @@ fn is_number(cell: &Cell) -> bool {
     }
 }
 
-fn form(form: &Form, index: usize, page: &Page, frame: &Frame<'_>) -> Markup {
+fn form(form: &Form, index: usize, page: &Page, frame: &Frame<'_>) -> Html {
     let is_query = form.purpose == Purpose::Query;
     html! {
         form method=(if is_query { "get" } else { "post" }) action=(form.action) id=[(form.purpose == Purpose::Preview).then_some(PREVIEW_ID)] {
@@ -243,7 +243,7 @@ fn form(form: &Form, index: usize, page: &Page, frame: &Frame<'_>) -> Markup {
     }
 }
 
-fn field(field: &Field, id: &str, error: Option<&str>, input: &Input) -> Markup {
+fn field(field: &Field, id: &str, error: Option<&str>, input: &Input) -> Html {
     let Field { name, label, kind, hint, value } = field;
     let invalid = error.map(|_| "true");
     let typed = input.raw(name).unwrap_or(value);
@@ -296,50 +296,50 @@ fn visible(text: &str) -> Cow<'_, str> {
     }
 }
 
-impl Render for Cell {
-    fn render_to(&self, out: &mut String) {
+impl ToHtml for Cell {
+    fn append_html_to(&self, out: &mut Output) {
         match self {
-            Self::Unknown => "–".render_to(out),
-            Self::Text(text) => visible(text).render_to(out),
-            Self::Code(text) => html! { code { (visible(text)) } }.render_to(out),
-            Self::Number(number) => number.render_to(out),
-            Self::Count(count) => format_number(*count).render_to(out),
-            Self::Bytes(bytes) => format_bytes(*bytes).render_to(out),
-            Self::Duration(ms) => format_duration(*ms).render_to(out),
-            Self::Rate(rate) if (0.05..10.0).contains(rate) => format!("{rate:.1}/s").render_to(out),
-            Self::Rate(rate) => (format_number(rate.round() as i64) + "/s").render_to(out),
+            Self::Unknown => "–".append_html_to(out),
+            Self::Text(text) => visible(text).append_html_to(out),
+            Self::Code(text) => html! { code { (visible(text)) } }.append_html_to(out),
+            Self::Number(number) => number.append_html_to(out),
+            Self::Count(count) => format_number(*count).append_html_to(out),
+            Self::Bytes(bytes) => format_bytes(*bytes).append_html_to(out),
+            Self::Duration(ms) => format_duration(*ms).append_html_to(out),
+            Self::Rate(rate) if (0.05..10.0).contains(rate) => format!("{rate:.1}/s").append_html_to(out),
+            Self::Rate(rate) => (format_number(rate.round() as i64) + "/s").append_html_to(out),
             Self::Percent(percent) => {
-                html! { (percent) "%" progress max="100" value=(percent) aria-hidden="true" {} }.render_to(out);
+                html! { (percent) "%" progress max="100" value=(percent) aria-hidden="true" {} }.append_html_to(out);
             }
             Self::Time(ms) => match jiff::Timestamp::from_millisecond(*ms).ok().filter(|_| *ms >= 0) {
-                Some(time) => html! { time datetime=(time) { (format!("{time:.0}").replace('T', " ").replace('Z', " UTC")) } }.render_to(out),
-                None => ms.render_to(out),
+                Some(time) => html! { time datetime=(time) { (format!("{time:.0}").replace('T', " ").replace('Z', " UTC")) } }.append_html_to(out),
+                None => ms.append_html_to(out),
             },
-            Self::Badge(tone, text) => html! { span.badge.(tone) { (visible(text)) } }.render_to(out),
+            Self::Badge(tone, text) => html! { span.badge.(tone) { (visible(text)) } }.append_html_to(out),
             Self::Link(text, link) => match &**text {
-                Self::Text(name) if name.trim().is_empty() => html! { a href=(link) { "“" (name) "”" } }.render_to(out),
-                text => html! { a href=(link) { (text) } }.render_to(out),
+                Self::Text(name) if name.trim().is_empty() => html! { a href=(link) { "“" (name) "”" } }.append_html_to(out),
+                text => html! { a href=(link) { (text) } }.append_html_to(out),
             },
-            Self::Row(cells) => html! { @for cell in cells { (cell) " " } }.render_to(out),
-            Self::WithJsonValue(cell, _) => cell.render_to(out),
+            Self::Row(cells) => html! { @for cell in cells { (cell) " " } }.append_html_to(out),
+            Self::WithJsonValue(cell, _) => cell.append_html_to(out),
         }
     }
 }
 
-impl Render for Label {
-    fn render_to(&self, out: &mut String) {
-        self.text.render_to(out);
+impl ToHtml for Label {
+    fn append_html_to(&self, out: &mut Output) {
+        self.text.append_html_to(out);
     }
 }
 
-impl Render for Link {
-    fn render_to(&self, out: &mut String) {
-        self.as_str().render_to(out);
+impl ToHtml for Link {
+    fn append_html_to(&self, out: &mut Output) {
+        self.as_str().append_html_to(out);
     }
 }
 
-impl Render for Tone {
-    fn render_to(&self, out: &mut String) {
-        ["good", "plain", "warn", "bad"][*self as usize].render_to(out);
+impl ToHtml for Tone {
+    fn append_html_to(&self, out: &mut Output) {
+        ["good", "plain", "warn", "bad"][*self as usize].append_html_to(out);
     }
 }
