@@ -292,7 +292,7 @@ def keys_within_a_microsecond_do_not_share_a_row():
     for kind, keys in [("nanos", [1000, 1001, 1002]), ("zoned", [f"2027-01-02T03:04:05.00000100{n}Z" for n in "012"])]:
         copy = Copy(kind, at=kind, n="int32")
         copy.send([keys[0], 0])
-        copy.start()
+        copy.start({"errors.tolerance": "all"})
         copy.expect("0", "select n from t")
         copy.send([keys[1], 1])
         copy.send([keys[2], 2])
@@ -303,6 +303,16 @@ def keys_within_a_microsecond_do_not_share_a_row():
         assert worker.call("DELETE", f"/connectors/{kind}/offsets")[0] == 200
         copy.resume()
         copy.expect("0 1 2", "select n from t order by n")
+
+
+def a_snapshot_does_not_round_nanoseconds():
+    copy = Copy("fine", at="int64")
+    copy.send([5])
+    copy.start()
+    copy.expect("5")
+    copy.types["at"] = "nanos"
+    copy.snapshot([1700])
+    copy.expect("1970-01-01 00:00:00.000001700+00")
 
 
 def a_key_changes_with_a_snapshot():
@@ -717,6 +727,7 @@ SCENARIOS = [
     a_chosen_column_stays_while_values_fit,
     money_needs_two_decimal_places,
     keys_within_a_microsecond_do_not_share_a_row,
+    a_snapshot_does_not_round_nanoseconds,
     a_key_changes_with_a_snapshot,
     a_restored_copy_replays_or_fails,
     trimmed_markers_are_no_loss_but_a_recreated_topic_is,

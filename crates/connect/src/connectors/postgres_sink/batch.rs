@@ -330,6 +330,7 @@ impl<'a> Batch<'a> {
         match adopted.and_then(|()| self.target().convert(change)) {
             Ok(converted) => Ok(Some(converted)),
             Err(Obstacle::Invalid(message)) => Err(bad_record(message)),
+            Err(Obstacle::Unsuitable(message)) => Err(TaskError::Fatal(message).into()),
             Err(Obstacle::Alteration { reason, sql, is_automatic: true }) => {
                 Err(Box::pin(self.evolve(&reason, &sql)).await?)
             }

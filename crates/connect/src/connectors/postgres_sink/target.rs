@@ -60,6 +60,8 @@ pub enum DefinitionError {
 /// Why a change cannot be written to the table as it is.
 pub enum Obstacle {
     Invalid(String),
+    /// The table cannot take the topic at all, so `errors.tolerance=all` must not skip its records.
+    Unsuitable(String),
     /// `is_automatic` says whether the sink may run the SQL, if it may alter tables at all.
     Alteration {
         reason: String,
@@ -380,7 +382,7 @@ fn require_distinct_times(input: &Input<'_>, column: &Column) -> Result<(), Obst
         return Ok(());
     }
 
-    Err(Obstacle::Invalid(format!(
+    Err(Obstacle::Unsuitable(format!(
         "the key's column {} has the type {}, which cannot hold nanoseconds, so different keys would share a row. \
          Rename the table, create a new one with text as that column's type, and fill it with klamm connector reset. \
          Keep the old one for the rows that the topic no longer has",
