@@ -14,6 +14,7 @@ use klamm_mirror::parts::{
     Doubt, Group, INHERITED_KEYS, RETENTION_KEYS, Snapshot, Topic, hides_groups, stamp_of, while_quiet,
     with_current_names,
 };
+use klamm_protocol::commit_hold::HOLD_MS_MAX;
 use klamm_protocol::ids::Uuid;
 use klamm_protocol::mirror_link::LinkState;
 use klamm_protocol::schedule::{ENABLE_SETTING, schedule_topic_of};
@@ -32,6 +33,9 @@ const DESCRIBED_MAX: usize = 500;
 const RELISTING_PAUSE: Duration = Duration::from_millis(100);
 /// How long a run tries to find the source quiet. That outlasts a broker's rest after the longest hold.
 const QUIET_WAIT: Duration = Duration::from_secs(30);
+/// The most that one attempt counts towards [`QUIET_WAIT`]. A longer one has waited for an unavailable source, and must
+/// not take the place of the attempts after the outage.
+const ATTEMPT_MS_MAX: u64 = HOLD_MS_MAX;
 /// Defaults that a restored topic keeps, although a mirrored one does not.
 const SAFETY_KEYS: [&str; 1] = ["min.insync.replicas"];
 
@@ -71,9 +75,10 @@ pub(super) async fn read(
     options: &CreateOptions,
     insists: bool,
 ) -> Result<Reading, BackupError> {
-    let deadline = job.runtime.deadline_after(job.wait.min(QUIET_WAIT));
     let mut earlier = job.retrying(async || read_snapshot(admin, &options.groups).await).await?;
+    let mut waited = Duration::ZERO;
     loop {
+        let attempted_at = job.runtime.mono();
         job.sleep(RELISTING_PAUSE).await;
         let began_at_ms = job.now_ms();
         let reading = job.retrying(async || {
@@ -82,11 +87,12 @@ pub(super) async fn read(
         });
         let (read, doubt) = while_quiet(admin, &*job.runtime, Box::pin(reading)).await;
         let (snapshot, ends) = read?;
+        waited += Duration::from_millis(job.runtime.mono().since_ms(attempted_at).min(ATTEMPT_MS_MAX));
 
         // A group that has vanished was deleted, or its coordinator is moving.
         earlier.groups.retain(|id, _| !snapshot.groups.contains_key(id));
         let doubt = doubt.or((!earlier.groups.is_empty()).then_some(Doubt::Busy));
-        if !insists || doubt != Some(Doubt::Busy) || job.runtime.mono() >= deadline {
+        if !insists || doubt != Some(Doubt::Busy) || waited >= job.wait.min(QUIET_WAIT) {
             let groups =
                 earlier.groups.into_iter().chain(snapshot.groups).map(|(id, group)| (id, backup_of(group)));
             return Ok(Reading {

@@ -1,6 +1,6 @@
 //! What a source can do between two backups, or during one.
 
-use klamm_backup::{CreateOptions, Restore, RestoreOptions};
+use klamm_backup::{CreateOptions, Restore, RestoreOptions, Wholeness};
 use klamm_client::{Bootstrap, NewTopic, Producer, Record, TransactionalProducer};
 use klamm_testing::Cluster;
 
@@ -88,6 +88,28 @@ fn an_open_transaction_is_left_out_until_it_has_been_committed() {
             assert_fails(fixture.restore(until).await, "t has transactions, which --until would cut");
         });
     }
+}
+
+#[test]
+fn an_outage_during_a_run_leaves_no_doubt_about_its_transactions() {
+    simulate(async |fixture| {
+        let mut producer = patient_producer(&fixture.cluster).await;
+        let transaction = producer.begin().await.unwrap();
+        transaction.enqueue(Record::to("t").partition(0).value("committed")).await.unwrap();
+        transaction.commit().await.unwrap();
+        fixture.back_up().await;
+
+        for start_ms in [50, 100, 150, 200] {
+            let outage = async {
+                fixture.sleep(start_ms).await;
+                fixture.cluster.set_suspended(1, true);
+                fixture.sleep(40_000).await;
+                fixture.cluster.set_suspended(1, false);
+            };
+            let (manifest, ()) = tokio::join!(fixture.back_up(), outage);
+            assert_eq!(manifest.transactions, Wholeness::Whole, "from {start_ms} ms");
+        }
+    });
 }
 
 #[test]
