@@ -33,9 +33,6 @@ const DESCRIBED_MAX: usize = 500;
 const RELISTING_PAUSE: Duration = Duration::from_millis(100);
 /// How long a run tries to find the source quiet. That outlasts a broker's rest after the longest hold.
 const QUIET_WAIT: Duration = Duration::from_secs(30);
-/// The most that one attempt counts towards [`QUIET_WAIT`]. A longer one has waited for an unavailable source, and must
-/// not take the place of the attempts after the outage.
-const ATTEMPT_MS_MAX: u64 = HOLD_MS_MAX;
 /// Defaults that a restored topic keeps, although a mirrored one does not.
 const SAFETY_KEYS: [&str; 1] = ["min.insync.replicas"];
 
@@ -87,7 +84,8 @@ pub(super) async fn read(
         });
         let (read, doubt) = while_quiet(admin, &*job.runtime, Box::pin(reading)).await;
         let (snapshot, ends) = read?;
-        waited += Duration::from_millis(job.runtime.mono().since_ms(attempted_at).min(ATTEMPT_MS_MAX));
+        // An attempt counts as at most one hold, so that an outage leaves time for attempts after it.
+        waited += Duration::from_millis(job.runtime.mono().since_ms(attempted_at).min(HOLD_MS_MAX));
 
         // A group that has vanished was deleted, or its coordinator is moving.
         earlier.groups.retain(|id, _| !snapshot.groups.contains_key(id));

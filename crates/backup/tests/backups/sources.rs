@@ -99,6 +99,7 @@ fn an_outage_during_a_run_leaves_no_doubt_about_its_transactions() {
         transaction.commit().await.unwrap();
         fixture.back_up().await;
 
+        // In virtual time, one of these outages begins during the first hold.
         for start_ms in [50, 100, 150, 200] {
             let outage = async {
                 fixture.sleep(start_ms).await;

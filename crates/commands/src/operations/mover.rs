@@ -118,7 +118,7 @@ pub(super) async fn run(
 }
 
 /// Starts moves. A move that ended just before this command began can still have its old and its new replicas in the
-/// metadata, so the controller checks that a move which keeps the replication factor really does.
+/// metadata, so the controller must refuse a move that would change the replication factor by accident.
 async fn reassign(admin: &Admin, moves: &[Move]) -> Result<AdminResults<TopicPartition, ()>> {
     let target = |change: &Move| (partition_of(change), Some(change.to.clone()));
     let keeping = moves.iter().filter(|change| change.to.len() == change.from.len());

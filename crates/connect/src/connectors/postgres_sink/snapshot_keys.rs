@@ -10,7 +10,7 @@ use serde_json::json;
 use super::catalog::{DDL_LOCK, Table};
 use super::statements::Cells;
 use super::target::Target;
-use super::values::is_clock;
+use super::values::stores_micros;
 use crate::postgres::{Connection, Parameter::Text, PgError, PgResult};
 
 pub const CREATE: &str = "CREATE TABLE IF NOT EXISTS klamm_snapshot_keys \
@@ -149,7 +149,7 @@ async fn narrow_columns(connection: &mut Connection, table: &Table, shapes: &[Sh
         // The cast would round nanoseconds.
         let finer =
             format!("SELECT 1 FROM {} WHERE {name}::text ~ '[.][0-9]{{6}}0*[1-9]' LIMIT 1", table.full_name);
-        if is_clock(field) && !connection.execute(&finer).await?.is_empty() {
+        if stores_micros(field) && !connection.execute(&finer).await?.is_empty() {
             continue;
         }
 

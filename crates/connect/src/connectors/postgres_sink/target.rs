@@ -17,7 +17,7 @@ use super::fit::{common_type, fits, has_nanoseconds};
 use super::naming::{Dialect, TableName};
 use super::options::Options;
 use super::statements::{Action, Cells, RowChange};
-use super::values::{column_text, column_type, is_clock, is_postgis};
+use super::values::{column_text, column_type, is_postgis, stores_micros};
 use crate::data::{JSON_NAME_PARAMETER, SchemaRef, Value};
 use crate::postgres::quote;
 
@@ -294,7 +294,7 @@ impl Target {
                 continue;
             };
             if is_key {
-                require_distinct_times(input, &self.table.columns[index])?;
+                refuse_lost_nanoseconds(input, &self.table.columns[index])?;
             }
             if cells.insert(index, self.cell(change, input, index)?).is_some() && input.schema.is_some() {
                 return Err(Obstacle::Invalid(format!("two fields would share the column {}", input.column)));
@@ -308,7 +308,7 @@ impl Target {
         let field = field_type(input).unwrap_or_default();
         // A column that has been widened has the text of the field's own type, so that it can be narrowed again. A
         // count of time has the same text for both types, apart from the nanoseconds that the column must keep.
-        let is_count_of_time = is_clock(&field) && matches!(*input.value, Value::Int(_));
+        let is_count_of_time = stores_micros(&field) && matches!(*input.value, Value::Int(_));
         let is_widened = self.following.contains(&index)
             && !is_count_of_time
             && ["text", "varbit"].contains(&column.type_name.trim_end_matches("[]"));
@@ -376,16 +376,17 @@ pub fn key_list(change: &Change<'_>) -> String {
 }
 
 /// Refuses a key that would lose its nanoseconds, because records with different keys would then replace each other.
-fn require_distinct_times(input: &Input<'_>, column: &Column) -> Result<(), Obstacle> {
+fn refuse_lost_nanoseconds(input: &Input<'_>, column: &Column) -> Result<(), Obstacle> {
+    // This target keeps all digits, in a single value and in an array.
     let whole_text = || column_text(input.schema, &input.value, "text[]").ok().flatten();
-    if !is_clock(&column.type_name) || !whole_text().is_some_and(|text| has_nanoseconds(&text)) {
+    if !stores_micros(&column.type_name) || !whole_text().is_some_and(|text| has_nanoseconds(&text)) {
         return Ok(());
     }
 
     Err(Obstacle::Unsuitable(format!(
         "the key's column {} has the type {}, which cannot hold nanoseconds, so different keys would share a row. \
          Rename the table, create a new one with text as that column's type, and fill it with klamm connector reset. \
-         Keep the old one for the rows that the topic no longer has",
+         Keep the renamed table if retention has deleted records of the topic",
         column.quoted_name, column.declared_type
     )))
 }

@@ -134,7 +134,7 @@ pub fn column_text(
             u8::from(*value).to_string()
         }
         (Value::Int(nanos), "NanoTime" | "NanoTimestamp")
-            if is_between_micros(*nanos) && !is_clock(target) =>
+            if is_between_micros(*nanos) && !stores_micros(target) =>
         {
             let micros = DateTime::from_micros(nanos.div_euclid(1_000));
             let time = format!("{}{:03}", micros.time(6), nanos.rem_euclid(1_000));
@@ -184,7 +184,7 @@ pub fn is_placeholder(value: &Value, placeholder: &str) -> bool {
 }
 
 /// Returns whether the type has a time that PostgreSQL stores in microseconds.
-pub fn is_clock(target: &str) -> bool {
+pub fn stores_micros(target: &str) -> bool {
     matches!(target.trim_end_matches("[]"), "time" | "timetz" | "timestamp" | "timestamptz" | "interval")
 }
 
