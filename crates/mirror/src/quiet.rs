@@ -25,7 +25,7 @@ const LISTING_MS_MAX: u64 = 10_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Doubt {
     /// Another attempt may succeed.
-    #[error("the source did not stop committing transactions while its offsets were read")]
+    #[error("the source was too busy, slow or distant for its offsets to be read between two commits")]
     Busy,
     /// The user lacks a permission.
     #[error(

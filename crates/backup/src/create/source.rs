@@ -73,6 +73,8 @@ pub(super) async fn read(
     insists: bool,
 ) -> Result<Reading, BackupError> {
     let mut earlier = job.retrying(async || read_snapshot(admin, &options.groups).await).await?;
+    let quiet_wait = job.wait.min(QUIET_WAIT);
+    let deadline = job.runtime.deadline_after(job.wait.saturating_add(quiet_wait));
     let mut waited = Duration::ZERO;
     loop {
         let attempted_at = job.runtime.mono();
@@ -90,7 +92,7 @@ pub(super) async fn read(
         // A group that has vanished was deleted, or its coordinator is moving.
         earlier.groups.retain(|id, _| !snapshot.groups.contains_key(id));
         let doubt = doubt.or((!earlier.groups.is_empty()).then_some(Doubt::Busy));
-        if !insists || doubt != Some(Doubt::Busy) || waited >= job.wait.min(QUIET_WAIT) {
+        if !insists || doubt != Some(Doubt::Busy) || waited >= quiet_wait || job.runtime.mono() >= deadline {
             let groups =
                 earlier.groups.into_iter().chain(snapshot.groups).map(|(id, group)| (id, backup_of(group)));
             return Ok(Reading {

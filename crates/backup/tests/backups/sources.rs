@@ -1,5 +1,7 @@
 //! What a source can do between two backups, or during one.
 
+use std::time::Duration;
+
 use klamm_backup::{CreateOptions, Restore, RestoreOptions, Wholeness};
 use klamm_client::{Bootstrap, NewTopic, Producer, Record, TransactionalProducer};
 use klamm_testing::Cluster;
@@ -110,6 +112,31 @@ fn an_outage_during_a_run_leaves_no_doubt_about_its_transactions() {
             let (manifest, ()) = tokio::join!(fixture.back_up(), outage);
             assert_eq!(manifest.transactions, Wholeness::Whole, "from {start_ms} ms");
         }
+    });
+}
+
+#[test]
+fn a_slow_source_is_not_tried_for_much_longer_than_the_wait() {
+    simulate(async |fixture| {
+        let mut producer = patient_producer(&fixture.cluster).await;
+        let transaction = producer.begin().await.unwrap();
+        transaction.enqueue(Record::to("t").partition(0).value("committed")).await.unwrap();
+        transaction.commit().await.unwrap();
+        fixture.back_up().await;
+        fixture.cluster.set_delay(Duration::from_secs(1));
+
+        let duration_with = async |wait| {
+            let mut job = fixture.job();
+            job.wait = wait;
+            let began_at = fixture.cluster.runtime().mono();
+            let manifest = fixture.back_up_with(job, everything()).await.unwrap();
+            assert!(matches!(manifest.transactions, Wholeness::Doubtful(_)));
+            Duration::from_millis(fixture.cluster.runtime().mono().since_ms(began_at))
+        };
+        let one_attempt = duration_with(Duration::from_secs(1)).await;
+        let wait = Duration::from_secs(30);
+        let added = duration_with(wait).await - one_attempt;
+        assert!(wait < added && added <= 2 * wait, "{added:?}");
     });
 }
 
