@@ -92,14 +92,19 @@ fn an_open_transaction_is_left_out_until_it_has_been_committed() {
     }
 }
 
+/// Later runs then wait for a moment without commits.
+async fn back_up_a_transaction(fixture: &Fixture) {
+    let mut producer = patient_producer(&fixture.cluster).await;
+    let transaction = producer.begin().await.unwrap();
+    transaction.enqueue(Record::to("t").partition(0).value("committed")).await.unwrap();
+    transaction.commit().await.unwrap();
+    fixture.back_up().await;
+}
+
 #[test]
 fn an_outage_during_a_run_leaves_no_doubt_about_its_transactions() {
     simulate(async |fixture| {
-        let mut producer = patient_producer(&fixture.cluster).await;
-        let transaction = producer.begin().await.unwrap();
-        transaction.enqueue(Record::to("t").partition(0).value("committed")).await.unwrap();
-        transaction.commit().await.unwrap();
-        fixture.back_up().await;
+        back_up_a_transaction(fixture).await;
 
         // In virtual time, one of these outages begins during the first hold.
         for start_ms in [50, 100, 150, 200] {
@@ -118,11 +123,7 @@ fn an_outage_during_a_run_leaves_no_doubt_about_its_transactions() {
 #[test]
 fn a_slow_source_is_not_tried_for_much_longer_than_the_wait() {
     simulate(async |fixture| {
-        let mut producer = patient_producer(&fixture.cluster).await;
-        let transaction = producer.begin().await.unwrap();
-        transaction.enqueue(Record::to("t").partition(0).value("committed")).await.unwrap();
-        transaction.commit().await.unwrap();
-        fixture.back_up().await;
+        back_up_a_transaction(fixture).await;
         fixture.cluster.set_delay(Duration::from_secs(1));
 
         let duration_with = async |wait| {
