@@ -56,6 +56,8 @@ record Settings(Node node, Properties values) {
 
     private void setKlammDefaults() {
         values.put("klamm.http.listener", "127.0.0.1:" + node.httpPort);
+        // Otherwise, a secured node hides the names of users and clients from NodeMetrics.
+        values.put("klamm.console.anonymous", "lag");
         values.put("klamm.registry.listener", "");
         values.put("klamm.lag.interval.ms", "0");
         values.put("klamm.standalone", String.valueOf(node.isStandalone()));
