@@ -20,7 +20,11 @@ import org.apache.kafka.raft.LogOffsetMetadata;
 record QuorumView(Node node) {
     QuorumView raftLog() { return this; }
     QuorumView client() { return this; }
-    LogOffsetMetadata endOffset() { return new LogOffsetMetadata(node.metrics.metadataOffset() + 1); }
+
+    LogOffsetMetadata endOffset() throws Exception {
+        awaitMetrics();
+        return new LogOffsetMetadata(node.metrics.metadataOffset() + 1);
+    }
 
     /** Tests wait for this offset on all brokers, and must not wait for a stopped one. */
     long lastAppliedOffset() {
@@ -42,11 +46,13 @@ record QuorumView(Node node) {
             .orElse(LeaderAndEpoch.UNKNOWN);
     }
 
-    CompletableFuture<Map<String, Uuid>> findAllTopicIds() {
+    CompletableFuture<Map<String, Uuid>> findAllTopicIds() throws Exception {
+        awaitMetrics();
         return CompletableFuture.completedFuture(new HashMap<>(node.metadata.image().topics().topicNameToIdView()));
     }
 
-    CompletableFuture<Map<String, ResultOrError<Uuid>>> findTopicIds(Object context, Collection<String> names) {
+    CompletableFuture<Map<String, ResultOrError<Uuid>>> findTopicIds(Object context, Collection<String> names)
+        throws Exception {
         return findAllTopicIds().thenApply(ids ->
             names.stream().collect(Collectors.toMap(name -> name, name -> ResultOrError.of(ids.get(name)))));
     }
@@ -56,6 +62,13 @@ record QuorumView(Node node) {
             throw new IllegalStateException("fewer than " + count + " brokers are ready");
         }
         return CompletableFuture.completedFuture(null);
+    }
+
+    /** A controller answers requests before it serves the metric that says how much of its log it has applied. */
+    private void awaitMetrics() throws Exception {
+        if (!Polling.await(Node.PATIENCE, () -> lastAppliedOffset() >= 0)) {
+            throw new IllegalStateException("node " + node.id + " reports no metadata offset");
+        }
     }
 
     private long readyBrokerCount() {
