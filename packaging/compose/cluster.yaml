@@ -7,7 +7,7 @@
 name: klamm-cluster
 
 x-node: &node
-  image: ${KLAMM_IMAGE_NAME:-klamm:0.3.0}
+  image: ${KLAMM_IMAGE_NAME:-klamm:0.4.0}
   # A node is healthy once it has caught up, so `docker compose up --wait` shows when the next one may restart.
   healthcheck:
     test: [CMD, klamm, probe, --synced]

@@ -9,7 +9,7 @@ name: klamm
 
 services:
   klamm:
-    image: ${KLAMM_IMAGE_NAME:-klamm:0.3.0}
+    image: ${KLAMM_IMAGE_NAME:-klamm:0.4.0}
     ports:
       - 127.0.0.1:9092:9092
       - 127.0.0.1:8080:8080

@@ -124,7 +124,7 @@ spec:
             weight: 50
       containers:
         - name: klamm
-          image: "klamm:0.3.0"
+          image: "klamm:0.4.0"
           imagePullPolicy: IfNotPresent
           env:
             - name: POD_NAME

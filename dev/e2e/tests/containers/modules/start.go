@@ -11,7 +11,7 @@ import (
 
 func main() {
 	ctx := context.Background()
-	container, err := kafka.Run(ctx, "klamm-kafka:0.3.0")
+	container, err := kafka.Run(ctx, "klamm-kafka:0.4.0")
 	check(err)
 	brokers, err := container.Brokers(ctx)
 	check(err)
