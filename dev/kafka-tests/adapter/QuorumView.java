@@ -67,7 +67,7 @@ record QuorumView(Node node) {
     /** A controller answers requests before it serves the metric that says how much of its log it has applied. */
     private void awaitMetrics() throws Exception {
         if (!Polling.await(Node.PATIENCE, () -> lastAppliedOffset() >= 0)) {
-            throw new IllegalStateException("node " + node.id + " reports no metadata offset");
+            throw new IllegalStateException("node " + node.id + " does not serve klamm_metadata_offset; see its log");
         }
     }
 
