@@ -484,3 +484,33 @@ fn property_in(file: Option<String>, key: &str) -> anyhow::Result<Option<String>
     let properties = parse_properties(&file.unwrap_or_default())?;
     Ok(properties.into_iter().find(|property| property.key == key).map(|property| property.value))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_certificate_is_renewed_only_in_its_last_30_days() {
+        let dir = tempfile::tempdir().unwrap();
+        let names = vec!["localhost".to_owned()];
+        let setup = SecureSetup {
+            dir: dir.path().to_owned(),
+            names: names.iter().cloned().collect(),
+            password: String::new(),
+            cluster: None,
+        };
+        let now = Host::real().wall();
+        let (key, _) = authority::create(now).unwrap();
+        setup.write(CA_KEY_FILE, &key).unwrap();
+
+        for (days_left, is_renewed) in [(31, false), (29, true), (-1, true)] {
+            let mut issued = now;
+            issued.0 -= (365 - days_left) * 86_400_000;
+            let old = authority::issue(&key, COMMON_NAME, names.clone(), issued).unwrap();
+            setup.write(SERVER_FILE, &old).unwrap();
+
+            setup.renew().unwrap();
+            assert_eq!(setup.read(SERVER_FILE).unwrap() != Some(old), is_renewed, "{days_left} days left");
+        }
+    }
+}
