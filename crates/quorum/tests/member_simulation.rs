@@ -581,7 +581,7 @@ fn run(seed: u64, bug: Option<InjectedBug>) {
 
 #[test]
 fn each_epoch_has_one_leader_and_committed_records_survive() {
-    for seed in klamm_long_runs::seeds(0..60) {
+    for seed in klamm_long_runs::seeds(0..100) {
         run(seed, None);
     }
 }

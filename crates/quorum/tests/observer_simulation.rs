@@ -127,7 +127,7 @@ fn run(seed: u64) {
 
 #[test]
 fn observer_commits_only_committed_records_and_catches_up() {
-    for seed in klamm_long_runs::seeds(0..200) {
+    for seed in klamm_long_runs::seeds(0..400) {
         run(seed);
     }
 }

@@ -599,7 +599,7 @@ fn passes(seed: u64, bug: InjectedBug) -> bool {
 
 #[test]
 fn committed_records_survive_in_every_run() {
-    for seed in klamm_long_runs::seeds(0..500) {
+    for seed in klamm_long_runs::seeds(0..1_000) {
         Simulation::new(seed, InjectedBug::None).run();
     }
 }

@@ -97,9 +97,6 @@ fn commands(shell: &Shell, product: Product<'_>) {
 }
 
 fn kafka_tool_names(shell: &Shell, product: Product<'_>) {
-    if matches!(product, Product::Kafka(_)) && !klamm_long_runs::require_long() {
-        return;
-    }
     let (server, _) = start_server(shell, product);
     shell.sh("klamm links ours");
     let run = |path_prefix: &str, line: &str| {

@@ -26,9 +26,6 @@ fn kafka_with_oauth_between_nodes_is_replaced_node_by_node_while_tokens_expire()
 #[test]
 #[ignore = "interop: needs Python, Java and MIT Kerberos"]
 fn kafka_with_kerberos_between_nodes_is_replaced_node_by_node_while_tickets_expire() {
-    if !klamm_long_runs::require_long() {
-        return;
-    }
     scenario("identity/kerberos_nodes.py", with_kdc);
 }
 

@@ -228,9 +228,6 @@ fn a_kafka_directory_migrates_to_klamm_and_back() {
 #[test]
 #[ignore = "interop: needs Java"]
 fn a_kafka_4_3_directory_migrates_to_klamm_and_back() {
-    if !klamm_long_runs::require_long() {
-        return;
-    }
     migrate_from_kafka_and_back("a_kafka_4_3_directory_migrates_to_klamm_and_back", PREVIOUS_KAFKA_VERSION);
 }
 

@@ -10,9 +10,6 @@ use crate::connect::{require_postgres, scenario_with};
 #[test]
 #[ignore = "interop: needs Python, Java, PostgreSQL, SeaweedFS, Prometheus and namespaces"]
 fn the_whole_system_survives_a_rolling_restart() {
-    if !klamm_long_runs::require_long() {
-        return;
-    }
     scenario_with("../../qualify/system.py", &["pyiceberg[pyarrow]==0.12.0"], |name, command| {
         for program in ["unshare", "weed", "prometheus"] {
             skip::require(name, program)?;
@@ -31,9 +28,6 @@ fn the_whole_system_survives_a_rolling_restart() {
 #[test]
 #[ignore = "interop: needs Python, Java, PostgreSQL, SeaweedFS and namespaces"]
 fn applications_carry_on_after_a_restore_and_a_failover() {
-    if !klamm_long_runs::require_long() {
-        return;
-    }
     scenario_with(
         "../../qualify/disasters/__main__.py",
         &["confluent-kafka[avro]==2.16.2"],

@@ -85,7 +85,7 @@ fn a_restore_has_everything_that_was_committed_before_its_backup() {
             let operating = Box::pin(async {
                 let mut promised = [0; 2];
                 let backing_up = async {
-                    for _ in 0..if klamm_long_runs::is_long() { 10 } else { 4 } {
+                    for _ in 0..10 {
                         fixture.sleep(rng.below(3_000)).await;
                         promised = committed.each_ref().map(Cell::get);
                         persist(fixture, &mut rng, async || {

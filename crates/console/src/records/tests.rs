@@ -58,7 +58,7 @@ async fn produce(cluster: &Cluster, transactions: &[Transaction]) -> Vec<((i64, 
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(ProptestConfig::default().cases / 64))]
+    #![proptest_config(ProptestConfig::with_cases(ProptestConfig::default().cases / 16))]
 
     #[test]
     fn consecutive_pages_return_each_hit_once_with_any_budget(

@@ -85,8 +85,6 @@ impl Browser {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(64))]
-
     #[test]
     fn a_viewer_gets_each_record_once_or_a_gap(
         has_key: bool,

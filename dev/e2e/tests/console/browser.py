@@ -38,11 +38,9 @@ def audit():
     assert not [line for line in browser.get_log("browser") if "responded with a status of 40" not in line["message"]]
     shape = run("return [...new Set([...document.querySelectorAll('main *')].map(it => it.tagName + it.classList))].join()")
     page = (urllib.parse.urlparse(browser.current_url).path, shape)
-    # Pages that consist of the same kinds of elements differ only in their text.
-    key = page if "KLAMM_LONG" in os.environ or "KLAMM_SCREENSHOTS" in os.environ else shape
-    if not SCRIPTS or key in audited:
+    if not SCRIPTS or page in audited:
         return
-    audited.add(key)
+    audited.add(page)
     run(open(os.environ["AXE"]).read())
     for scheme, width in [("dark", 320), ("light", 1280)]:
         browser.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": [{"name": "prefers-color-scheme", "value": scheme}]})
@@ -51,9 +49,7 @@ def audit():
             browser.save_screenshot(f"{folder}/{len(audited):02}-{width}.png")
         # Only these rules depend on the colours or the width, so the others run once.
         only = {"runOnly": ["color-contrast", "link-in-text-block", "target-size"]} if scheme == "dark" else {}
-        # All pages have one style sheet, so the short run checks its dark colours on every fourth.
-        is_skipped = only and key is shape and len(audited) % 4 != 1
-        violations = not is_skipped and run(
+        violations = run(
             "return axe.run({preload: false, resultTypes: ['violations'], rules: {'target-size': {enabled: true}}, ...arguments[0]})"
             ".then(all => all.violations.map(it => [it.id, it.nodes[0].html, it.nodes[0].failureSummary]))",
             only,
@@ -228,7 +224,5 @@ def login():
 
 
 browser.set_window_size(1280, 900)
-first_topic(), stuck_group()
-if SCRIPTS or "KLAMM_LONG" in os.environ:
-    schemas(), administration(), login()
+first_topic(), stuck_group(), schemas(), administration(), login()
 print(f"{len(audited)} pages audited")

@@ -100,7 +100,7 @@ fn run_seed(seed: u64, make_plan: fn(u64) -> Plan) -> Totals {
 
 #[test]
 fn cluster_keeps_its_guarantees_under_random_faults() {
-    run_seeds(Plan::from_seed, 5);
+    run_seeds(Plan::from_seed, 9);
 }
 
 #[test]

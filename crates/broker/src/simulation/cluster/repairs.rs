@@ -205,7 +205,7 @@ impl Cluster {
 #[test]
 fn no_repair_or_election_makes_a_loss_worse() {
     crate::simulation::print_logs_of_a_single_seed();
-    for seed in klamm_long_runs::seeds(0..Incident::ALL.len() as u64) {
+    for seed in klamm_long_runs::seeds(0..2 * Incident::ALL.len() as u64) {
         let mut rng = Rng::new(seed);
         let incident = Incident::ALL[seed as usize % Incident::ALL.len()];
         let is_dedicated = incident.needs_dedicated_controller().unwrap_or_else(|| rng.below(2) == 0);

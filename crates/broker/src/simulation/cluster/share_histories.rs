@@ -361,7 +361,7 @@ fn share_group_on_one_node_neither_loses_nor_repeats_records() {
 
 #[test]
 fn share_group_on_three_nodes_neither_loses_nor_repeats_records() {
-    run_seeds(2, &NODES, &[STATIC_QUORUM]);
+    run_seeds(3, &NODES, &[STATIC_QUORUM]);
 }
 
 #[test]

@@ -122,7 +122,7 @@ fn in_sync_traffic_uses_the_budget_but_is_never_delayed() {
 /// The follower's other partition is idle, so its in-sync fetcher is always in the middle of a long wait.
 #[test]
 fn producers_do_not_wait_for_a_replica_that_catches_up_and_joins() {
-    for seed in klamm_long_runs::seeds(0..3) {
+    for seed in klamm_long_runs::seeds(0..6) {
         run(seed, &[STATIC_QUORUM], async |cluster| {
             cluster.start_and_sync().await;
             cluster.create_topic("idle", &[&[1, 3]]).await;

@@ -194,7 +194,7 @@ async fn check_table(lake: &Lake, start: i64) -> i64 {
 
 #[tokio::test(start_paused = true)]
 async fn rival_writers_that_fail_and_freeze_commit_each_record_once() {
-    for seed in klamm_long_runs::seeds(0..1) {
+    for seed in klamm_long_runs::seeds(0..2) {
         let (world, lake) = World::new(seed, true);
         let attempt = async || -> TaskResult<()> {
             let mut writer = Writer::open(&lake, "t".into()).await?;

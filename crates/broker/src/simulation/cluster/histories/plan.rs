@@ -98,7 +98,7 @@ impl Plan {
             incidents: (0..2).map(|_| pick(rng, &Incident::ALL)).collect(),
             has_offset_gap: rng.below(3) == 0,
             sickness: None,
-            // The first seeds, which CI runs, are the shortest.
+            // Nine consecutive seeds cover every length. Seed 0, which the quick tier runs, is the shortest.
             step_count: 8 + 4 * (seed % 9) as usize,
         }
     }
