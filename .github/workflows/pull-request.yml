@@ -20,10 +20,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:
-      # The history chooses the interop tests.
       - uses: actions/checkout@v5
-        with:
-          fetch-depth: 0
       - uses: ./.github/actions/languages
       - name: Allow user namespaces, in which the tests run their networks and containers
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0

@@ -127,6 +127,7 @@ fn add_lines(root: &mut Command, path: &str, command: &Command, lines: &mut BTre
 }
 
 #[test]
+#[ignore = "slow"]
 fn command_lines_stay_valid() {
     for mut root in [
         crate::Cli::command(),

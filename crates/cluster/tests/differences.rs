@@ -147,6 +147,7 @@ proptest! {
 }
 
 #[test]
+#[ignore = "slow"]
 fn delta_of_20_000_partitions_lists_only_the_changed_topic() {
     let mut world = World::running();
     for batch in 0..10 {

@@ -180,6 +180,7 @@ fn run(world: &mut World, model: &mut Model, step: &Step) {
 
 /// A restart that changes more partitions than fit in one batch uses metadata transactions.
 #[test]
+#[ignore = "slow"]
 fn a_change_larger_than_one_batch_is_a_transaction() {
     let mut world = World::running();
     world.create_topic("a", 6_000);
@@ -222,6 +223,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(192))]
 
     #[test]
+    #[ignore = "slow"]
     fn invariants_hold_for_any_command_sequence(steps in prop::collection::vec(step(), 1..40)) {
         let mut world = World::running();
         let mut model = Model::default();

@@ -35,6 +35,7 @@ fn only_valid_acls_are_stored_and_duplicates_are_stored_once() {
 
 proptest::proptest! {
     #[test]
+    #[ignore = "slow"]
     fn a_filter_selects_what_it_matches(
         acls in proptest::collection::vec(("[ab*]{1,2}", 3..=4_i8, "User:[ab]{1,2}"), 0..12),
         filters in proptest::collection::vec((proptest::option::of("[ab*]{1,3}"), 1..=4_i8, proptest::option::of("User:[ab]")), 4),

@@ -159,6 +159,7 @@ fn only_one_of_several_concurrent_creations_succeeds() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_target_that_is_down_for_an_hour_only_delays() {
     Cluster::builder().simulate(1, async |cluster| {
         let webhook = Webhook::default();

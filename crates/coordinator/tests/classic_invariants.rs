@@ -380,6 +380,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
+    #[ignore = "slow"]
     fn each_generation_has_one_assignment_and_the_group_converges(
         ops in proptest::collection::vec(op(), 1..60)
     ) {

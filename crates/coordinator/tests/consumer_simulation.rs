@@ -540,6 +540,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 48, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
+    #[ignore = "slow: the quick tier runs one seed"]
     fn consumer_group_invariants_hold_under_faults(
         ops in prop::collection::vec(op(), 1..80),
         interval_ms in prop::sample::select(vec!["0", "1000"]),

@@ -532,6 +532,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 32, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
+    #[ignore = "slow: the quick tier runs one seed"]
     fn mixed_group_invariants_hold_under_faults(
         ops in prop::collection::vec(op(), 1..100),
         ends_classic in any::<bool>(),

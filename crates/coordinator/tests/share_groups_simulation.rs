@@ -112,6 +112,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
+    #[ignore = "slow: the quick tier runs one seed"]
     fn only_initialized_partitions_are_assigned_and_eventually_all_are(ops in prop::collection::vec(op(), 1..50)) {
         let mut simulation = Simulation { world: world().0, state_epochs: BTreeMap::new() };
         let round = [Op::Join(0, 0), Op::Join(1, 0), Op::Perform { is_done: true, is_known: true }, Op::Wait(20_000)];

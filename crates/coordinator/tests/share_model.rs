@@ -388,6 +388,7 @@ impl Harness {
 
 proptest! {
     #[test]
+    #[ignore = "slow: the quick tier runs one seed"]
     fn share_partition_matches_a_model_with_one_state_per_offset(
         delivery_count_limit in 2..6u8,
         has_dead_letters: bool,

@@ -107,6 +107,7 @@ fn a_static_member_rejoins_without_a_rebalance() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn ten_thousand_members_that_join_and_vanish_leave_no_state() {
     let world = &mut world();
     world.checks_invariants = false;

@@ -201,6 +201,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
+    #[ignore = "slow: the quick tier runs one seed"]
     fn no_task_runs_twice_and_eventually_all_run(
         ops in prop_oneof![prop::collection::vec(op(0.8), 1..120), prop::collection::vec(op(0.5), 1..120)],
         delay_ms in prop::sample::select(vec!["0", "0", "1000"]),

@@ -506,6 +506,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 500, ..ProptestConfig::default() })]
 
     #[test]
+    #[ignore = "slow: the quick tier runs one seed"]
     fn transactions_are_atomic(seed in any::<u64>()) {
         run(seed).check();
     }

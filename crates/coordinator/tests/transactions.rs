@@ -291,6 +291,7 @@ fn adjusting_the_clock_does_not_affect_timeouts() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn epochs_run_out_and_the_producer_id_changes() {
     let mut world = world_at_last_epoch();
     let last = i16::MAX - 1;
@@ -305,6 +306,7 @@ fn epochs_run_out_and_the_producer_id_changes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_end_txn_that_exhausts_the_epoch_can_be_retried() {
     let mut world = world_at_last_epoch();
     let last = producer(1000, i16::MAX - 1);
@@ -322,6 +324,7 @@ fn the_end_txn_that_exhausts_the_epoch_can_be_retried() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_init_or_timeout_at_the_last_epoch_allocates_a_new_producer_id() {
     let last = producer(1000, i16::MAX - 1);
     let mut world = world_at_last_epoch();

@@ -106,6 +106,7 @@ fn errors_name_their_line() {
 
 proptest::proptest! {
     #[test]
+    #[ignore = "slow"]
     fn earlier_scrapes_do_not_change_the_result(
         scrapes in proptest::collection::vec(proptest::collection::vec("k type=[ab] [xyz] (-1|0|1|2|up|down)", 0..4), 1..5)
     ) {

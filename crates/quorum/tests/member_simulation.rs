@@ -580,6 +580,7 @@ fn run(seed: u64, bug: Option<InjectedBug>) {
 }
 
 #[test]
+#[ignore = "slow: the quick tier runs one seed"]
 fn each_epoch_has_one_leader_and_committed_records_survive() {
     for seed in klamm_long_runs::seeds(0..100) {
         run(seed, None);
@@ -587,6 +588,7 @@ fn each_epoch_has_one_leader_and_committed_records_survive() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn simulation_detects_each_injected_bug() {
     use InjectedBug::{CountsBeforeFlush, EmptyDiskVotes, OverlappingVoterChanges, VoteNotPersisted};
     for bug in [VoteNotPersisted, CountsBeforeFlush, OverlappingVoterChanges, EmptyDiskVotes] {

@@ -126,6 +126,7 @@ fn run(seed: u64) {
 }
 
 #[test]
+#[ignore = "slow: the quick tier runs one seed"]
 fn observer_commits_only_committed_records_and_catches_up() {
     for seed in klamm_long_runs::seeds(0..400) {
         run(seed);

@@ -115,6 +115,7 @@ fn references_that_are_too_deep_or_circular_are_rejected() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_schema_list_has_a_size_limit_and_the_error_suggests_a_limit_that_fits() {
     let mut registry = InMemoryRegistry::default();
     let mut call = |method, target: &str, body| registry.call(method, target, body, false);

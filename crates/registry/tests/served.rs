@@ -70,6 +70,7 @@ async fn send(router: &Router, method: &str, target: &str, headers: &[(&str, &st
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_first_change_creates_the_topic_and_all_registries_see_changes_immediately() {
     let cluster = Cluster::start().await;
     let routers = [(); 3].map(|()| registry(&cluster).router());
@@ -191,6 +192,7 @@ async fn a_port_rejects_anonymous_remote_callers_and_cross_site_requests() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn malformed_input_gets_an_error_response() {
     let cluster = Cluster::start().await;
     let router = registry(&cluster).router();

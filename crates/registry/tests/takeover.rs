@@ -131,6 +131,7 @@ fn every_key_format_is_taken_over_with_and_without_compaction() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_topic_compacted_by_the_broker_is_reread_and_can_be_handed_back() {
     for first in RELEASES {
         let cluster = Cluster::builder().set("log.cleaner.backoff.ms", 10).start().await;
@@ -211,6 +212,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..Default::default() })]
 
     #[test]
+    #[ignore = "slow"]
     fn compaction_does_not_change_any_response(first in 0..3_usize, steps in prop::collection::vec((0..10, 0..4_usize, 1..4_usize), 1..40)) {
         let mut steady = registry_with_fixture(RELEASES[first], Release::Confluent);
         let mut restarted = steady.compacted();

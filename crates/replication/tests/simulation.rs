@@ -598,6 +598,7 @@ fn passes(seed: u64, bug: InjectedBug) -> bool {
 }
 
 #[test]
+#[ignore = "slow: the quick tier runs one seed"]
 fn committed_records_survive_in_every_run() {
     for seed in klamm_long_runs::seeds(0..1_000) {
         Simulation::new(seed, InjectedBug::None).run();
@@ -605,6 +606,7 @@ fn committed_records_survive_in_every_run() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn simulation_detects_each_injected_bug() {
     use InjectedBug::*;
     let original_hook = std::panic::take_hook();

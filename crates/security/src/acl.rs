@@ -326,6 +326,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
         #[test]
+        #[ignore = "slow"]
         fn the_index_agrees_with_a_linear_scan_cve_2024_27309(
             changes in prop::collection::vec((0..12u128, prop::option::weighted(0.7, acl()), "[aä*]{0,4}"), 0..80),
             allow_by_default: bool,

@@ -185,6 +185,7 @@ async fn await_balance(instances: &[Instance]) {
 }
 
 #[test]
+#[ignore = "slow: the quick tier runs one seed"]
 fn a_restarted_instance_gets_its_tasks_back_from_one_that_is_restoring_them() {
     for seed in seeds(0..4) {
         Scenario::run(seed, 0, async |scenario| {
@@ -205,6 +206,7 @@ fn a_restarted_instance_gets_its_tasks_back_from_one_that_is_restoring_them() {
 }
 
 #[test]
+#[ignore = "slow: the quick tier runs one seed"]
 fn scaling_out_finishes_while_the_changelogs_grow() {
     for seed in seeds(0..4) {
         Scenario::run(seed, 0, async |scenario| {
@@ -220,6 +222,7 @@ fn scaling_out_finishes_while_the_changelogs_grow() {
 }
 
 #[test]
+#[ignore = "slow: the quick tier runs one seed"]
 fn the_standbys_take_over_and_the_load_evens_out_afterwards() {
     for seed in seeds(0..4) {
         Scenario::run(seed, 1, async |scenario| {
@@ -267,6 +270,7 @@ fn transactions_go_on_while_a_rebalance_waits_for_a_dead_member() {
 
 /// New input arrives during every commit, so the worker's consumer always has records for it.
 #[test]
+#[ignore = "slow"]
 fn a_worker_that_is_never_idle_joins_a_rebalance() {
     log_if_requested();
     Cluster::builder().simulate(0, async |cluster| {
@@ -292,6 +296,7 @@ fn a_worker_that_is_never_idle_joins_a_rebalance() {
 
 /// The survivor's transactions are open when the rebalance ends, and it must give up tasks.
 #[test]
+#[ignore = "slow: the quick tier runs one seed"]
 fn a_long_rebalance_neither_repeats_nor_loses_output() {
     for seed in seeds(0..2) {
         log_if_requested();
@@ -333,6 +338,7 @@ fn with_added_store() -> Topology {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_task_returns_to_the_previous_release_only_if_no_newer_instance_is_left() {
     simulate(TASK_COUNT as i32, async |cluster| {
         let applications = [counting(), with_added_store(), with_added_store()]
@@ -353,6 +359,7 @@ fn a_task_returns_to_the_previous_release_only_if_no_newer_instance_is_left() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_release_that_adds_a_store_shares_the_tasks_with_the_previous_one() {
     Scenario::run(0, 0, async |scenario| {
         let mut applications = scenario.applications::<3>();

@@ -150,6 +150,7 @@ fn live_results(first_timestamp: i64, events: &[Event]) -> BTreeMap<&'static str
 }
 
 #[test]
+#[ignore = "slow: the quick tier runs one seed"]
 fn catching_up_through_kills_gives_the_same_results_as_running_live() {
     log_if_requested();
     for seed in seeds(0..2) {
@@ -208,6 +209,7 @@ fn slow_counts() -> Topology {
 }
 
 #[test]
+#[ignore = "slow"]
 fn windows_close_during_a_backlog_as_its_slowest_partition_passes_them() {
     for properties in ["", EXACTLY_ONCE, "klamm.repartition.time=immediate"] {
         simulate(3, async |cluster| {
@@ -372,6 +374,7 @@ async fn sum_after_backlog(cluster: &Cluster, topology: Topology, extra: &[Event
 }
 
 #[test]
+#[ignore = "slow"]
 fn windows_are_kept_for_every_stream_and_join_that_uses_their_store() {
     let cogroup = topology(|b| {
         let input = b.stream::<i64, i64>("in");

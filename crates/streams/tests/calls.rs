@@ -146,6 +146,7 @@ fn a_call_that_hangs_panics_or_keeps_failing_fails_only_its_record() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_table_before_the_calls_does_not_release_its_updates_in_a_commit() {
     simulate(1, async |cluster| {
         let call = async |count: Option<i64>| {

@@ -187,6 +187,7 @@ fn a_restore_waits_for_another_producers_open_transaction() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn instances_share_the_tasks_and_queries_tell_where_a_key_is() {
     simulate(4, async |cluster| {
         let application = Application::new(&cluster, counting())
@@ -376,6 +377,7 @@ fn a_record_that_the_broker_refuses_goes_to_the_handler_or_stops_the_instance() 
 
 /// Uses real threads, and so much output for one input record that the worker must wait for its producer in between.
 #[tokio::test]
+#[ignore = "slow"]
 async fn workers_on_their_own_threads_stay_within_a_small_budget() {
     const KEY_COUNT: usize = 30_000;
     let cluster = Cluster::start().await;

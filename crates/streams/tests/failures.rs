@@ -82,6 +82,7 @@ fn a_changelog_that_is_deleted_stops_the_instance() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_task_that_loses_one_of_its_partitions_goes_on_with_the_others() {
     simulate(2, async |cluster| {
         create_topics(&cluster, &[("other", 2)]).await;
@@ -182,6 +183,7 @@ fn records_for_a_missing_topic_are_skipped_without_a_wait_for_each() {
 
 /// Needs real time, because a closure takes none in a simulation.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_worker_with_slow_records_keeps_polling() {
     let cluster = Cluster::start().await;
     create_topics(&cluster, &[("in", 1)]).await;

@@ -191,6 +191,7 @@ fn simulate_joins(seed: u64, topology: Topology, test: impl AsyncFnOnce(Cluster,
 
 /// `cargo xtask test --seeds 100` runs more seeds.
 #[test]
+#[ignore = "slow: the quick tier runs one seed"]
 fn a_join_survives_kills_while_responses_are_under_way() {
     for seed in klamm_long_runs::seeds(1..3) {
         let topology = joins(LEFT_TABLES[seed as usize % LEFT_TABLES.len()], |value: &Shuffled| value.0);

@@ -192,6 +192,7 @@ fn prometheus_metrics_follow_the_tasks_and_outlast_the_cluster() {
 
 /// This test runs in real time, because only there does a worker have a thread that it can block.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn prometheus_metrics_show_a_worker_that_is_stuck() {
     let cluster = Cluster::builder().set("group.initial.rebalance.delay.ms", 0).start().await;
     create_topics(&cluster, &[("in", 1)]).await;

@@ -194,6 +194,7 @@ fn the_retention_of_a_changelog_grows_with_its_store_and_never_shrinks() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn stale_queries_are_answered_throughout_an_outage() {
     for properties in
         ["commit.interval.ms=100", EXACTLY_ONCE, "commit.interval.ms=100 group.protocol=streams"]
@@ -275,6 +276,7 @@ fn damage_that_only_a_query_finds_is_repaired() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_long_restore_keeps_the_last_update_of_each_key_and_survives_a_crash() {
     simulate(1, async |cluster| {
         let changelog = NewTopic::new("app-rows-changelog").partitions(1).config("cleanup.policy", "compact");

@@ -132,6 +132,7 @@ fn topics_of_any_width_come_and_go_before_a_repartition_topic() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn other_topics_are_neither_stalled_nor_counted_twice_while_one_comes_and_goes() {
     for guarantee in ["", EXACTLY_ONCE] {
         simulate(2, async |cluster| {
@@ -162,6 +163,7 @@ fn other_topics_are_neither_stalled_nor_counted_twice_while_one_comes_and_goes()
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_topic_that_is_created_again_is_read_from_its_beginning() {
     for (guarantee, gap_ms) in
         [("", 0), ("", 1_200), (EXACTLY_ONCE, 0), (EXACTLY_ONCE, 600), (EXACTLY_ONCE, 1_200)]

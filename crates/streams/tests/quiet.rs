@@ -87,6 +87,7 @@ fn closing_sessions(repartitions: bool) -> Topology {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_topic_with_an_open_transaction_is_not_quiet() {
     simulate(1, async |cluster| {
         let application = Application::new(&cluster, closing_sessions(false))

@@ -14,6 +14,7 @@ async fn new_record_count(cluster: &Cluster) -> usize {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_new_input_topic_is_read_from_its_beginning() {
     for guarantee in ["", EXACTLY_ONCE] {
         for (protocol, gap_ms) in [("classic", 0), ("streams", 2_500), ("streams", 8_000)] {

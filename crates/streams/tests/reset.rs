@@ -44,6 +44,7 @@ async fn count_one_more(cluster: &Cluster, application: &Application) -> Option<
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_reset_empties_a_store_without_a_changelog() {
     for (is_regrouped, before, after, offset) in [
         (false, None, None, 0),

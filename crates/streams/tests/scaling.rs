@@ -26,6 +26,7 @@ fn with_restores(application: Application) -> (Application, Arc<Mutex<Vec<u64>>>
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_new_instance_gets_a_task_only_after_it_has_warmed_up() {
     simulate(6, async |cluster| {
         let application = || {
@@ -59,6 +60,7 @@ fn a_new_instance_gets_a_task_only_after_it_has_warmed_up() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_standby_answers_stale_queries_and_takes_over_without_a_restore() {
     for (protocol, optimization) in
         [("classic", "none"), ("classic", "all"), ("streams", "none"), ("streams", "all")]
@@ -107,6 +109,7 @@ fn a_standby_answers_stale_queries_and_takes_over_without_a_restore() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_global_table_is_read_before_any_record_and_keeps_its_state() {
     simulate(2, async |cluster| {
         let topology = topology(|b| {
@@ -205,6 +208,7 @@ fn tasks_and_stores_have_metrics_and_a_restore_reports_its_progress() {
 
 /// The workers read the store on their threads while another thread writes, flushes and compacts it.
 #[tokio::test]
+#[ignore = "slow"]
 async fn workers_on_their_own_threads_share_a_global_store_and_make_calls() {
     let cluster = Cluster::start().await;
     create_topics(&cluster, &[("in", 2), ("names", 2), ("out", 1)]).await;

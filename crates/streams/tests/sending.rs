@@ -108,6 +108,7 @@ async fn check_mixed(cluster: &Cluster, count: usize) -> Vec<usize> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_refused_record_is_identified_and_the_others_keep_their_order() {
     for guarantee in GUARANTEES {
         for variant in ["batch.size=300", "compression.type=lz4 group.protocol=streams"] {
@@ -139,6 +140,7 @@ fn a_refused_record_is_identified_and_the_others_keep_their_order() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn refusals_stay_exactly_once_when_connections_break() {
     simulate_limits(async |cluster| {
         let application = Application::new(&cluster, topology(copy))
@@ -252,6 +254,7 @@ fn a_dead_letter_has_the_time_of_its_writing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_instance_that_wakes_after_its_session_writes_nothing() {
     // A slow call keeps the worker in its commit, so that it does not poll its consumer when it wakes.
     let call = async |value: String| {
@@ -349,6 +352,7 @@ fn a_joining_instance_keeps_its_tasks_only_while_the_coordinator_responds() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_joining_instance_moves_on_from_a_silent_coordinator() {
     log_if_requested();
     // The shorter session ends before a heartbeat times out, so the next join goes to the same broker.
@@ -401,6 +405,7 @@ fn calls_may_outlast_a_transaction_and_the_poll_interval() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn results_that_exceed_the_memory_get_out_at_the_second_attempt() {
     let call_count = call_after_window(&format!("{EXACTLY_ONCE} klamm.memory.bytes=16777216"), 50_000);
     assert!((201..=400).contains(&call_count), "{call_count}");

@@ -243,6 +243,7 @@ async fn run_with_faults(
 }
 
 #[test]
+#[ignore = "slow: the quick tier runs one seed"]
 fn each_input_counts_once_whatever_fails() {
     log_if_requested();
     for seed in seeds(0..5) {
@@ -266,6 +267,7 @@ fn each_input_counts_once_whatever_fails() {
 }
 
 #[test]
+#[ignore = "slow: the quick tier runs one seed"]
 fn at_least_once_loses_nothing_whatever_fails() {
     log_if_requested();
     for seed in seeds(0..2) {
@@ -302,6 +304,7 @@ fn at_least_once_loses_nothing_whatever_fails() {
 
 /// Kills one instance after each number of network operations that it takes to process and commit some records.
 #[test]
+#[ignore = "slow"]
 fn a_kill_at_every_step_of_a_commit_loses_and_repeats_nothing() {
     /// More than the reads and writes of the three transactions that the records pass through.
     const OPERATIONS_MAX: u64 = 70;

@@ -22,6 +22,7 @@ async fn cancel_at_random<T>(cluster: &Cluster, polls_max: u64, work: impl Futur
 }
 
 #[test]
+#[ignore = "slow: the quick tier runs one seed"]
 fn concurrent_sends_stay_in_order_when_some_are_cancelled() {
     for seed in seeds(0..4) {
         simulate_seed(seed, broker_count_for(seed), 3, async |cluster| {
@@ -57,6 +58,7 @@ fn concurrent_sends_stay_in_order_when_some_are_cancelled() {
 }
 
 #[test]
+#[ignore = "slow: the quick tier runs one seed"]
 fn a_cancelled_consumer_commits_only_handled_records() {
     for seed in seeds(0..9) {
         simulate_seed(seed, 1, 3, async |cluster| {

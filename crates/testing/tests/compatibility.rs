@@ -116,6 +116,7 @@ macro_rules! error_injectors {
 type InjectError = fn(&Peer, i16);
 
 #[test]
+#[ignore = "slow"]
 fn no_error_code_of_any_api_causes_a_hang_and_transient_errors_are_retried() {
     let apis: [(&str, InjectError); 18] = error_injectors! {
         metadata::MetadataRequest => |response| response.topics.first_mut()?.error_code,

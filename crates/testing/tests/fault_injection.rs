@@ -91,11 +91,13 @@ fn simulate_producer(seed: u64) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "slow: the quick tier runs one seed"]
 fn each_record_completes_once_and_in_order() {
     seeds(0..4).for_each(|seed| drop(simulate_producer(seed)));
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_same_seed_produces_the_same_trace() {
     assert!(simulate_producer(1) == simulate_producer(1) && simulate_producer(1) != simulate_producer(2));
 }
@@ -147,6 +149,7 @@ async fn run_member(
 }
 
 #[test]
+#[ignore = "slow: the quick tier runs one seed"]
 fn under_membership_changes_each_partition_has_one_reader_and_only_handled_records_are_committed() {
     for seed in seeds(0..5) {
         simulate_seed(seed, broker_count_for(seed), 5, async |cluster| {
@@ -218,6 +221,7 @@ async fn run_copier(cluster: Cluster, to: Peer, kind: &str, id: String) {
 }
 
 #[test]
+#[ignore = "slow: the quick tier runs one seed"]
 fn copiers_in_a_group_copy_each_record_exactly_once() {
     for seed in seeds(0..5) {
         simulate_seed(seed, broker_count_for(seed), 3, async |cluster| {

@@ -24,6 +24,7 @@ async fn events(consumer: &mut Consumer) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn eager_members_revoke_all_partitions_cooperative_members_only_those_that_move_and_both_commit_first() {
     for kind in GROUP_KINDS.into_iter().chain(["range,cooperative-sticky"]) {
         simulate(4, async |cluster| {

@@ -170,6 +170,7 @@ fn a_batch_is_not_committed_while_it_is_held() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_slow_record_stream_stays_in_its_group() {
     simulate(1, async |cluster| {
         fill(&cluster, 0..500).await;
@@ -192,6 +193,7 @@ fn a_slow_record_stream_stays_in_its_group() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_record_stream_hands_over_a_partition_without_duplicates() {
     simulate(2, async |cluster| {
         fill(&cluster, 0..400).await;

@@ -173,6 +173,7 @@ fn a_batch_that_fails_midway_is_retried_from_the_failed_record() {
 }
 
 #[test]
+#[ignore = "slow: the quick tier runs one seed"]
 fn each_record_is_handled_once_through_clean_stops_and_at_least_once_through_kills() {
     for seed in seeds(0..6) {
         simulate_seed(seed, broker_count_for(seed), 3, async |cluster| {

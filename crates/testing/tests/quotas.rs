@@ -55,6 +55,7 @@ fn a_producer_gets_its_byte_rate() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_consumer_gets_its_byte_rate() {
     simulate(1, async |cluster| {
         let limited = limit(&cluster, "consumer_byte_rate", 20_000.0).await;
@@ -69,6 +70,7 @@ fn a_consumer_gets_its_byte_rate() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_admin_client_gets_its_rate_of_partition_mutations() {
     simulate(1, async |cluster| {
         let admin = Admin::connect(limit(&cluster, "controller_mutation_rate", 0.8).await).await.unwrap();

@@ -141,6 +141,7 @@ fn a_commit_reports_failures_since_the_previous_commit_and_a_rejected_renewal_af
 }
 
 #[test]
+#[ignore = "slow"]
 fn records_are_acquired_only_during_a_poll_and_a_member_that_stops_polling_leaves() {
     simulate_seed(1, 3, 6, async |cluster| {
         fill_queue(&cluster, 60).await;
@@ -191,6 +192,7 @@ fn invalid_configurations_are_reported_with_advice() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_error_code_is_reported_or_retried_and_loses_no_record() {
     let injectors: [fn(&Peer, i16); 4] = [
         |peer, code| {
@@ -233,6 +235,7 @@ fn every_error_code_is_reported_or_retried_and_loses_no_record() {
 }
 
 #[test]
+#[ignore = "slow: the quick tier runs one seed"]
 fn committed_records_are_never_redelivered_and_all_others_are() {
     for seed in seeds(0..4) {
         simulate_seed(seed, broker_count_for(seed), 3, async |cluster| {
@@ -326,6 +329,7 @@ fn the_parallel_consumer_renews_releases_rejects_and_holds_no_more_than_it_needs
 }
 
 #[test]
+#[ignore = "slow"]
 fn records_that_wait_for_the_next_poll_keep_their_locks() {
     simulate_seed(1, 3, 3, async |cluster| {
         fill_queue(&cluster, 0).await;
@@ -383,6 +387,7 @@ fn records_that_keep_failing_do_not_slow_down_the_others() {
 /// The exact counterpart of `e2e/tests/queues/Workers.java`, which cannot tell most redeliveries from records that
 /// waited in the client.
 #[test]
+#[ignore = "slow"]
 fn only_released_records_are_delivered_again_in_every_mode_and_after_a_kill() {
     simulate(3, async |cluster| {
         // For each record, the delivery count and the acknowledgement of each delivery.

@@ -113,16 +113,19 @@ fn check_library(name: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn compatibility_of_klamm_client() {
     check_library("klamm-client");
 }
 
 #[test]
+#[ignore = "slow"]
 fn compatibility_of_klamm_streams() {
     check_library("klamm-streams");
 }
 
 #[test]
+#[ignore = "slow"]
 fn compatibility_of_klamm_testing() {
     check_library("klamm-testing");
 }

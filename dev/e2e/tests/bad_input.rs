@@ -102,6 +102,7 @@ fn assert_closed(address: SocketAddr, bytes: &[u8], label: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn random_bytes_do_not_harm_the_broker() {
     with_bad_input("random_bytes_do_not_harm_the_broker", GROWTH_BYTES_MAX, |address| {
         let mut rng = Rng::new(42);
@@ -143,6 +144,7 @@ fn partial_frames_do_not_harm_the_broker() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn invalid_frame_lengths_close_the_connection() {
     with_bad_input("invalid_frame_lengths_close_the_connection", GROWTH_BYTES_MAX, |address| {
         for length in [-1, i32::MIN, i32::MAX, i32::MAX - 4, 104_857_601] {
@@ -163,6 +165,7 @@ fn invalid_frame_lengths_close_the_connection() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn unknown_apis_and_versions_are_rejected() {
     with_bad_input("unknown_apis_and_versions_are_rejected", GROWTH_BYTES_MAX, |address| {
         for key in [-1, 4, 93, 999, i16::MAX, i16::MIN] {
@@ -192,6 +195,7 @@ fn unknown_apis_and_versions_are_rejected() {
 
 /// Sends every version of every API with counts and lengths that no frame can hold.
 #[test]
+#[ignore = "slow"]
 fn huge_counts_do_not_exhaust_memory() {
     with_bad_input("huge_counts_do_not_exhaust_memory", GROWTH_BYTES_MAX, |address| {
         let many = i32::MAX.to_be_bytes().repeat(16);
@@ -222,6 +226,7 @@ fn huge_counts_do_not_exhaust_memory() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn malformed_batches_are_rejected() {
     with_bad_input("malformed_batches_are_rejected", GROWTH_BYTES_MAX, |address| {
         let broker = address.to_string();
@@ -283,6 +288,7 @@ fn malformed_batches_are_rejected() {
 /// Sends up to half a gigabyte of zeros, compressed to half a megabyte or much less. The broker may accept or
 /// reject the batch, but its memory use must stay flat.
 #[test]
+#[ignore = "slow"]
 fn compression_bombs_do_not_exhaust_memory() {
     const EXPANDED_BYTES: usize = 512 * 1024 * 1024;
     let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
@@ -308,6 +314,7 @@ fn compression_bombs_do_not_exhaust_memory() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn ten_thousand_connections_are_served_with_bounded_memory() {
     const CONNECTIONS: u64 = 10_000;
     /// Each connection needs a task and its socket state, but no buffer.

@@ -16,6 +16,7 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 const FAST_FAILOVER_SETTINGS: &str = "broker.session.timeout.ms=3000\nbroker.heartbeat.interval.ms=300\n";
 
 #[test]
+#[ignore = "slow"]
 fn no_acknowledged_record_is_lost_while_nodes_are_killed_and_restarted() {
     let folder = node::temp_dir();
     let mut cluster = Cluster::start(&[Product::Klamm; 3], folder.path(), &[]);
@@ -131,6 +132,7 @@ fn a_multi_voter_node_does_not_bootstrap_without_a_cluster_id() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_consumer_reads_from_the_follower_in_its_rack() {
     const RECORD_BYTES: usize = 100_000;
     let folder = node::temp_dir();

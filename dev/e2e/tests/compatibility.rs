@@ -108,6 +108,7 @@ fn check_routes(name: &str, address: SocketAddr, unknown_paths: &[&str]) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_single_node_keeps_its_api_versions_metrics_and_routes() {
     let folder = node::temp_dir();
     let broker = start_broker(folder.path());
@@ -143,6 +144,7 @@ fn a_cluster_keeps_its_api_versions_metrics_and_routes() {
 
 /// The tools check many combinations of options only when they run, so parsing their command lines is not enough.
 #[test]
+#[ignore = "slow"]
 fn kafkas_tools_keep_their_actions() {
     let folder = node::temp_dir();
     let broker = start_broker(folder.path());

@@ -22,6 +22,7 @@ fn value(number: usize) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_corrupt_batch_is_never_served_but_all_other_records_are() {
     if node::external_address().is_some() {
         return skip::report(

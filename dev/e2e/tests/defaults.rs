@@ -49,6 +49,7 @@ impl User {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_change_that_deletes_records_counts_them_and_needs_consent() {
     let user = User::new(&[]);
     user.run("topic create t -c retention.ms=-1");

@@ -14,6 +14,7 @@ use rdkafka::consumer::Consumer;
 use rdkafka::producer::{BaseRecord, Producer, ThreadedProducer};
 
 #[test]
+#[ignore = "slow"]
 fn idempotent_produce_is_exactly_once_with_flushed_acknowledgements() {
     produce_with_dropped_connections(
         "idempotent_produce_is_exactly_once_with_flushed_acknowledgements",
@@ -22,6 +23,7 @@ fn idempotent_produce_is_exactly_once_with_flushed_acknowledgements() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn idempotent_produce_is_exactly_once_from_the_page_cache() {
     produce_with_dropped_connections("idempotent_produce_is_exactly_once_from_the_page_cache", "page_cache");
 }
@@ -52,6 +54,7 @@ fn produce_with_dropped_connections(name: &str, durability: &str) {
 const PRODUCE: &[i16] = &[0];
 
 #[test]
+#[ignore = "slow"]
 fn a_batch_that_arrives_after_the_abort_does_not_begin_a_transaction() {
     let name = "a_batch_that_arrives_after_the_abort_does_not_begin_a_transaction";
     if node::external_address().is_some() {

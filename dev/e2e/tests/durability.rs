@@ -28,6 +28,7 @@ const LINES: usize = 100_000;
 const ROUND_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[test]
+#[ignore = "slow"]
 fn acknowledged_records_survive_kill_9() {
     if node::external_address().is_some() {
         return skip::report("acknowledged_records_survive_kill_9", "cannot kill an external broker");

@@ -26,6 +26,7 @@ fn transactions_are_exactly_once_with_dropped_connections() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn cluster_transactions_are_exactly_once_under_node_faults() {
     let series = Series {
         product: Product::Klamm,

@@ -206,6 +206,7 @@ impl CappedBroker {
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_request_of_any_api_or_version_takes_more_than_its_budget() {
     for seed in klamm_long_runs::seeds(0..1) {
         println!("seed {seed}");
@@ -231,6 +232,7 @@ fn no_request_of_any_api_or_version_takes_more_than_its_budget() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn connections_do_not_retain_decompression_buffers() {
     let Some(capped) = CappedBroker::start() else { return };
     let mut builder = BatchBuilder::new().codec(Codec::Gzip);
@@ -251,6 +253,7 @@ fn connections_do_not_retain_decompression_buffers() {
 
 /// Each response is about a megabyte, and the socket buffers hold only a few of them.
 #[test]
+#[ignore = "slow"]
 fn unread_responses_stay_within_the_budget() {
     let Some(capped) = CappedBroker::start() else { return };
     let names = (0..30).map(|index| format!("{index:032000}").into());

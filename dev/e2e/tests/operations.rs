@@ -110,6 +110,7 @@ fn stop(node: Option<Node>) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_loaded_cluster_grows_from_one_node_to_four_shrinks_to_three_and_restarts() {
     let folder = node::temp_dir();
     let addresses = [(); 4].map(|()| format!("127.0.0.1:{}", reserve_port()));
@@ -183,6 +184,7 @@ fn a_loaded_cluster_grows_from_one_node_to_four_shrinks_to_three_and_restarts() 
 }
 
 #[test]
+#[ignore = "slow"]
 fn verification_names_what_differs_and_gets_corruption_repaired() {
     let folder = node::temp_dir();
     let data = format!("{}/logs-{{node}}", folder.path().display());
@@ -229,6 +231,7 @@ fn verification_names_what_differs_and_gets_corruption_repaired() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn verification_accepts_replicas_that_were_once_compacted_differently() {
     let folder = node::temp_dir();
     let data = format!("{}/logs-{{node}}", folder.path().display());
@@ -258,6 +261,7 @@ fn verification_accepts_replicas_that_were_once_compacted_differently() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_move_to_a_dead_broker_is_cancelled() {
     let folder = node::temp_dir();
     let mut cluster = Cluster::start(&[Product::Klamm; 4], folder.path(), &[]);
@@ -277,6 +281,7 @@ fn a_move_to_a_dead_broker_is_cancelled() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_lost_partition_holds_up_only_the_end_of_a_decommission_and_the_standing_rate_returns() {
     let folder = node::temp_dir();
     let mut cluster = Cluster::start(&[Product::Klamm; 4], folder.path(), &[]);

@@ -279,6 +279,7 @@ fn a_bare_command_prints_help() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn termination_signals_cause_a_clean_shutdown() {
     // Under `nohup`, the broker inherits an ignored SIGHUP, so that signal cannot be tested.
     let is_hangup_ignored = klamm_broker::host::process::is_hangup_ignored();
@@ -304,6 +305,7 @@ fn termination_signals_cause_a_clean_shutdown() {
 
 /// A client that is waiting for records must not delay shutdown.
 #[test]
+#[ignore = "slow"]
 fn a_waiting_fetch_does_not_delay_the_stop() {
     let broker = Node::start();
     if broker.process_id().is_none() {

@@ -35,6 +35,7 @@ const STREAMS_GROUP_SETTINGS: [(&str, &str); 3] = [
 ];
 
 #[test]
+#[ignore = "slow"]
 fn words_count_once_across_kills_on_klamm() {
     count_across_kills(Product::Klamm);
 }

@@ -36,6 +36,7 @@ fn follow_page(name: &str, node_id: usize, bootstrap: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_cluster_is_upgraded_node_by_node_under_load() {
     let launcher = std::env::var_os("KLAMM_PREVIOUS_BIN").into_iter().collect();
     let previous = NodeSpec { launcher, ..NodeSpec::local(Product::Klamm) };

@@ -14,10 +14,11 @@ use crate::mutator::Mutator;
 const MEMORY_BYTES_MAX: u64 = 1 << 30;
 
 macro_rules! fuzz_tests {
-    ($($name:ident: $cases:literal,)*) => {
+    ($($(#[$attribute:meta])* $name:ident: $cases:literal,)*) => {
         const TESTED: &[&str] = &[$(stringify!($name)),*];
         $(
             #[test]
+            $(#[$attribute])*
             fn $name() {
                 fuzz(TARGETS.iter().find(|target| target.name == stringify!($name)).unwrap(), $cases);
             }
@@ -25,23 +26,33 @@ macro_rules! fuzz_tests {
     };
 }
 
-// The counts keep each target under about 3 seconds in the test build.
+// The number of mutations in each series.
 fuzz_tests! {
+    #[ignore = "slow"]
     client: 5_000,
+    #[ignore = "slow"]
     connect: 20_000,
     exporter: 1_000,
     schedule: 1_000,
     declaration: 1_000,
     gateway: 3_000,
     backup: 1_000,
+    #[ignore = "slow"]
     record_batch: 20_000,
+    #[ignore = "slow"]
     recovery: 1_000,
+    #[ignore = "slow"]
     registry: 1_000,
+    #[ignore = "slow"]
     request: 200_000,
+    #[ignore = "slow"]
     response: 200_000,
+    #[ignore = "slow"]
     schema: 3_000,
+    #[ignore = "slow"]
     security: 10_000,
     streams: 20_000,
+    #[ignore = "slow"]
     tiered: 50_000,
     tokens_and_metrics: 10_000,
 }

@@ -12,6 +12,7 @@ fn check(mutation: Mutation, steps_min: u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn append_with_roll_is_crash_safe() {
     check(Mutation::AppendAndRoll, 4);
 }
@@ -22,11 +23,13 @@ fn ending_a_transaction_is_crash_safe() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn flush_is_crash_safe() {
     check(Mutation::Flush, 2);
 }
 
 #[test]
+#[ignore = "slow"]
 fn commit_is_crash_safe() {
     check(Mutation::Commit, 4);
 }
@@ -37,21 +40,25 @@ fn roll_is_crash_safe() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn truncation_is_crash_safe() {
     check(Mutation::Truncation, 10);
 }
 
 #[test]
+#[ignore = "slow"]
 fn reset_is_crash_safe() {
     check(Mutation::Reset, 10);
 }
 
 #[test]
+#[ignore = "slow"]
 fn delete_records_is_crash_safe() {
     check(Mutation::DeleteRecords, 10);
 }
 
 #[test]
+#[ignore = "slow"]
 fn retention_is_crash_safe() {
     check(Mutation::Retention, 10);
 }
@@ -67,31 +74,37 @@ fn producer_snapshot_is_crash_safe() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn clean_shutdown_is_crash_safe() {
     check(Mutation::CleanStop, 10);
 }
 
 #[test]
+#[ignore = "slow"]
 fn compaction_is_crash_safe() {
     check(Mutation::Compaction, 20);
 }
 
 #[test]
+#[ignore = "slow"]
 fn second_compaction_is_crash_safe() {
     check(Mutation::SecondCompaction, 20);
 }
 
 #[test]
+#[ignore = "slow"]
 fn move_is_crash_safe() {
     check(Mutation::Move, 20);
 }
 
 #[test]
+#[ignore = "slow"]
 fn log_with_quarantined_batches_is_crash_safe() {
     check(Mutation::Quarantine, 20);
 }
 
 #[test]
+#[ignore = "slow"]
 fn saving_a_corrupt_tail_is_crash_safe() {
     check(Mutation::SaveCorruptTail, 10);
 }

@@ -20,11 +20,13 @@ fn check(seed: u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_flipped_bit_is_served_as_data() {
     check(1);
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_flipped_bit_of_another_log_is_served_as_data() {
     check(2);
 }

@@ -57,6 +57,7 @@ fn failed_flush_and_power_cut(seed: u64) -> Case {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_sabotage_is_detected_and_minimised_to_a_few_steps() {
     for sabotage in Sabotage::ALL {
         let mut cases = (0..4).map(failed_flush_and_power_cut).chain((0..SABOTAGE_SEEDS).map(Case::generate));

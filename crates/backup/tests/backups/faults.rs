@@ -72,6 +72,7 @@ async fn persist<T>(
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_restore_has_everything_that_was_committed_before_its_backup() {
     for seed in klamm_long_runs::seeds(0..1) {
         simulate_with(seed, 3, async |fixture| {

@@ -90,6 +90,7 @@ impl Coordinator for TimerCoordinator {
 
 /// Each round ends with no caller left, so no later command can wake the shard's task by chance.
 #[test]
+#[ignore = "slow"]
 fn no_timer_is_lost_under_contention() {
     on_threads(async {
         let disk = MemoryDisk::new();

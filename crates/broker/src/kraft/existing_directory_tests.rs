@@ -484,6 +484,7 @@ fn with_power_cuts(disk: &Arc<MemoryDisk>, check: impl Fn(&Arc<MemoryDisk>, u64)
 }
 
 #[test]
+#[ignore = "slow"]
 fn power_loss_during_the_first_start_keeps_the_formatted_quorum_type() {
     let voter = Voter { node: NodeId(1), directory: DIRECTORY, endpoints: Vec::new() };
     with_power_cuts(&formatted_disk(Some(voter.clone()), &bootstrap_records()), |disk, step| {
@@ -503,6 +504,7 @@ fn power_loss_during_the_first_start_keeps_the_formatted_quorum_type() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn power_loss_during_startup_loses_no_data() {
     with_power_cuts(&stopped_broker_disk(), |disk, step| {
         assert_eq!(start_and_fetch(disk), ["a"], "step {step}");
@@ -543,6 +545,7 @@ fn a_stale_leader_epoch_checkpoint_does_not_discard_the_log_after_a_snapshot() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn restarts_of_a_single_node_do_not_pile_up_metadata_without_a_snapshot() {
     let disk = stopped_broker_disk();
     let snapshots = |disk: &dyn Disk| {

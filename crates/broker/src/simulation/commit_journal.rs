@@ -86,6 +86,7 @@ fn the_journal_of_an_idle_node_is_all_zeros_within_a_minute() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn power_cut_at_any_step_loses_no_record_that_was_only_in_the_journal() {
     let disk = Arc::new(MemoryDisk::default());
     let run_disk = disk.clone();

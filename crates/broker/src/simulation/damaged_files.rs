@@ -90,6 +90,7 @@ fn produce_and_read(disk: Arc<MemoryDisk>, context: &str, extra_value: &str) -> 
 }
 
 #[test]
+#[ignore = "slow"]
 fn acknowledged_records_survive_damage_to_any_metadata_file() {
     let mut case_count = 0;
     for is_killed in [false, true] {

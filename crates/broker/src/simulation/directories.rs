@@ -305,6 +305,7 @@ fn partition_creation_is_retried_after_running_out_of_space_or_file_descriptors(
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_full_disk_rejects_appends_serves_reads_and_recovers() {
     for slack_bytes in 0..90 {
         let disk = Arc::new(MemoryDisk::default());

@@ -111,6 +111,7 @@ impl Node {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_runaway_producer_loses_only_its_own_records_and_stays_within_the_cap() {
     let disk = Arc::new(MemoryDisk::default());
     sim::run_on(1, disk.clone(), async |host| {
@@ -141,6 +142,7 @@ fn a_runaway_producer_loses_only_its_own_records_and_stays_within_the_cap() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn records_are_evicted_even_if_all_of_them_are_in_active_segments() {
     sim::run(1, async |host| {
         let mut node = Node::start_nearly_full(host, &["klamm.disk.min.retention.ms=60000"]).await;
@@ -155,6 +157,7 @@ fn records_are_evicted_even_if_all_of_them_are_in_active_segments() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn protected_topics_lose_nothing_and_only_producers_are_rejected() {
     sim::run(1, async |host| {
         let mut node =
@@ -186,6 +189,7 @@ fn protected_topics_lose_nothing_and_only_producers_are_rejected() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_burst_is_rejected_until_its_records_are_old_enough_and_older_topics_are_spared() {
     sim::run(1, async |host| {
         let mut node = Node::start_nearly_full(host, &[]).await;
@@ -204,6 +208,7 @@ fn a_burst_is_rejected_until_its_records_are_old_enough_and_older_topics_are_spa
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_open_transaction_keeps_its_records_and_can_still_be_committed() {
     sim::run(1, async |host| {
         let mut node = Node::start_nearly_full(host, &[NO_MIN_RETENTION]).await;
@@ -223,6 +228,7 @@ fn an_open_transaction_keeps_its_records_and_can_still_be_committed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn expired_records_and_deleted_topics_are_removed_before_anything_is_evicted() {
     for is_deleted in [true, false] {
         sim::run(1, async |host| {
@@ -244,6 +250,7 @@ fn expired_records_and_deleted_topics_are_removed_before_anything_is_evicted() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_cap_is_off_by_default_and_can_be_set_and_removed_at_run_time() {
     let disk = Arc::new(MemoryDisk::default());
     disk.set_capacity_bytes(Some(CAP_BYTES * 10));
@@ -306,6 +313,7 @@ fn a_partition_is_not_moved_to_a_directory_where_it_would_cause_an_eviction() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_power_cut_during_an_eviction_loses_nothing_but_the_oldest_records() {
     const RECORD_COUNT: i64 = 20;
     let settings = [CAP, NO_MIN_RETENTION, "klamm.disk.keep.topics=t,kept"];

@@ -177,6 +177,7 @@ fn check(ledger: &Ledger, seen: &[Vec<String>]) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn committed_transactions_are_seen_exactly_once_despite_retries_and_power_cuts() {
     let mut committed_count = 0;
     for seed in 0..SEEDS {

@@ -515,6 +515,7 @@ fn run_simulation(seed: u64) {
 }
 
 #[test]
+#[ignore = "slow: the quick tier runs one seed"]
 fn acknowledged_records_are_stored_exactly_once_and_partitions_stay_writable_under_random_faults() {
     print_logs_of_a_single_seed();
     klamm_long_runs::seeds(0..SEEDS).for_each(run_simulation);

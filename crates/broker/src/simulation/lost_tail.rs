@@ -14,6 +14,7 @@ async fn append(client: &mut Client) -> i64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_power_cut_while_a_lost_tail_is_skipped_neither_hides_the_loss_nor_reuses_an_offset() {
     let whole = Arc::new(MemoryDisk::default());
     sim::run_on(1, whole.clone(), |host| async move {

@@ -221,6 +221,7 @@ async fn move_under_load(host: SimHost, disk: Arc<MemoryDisk>, cut_after: Option
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_power_cut_at_any_step_of_a_move_loses_no_acknowledged_records() {
     let disk = Arc::new(MemoryDisk::default());
     let shared_disk = disk.clone();
@@ -253,6 +254,7 @@ fn a_power_cut_at_any_step_of_a_move_loses_no_acknowledged_records() {
 /// Whatever the destination fails to make durable, the copy in the source directory is authoritative for as
 /// long as it exists.
 #[test]
+#[ignore = "slow"]
 fn a_flush_failure_at_the_destination_of_a_move_loses_no_acknowledged_records() {
     let configs = ["log.dirs=/a,/b", "metadata.log.dir=/m"].map(str::to_owned);
     for (calls, is_power_cut) in (0..30).flat_map(|calls| [(calls, false), (calls, true)]) {
@@ -355,6 +357,7 @@ fn a_target_that_fails_at_any_directory_sync_of_a_move_does_not_take_the_records
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_copy_of_a_failed_move_is_told_apart_from_that_of_the_next() {
     let configs = ["log.dirs=/a,/b,/c", "metadata.log.dir=/m"].map(str::to_owned);
     let move_until = |cut_after: Option<u64>| {

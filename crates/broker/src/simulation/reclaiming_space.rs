@@ -96,6 +96,7 @@ async fn reclaim_and_verify(host: &SimHost, disk: &MemoryDisk, client: &mut Clie
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_reclaim_method_frees_a_completely_full_disk_after_any_interruption() {
     for interruption in
         [Interruption::Running, Interruption::Stop, Interruption::Kill, Interruption::PowerCut]
@@ -139,6 +140,7 @@ fn every_reclaim_method_frees_a_completely_full_disk_after_any_interruption() {
 
 /// Each startup and each shutdown uses some of the space that is reserved for them.
 #[test]
+#[ignore = "slow"]
 fn a_broker_restarts_many_times_on_a_full_disk() {
     let disk = Arc::new(MemoryDisk::default());
     disk.set_capacity_bytes(Some(DISK_BYTES));

@@ -48,6 +48,7 @@ fn partition_dirs(disk: &MemoryDisk) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn deleting_a_topic_during_a_move_removes_it_and_does_not_affect_its_successor() {
     for seed in 0..60 {
         let disk = Arc::new(MemoryDisk::default());

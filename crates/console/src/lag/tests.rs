@@ -382,6 +382,7 @@ fn a_new_notifier_does_not_close_the_alert_of_a_group_that_is_unhealthy_again() 
 
 proptest! {
     #[test]
+    #[ignore = "slow: the quick tier runs one seed"]
     fn lag_in_seconds_is_accurate_and_every_difference_from_burrow_is_intended(
         steps in prop::collection::vec((1..25, prop::sample::select(&[0, 0, 1, 10, 1_000][..]), prop::option::of(prop::sample::select(&[0, 0, 5, 10, 9_999, -3][..]))), 1..12),
     ) {

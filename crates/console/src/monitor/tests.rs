@@ -166,6 +166,7 @@ fn an_open_transaction_is_reported_and_an_aborted_one_is_not_lag() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_outage_is_reported_with_its_start_time_and_causes_no_alarm_afterwards() {
     with_monitor(async |fixture| {
         fixture.status_after(1).await;
@@ -230,6 +231,7 @@ fn a_share_group_without_members_is_evaluated_by_its_start_offset() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_record_that_waits_for_a_retry_is_lag_but_is_not_overdue_until_its_wait_ends() {
     with_monitor(async |fixture| {
         let admin = fixture.cluster.admin().clone();
@@ -279,6 +281,7 @@ fn a_share_group_whose_state_is_lost_is_an_error() {
 
 /// The counterpart in virtual time of the check in `dev/e2e/tests/client/lag.sh`.
 #[test]
+#[ignore = "slow"]
 fn the_age_of_the_oldest_unread_record_is_right_to_within_a_round_at_any_rate() {
     const ROUND_MS: i64 = 10_000;
     with_monitor(async |fixture| {

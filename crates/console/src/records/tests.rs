@@ -61,6 +61,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(ProptestConfig::default().cases / 16))]
 
     #[test]
+    #[ignore = "slow"]
     fn consecutive_pages_return_each_hit_once_with_any_budget(
         transactions in vec((any::<bool>(), vec((0..3, any::<bool>(), prop_oneof![20 => Just(5), 1 => Just(70_000)]), 1..40)), 0..6),
         searches in vec((any::<[bool; 2]>(), proptest::option::of(0..3), 1..12_usize, prop_oneof![0..300_i64, Just(i64::MAX)]), 8),

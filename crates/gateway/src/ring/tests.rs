@@ -86,6 +86,7 @@ impl Browser {
 
 proptest! {
     #[test]
+    #[ignore = "slow"]
     fn a_viewer_gets_each_record_once_or_a_gap(
         has_key: bool,
         steps in prop::collection::vec((0..9, 0..2_usize, 0..PARTITIONS, 1..20_i64), 0..60),

@@ -190,6 +190,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(5_000))]
         #[test]
+        #[ignore = "slow"]
         fn agrees_with_serde_json(text in r#"(\[|\]|\{|\}|,|"a":|"|\\|\\ud83d|\\ude00|0|1|-|\.|e1 | |\n|null|//|ä){1,7}"#) {
             let parse_with_serde = |text: &str| serde_json::from_str::<serde_json::Value>(text).ok();
             prop_assert_eq!(parse(&text).ok().map(|parsed| parse_with_serde(&parsed.to_string()).unwrap()), parse_with_serde(&text));

@@ -68,6 +68,7 @@ fn nesting_is_accepted_up_to_the_limit_and_rejected_beyond_it() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn long_chains_of_definitions_terminate() {
     let arrays = nested("[@]", "1", NESTING_MAX);
     let objects = double_quoted(&nested("{'a':@}", "1", NESTING_MAX));
@@ -130,6 +131,7 @@ fn long_chains_and_cycles_of_references_terminate() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn checking_a_megabyte_of_branches_terminates() {
     let one_of = |first: &str, branch: &str| {
         parse(Json, &format!("{{'oneOf':[{first}{}]}}", numbered(branch, 30_000, ",")))
@@ -142,6 +144,7 @@ fn checking_a_megabyte_of_branches_terminates() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_megabyte_of_messages_is_compared_and_incompatibilities_are_capped() {
     let messages = numbered(
         "message M# { optional M% next = 1 [deprecated = true]; optional bool value = 2; }",
@@ -154,6 +157,7 @@ fn a_megabyte_of_messages_is_compared_and_incompatibilities_are_capped() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_exponential_search_is_aborted() {
     assert_eq!(
         chain("{'allOf':[@,@]}", 60, "true").encode("1", None).unwrap_err().reason,

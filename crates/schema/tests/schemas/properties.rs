@@ -10,6 +10,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
+    #[ignore = "slow"]
     fn printed_forms_are_stable_and_equivalent(seed: u64) {
         for language in [Avro, Json, Protobuf] {
             let schema = parse(language, &schema_and_record(language, seed, 0).0);
@@ -29,6 +30,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn records_round_trip(seed: u64) {
         for language in [Avro, Protobuf] {
             let (text, record) = schema_and_record(language, seed, 0);
@@ -55,6 +57,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn a_compatible_json_schema_accepts_every_value_that_the_old_one_accepted(seed: u64) {
         let versions = [0, 1, 2, 3].map(|variant| parse(Json, &schema_and_record(Json, seed, variant).0));
         let values: Vec<String> = (0..60).map(|index| json_value(Rng::new(seed ^ index, 0), 2)).collect();

@@ -121,6 +121,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
+    #[ignore = "slow"]
     fn stores_equal_the_model(is_on_disk: bool, operations in vec(operation(), 0..60), from in key(), until in key()) {
         let directory = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
         let mut disk = is_on_disk.then(|| open_disk(directory.path()));

@@ -201,11 +201,13 @@ fn descriptions_equal_javas() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_record_equals_javas() {
     replay(|_| true, |_, _| {});
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_crash_after_any_step_changes_no_record() {
     // A restart resets a wall-clock schedule.
     replay(|run| run.name != "process-wall-clock", |driver, _| driver.crash().unwrap());
@@ -253,6 +255,7 @@ fn caching_and_losing_uncommitted_work_change_no_final_table() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn internal_topics_and_heartbeats_equal_javas() {
     let runs =
         BTreeMap::from_iter(runs().into_iter().map(|(run, topology)| (run.name.clone(), (run, topology))));

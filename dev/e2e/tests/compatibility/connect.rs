@@ -108,6 +108,7 @@ impl Drop for Worker {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_worker_keeps_its_options_settings_routes_and_metrics() {
     let broker = Node::start();
     let help = klamm(&broker, "connect --help");

@@ -76,6 +76,7 @@ fn request_batch_and_fetch_sizes_are_limited() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_number_of_items_in_a_request_is_limited() {
     let broker = Node::start();
     let gets_response = |name: String, count| {
@@ -190,6 +191,7 @@ fn http_head_body_and_subject_sizes_are_limited() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn idle_files_are_closed_early_when_descriptors_are_scarce() {
     const PARTITIONS: i32 = 150;
     if !skip::require_linux("to limit and measure another process") {

@@ -176,6 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "slow"]
     fn checked_in_code_matches_the_schema() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
         run(&root, true).unwrap();

@@ -1,11 +1,7 @@
-//! What this machine can do: how many compilers and tests fit into its cores and its memory, and how fast it is.
+//! What this machine can do: how many compilers and tests fit into its cores and its memory.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
-
-use rustix::time::{ClockId, clock_gettime};
 
 /// More than one, because end-to-end tests spend much of their time waiting.
 pub const TESTS_PER_CORE: u32 = 2;
@@ -17,9 +13,6 @@ const BROKER_COMPILERS_EXTRA_BYTES: u64 = 3 * GIB;
 /// Enough memory for the largest test of each kind, with the processes that it starts.
 const TEST_BYTES: u64 = 800 << 20;
 const INTEROP_TEST_BYTES: u64 = 2 * GIB;
-
-/// The CPU time of [`calibrate`] on the reference machine of the recorded test times.
-const REFERENCE_CALIBRATION: Duration = Duration::from_millis(620);
 
 #[derive(Clone, Copy)]
 pub struct Machine {
@@ -50,23 +43,6 @@ impl Machine {
         let test_bytes = if has_interop_tests { INTEROP_TEST_BYTES } else { TEST_BYTES };
         (self.available_bytes / test_bytes).clamp(1, self.cores * u64::from(tests_per_core))
     }
-}
-
-/// Returns how many times as fast as the reference machine one core is. This takes about a second.
-pub fn speed() -> f64 {
-    REFERENCE_CALIBRATION.div_duration_f64(calibrate())
-}
-
-/// Measures fixed work in unoptimised collections, as a stand-in for a test.
-fn calibrate() -> Duration {
-    let cpu_time = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
-    let started = cpu_time();
-    let mut names = BTreeSet::new();
-    for number in 0..600_000_u64 {
-        names.insert((number * 7_919 % 10_007).to_string());
-    }
-    std::hint::black_box(names);
-    cpu_time() - started
 }
 
 /// Returns the available memory, or the limit of a surrounding control group if that is lower.

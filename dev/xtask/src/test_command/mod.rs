@@ -12,13 +12,11 @@ mod compile;
 mod doctests;
 mod machine;
 mod options;
-mod parts;
 mod report;
 mod runner;
 pub mod supervisor;
 mod test;
 mod tiers;
-mod times;
 mod workspace;
 
 use std::path::Path;
@@ -32,8 +30,6 @@ pub use self::options::Options;
 use self::report::Report;
 use self::runner::Runner;
 use self::test::{Kind, Test};
-use self::tiers::Tiers;
-use self::times::Times;
 use self::workspace::Selection;
 
 /// Runs the selected tests.
@@ -57,10 +53,8 @@ pub fn build_workspace(root: &Path) -> Result<String> {
 }
 
 fn build_and_run(root: &Path, options: &Options, report: &mut Report) -> Result<()> {
-    ensure!(cfg!(target_os = "linux") || !options.record_times, "--record-times needs Linux");
     check_build_tools()?;
     raise_open_files_limit()?;
-    let mut times = Times::load(root)?;
     // Look this up before the long build. Linux reports a wrong path once another cargo command has replaced the file.
     let xtask = std::env::current_exe().context("cannot find the path of xtask")?;
 
@@ -76,14 +70,14 @@ fn build_and_run(root: &Path, options: &Options, report: &mut Report) -> Result<
     tests.extend(doctests::list(&selection.crates)?);
     tiers::add_single_seeds(&mut tests);
 
-    let chosen = choose(root, options, &tests, &times)?;
+    let chosen = choose(root, options, &tests)?;
     if options.list {
-        chosen.iter().for_each(|test| println!("{:8.2} s  {}", times.of(test).as_secs_f64(), test.label()));
+        chosen.iter().for_each(|test| println!("{}", test.label()));
         return Ok(());
     }
 
     let omissions = describe_omissions(options, &tests, &chosen);
-    runner.run_all(chosen, &times, |outcome| report.add(outcome));
+    runner.run_all(chosen, |outcome| report.add(outcome));
     print!("{}", report.details());
     println!(
         "compiled in {:.0} s, tested in {:.0} s",
@@ -92,12 +86,17 @@ fn build_and_run(root: &Path, options: &Options, report: &mut Report) -> Result<
     );
     print!("{omissions}");
 
-    if options.record_times {
-        record_times(root, options, &tests, report, &mut times)?;
+    // Other systems report no CPU time, and always skip the tests that need Linux.
+    let is_linux = cfg!(target_os = "linux");
+    let is_ci = is_linux && std::env::var("CI").is_ok_and(|value| value == "true");
+    if is_linux && !options.chooses_tests() && !options.ci {
+        match tiers::check_quick_limit(report.outcomes()) {
+            Ok(usage) => println!("{usage}"),
+            Err(error) if is_ci => return Err(error),
+            // Outside CI, the machine may be of any speed.
+            Err(error) => println!("warning: {error}"),
+        }
     }
-
-    // Other systems always skip the tests that need Linux.
-    let is_ci = cfg!(target_os = "linux") && std::env::var("CI").is_ok_and(|value| value == "true");
     ensure!(
         !(is_ci && report.has_skipped()),
         "with CI=true no test may be skipped; .ci/install tools installs the programs that tests need"
@@ -105,7 +104,7 @@ fn build_and_run(root: &Path, options: &Options, report: &mut Report) -> Result<
     Ok(())
 }
 
-fn choose<'a>(root: &Path, options: &Options, tests: &'a [Test], times: &Times) -> Result<Vec<&'a Test>> {
+fn choose<'a>(root: &Path, options: &Options, tests: &'a [Test]) -> Result<Vec<&'a Test>> {
     if options.chooses_tests() {
         let chosen = Vec::from_iter(
             tests.iter().filter(|test| options.matches_name(test) && options.includes(test.kind)),
@@ -114,17 +113,7 @@ fn choose<'a>(root: &Path, options: &Options, tests: &'a [Test], times: &Times) 
         return Ok(chosen);
     }
 
-    let tiers = Tiers::new(tests, times);
-    if options.ci {
-        tiers.check_coverage()?;
-        println!("{}", tiers.check_budget(times)?);
-        let recent = parts::choose(root, &tiers.optional, times, tiers::CI_RECENT_MAX)?;
-        Ok([tiers.ci_fixed, recent].concat())
-    } else if options.record_times {
-        Ok(tests.iter().filter(|test| !times.has(test)).collect())
-    } else {
-        Ok(tiers.quick)
-    }
+    if options.ci { tiers::ci(tests, tiers::slice_of_commit(root)?) } else { Ok(tiers::quick(tests)) }
 }
 
 /// Says how to run the tests that match the names but were not chosen.
@@ -137,30 +126,8 @@ fn describe_omissions(options: &Options, tests: &[Test], chosen: &[&Test]) -> St
         }
     };
     let interop = describe(&[Kind::Interop], "--interop");
-    if options.ci { interop } else { describe(&[Kind::Rust, Kind::DocExamples], "--slow") + &interop }
-}
-
-fn record_times(
-    root: &Path,
-    options: &Options,
-    tests: &[Test],
-    report: &Report,
-    times: &mut Times,
-) -> Result<()> {
-    let speed = machine::speed();
-    report.outcomes().iter().for_each(|outcome| times.record(outcome, speed));
-
-    let is_whole_workspace = options.packages.is_empty();
-    if is_whole_workspace {
-        times.retain(tests);
-    }
-    times.save(root)?;
-    println!("wrote {}; this machine has {speed:.2} times the reference machine's speed", times::FILE);
-
-    if is_whole_workspace {
-        println!("{}", Tiers::new(tests, times).check_budget(times)?);
-    }
-    Ok(())
+    let slow = describe(&[Kind::Quick, Kind::Slow, Kind::Simulation, Kind::DocExamples], "--slow");
+    if options.ci { interop } else { slow + &interop }
 }
 
 /// Gives the tests at least Linux's usual limit. On macOS, it is only 256.

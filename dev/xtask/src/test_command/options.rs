@@ -28,19 +28,16 @@ pub struct Options {
     /// Run the tests that need Java, Python, kcat, Prometheus or a browser
     #[arg(long)]
     pub interop: bool,
-    /// Run what CI adds to the quick tier, after checking each tier's budget
+    /// Run what CI adds to the quick tier
     #[arg(long, conflicts_with_all = ["filters", "trailing", "packages", "slow", "interop", "full", "seeds", "long"])]
     pub ci: bool,
     /// Run every test, in its long form
     #[arg(long, conflicts_with_all = ["slow", "interop"])]
     full: bool,
-    /// Record the times of the chosen tests, or else of those that have none yet
-    #[arg(long, conflicts_with_all = ["full", "seeds", "long", "release", "portable", "list"])]
-    pub record_times: bool,
-    /// Print the chosen tests with their recorded times, instead of running them
+    /// Print the chosen tests instead of running them
     #[arg(long)]
     pub list: bool,
-    /// End each test after this time [default: depends on its recorded time]
+    /// End each test after this time [default: depends on the kind of test]
     #[arg(long, value_name = "SECONDS")]
     pub time_limit: Option<NonZeroU64>,
     /// Run seeded tests with this many seeds or a range such as 7..8, and property tests with as many cases
@@ -81,7 +78,7 @@ impl Options {
         self.long || self.full
     }
 
-    /// Whether tests are chosen by their names and kinds, whatever their recorded times.
+    /// Whether tests are chosen by their names and kinds, whatever their tier.
     pub fn chooses_tests(&self) -> bool {
         let names_tests = !self.filters.is_empty() || !self.packages.is_empty();
         names_tests || self.slow || self.interop || self.is_long() || self.seeds.is_some()
@@ -93,8 +90,8 @@ impl Options {
 
     pub fn includes(&self, kind: Kind) -> bool {
         match kind {
-            Kind::Rust | Kind::DocExamples => self.slow || !self.interop,
-            Kind::OneSeed => self.record_times && self.includes(Kind::Rust),
+            Kind::Quick | Kind::Slow | Kind::Simulation | Kind::DocExamples => self.slow || !self.interop,
+            Kind::OneSeed => false,
             Kind::Interop => self.interop || self.full,
         }
     }
@@ -128,19 +125,21 @@ mod tests {
     fn options_choose_the_kinds_of_test() {
         let kinds = |arguments| {
             let options = Options::parse(arguments).unwrap();
-            let all = [Kind::Rust, Kind::OneSeed, Kind::Interop, Kind::DocExamples];
+            let all =
+                [Kind::Quick, Kind::Slow, Kind::Simulation, Kind::DocExamples, Kind::OneSeed, Kind::Interop];
             Vec::from_iter(all.into_iter().filter(|kind| options.includes(*kind)))
         };
-        assert_eq!(kinds("-p log"), [Kind::Rust, Kind::DocExamples]);
+        let rust = [Kind::Quick, Kind::Slow, Kind::Simulation, Kind::DocExamples];
+        let both = [&rust[..], &[Kind::Interop]].concat();
+        assert_eq!(kinds("-p log"), rust);
         assert_eq!(kinds("--interop"), [Kind::Interop]);
-        assert_eq!(kinds("--full"), [Kind::Rust, Kind::Interop, Kind::DocExamples]);
-        assert_eq!(kinds("--slow --interop"), [Kind::Rust, Kind::Interop, Kind::DocExamples]);
-        assert_eq!(kinds("--record-times name"), [Kind::Rust, Kind::OneSeed, Kind::DocExamples]);
+        assert_eq!(kinds("--full"), both);
+        assert_eq!(kinds("--slow --interop"), both);
     }
 
     #[test]
     fn options_that_contradict_each_other_are_refused() {
-        for arguments in ["--ci -p log", "--ci -- name", "--full --interop", "--record-times --seeds 9"] {
+        for arguments in ["--ci -p log", "--ci -- name", "--full --interop"] {
             assert!(Options::parse(arguments).is_err(), "{arguments}");
         }
     }

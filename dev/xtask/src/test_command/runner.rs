@@ -1,7 +1,6 @@
 //! Lists the tests of each executable, and runs each test in its own process, under a
 //! [supervisor](super::supervisor).
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fs::File;
@@ -23,7 +22,6 @@ use super::machine::{Machine, TESTS_PER_CORE};
 use super::options::Options;
 use super::report::{Outcome, Status};
 use super::test::{Kind, Test};
-use super::times::Times;
 use super::workspace::{FULL_PATH, Selection};
 
 /// If no test finishes for this long, the running tests are listed, each with the end of its output.
@@ -34,12 +32,10 @@ const COPY_INTERVAL: Duration = Duration::from_millis(50);
 const PROPTEST_SEED: &str = "PROPTEST_RNG_SEED";
 const PROPTEST_CASES: &str = "PROPTEST_CASES";
 
-/// A test's time limit is one of these plus a multiple of its recorded time. An interop test may first have to download
-/// its programs, and documentation examples may have to wait for cargo's lock.
-const LIMIT_BASE: Duration = Duration::from_secs(180);
-const WAITING_LIMIT_BASE: Duration = Duration::from_secs(900);
-/// This allows for a machine that is slower than the reference machine, and also busy.
-const LIMIT_FACTOR: u32 = 15;
+/// The time limits only end tests that hang, so they allow for a machine that is slow and busy. An interop test may first
+/// have to download its programs, and documentation examples may have to wait for cargo's lock.
+const QUICK_TEST_LIMIT: Duration = Duration::from_mins(5);
+const OTHER_TEST_LIMIT: Duration = Duration::from_mins(20);
 /// The limit is this many times as long with `--long`, which multiplies the work of several tests by ten.
 const LONG_FACTOR: u32 = 10;
 
@@ -71,8 +67,9 @@ impl<'a> Runner<'a> {
         let mut tests = Vec::new();
         for executable in &self.build.executables {
             let ignored = list_names(&executable.path, "--ignored")?;
+            let marked = marked_kinds(&executable.path, &ignored)?;
             for name in list_names(&executable.path, "--include-ignored")? {
-                let kind = if ignored.contains(&name) { Kind::Interop } else { Kind::Rust };
+                let kind = marked.get(&name).copied().unwrap_or(Kind::Quick);
                 tests.push(Test {
                     owner: executable.owner.clone(),
                     name,
@@ -85,24 +82,18 @@ impl<'a> Runner<'a> {
     }
 
     /// Runs the tests, and passes each outcome to `finished` as it arrives.
-    pub fn run_all(&self, mut tests: Vec<&Test>, times: &Times, mut finished: impl FnMut(Outcome)) {
-        // The longest tests start first, so that no core is idle while one of them finishes.
-        tests.sort_by_cached_key(|test| Reverse(times.of(test)));
+    pub fn run_all(&self, mut tests: Vec<&Test>, mut finished: impl FnMut(Outcome)) {
+        // The slow kinds start first, so that no core is idle while a long test finishes.
+        tests.sort_by_key(|test| test.kind);
 
         // A long form keeps a whole cluster busy, and misses its deadlines on half a core.
         let (long, short): (Vec<_>, Vec<_>) =
             tests.into_iter().partition(|test| self.options.is_long() && test.kind == Kind::Interop);
-        self.run_together(&long, worker_count(&long, 1), times, &mut finished);
-        self.run_together(&short, worker_count(&short, TESTS_PER_CORE), times, &mut finished);
+        self.run_together(&long, worker_count(&long, 1), &mut finished);
+        self.run_together(&short, worker_count(&short, TESTS_PER_CORE), &mut finished);
     }
 
-    fn run_together(
-        &self,
-        tests: &[&Test],
-        worker_count: u64,
-        times: &Times,
-        finished: &mut dyn FnMut(Outcome),
-    ) {
+    fn run_together(&self, tests: &[&Test], worker_count: u64, finished: &mut dyn FnMut(Outcome)) {
         let queue = Mutex::new(tests.iter());
         std::thread::scope(|scope| {
             // If printing panics because the output is closed, the receiver is dropped, which stops the workers.
@@ -113,7 +104,7 @@ impl<'a> Runner<'a> {
                 scope.spawn(move || {
                     let next = || queue.lock().expect("no worker panics").next();
                     while let Some(test) = next() {
-                        let limit = time_limit(test.kind, times.of(test), self.options);
+                        let limit = time_limit(test.kind, self.options);
                         if sender.send(self.run(test, limit)).is_err() {
                             break;
                         }
@@ -230,24 +221,49 @@ impl<'a> Runner<'a> {
 }
 
 fn list_names(executable: &Path, filter_flag: &str) -> Result<BTreeSet<String>> {
-    let path = executable.display();
-    let output = Command::new(executable).args(["--list", "--format=terse", filter_flag]).output();
-    let output = output.with_context(|| format!("cannot run {path}"))?;
-    ensure!(output.status.success(), "{path} --list failed: {}", String::from_utf8_lossy(&output.stderr));
-    let list = String::from_utf8_lossy(&output.stdout);
+    let list = output_of(Command::new(executable).args(["--list", "--format=terse", filter_flag]))?;
     Ok(list.lines().filter_map(|line| line.strip_suffix(": test")).map(str::to_owned).collect())
 }
 
-fn time_limit(kind: Kind, recorded: Duration, options: &Options) -> Duration {
+/// Returns the kind of each ignored test. libtest does not list the reasons, but prints them when it is asked to run such
+/// tests.
+fn marked_kinds(executable: &Path, ignored: &BTreeSet<String>) -> Result<BTreeMap<String, Kind>> {
+    // Without a name, libtest would run every test.
+    if ignored.is_empty() {
+        return Ok(BTreeMap::new());
+    }
+
+    let options = ["--exact", "--format=pretty", "--color=never", "--test-threads=1"];
+    let output = output_of(Command::new(executable).args(options).args(ignored))?;
+    ignored.iter().map(|name| Ok((name.clone(), marked_kind(name, &output)?))).collect()
+}
+
+fn marked_kind(name: &str, output: &str) -> Result<Kind> {
+    let start = format!("test {name} ... ignored, ");
+    let reason = output.lines().find_map(|line| line.strip_prefix(&start));
+    reason.and_then(Kind::from_ignore_reason).with_context(|| {
+        format!("the test {name} is ignored without a known reason; docs/dev/test-tiers.md lists the marks")
+    })
+}
+
+fn output_of(command: &mut Command) -> Result<String> {
+    let output = command.output().with_context(|| format!("cannot run {command:?}"))?;
+    ensure!(output.status.success(), "{command:?} failed: {}", String::from_utf8_lossy(&output.stderr));
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+fn time_limit(kind: Kind, options: &Options) -> Duration {
     if let Some(seconds) = options.time_limit {
         return Duration::from_secs(seconds.get());
     }
 
-    let base =
-        if matches!(kind, Kind::Interop | Kind::DocExamples) { WAITING_LIMIT_BASE } else { LIMIT_BASE };
+    let limit = if kind.is_quick() { QUICK_TEST_LIMIT } else { OTHER_TEST_LIMIT };
     let seed_count = options.seeds.as_ref().map_or(1, |seeds| seeds.end - seeds.start);
-    let work = (recorded * LIMIT_FACTOR).saturating_mul(seed_count.try_into().unwrap_or(u32::MAX));
-    base.saturating_add(work).saturating_mul(if options.is_long() { LONG_FACTOR } else { 1 })
+    limit.saturating_mul(seed_count.try_into().unwrap_or(u32::MAX)).saturating_mul(if options.is_long() {
+        LONG_FACTOR
+    } else {
+        1
+    })
 }
 
 /// Copies the output to the terminal as it grows, and returns the number of bytes copied.
@@ -317,16 +333,19 @@ mod tests {
 
     #[test]
     fn a_test_passes_only_if_libtest_and_the_exit_code_agree() {
-        assert_eq!(status_of(Kind::Rust, true, PASSED), Status::Passed);
-        assert_eq!(status_of(Kind::Rust, false, PASSED), Status::Failed);
-        assert_eq!(status_of(Kind::Rust, true, "running 1 test\n"), Status::Failed);
-        assert_eq!(status_of(Kind::Rust, true, "test result: ok. 0 passed; 0 failed\n"), Status::Failed);
+        assert_eq!(status_of(Kind::Quick, true, PASSED), Status::Passed);
+        assert_eq!(status_of(Kind::Quick, false, PASSED), Status::Failed);
+        assert_eq!(status_of(Kind::Quick, true, "running 1 test\n"), Status::Failed);
+        assert_eq!(status_of(Kind::Quick, true, "test result: ok. 0 passed; 0 failed\n"), Status::Failed);
     }
 
     #[test]
     fn a_skipped_test_did_not_pass() {
         let output = format!("running 1 test\nskipped: java is not installed\n{PASSED}");
-        assert_eq!(status_of(Kind::Rust, true, &output), Status::Skipped("java is not installed".to_owned()));
+        assert_eq!(
+            status_of(Kind::Quick, true, &output),
+            Status::Skipped("java is not installed".to_owned())
+        );
     }
 
     #[test]
@@ -340,12 +359,24 @@ mod tests {
 
     #[test]
     fn the_time_limit_grows_with_the_work() {
-        let seconds = |arguments| {
-            time_limit(Kind::Rust, Duration::from_secs(2), &Options::parse(arguments).unwrap()).as_secs()
-        };
+        let seconds = |arguments| time_limit(Kind::Quick, &Options::parse(arguments).unwrap()).as_secs();
         assert_eq!(
-            ["", "--seeds 5..15", "--full", "--long --time-limit 7"].map(seconds),
-            [210, 480, 2_100, 7]
+            ["", "--seeds 5..8", "--full", "--long --time-limit 7"].map(seconds),
+            [300, 900, 3_000, 7]
+        );
+    }
+
+    #[test]
+    fn the_reason_for_ignoring_a_test_decides_its_kind() {
+        let output = "running 5 tests\n\
+                      test a ... ignored, slow\n\
+                      test a::b ... ignored, slow: the quick tier runs one seed\n\
+                      test c ... ignored, interop: needs Java\n\
+                      test d ... ignored, flaky\n\
+                      test e ... ignored\n";
+        assert_eq!(
+            ["a", "a::b", "c", "d", "e"].map(|name| marked_kind(name, output).ok()),
+            [Some(Kind::Slow), Some(Kind::Simulation), Some(Kind::Interop), None, None]
         );
     }
 

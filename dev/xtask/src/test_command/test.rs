@@ -7,17 +7,21 @@ use super::workspace::Crate;
 /// The name under which all the examples in a crate's documentation run.
 pub const DOC_EXAMPLES: &str = "doc_examples";
 
-/// What a test needs, and how it runs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// What a test needs, and how it runs. The kinds that tend to take longest come first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
-    /// A test function that needs only the Rust toolchain.
-    Rust,
-    /// A simulation that runs with one seed instead of its usual ones.
-    OneSeed,
     /// A test function that is marked `#[ignore = "interop: …"]`, because it needs other programs.
     Interop,
+    /// A test function that is marked `#[ignore = "slow: the quick tier runs one seed"]`.
+    Simulation,
     /// The examples in a crate's documentation.
     DocExamples,
+    /// A test function that is marked `#[ignore = "slow"]`.
+    Slow,
+    /// A simulation that runs with one seed instead of its usual ones.
+    OneSeed,
+    /// A test function without a mark.
+    Quick,
 }
 
 #[derive(Clone, Debug)]
@@ -28,6 +32,21 @@ pub struct Test {
     pub kind: Kind,
     /// Documentation examples have none, because rustdoc compiles them when they run.
     pub executable: Option<PathBuf>,
+}
+
+impl Kind {
+    /// Returns the kind that the reason of an `#[ignore]` attribute stands for.
+    pub fn from_ignore_reason(reason: &str) -> Option<Self> {
+        match reason {
+            "slow" => Some(Self::Slow),
+            "slow: the quick tier runs one seed" => Some(Self::Simulation),
+            _ => reason.starts_with("interop: ").then_some(Self::Interop),
+        }
+    }
+
+    pub fn is_quick(self) -> bool {
+        matches!(self, Self::Quick | Self::OneSeed)
+    }
 }
 
 impl Test {

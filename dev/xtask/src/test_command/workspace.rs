@@ -161,6 +161,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn the_libraries_leave_out_c_code_only_on_request() {
         const MINIMAL: &str = "--cfg klamm_streams_minimal";
         const ALL: [&str; 3] = ["aws-lc-sys", "lz4-sys", "zstd-sys"];

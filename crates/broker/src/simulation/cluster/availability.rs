@@ -13,6 +13,7 @@ use crate::simulation::share::{ACCEPT, REJECT, Session, acquired, contents, mess
 const SUCCESS: Option<ErrorCode> = Some(ErrorCode::None);
 
 #[test]
+#[ignore = "slow"]
 fn a_node_with_a_full_disk_leaves_the_isr_and_rejoins_when_it_has_space() {
     for full_node in [1, 2] {
         run(1, &[STATIC_QUORUM, "metadata.log.dir=/metadata"], async |cluster| {

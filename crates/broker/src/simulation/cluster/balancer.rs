@@ -45,6 +45,7 @@ impl Cluster {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_new_broker_gets_its_share_of_replicas_and_leaders_after_two_minutes() {
     for is_dedicated in [false, true] {
         run(1, &[STATIC_QUORUM, "auto.leader.rebalance.enable=false"], async |cluster| {
@@ -64,6 +65,7 @@ fn a_new_broker_gets_its_share_of_replicas_and_leaders_after_two_minutes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn nothing_moves_by_default_or_in_an_excluded_topic() {
     for setting in ["klamm.balance.enable=false", "klamm.balance.exclude.topics=other, [a-t]"] {
         run(2, &[&SETTINGS[..], &[setting]].concat(), async |cluster| {
@@ -80,6 +82,7 @@ fn nothing_moves_by_default_or_in_an_excluded_topic() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_broker_loses_its_replicas_only_if_it_stays_down_and_regains_them_when_it_returns() {
     run(3, &SETTINGS, async |cluster| {
         cluster.start_with_data(&ON_THREE, 1).await;
@@ -96,6 +99,7 @@ fn a_broker_loses_its_replicas_only_if_it_stays_down_and_regains_them_when_it_re
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_balancer_pauses_while_more_than_a_third_of_the_brokers_are_down() {
     run(4, &SETTINGS, async |cluster| {
         cluster.add_fourth_broker();

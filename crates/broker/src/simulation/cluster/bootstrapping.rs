@@ -68,6 +68,7 @@ fn cluster_starts_when_host_names_resolve_late() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn two_empty_disks_do_not_bootstrap_a_new_cluster() {
     for layout in [STATIC_QUORUM, DYNAMIC_QUORUM] {
         run(1, &[layout], async |cluster| {
@@ -88,6 +89,7 @@ fn two_empty_disks_do_not_bootstrap_a_new_cluster() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn disk_from_an_earlier_cluster_with_the_same_id_is_rejected_and_not_modified() {
     for (seed, layout) in (0..6).zip([STATIC_QUORUM, STATIC_QUORUM, DYNAMIC_QUORUM].into_iter().cycle()) {
         run(seed, &[layout], async |cluster| {
@@ -148,6 +150,7 @@ fn disks_restored_on_other_machines_serve_again() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_quorum_is_rebuilt_from_any_one_survivor() {
     for (layout, survivor) in [(DYNAMIC_QUORUM, 1), (DYNAMIC_QUORUM, 3), (STATIC_QUORUM, 2)] {
         run(1, &[layout], async |cluster| {

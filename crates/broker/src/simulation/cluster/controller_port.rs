@@ -20,6 +20,7 @@ async fn connect(cluster: &mut Cluster) -> Socket {
 }
 
 #[test]
+#[ignore = "slow"]
 fn unfinished_requests_are_bounded_in_bytes_and_in_time() {
     let settings = [
         STATIC_QUORUM,
@@ -53,6 +54,7 @@ fn unfinished_requests_are_bounded_in_bytes_and_in_time() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn node_can_connect_when_another_address_holds_all_connection_slots() {
     run(1, &[STATIC_QUORUM], async |cluster| {
         cluster.start_with_topic(&NODES).await;

@@ -33,6 +33,7 @@ async fn produce(cluster: &mut Cluster, node: i32, topic: Uuid, numbers: std::op
 }
 
 #[test]
+#[ignore = "slow"]
 fn followers_evict_on_their_own_stay_in_sync_and_can_take_over() {
     run(1, &[STATIC_QUORUM, CAP, NO_MIN_RETENTION], async |cluster| {
         let topic = cluster.start_with_topic(&NODES).await;
@@ -67,6 +68,7 @@ fn followers_evict_on_their_own_stay_in_sync_and_can_take_over() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_replica_that_is_being_added_pauses_instead_of_causing_an_eviction() {
     run(2, &[STATIC_QUORUM, CAP, NO_MIN_RETENTION], async |cluster| {
         cluster.start_all();

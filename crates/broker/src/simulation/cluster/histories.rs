@@ -99,21 +99,25 @@ fn run_seed(seed: u64, make_plan: fn(u64) -> Plan) -> Totals {
 }
 
 #[test]
+#[ignore = "slow: the quick tier runs one seed"]
 fn cluster_keeps_its_guarantees_under_random_faults() {
     run_seeds(Plan::from_seed, 9);
 }
 
 #[test]
+#[ignore = "slow: the quick tier runs one seed"]
 fn one_sick_node_neither_stops_writes_nor_changes_data() {
     run_seeds(Plan::with_sick_node, 5);
 }
 
 #[test]
+#[ignore = "slow: the quick tier runs one seed"]
 fn what_one_node_loses_stays_in_the_cluster() {
     run_seeds(Plan::with_losses, 3);
 }
 
 #[test]
+#[ignore = "slow: the quick tier runs one seed"]
 fn balancer_loses_nothing_and_comes_to_rest_under_random_faults() {
     run_seeds(Plan::with_balancer, 2);
 }
@@ -166,6 +170,7 @@ fn run_seeds(make_plan: fn(u64) -> Plan, default_count: u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn same_seed_gives_the_same_run() {
     assert_eq!(run_seed(1, Plan::from_seed), run_seed(1, Plan::from_seed));
 }

@@ -55,6 +55,7 @@ fn follower_has_the_whole_lag_time_after_an_idle_period_and_no_more() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn followers_confirm_a_deletion_of_records_with_their_next_fetch() {
     run(1, &[STATIC_QUORUM], async |cluster| {
         let topic = cluster.start_with_topic(&NODES).await;

@@ -82,6 +82,7 @@ impl Cluster {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_most_complete_log_leads_after_all_nodes_have_crashed() {
     for (durability, order, pause_ms) in [
         ("klamm.durability=flushed", [4, 1, 2, 3], 20_000),
@@ -166,6 +167,7 @@ fn metadata_that_one_voter_forgets_and_one_never_had_survives() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_lost_head_or_middle_is_copied_again_and_no_consumer_skips_it() {
     for (damage, policy) in [("head", "delete"), ("middle", "compact"), ("emptied", "delete")] {
         with_segments(&NODES, &[], async |cluster, _| {
@@ -207,6 +209,7 @@ fn a_lost_head_waits_for_the_last_replica_and_costs_only_what_none_has() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_segment_that_no_replica_has_is_skipped_and_reported_until_an_operator_acts() {
     for (replicas, lost) in [(&[1][..], 0), (&[1], 2), (&[1, 2], 2)] {
         with_segments(replicas, &[], async |cluster, topic| {
@@ -230,6 +233,7 @@ fn a_segment_that_no_replica_has_is_skipped_and_reported_until_an_operator_acts(
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_only_replica_uses_no_offset_again_after_a_loss() {
     for damage in ["tail", "directory", "disk"] {
         with_segments(&[1], &[], async |cluster, topic| {

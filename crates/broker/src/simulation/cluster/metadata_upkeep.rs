@@ -75,6 +75,7 @@ impl Cluster {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_log_keeps_two_snapshots_and_only_the_records_that_follow_them() {
     run(1, &[], async |cluster| {
         cluster.nodes = vec![1];

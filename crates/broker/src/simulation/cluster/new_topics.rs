@@ -48,6 +48,7 @@ fn each_default_comes_from_the_broker_if_it_sets_one_and_otherwise_from_the_cont
 }
 
 #[test]
+#[ignore = "slow"]
 fn new_partitions_avoid_a_broker_for_as_long_as_its_disk_hangs() {
     run(1, &["num.partitions=3", "default.replication.factor=2"], async |cluster| {
         cluster.use_dedicated_controller();

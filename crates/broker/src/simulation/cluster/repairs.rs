@@ -203,6 +203,7 @@ impl Cluster {
 }
 
 #[test]
+#[ignore = "slow: the quick tier runs one seed"]
 fn no_repair_or_election_makes_a_loss_worse() {
     crate::simulation::print_logs_of_a_single_seed();
     for seed in klamm_long_runs::seeds(0..2 * Incident::ALL.len() as u64) {

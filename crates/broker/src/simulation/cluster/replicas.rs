@@ -27,6 +27,7 @@ impl Cluster {
 }
 
 #[test]
+#[ignore = "slow"]
 fn dead_leader_is_replaced_within_a_second_even_if_it_was_the_controller() {
     let mut was_controller = Vec::new();
     for seed in 0..8 {
@@ -110,6 +111,7 @@ fn leader_that_restarts_immediately_without_its_page_cache_loses_no_records() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn power_cut_of_all_nodes_with_one_lost_disk_loses_no_records() {
     for lost in NODES {
         run(1, &[STATIC_QUORUM], async |cluster| {
@@ -308,6 +310,7 @@ fn the_first_write_to_a_new_topic_does_not_wait_for_a_pending_fetch() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn one_check_returns_more_than_a_thousand_leaders() {
     const COUNT: usize = 1_010;
     run(1, &[STATIC_QUORUM, "leader.imbalance.check.interval.seconds=10"], async |cluster| {

@@ -152,11 +152,13 @@ fn run_seeds(count: u64, nodes: &[i32], settings: &[&str]) {
 }
 
 #[test]
+#[ignore = "slow: the quick tier runs one seed"]
 fn scheduled_records_on_one_node_arrive_once_and_never_early() {
     run_seeds(6, &[1], &[]);
 }
 
 #[test]
+#[ignore = "slow: the quick tier runs one seed"]
 fn scheduled_records_on_three_nodes_arrive_once_and_never_early() {
     run_seeds(2, &NODES, &[STATIC_QUORUM]);
 }

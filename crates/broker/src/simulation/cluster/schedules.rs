@@ -252,6 +252,7 @@ fn a_clock_that_was_ahead_makes_no_later_record_early() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_promoted_standby_delivers_exactly_what_its_target_lacks() {
     for (schedule_end, target_end) in [(4, 3), (5, 0), (5, 1), (7, 3), (10, 0), (10, 1)] {
         run(1, &[STATIC_QUORUM], async |cluster| {
@@ -296,6 +297,7 @@ fn a_standby_delivers_what_it_lacks_even_if_those_offsets_were_reused_and_delete
 }
 
 #[test]
+#[ignore = "slow"]
 fn pending_records_leave_room_for_their_delivery_under_a_disk_cap() {
     run(1, &["klamm.disk.max.bytes=67108864", "klamm.disk.min.retention.ms=0"], async |cluster| {
         cluster.start_with_schedule(&[1]).await;

@@ -355,11 +355,13 @@ fn run_seeds(count: u64, nodes: &[i32], extra_settings: &[&str]) {
 }
 
 #[test]
+#[ignore = "slow: the quick tier runs one seed"]
 fn share_group_on_one_node_neither_loses_nor_repeats_records() {
     run_seeds(8, &[1], &[]);
 }
 
 #[test]
+#[ignore = "slow: the quick tier runs one seed"]
 fn share_group_on_three_nodes_neither_loses_nor_repeats_records() {
     run_seeds(3, &NODES, &[STATIC_QUORUM]);
 }

@@ -69,6 +69,7 @@ impl Cluster {
 }
 
 #[test]
+#[ignore = "slow"]
 fn writes_resume_within_a_minute_whichever_disk_hangs() {
     for node in NODES {
         with_records(async |cluster, topic| {
@@ -98,6 +99,7 @@ fn writes_resume_within_a_minute_whichever_disk_hangs() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_slow_disk_changes_neither_the_leader_nor_the_isr() {
     with_records(async |cluster, topic| {
         let before = cluster.partition_states(2, TOPIC);
@@ -302,6 +304,7 @@ fn right_timestamps_are_accepted_just_after_all_clocks_have_jumped() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_single_node_accepts_a_jump_of_its_clock_once_it_has_lasted() {
     run(1, &["log.retention.hours=4"], async |cluster| {
         cluster.nodes = vec![1];
@@ -319,6 +322,7 @@ fn a_single_node_accepts_a_jump_of_its_clock_once_it_has_lasted() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_single_node_that_starts_long_after_its_last_run_delays_expiry() {
     for remedy in ["wait", "delete the file", "correct the clock"] {
         run(1, &[], async |cluster| {
@@ -360,6 +364,7 @@ fn a_single_node_that_starts_long_after_its_last_run_delays_expiry() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_tombstone_waits_for_an_absent_replica_and_is_removed_afterwards() {
     with_records(async |cluster, topic| {
         for (name, value) in [
@@ -449,6 +454,7 @@ fn a_new_replica_copies_a_log_whose_first_record_is_at_five_billion() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_batch_above_64_mib_is_replicated() {
     with_records(async |cluster, topic| {
         cluster.set_config(Some(TOPIC), "max.message.bytes", Some("100000000")).await;

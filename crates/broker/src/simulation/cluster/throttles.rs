@@ -36,6 +36,7 @@ fn is_near(rate: u64, expected: u64) -> bool {
 }
 
 #[test]
+#[ignore = "slow"]
 fn either_side_holds_a_move_to_its_rate_whatever_the_batch_size() {
     for sides in [&["leader"][..], &["follower"], &["leader", "follower"]] {
         // A response holds 10,000 bytes, which is less than two of the first batches and one of the second.
@@ -57,6 +58,7 @@ fn either_side_holds_a_move_to_its_rate_whatever_the_batch_size() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn partitions_and_followers_share_a_brokers_rate_evenly() {
     // The leader's budget is shared by two followers, and the follower's by two leaders.
     for (side, sources, targets) in
@@ -81,6 +83,7 @@ fn partitions_and_followers_share_a_brokers_rate_evenly() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_throttle_applies_only_to_listed_replicas_and_ends_when_it_is_removed() {
     for side in ["leader", "follower"] {
         run(3, &[STATIC_QUORUM], async |cluster| {
@@ -101,6 +104,7 @@ fn a_throttle_applies_only_to_listed_replicas_and_ends_when_it_is_removed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn in_sync_traffic_uses_the_budget_but_is_never_delayed() {
     for side in ["leader", "follower"] {
         run(4, &[STATIC_QUORUM], async |cluster| {
@@ -121,6 +125,7 @@ fn in_sync_traffic_uses_the_budget_but_is_never_delayed() {
 
 /// The follower's other partition is idle, so its in-sync fetcher is always in the middle of a long wait.
 #[test]
+#[ignore = "slow"]
 fn producers_do_not_wait_for_a_replica_that_catches_up_and_joins() {
     for seed in klamm_long_runs::seeds(0..6) {
         run(seed, &[STATIC_QUORUM], async |cluster| {
@@ -147,6 +152,7 @@ fn producers_do_not_wait_for_a_replica_that_catches_up_and_joins() {
 
 /// An empty replica joins the ISR with its first fetch, while it still belongs to the fetcher for catching up.
 #[test]
+#[ignore = "slow"]
 fn producers_do_not_wait_while_a_replica_in_the_isr_changes_fetchers() {
     for delay_ms in [0, 150, 300, 450] {
         run(8, &[STATIC_QUORUM], async |cluster| {

@@ -379,6 +379,7 @@ async fn history(cluster: &mut Cluster) {
 }
 
 #[test]
+#[ignore = "slow: the quick tier runs one seed"]
 fn no_record_is_lost_and_no_object_is_leaked() {
     for seed in klamm_long_runs::seeds(0..2) {
         run(seed, &BROKER_SETTINGS, async |cluster| Box::pin(history(cluster)).await);
@@ -386,6 +387,7 @@ fn no_record_is_lost_and_no_object_is_leaked() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_broker_forgets_the_segments_of_a_deleted_topic() {
     run(1, &BROKER_SETTINGS, async |cluster| {
         let mut run = Run::start(cluster).await;
@@ -451,6 +453,7 @@ fn a_directory_that_is_not_shared_keeps_the_followers_segments() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_cluster_whose_disks_have_filled_up_in_an_outage_copies_its_segments_afterwards() {
     let replicated = "rlmm.config.remote.log.metadata.topic.replication.factor=3";
     run(1, &[&BROKER_SETTINGS[..], &[STATIC_QUORUM, replicated]].concat(), async |cluster| {

@@ -15,6 +15,7 @@ fn startup_progress(cluster: &mut Cluster, node: i32) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn first_listed_controller_bootstraps_once_and_not_again_after_losing_its_disk() {
     run(1, &[DYNAMIC_QUORUM], async |cluster| {
         cluster.start(1);

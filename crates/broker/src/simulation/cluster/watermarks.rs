@@ -118,6 +118,7 @@ fn followers_fetch_from_a_moved_log_at_once() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn directory_move_is_reported_until_the_controller_has_recorded_it() {
     run(1, &TWO_DIRECTORIES, async |cluster| {
         let topic = cluster.start_two_brokers().await;

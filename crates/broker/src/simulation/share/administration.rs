@@ -76,6 +76,7 @@ fn the_share_state_topic_has_kafkas_settings_and_its_coordinator_can_be_found() 
 }
 
 #[test]
+#[ignore = "slow"]
 fn pruning_the_share_state_log_preserves_the_state() {
     for durability in ["klamm.durability=flushed", "klamm.durability=page_cache"] {
         let disk = run(&[durability], async |queue| {

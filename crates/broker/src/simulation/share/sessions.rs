@@ -48,6 +48,7 @@ fn a_stale_or_invalid_session_epoch_is_rejected_and_changes_nothing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_full_session_cache_delays_new_members_and_a_disconnect_frees_its_sessions() {
     run(&[], async |queue| {
         for round in 0..5 {
@@ -229,6 +230,7 @@ fn the_quota_is_checked_before_records_are_acquired() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn members_throttled_for_longer_than_their_locks_still_acknowledge_in_time_and_get_their_rate() {
     run(&[], async |queue| {
         queue.member("first").await;

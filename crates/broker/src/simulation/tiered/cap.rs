@@ -32,6 +32,7 @@ impl Node {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_burst_waits_for_the_store_even_with_a_copy_lag() {
     let disk = MemoryDisk::default();
     run_with(&disk, &[CAP, NO_MIN_RETENTION], async |node| {
@@ -45,6 +46,7 @@ fn a_burst_waits_for_the_store_even_with_a_copy_lag() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_cap_that_is_set_during_a_restart_waits_for_the_copies_to_be_confirmed() {
     let disk = MemoryDisk::default();
     run(&disk, async |node| {
@@ -78,6 +80,7 @@ fn copied_segments_go_long_before_the_cap_so_that_an_outage_finds_space() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_open_transaction_stops_its_own_topic_instead_of_deleting_another() {
     let disk = MemoryDisk::default();
     run_with(

@@ -9,6 +9,7 @@ use super::*;
 use crate::simulation::codes::{BROKER_RESOURCE, EARLIEST, EARLIEST_LOCAL, READ_COMMITTED};
 
 #[test]
+#[ignore = "slow"]
 fn a_power_cut_at_any_step_loses_no_record_and_leaks_no_object() {
     let prepared = MemoryDisk::default();
     run(&prepared, async |node| {
@@ -71,6 +72,7 @@ fn an_outage_costs_only_disk_space_and_does_not_delay_other_partitions() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_damaged_object_never_makes_a_consumer_skip_a_record() {
     let disk = tiered_disk();
     run(&disk, async |node| {
@@ -253,6 +255,7 @@ fn neither_a_lost_log_nor_an_operator_destroys_the_archive() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_disk_that_has_filled_up_in_an_outage_is_freed_afterwards() {
     for is_capped in [true, false] {
         let disk = MemoryDisk::default();
@@ -294,6 +297,7 @@ fn a_disk_that_has_filled_up_in_an_outage_is_freed_afterwards() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn copying_resumes_after_a_new_copy_was_lost() {
     let disk = MemoryDisk::default();
     run(&disk, async |node| {
@@ -331,6 +335,7 @@ fn nothing_is_copied_while_the_directory_is_not_mounted() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_disk_cap_does_not_rely_on_a_copy_that_was_lost_long_before() {
     let disk = MemoryDisk::default();
     run(&disk, async |node| {

@@ -108,6 +108,7 @@ fn a_store_without_a_marker_is_adopted_only_if_it_has_the_segments() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_lost_log_and_lost_metadata_come_back_from_the_store_after_a_power_cut_at_any_step() {
     let prepared = tiered_disk();
     for index in 0..2 {

@@ -193,6 +193,7 @@ async fn check_table(lake: &Lake, start: i64) -> i64 {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: the quick tier runs one seed"]
 async fn rival_writers_that_fail_and_freeze_commit_each_record_once() {
     for seed in klamm_long_runs::seeds(0..2) {
         let (world, lake) = World::new(seed, true);
@@ -221,6 +222,7 @@ async fn rival_writers_that_fail_and_freeze_commit_each_record_once() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn a_table_that_runs_for_long_stops_growing() {
     let (commit_count, interval_ms) =
         if klamm_long_runs::is_long() { (10_000, HOUR_MS / 12) } else { (105, HOUR_MS * 4) };

@@ -25,6 +25,7 @@ fn text(len: usize) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_codec_and_level_round_trips() {
     let mut scratch = Scratch::new();
     let plain = text(300_000);
@@ -202,6 +203,7 @@ fn the_c_library_reads_our_lz4_frames() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn decompression_bombs_stop_at_the_limit_with_constant_memory() {
     let mut scratch = Scratch::new();
     let zeros = vec![0u8; 64 << 20];
@@ -240,6 +242,7 @@ fn large_buffers_and_contexts_are_released() {
 
 proptest! {
     #[test]
+    #[ignore = "slow"]
     fn hints_are_never_below_the_decompressed_size(plain in proptest::collection::vec(0u8..4, 0..100_000), codec in 1u8..5) {
         let codec = Codec::from_id(codec).unwrap();
         let mut scratch = Scratch::new();

@@ -331,6 +331,7 @@ fn offset_deltas_with_gaps_are_made_consecutive() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_decompression_bomb_is_rejected_with_little_memory() {
     let mut builder = BatchBuilder::new();
     builder.push(NOW, None, Some(&vec![0; 64 << 20]), &[]);

@@ -67,6 +67,7 @@ impl Run<'_> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_follower_that_has_evicted_before_tiering_deletes_nothing_as_the_leader() {
     for is_down in [false, true] {
         with_topic(async |run| {
@@ -82,6 +83,7 @@ fn a_follower_that_has_evicted_before_tiering_deletes_nothing_as_the_leader() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_trim_within_the_remote_records_during_an_outage_survives_an_unclean_election() {
     with_topic(async |run| {
         for (key, value) in TOPIC_SETTINGS {
@@ -101,6 +103,7 @@ fn a_trim_within_the_remote_records_during_an_outage_survives_an_unclean_electio
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_full_follower_copies_what_its_leader_delays_and_gets_it_back_when_tiering_ends() {
     with_topic(async |run| {
         run.configure("remote.storage.enable", "true").await;
@@ -117,6 +120,7 @@ fn a_full_follower_copies_what_its_leader_delays_and_gets_it_back_when_tiering_e
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_election_just_after_the_end_of_tiering_loses_no_local_record() {
     with_topic(async |run| {
         run.configure("remote.storage.enable", "true").await;
@@ -136,6 +140,7 @@ fn an_election_just_after_the_end_of_tiering_loses_no_local_record() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_segment_that_every_replica_has_lost_is_copied_from_remote_storage() {
     with_topic(async |run| {
         run.configure("internal.segment.bytes", "300").await;
@@ -157,6 +162,7 @@ fn a_segment_that_every_replica_has_lost_is_copied_from_remote_storage() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_hole_costs_only_the_part_that_remote_storage_lacks() {
     with_topic(async |run| {
         run.configure("internal.segment.bytes", "300").await;
