@@ -33,7 +33,7 @@ enum Command {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<OsString>,
     },
-    /// Compare the size of the compiled code with its budget
+    /// Report the size of each crate's compiled code
     CodeSize(code_size::Options),
     /// Generate the message code from crates/protocol/schema
     Gen {
@@ -89,7 +89,7 @@ fn main() -> Result<ExitCode> {
         Command::Bench { arguments } => Err(python::exec(&root.join("dev/bench/runner"), &arguments)),
         Command::KafkaTests { arguments } => Err(python::exec(&root.join("dev/kafka-tests"), &arguments)),
         Command::Qualify { arguments } => Err(python::exec(&root.join("dev/qualify"), &arguments)),
-        Command::CodeSize(options) => code_size::run(&root, &options),
+        Command::CodeSize(options) => code_size::run(&root, &options).map(|()| ExitCode::SUCCESS),
         Command::Gen { check } => generate::run(&root, check).map(|()| ExitCode::SUCCESS),
         Command::Package { binary, kerberos, images, to } => {
             let linking = if kerberos { package::Linking::Dynamic } else { package::Linking::Static };

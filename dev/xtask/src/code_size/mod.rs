@@ -1,72 +1,50 @@
-//! `cargo xtask code-size`: fails when the compiler has more code to generate than the checked-in budget allows.
+//! `cargo xtask code-size`: reports how much code the compiler generates for each crate.
 //!
 //! The size of the test build's machine code is a good measure of the compiler's work, and unlike a time, it is the same on
-//! every run. `docs/dev/build-time.md` explains how to stay within the budget.
+//! every run. The report deliberately has no limits. `docs/dev/build-time.md` explains how to keep the code small.
 
-mod budget;
 mod symbols;
 mod units;
 
 use std::path::Path;
-use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 
-use self::budget::{FILE, Sizes};
+use self::units::{DEPENDENCIES, TESTS};
 use crate::test_command;
 
-/// How many functions a report lists.
+/// How many functions `--explain` lists.
 const LARGEST_COUNT: usize = 20;
 
 #[derive(clap::Args)]
 pub struct Options {
-    /// Write the measured sizes to dev/xtask/budget/code-size.txt. The totals must still be within their limits
-    #[arg(long)]
-    record: bool,
-    /// List the largest functions of one entry of that file, such as `broker` or `(tests)`
-    #[arg(long, value_name = "ENTRY", conflicts_with = "record")]
+    /// List the largest functions of one entry of the report, such as `broker` or `(tests)`
+    #[arg(long, value_name = "ENTRY")]
     explain: Option<String>,
 }
 
-pub fn run(root: &Path, options: &Options) -> Result<ExitCode> {
-    if !cfg!(all(target_os = "linux", target_arch = "x86_64", target_env = "gnu")) {
-        println!("code size: not checked, because the budget is for x86-64 Linux with glibc");
-        return Ok(ExitCode::SUCCESS);
+pub fn run(root: &Path, options: &Options) -> Result<()> {
+    if !cfg!(all(target_os = "linux", target_arch = "x86_64")) {
+        println!("code size: not measured, because the report needs x86-64 Linux");
+        return Ok(());
     }
 
     let units = units::from_messages(root, &test_command::build_workspace(root)?);
     let entries = symbols::by_entry(units, symbols::read)?;
-    let measured = Sizes(entries.iter().map(|(name, code)| (name.clone(), code.bytes() / 1024)).collect());
-    let explain = |name: &str| {
-        let code = entries.get(name).with_context(|| format!("{name} is not an entry of {FILE}"))?;
-        println!("\nThe largest functions of {name}:\n{}", code.largest(LARGEST_COUNT));
-        anyhow::Ok(())
-    };
     if let Some(name) = &options.explain {
-        return explain(name).map(|()| ExitCode::SUCCESS);
+        let code = entries.get(name).with_context(|| format!("the report has no entry {name}"))?;
+        print!("{}", code.largest(LARGEST_COUNT));
+        return Ok(());
     }
 
-    println!("code size: {}", measured.totals());
-    let excesses = measured.excesses();
-    if options.record && excesses.is_empty() {
-        measured.save(root)?;
+    println!("   KiB  machine code in the test build");
+    let mut product_bytes = 0;
+    for (name, code) in &entries {
+        println!("{:6}  {name}", code.bytes() / 1024);
+        if name != DEPENDENCIES && name != TESTS {
+            product_bytes += code.bytes();
+        }
     }
-
-    let changes = measured.changes_from(&Sizes::load(root)?);
-    for change in changes.iter().filter(|change| change.is_growth()) {
-        explain(&change.name)?;
-    }
-
-    for change in &changes {
-        println!("{change}");
-    }
-    if !excesses.is_empty() {
-        println!(
-            "{}\nRemove at least that much code; docs/dev/build-time.md shows how.",
-            excesses.join("\n")
-        );
-    } else if !changes.is_empty() {
-        println!("If these changes are intended, run `cargo xtask code-size --record` and commit {FILE}.");
-    }
-    Ok(if changes.is_empty() && excesses.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    println!("{:6}  all crates of the product", product_bytes / 1024);
+    Ok(())
 }

@@ -1,4 +1,4 @@
-//! Finds the compiled files in cargo's messages, and the entry of the budget that each belongs to.
+//! Finds the compiled files in cargo's messages, and the entry of the report that each belongs to.
 
 use std::path::{Path, PathBuf};
 
