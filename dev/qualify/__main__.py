@@ -24,7 +24,7 @@ import tools
 from bank.plan import BACKUPS, FAILOVERS, VARIANTS
 from power_cuts import plan
 
-PREVIOUS_RELEASE = "fde648e2"
+PREVIOUS_RELEASE = "0c754e57"
 PREVIOUS_PROGRAMS = ["klamm", "klamm-connect", "balances"]
 BUILDS = tools.TARGET / "qualify"
 SHARED_MODULES = ["python", "qualify", "e2e/tests/connect", "e2e/tests/gateway", "bench/runner", "e2e/tests/tiered"]

@@ -59,7 +59,7 @@ class System:
         progress("upgrade of the programs")
         self.workload.upgrade()
         self.workload.wait_for_progress()
-        return "the nodes, the standby, the mirror, the worker and the streams application were upgraded under load"
+        return "the nodes, the standby, the mirror, the gateway, the workers and the streams application were upgraded"
 
     def endure(self, minutes: int) -> str:
         deadline = time.monotonic() + 60 * minutes

@@ -1,6 +1,6 @@
 """A second worker, whose `iceberg-sink` keeps topics as tables in the bucket. pyiceberg reads them."""
 
-from harness import KLAMM
+from brokers import PREVIOUS_KLAMM
 from klamm_nodes import Process, free_address, write_properties
 from seaweed import SECRET
 
@@ -27,7 +27,7 @@ class Tables:
         }
         worker = {"group.id": "tables", "listeners": f"http://{self.metrics_address}"}
         files = [write_properties("lake.properties", sink), write_properties("tables.properties", worker)]
-        self.worker = Process("tables", [KLAMM, "connect", "--command-config", "app.client", *files])
+        self.worker = Process("tables", [PREVIOUS_KLAMM, "connect", "--command-config", "app.client", *files])
 
     def rows(self, topic: str) -> list[str]:
         """Returns the partition, the offset and the value of each row."""

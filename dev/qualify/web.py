@@ -4,7 +4,7 @@ import http.client
 import json
 from contextlib import suppress
 
-from brokers import PATIENCE_S, run
+from brokers import PATIENCE_S, PREVIOUS_KLAMM, run
 from gateways import Gateway, Viewer, check_events, offsets, place, stripe_header
 from klamm_nodes import wait_until
 
@@ -20,6 +20,7 @@ class Web:
     def __init__(self) -> None:
         run("topic", "create", TOPIC)
         self.gateway = Gateway(FILE, "--command-config", "app.client")
+        self.gateway.command = [PREVIOUS_KLAMM, *self.gateway.command[1:]]
         self.metrics_address = f"127.0.0.1:{self.gateway.metrics_port}"
         self.sent = 0
         # The bodies that got 200, by the partition and the offset in that response.

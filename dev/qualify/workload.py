@@ -10,7 +10,7 @@
     events, ledger, webhooks --sink--> Iceberg tables
 
 The mirror and the backups copy all of these but `noise`, `keys` and `webhooks`. Klamm's programs start on the previous
-release, except for the gateway and the tables' worker, which that release lacks.
+release.
 """
 
 import json

@@ -28,7 +28,6 @@ def parse_options() -> argparse.Namespace:
     add("--failovers", type=int, default=FAILOVERS, help=f"the number of failovers (default: {FAILOVERS})")
     add("--variant", choices=VARIANTS, action="append", help="run only these variants")
     add("--seed", type=int, default=random.randrange(1_000_000), help="chooses the moments (default: random)")
-    add("--no-open-transaction", action="store_true", help="do not keep a transaction open during all backups")
     add("--directory", type=Path, default=tools.TARGET / "qualify", help="where to create the run's directory")
 
     options = parser.parse_args()
@@ -57,7 +56,6 @@ def main() -> bool:
         variants=[variant for variant in VARIANTS if variant in (options.variant or VARIANTS)],
         backups=options.backups,
         failovers=options.failovers,
-        has_open_transaction=not options.no_open_transaction,
     )
     options.directory.mkdir(parents=True, exist_ok=True)
     os.chdir(tempfile.mkdtemp(prefix=f"bank-{plan.seed}-", dir=options.directory))

@@ -15,7 +15,6 @@ class Plan:
     variants: list[str]
     backups: int
     failovers: int
-    has_open_transaction: bool
 
     def share(self, count: int, variant: str) -> int:
         """Returns a variant's part of `count`."""

@@ -115,7 +115,7 @@ class Trials:
         backups = []
         with Site(self.plan.klamm, name, SOURCE_NODES) as source, self._load(source, variant) as load:
             load.wait_until_busy()
-            stuck = load.open_transaction() if self.plan.has_open_transaction else None
+            stuck = load.open_transaction()
             for number in range(count):
                 time.sleep(rng.uniform(0, BACKUP_PAUSE_S))
                 required = load.journal.acknowledged()
@@ -127,8 +127,7 @@ class Trials:
                 load.check()
 
             # This fails if a backup has ended the transaction or fenced its producer.
-            if stuck:
-                stuck.abort()
+            stuck.abort()
         progress(f"{name}: took {count} backups during {len(load.journal.entries)} transfers")
 
         with ThreadPoolExecutor(PARALLEL_RESTORES) as pool:
