@@ -25,8 +25,7 @@ pub(crate) const CONCURRENT_ITEMS_MAX: usize = 16;
 const KLAMM_SETTING: &str = "klamm.durability";
 const FETCH_BYTES: i32 = 1 << 20;
 const FETCH_WAIT_MS: i32 = 5_000;
-const NOT_KLAMM: &str =
-    "the target must be a Klamm cluster of this release, because Kafka cannot append at given offsets";
+const NOT_KLAMM: &str = "the target must be a Klamm cluster, because Kafka cannot append at given offsets";
 
 /// Connections to the source and the target.
 pub struct Clusters {

@@ -21,7 +21,7 @@ use crate::ledger::Event;
 
 /// The most unused offsets that one batch takes up. The offsets within a batch must fit 31 bits.
 const GAP_OFFSETS_MAX: i64 = 1 << 30;
-/// Every second such batch needs a segment, so a wider gap stays a gap. Only a target after release 0.3.0 accepts that.
+/// Every second such batch needs a segment, so a wider gap stays a gap.
 const FILLED_OFFSETS_MAX: i64 = 64 * GAP_OFFSETS_MAX;
 
 /// How far a partition has been copied.

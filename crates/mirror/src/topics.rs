@@ -307,9 +307,6 @@ pub(crate) async fn copy_settings(target: &Admin, pair: &Pair) -> Result<Vec<Fin
 pub(crate) fn explain(error: Error) -> Error {
     if has_code(&error, ErrorCode::InvalidReplicationFactor) {
         Error::Invalid(format!("{error} (see --replication-factor)"))
-    } else if has_code(&error, ErrorCode::InvalidConfig) && error.to_string().contains("Unknown topic config")
-    {
-        Error::Invalid(format!("{error} (upgrade the target's nodes to this release of Klamm)"))
     } else {
         error
     }

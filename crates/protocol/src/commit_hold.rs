@@ -20,7 +20,7 @@ pub enum HoldStep {
 /// The state of a hold on one broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum HoldState {
-    /// The broker runs Kafka or an earlier release, or the user may not describe the cluster.
+    /// The broker runs Kafka, or the user may not describe the cluster.
     Unsupported,
     /// The hold was refused, or has expired.
     NotHeld,

@@ -180,7 +180,7 @@ impl Membership {
         self.status.borrow().contact.contains(&now)
     }
 
-    /// Returns false if the controller is Kafka's or an older Klamm's.
+    /// Returns false if the controller is Kafka's.
     pub(crate) fn controller_handles_faults(&self) -> bool {
         self.status.borrow().handles_faults
     }

@@ -26,13 +26,16 @@ use klamm_protocol::topics::REMOTE_LOG_METADATA_TOPIC;
 use klamm_storage::partition::waiters::FetchWait;
 
 use super::context::RequestContext;
-use super::mirror_links::{self, NO_MIRROR_EPOCH, accepts_mirror};
+use super::mirror_links::{self, accepts_mirror};
 use crate::broker::Broker;
 use crate::remote::Remote;
 use klamm_host::Pool;
 use klamm_storage::partition::Partition;
 use klamm_storage::partition::registry::PartitionUnavailable;
 use klamm_storage::retention::delete_delay_ms;
+
+/// The `MirrorEpoch` of a request that has none.
+const NO_MIRROR_EPOCH: i64 = 0;
 
 /// The offset that requests deletion up to the high watermark.
 const HIGH_WATERMARK: i64 = -1;

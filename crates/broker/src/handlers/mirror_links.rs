@@ -11,15 +11,9 @@ use klamm_storage::partition::Partition;
 
 use crate::broker::Broker;
 
-/// The `MirrorEpoch` of a request that has none.
-pub(super) const NO_MIRROR_EPOCH: i64 = 0;
-
-/// Returns whether a topic accepts the mirror with this epoch. The mirror of earlier releases has no epoch, and sets no link.
+/// Returns whether a topic accepts the mirror with this epoch.
 pub(super) fn accepts_mirror(config: &TopicConfig, epoch: i64) -> bool {
-    match &config.mirror_link {
-        Some(link) => link.epoch == epoch && !link.state.is_fenced(),
-        None => epoch == NO_MIRROR_EPOCH,
-    }
+    config.mirror_link.as_ref().is_some_and(|link| link.epoch == epoch && !link.state.is_fenced())
 }
 
 /// Returns whether a mirror must leave the group offsets in `topic` alone.

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use klamm_cluster::features::KLAMM_BROKER;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{NodeId, Offset};
 use klamm_storage::read::plan::{self, FetchKey, FetchParams, ReadLimits, ReadResult, check_leader_epoch};
@@ -25,14 +24,8 @@ pub(super) fn redirect(
     }
 
     let image = broker.image.load();
-    // An older Klamm refuses consumers as a follower. Brokers can be told apart only if the controllers are Klamm's.
-    let is_current_klamm = |node: NodeId| {
-        image.broker(node).is_some_and(|registration| registration.features.contains_key(KLAMM_BROKER))
-    };
-    let has_markers = is_current_klamm(broker.config.node_id);
     let is_near = |node: NodeId| {
         image.is_active(node)
-            && (!has_markers || is_current_klamm(node))
             && image.broker(node).is_some_and(|registration| {
                 registration.rack.as_deref() == Some(rack)
                     && registration.endpoint(&cx.listener_name).is_some()

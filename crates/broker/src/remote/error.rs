@@ -35,7 +35,7 @@ pub(crate) enum RemoteError {
     )]
     LostEpochs(Offset),
     #[error(
-        "the controller has not given the partition a higher leader epoch ({0}); all controllers must run this release of Klamm"
+        "the controller has not given the partition a higher leader epoch ({0}); all controllers must run Klamm"
     )]
     Controller(ErrorCode),
     #[error("klamm.remote.restore.from names no folder; delete the topic, and use `klamm remote restore`")]

@@ -36,7 +36,7 @@ impl Controller {
                 let mut brokers = self.image().brokers().iter();
                 match brokers.find(|(_, broker)| !broker.features.contains_key(KLAMM_MIRROR_LINKS)) {
                     Some((id, _)) => refuse(format!(
-                        "Broker {id} cannot keep a mirror read-only. Upgrade or unregister it first."
+                        "Broker {id} cannot keep a mirror read-only, because it does not run Klamm. Replace or unregister it first."
                     )),
                     None => Ok(()),
                 }

@@ -133,7 +133,7 @@ impl Worker {
     pub(super) async fn tables(&self, name: &str) -> Result<TableListing> {
         match self.api.call("GET", &connector_path(name, "/tables"), None).await {
             Err(ConnectError::Refused { status: 404, .. }) if self.find(name).await?.is_some() => {
-                bail!("{} is Java's worker or an older one, which cannot do this", self.api.address())
+                bail!("{} is Java's worker, which cannot do this", self.api.address())
             }
             listing => Ok(read_response(&listing?)),
         }

@@ -271,7 +271,7 @@ async fn hold(admin: &Admin, cluster: &ClusterState, elections: &Elections) -> R
     Ok(outcomes)
 }
 
-/// Apache Kafka and earlier Klamm releases elect the first live replica, so the winner comes first during the election.
+/// Apache Kafka elects the first live replica, so the winner comes first during the election.
 async fn elect_by_order(
     admin: &Admin,
     cluster: &ClusterState,

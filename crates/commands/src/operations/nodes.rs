@@ -116,7 +116,7 @@ pub(crate) async fn decommission(
         retrying(async || ignoring(admin.unregister_broker(node).await, &[Code::BrokerIdNotRegistered]))
             .await?;
     }
-    // A resumed run cannot tell whether the node was a controller, and an older cluster keeps the registration.
+    // A resumed run cannot tell whether the node was a controller, and a cluster without this API keeps the registration.
     retrying(async || match admin.unregister_controller(node).await {
         Err(klamm_client::Error::Unsupported { .. }) => Ok(()),
         result => ignoring(result, &[Code::UnsupportedVersion, Code::ControllerIdNotRegistered]),

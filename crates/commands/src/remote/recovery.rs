@@ -129,7 +129,7 @@ impl Recovery {
         let standing = Standing::read(&admin, &archive).await?;
         ensure!(
             standing.unaware.is_empty(),
-            "these brokers cannot restore topics: {:?}; they need this release of Klamm and klamm.remote.storage.url",
+            "these brokers cannot restore topics: {:?}; they need Klamm and klamm.remote.storage.url",
             standing.unaware
         );
         if args.take_over {

@@ -33,7 +33,7 @@ pub(super) struct Standing {
     pub(super) members: Vec<Member>,
     /// Those among them that may not write to the store.
     pub(super) readers: Vec<i32>,
-    /// The brokers that run Kafka or an earlier release, or have no store.
+    /// The brokers that run Kafka or have no store.
     pub(super) unaware: Vec<i32>,
     /// What the brokers report about remote storage.
     pub(super) problems: Vec<String>,

@@ -263,11 +263,7 @@ impl Change<'_> {
         let record = |key: String, value: Json| vec![(key, Some(value.to_string()))];
         match *self {
             Self::Configure(name, config) => {
-                // Without the version, a worker of 0.3.0 in the same cluster would write other records.
-                record(
-                    format!("connector-{name}"),
-                    json!({ "properties": config, "klamm.records.version": 2 }),
-                )
+                record(format!("connector-{name}"), json!({ "properties": config }))
             }
             Self::SetTarget(name, target) => {
                 let [old_name, new_name] = match target {

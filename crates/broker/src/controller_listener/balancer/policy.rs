@@ -63,7 +63,7 @@ struct ObservedBroker {
 /// The reason why the balancer starts no move.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum PauseReason {
-    #[error("broker {0} runs Kafka or an older Klamm, which would not limit the traffic")]
+    #[error("broker {0} runs Kafka, which would not limit the traffic")]
     Unthrottled(NodeId),
     #[error("{down_count} of {count} brokers are down, which is more than a third")]
     Outage { down_count: usize, count: usize },

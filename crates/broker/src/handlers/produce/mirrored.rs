@@ -7,7 +7,7 @@
 //! | Error | Cause |
 //! |---|---|
 //! | `OFFSET_OUT_OF_RANGE` | The log does not end where the first batch begins. |
-//! | `POLICY_VIOLATION` | The tagged field `MirrorEpoch` is not that of the topic's link, or the link has been stopped. |
+//! | `POLICY_VIOLATION` | The topic has no link, the tagged field `MirrorEpoch` is not that of its link, or the link has been stopped. |
 //! | `INVALID_TOPIC_EXCEPTION` | The topic has been promoted, or is internal. |
 
 use klamm_cluster::acl::Operation;

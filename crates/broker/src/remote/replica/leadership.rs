@@ -44,7 +44,7 @@ impl Replica<'_> {
     }
 }
 
-/// Kafka's controller and those of earlier releases reject the request.
+/// Kafka's controller rejects the request.
 pub(super) fn ignore_old_controller(error: RemoteError) -> Result<(), RemoteError> {
     if matches!(error, RemoteError::Controller(ErrorCode::InvalidRequest)) { Ok(()) } else { Err(error) }
 }
