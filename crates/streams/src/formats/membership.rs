@@ -11,7 +11,8 @@ use super::primitives::{Reader, put_count, put_text};
 use crate::location::{Endpoint, Host};
 use crate::record::TaskId;
 
-/// Version 2 adds standby tasks and endpoints. Version 3 adds end offsets, takeovers and releases.
+/// The version that is written, and the oldest that is read. It is that of the previous release, and must stay readable for
+/// one release after a new version is added.
 const VERSION: u8 = 3;
 
 /// What a member tells the leader when it joins.
@@ -26,23 +27,10 @@ pub(crate) struct Subscription {
     pub(crate) tasks: BTreeSet<TaskId>,
     /// For each task whose state the member has open or on disk, the sum of its changelog offsets.
     pub(crate) offset_sums: BTreeMap<TaskId, i64>,
-    /// What a member of version 1 does not send.
-    pub(crate) details: Option<Details>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Details {
     pub(crate) standbys: BTreeSet<TaskId>,
     pub(crate) warm_ups: BTreeSet<TaskId>,
     pub(crate) endpoint: Option<Endpoint>,
     pub(crate) tags: BTreeMap<String, String>,
-    /// What a member of version 2 does not send.
-    pub(crate) readiness: Option<Readiness>,
-}
-
-/// Which tasks a member can run, and how soon.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Readiness {
     /// Where a task's changelogs ended when its state was at its offset sum, if the member knows that.
     pub(crate) end_offset_sums: BTreeMap<TaskId, i64>,
     /// The takeovers of the last assignment that the member has not finished.
@@ -78,87 +66,51 @@ pub(crate) struct Assignment {
 }
 
 impl Subscription {
-    pub(crate) fn readiness(&self) -> Option<&Readiness> {
-        self.details.as_ref()?.readiness.as_ref()
-    }
-
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let version = match &self.details {
-            None => 1,
-            Some(Details { readiness: None, .. }) => 2,
-            Some(_) => VERSION,
-        };
-
-        let mut out = vec![version];
+        let mut out = vec![VERSION];
         put_text(&mut out, &self.process_id);
         out.extend(self.topology_hash.to_be_bytes());
         out.extend(self.layout_hash.to_be_bytes());
         put_tasks(&mut out, &self.tasks);
         put_sums(&mut out, &self.offset_sums);
 
-        if let Some(details) = &self.details {
-            put_tasks(&mut out, &details.standbys);
-            put_tasks(&mut out, &details.warm_ups);
-            put_text(&mut out, &details.endpoint.as_ref().map_or(String::new(), Endpoint::to_string));
-            put_count(&mut out, details.tags.len());
-            details
-                .tags
-                .iter()
-                .flat_map(|(name, value)| [name, value])
-                .for_each(|text| put_text(&mut out, text));
-        }
-        if let Some(readiness) = self.readiness() {
-            readiness.write(&mut out);
-        }
+        put_tasks(&mut out, &self.standbys);
+        put_tasks(&mut out, &self.warm_ups);
+        put_text(&mut out, &self.endpoint.as_ref().map_or(String::new(), Endpoint::to_string));
+        put_count(&mut out, self.tags.len());
+        self.tags.iter().flat_map(|(name, value)| [name, value]).for_each(|text| put_text(&mut out, text));
+
+        put_sums(&mut out, &self.end_offset_sums);
+        put_tasks(&mut out, &self.takeovers);
+        out.extend(self.sources_hash.to_be_bytes());
+        put_count(&mut out, self.stateless.len());
+        out.extend(self.stateless.iter().flat_map(|subtopology| subtopology.to_be_bytes()));
+        out.extend(self.started_at_ms.to_be_bytes());
+        put_tasks(&mut out, &self.upgraded);
         out
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let mut reader = Reader(bytes);
-        let version = reader.u8().filter(|version| *version >= 1)?;
-        let mut subscription = Self {
+        reader.u8().filter(|version| *version >= VERSION)?;
+
+        let read_tag = |reader: &mut Reader<'_>| Some((reader.text()?.to_owned(), reader.text()?.to_owned()));
+        Some(Self {
             process_id: reader.text()?.to_owned(),
             topology_hash: u64::from_be_bytes(reader.array()?),
             layout_hash: u64::from_be_bytes(reader.array()?),
             tasks: read_tasks(&mut reader)?,
             offset_sums: read_sums(&mut reader)?,
-            details: None,
-        };
-
-        if version >= 2 {
-            let read_tag =
-                |reader: &mut Reader<'_>| Some((reader.text()?.to_owned(), reader.text()?.to_owned()));
-            subscription.details = Some(Details {
-                standbys: read_tasks(&mut reader)?,
-                warm_ups: read_tasks(&mut reader)?,
-                endpoint: Endpoint::parse(reader.text()?),
-                tags: reader.list(read_tag)?.into_iter().collect_ordered(),
-                readiness: if version >= 3 { Some(Readiness::read(&mut reader)?) } else { None },
-            });
-        }
-        Some(subscription)
-    }
-}
-
-impl Readiness {
-    fn write(&self, out: &mut Vec<u8>) {
-        put_sums(out, &self.end_offset_sums);
-        put_tasks(out, &self.takeovers);
-        out.extend(self.sources_hash.to_be_bytes());
-        put_count(out, self.stateless.len());
-        out.extend(self.stateless.iter().flat_map(|subtopology| subtopology.to_be_bytes()));
-        out.extend(self.started_at_ms.to_be_bytes());
-        put_tasks(out, &self.upgraded);
-    }
-
-    fn read(reader: &mut Reader<'_>) -> Option<Self> {
-        Some(Self {
-            end_offset_sums: read_sums(reader)?,
-            takeovers: read_tasks(reader)?,
+            standbys: read_tasks(&mut reader)?,
+            warm_ups: read_tasks(&mut reader)?,
+            endpoint: Endpoint::parse(reader.text()?),
+            tags: reader.list(read_tag)?.into_iter().collect_ordered(),
+            end_offset_sums: read_sums(&mut reader)?,
+            takeovers: read_tasks(&mut reader)?,
             sources_hash: u64::from_be_bytes(reader.array()?),
             stateless: reader.list(|reader| reader.array().map(u32::from_be_bytes))?,
             started_at_ms: reader.i64()?,
-            upgraded: read_tasks(reader)?,
+            upgraded: read_tasks(&mut reader)?,
         })
     }
 }
@@ -184,26 +136,21 @@ impl Assignment {
 
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let mut reader = Reader(bytes);
-        let version = reader.u8().filter(|version| *version >= 1)?;
-        let mut assignment = Self {
+        reader.u8().filter(|version| *version >= VERSION)?;
+
+        Some(Self {
             member_layout_hash: u64::from_be_bytes(reader.array()?),
             leader_topology_hash: u64::from_be_bytes(reader.array()?),
             must_rejoin: reader.u8()? != 0,
-            ..Self::default()
-        };
-        if version >= 2 {
-            assignment.standbys = read_tasks(&mut reader)?;
-            assignment.warm_ups = read_tasks(&mut reader)?;
-            assignment.hosts = reader.list(|reader| {
+            standbys: read_tasks(&mut reader)?,
+            warm_ups: read_tasks(&mut reader)?,
+            hosts: reader.list(|reader| {
                 let endpoint = Endpoint::parse(reader.text()?)?;
                 Some(Host { endpoint, active: read_tasks(reader)?, standbys: read_tasks(reader)? })
-            })?;
-        }
-        if version >= 3 {
-            assignment.takeovers = read_tasks(&mut reader)?;
-            assignment.upgraded = read_tasks(&mut reader)?;
-        }
-        Some(assignment)
+            })?,
+            takeovers: read_tasks(&mut reader)?,
+            upgraded: read_tasks(&mut reader)?,
+        })
     }
 }
 
@@ -241,61 +188,57 @@ fn read_task(reader: &mut Reader<'_>) -> Option<TaskId> {
 mod tests {
     use super::*;
 
+    const TASK: TaskId = TaskId { subtopology: 1, partition: 2 };
+    /// A list that has only `TASK`.
+    const TASKS: &[u8] = b"\0\0\0\x01\0\0\0\x01\0\0\0\x02";
+    const EMPTY: &[u8] = b"\0\0\0\0";
+
     #[test]
-    fn earlier_subscriptions_are_still_read_and_later_ones_only_append_to_them() {
-        let task = TaskId { subtopology: 1, partition: 2 };
+    fn a_subscription_has_the_bytes_of_the_previous_release_and_later_ones_may_append_to_it() {
         let subscription = Subscription {
             process_id: "p".into(),
             topology_hash: 7,
             layout_hash: 6,
-            tasks: [task].into(),
-            offset_sums: [(task, 9)].into(),
-            details: None,
-        };
-        let bytes = b"\x01\0\0\0\x01p\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\x06\0\0\0\x01\0\0\0\x01\0\0\0\x02\
-                      \0\0\0\x01\0\0\0\x01\0\0\0\x02\0\0\0\0\0\0\0\x09";
-        assert_eq!(Subscription::decode(bytes).as_ref(), Some(&subscription));
-
-        let details =
-            Details { warm_ups: [task].into(), endpoint: Endpoint::parse("a:1"), ..Details::default() };
-        let subscription = Subscription { details: Some(details.clone()), ..subscription };
-        let bytes =
-            [b"\x02", &bytes[1..], b"\0\0\0\0\0\0\0\x01\0\0\0\x01\0\0\0\x02\0\0\0\x03a:1\0\0\0\0"].concat();
-        assert_eq!(Subscription::decode(&bytes).as_ref(), Some(&subscription));
-
-        let readiness = Some(Readiness {
-            end_offset_sums: [(task, 11)].into(),
-            takeovers: [task].into(),
+            tasks: [TASK].into(),
+            offset_sums: [(TASK, 9)].into(),
+            warm_ups: [TASK].into(),
+            endpoint: Endpoint::parse("a:1"),
+            end_offset_sums: [(TASK, 11)].into(),
+            takeovers: [TASK].into(),
             sources_hash: 5,
             stateless: vec![4],
             started_at_ms: 3,
-            upgraded: [task].into(),
-        });
-        let subscription = Subscription { details: Some(Details { readiness, ..details }), ..subscription };
-        let encoded = subscription.encode();
-        assert!(encoded[1..].starts_with(&bytes[1..]));
-        assert_eq!(Subscription::decode(&[b"\x04", &encoded[1..], b"more"].concat()), Some(subscription));
+            upgraded: [TASK].into(),
+            ..Subscription::default()
+        };
+        let long = u64::to_be_bytes;
+        let identity = [&b"\0\0\0\x01p"[..], &long(7), &long(6), TASKS, TASKS, &long(9)].concat();
+        let placement = [EMPTY, TASKS, b"\0\0\0\x03a:1", EMPTY].concat();
+        let readiness =
+            [TASKS, &long(11), TASKS, &long(5), b"\0\0\0\x01\0\0\0\x04", &long(3), TASKS].concat();
+        let fields = [identity, placement, readiness].concat();
+
+        assert_eq!(subscription.encode(), [b"\x03", &fields[..]].concat());
+        assert_eq!(Subscription::decode(&[b"\x04", &fields[..], b"more"].concat()), Some(subscription));
+        assert_eq!(Subscription::decode(&[b"\x02", &fields[..]].concat()), None);
     }
 
     #[test]
-    fn earlier_assignments_are_still_read_and_later_ones_only_append_to_them() {
-        let task = TaskId { subtopology: 1, partition: 2 };
+    fn an_assignment_has_the_bytes_of_the_previous_release_and_later_ones_may_append_to_it() {
         let assignment = Assignment {
             member_layout_hash: 7,
             leader_topology_hash: 8,
             must_rejoin: true,
+            standbys: [TASK].into(),
+            takeovers: [TASK].into(),
+            upgraded: [TASK].into(),
             ..Assignment::default()
         };
-        let bytes = b"\x01\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\x08\x01";
-        assert_eq!(Assignment::decode(bytes).as_ref(), Some(&assignment));
+        let long = u64::to_be_bytes;
+        let fields = [&long(7)[..], &long(8), b"\x01", TASKS, EMPTY, EMPTY, TASKS, TASKS].concat();
 
-        let assignment = Assignment { standbys: [task].into(), ..assignment };
-        let bytes = [b"\x02", &bytes[1..], b"\0\0\0\x01\0\0\0\x01\0\0\0\x02\0\0\0\0\0\0\0\0"].concat();
-        assert_eq!(Assignment::decode(&bytes).as_ref(), Some(&assignment));
-
-        let assignment = Assignment { takeovers: [task].into(), upgraded: [task].into(), ..assignment };
-        let encoded = assignment.encode();
-        assert!(encoded[1..].starts_with(&bytes[1..]));
-        assert_eq!(Assignment::decode(&[b"\x04", &encoded[1..], b"more"].concat()), Some(assignment));
+        assert_eq!(assignment.encode(), [b"\x03", &fields[..]].concat());
+        assert_eq!(Assignment::decode(&[b"\x04", &fields[..], b"more"].concat()), Some(assignment));
+        assert_eq!(Assignment::decode(&[b"\x02", &fields[..]].concat()), None);
     }
 }

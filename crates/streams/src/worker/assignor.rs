@@ -93,7 +93,7 @@ struct Share {
 fn hosts(members: &[Subscription], shares: &[Share]) -> Vec<Host> {
     let mut hosts = BTreeMap::<&Endpoint, Host>::new();
     for (member, share) in members.iter().zip(shares) {
-        let Some(endpoint) = member.details.as_ref().and_then(|details| details.endpoint.as_ref()) else {
+        let Some(endpoint) = &member.endpoint else {
             continue;
         };
         let new_host =
@@ -143,8 +143,7 @@ fn assign_tasks(
 
 /// Returns the hashes of the topologies whose subtopologies read the same topics as the leader's.
 fn compatible_topologies(members: &[Subscription], leader_hash: u64) -> BTreeSet<u64> {
-    let known =
-        members.iter().filter_map(|member| Some((member.topology_hash, member.readiness()?.sources_hash)));
+    let known = members.iter().map(|member| (member.topology_hash, member.sources_hash));
     let sources: BTreeMap<u64, u64> = known.collect_ordered();
     let compatible = sources.keys().filter(|hash| sources.get(hash) == sources.get(&leader_hash));
     compatible.copied().chain([leader_hash]).collect_ordered()
@@ -154,9 +153,8 @@ fn compatible_topologies(members: &[Subscription], leader_hash: u64) -> BTreeSet
 fn release_times(members: &[&Subscription]) -> BTreeMap<u64, i64> {
     let mut times = BTreeMap::new();
     for member in members {
-        let started_at_ms = member.readiness().map_or(0, |readiness| readiness.started_at_ms);
-        let earliest = times.entry(member.topology_hash).or_insert(started_at_ms);
-        *earliest = started_at_ms.min(*earliest);
+        let earliest = times.entry(member.topology_hash).or_insert(member.started_at_ms);
+        *earliest = member.started_at_ms.min(*earliest);
     }
     times
 }
@@ -175,22 +173,21 @@ fn targets(members: &[&Subscription], tasks: &BTreeMap<TaskId, bool>, group: &Gr
     }
 
     let specs = Vec::from_iter(members.iter().zip(&claims).map(|(member, (roles, report))| {
-        let tag = |name: &String| member.details.as_ref()?.tags.get(name).map(String::as_str);
+        let tag = |name: &String| member.tags.get(name).map(String::as_str);
         MemberSpec {
             process_id: &member.process_id,
             tags: group.spread_tags.iter().map(tag).collect(),
             previous: Some(roles),
             report,
             is_report_outdated: false,
-            can_warm_up: member.details.is_some(),
+            can_warm_up: true,
             release: release_times[&member.topology_hash],
         }
     }));
 
     // A member cannot warm up a task that has no changelogs in its own release.
-    let stateless =
-        members.iter().filter_map(|member| member.readiness()).flat_map(|readiness| &readiness.stateless);
-    let stateless: BTreeSet<u32> = stateless.copied().collect_ordered();
+    let stateless: BTreeSet<u32> =
+        members.iter().flat_map(|member| &member.stateless).copied().collect_ordered();
     let wanted =
         tasks.iter().map(|(id, has_state)| (to_task(id), *has_state && !stateless.contains(&id.subtopology)));
     let settings = Settings {
@@ -230,7 +227,7 @@ fn adopt_upgraded_tasks(
     let release = |member: &Subscription| release_times[&member.topology_hash];
     let mut outgrown_releases = BTreeMap::new();
     for member in members {
-        for id in member.readiness().into_iter().flat_map(|readiness| &readiness.upgraded) {
+        for id in &member.upgraded {
             let outgrown = outgrown_releases.entry(id).or_insert(i64::MIN);
             *outgrown = release(member).max(*outgrown);
         }
@@ -257,11 +254,9 @@ fn adopt_upgraded_tasks(
 /// Returns a member's tasks. One that was released for the member to take it over counts as active already.
 fn roles(member: &Subscription, owned: &BTreeSet<TaskId>) -> Tasks {
     let mut roles = BTreeMap::new();
-    if let Some(details) = &member.details {
-        roles.extend(details.standbys.iter().map(|id| (to_task(id), Role::Standby)));
-        roles.extend(details.warm_ups.iter().map(|id| (to_task(id), Role::Warmup)));
-    }
-    let released = member.readiness().into_iter().flat_map(|readiness| readiness.takeovers.difference(owned));
+    roles.extend(member.standbys.iter().map(|id| (to_task(id), Role::Standby)));
+    roles.extend(member.warm_ups.iter().map(|id| (to_task(id), Role::Warmup)));
+    let released = member.takeovers.difference(owned);
     roles.extend(member.tasks.iter().chain(released).map(|id| (to_task(id), Role::Active)));
     roles.into_iter().collect_ordered()
 }
@@ -269,12 +264,11 @@ fn roles(member: &Subscription, owned: &BTreeSet<TaskId>) -> Tasks {
 fn report(member: &Subscription) -> StateReport {
     let by_task =
         |sums: &BTreeMap<TaskId, i64>| sums.iter().map(|(id, sum)| (to_task(id), *sum)).collect_ordered();
-    let mut report = StateReport { offsets: by_task(&member.offset_sums), ..StateReport::default() };
-    if let Some(readiness) = member.readiness() {
-        report.end_offsets = by_task(&readiness.end_offset_sums);
-        report.takeovers = readiness.takeovers.iter().map(to_task).collect_ordered();
+    StateReport {
+        offsets: by_task(&member.offset_sums),
+        end_offsets: by_task(&member.end_offset_sums),
+        takeovers: member.takeovers.iter().map(to_task).collect_ordered(),
     }
-    report
 }
 
 /// The sticky assignor sorts subtopologies as text, which leading zeros make agree with their numbers.
@@ -288,7 +282,6 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::formats::membership::Details;
 
     fn tasks(counts: &[i32]) -> BTreeMap<TaskId, bool> {
         let ids = |(subtopology, count): (u32, &i32)| {
@@ -315,7 +308,6 @@ mod tests {
                 let is_first = members.is_empty();
                 members.extend((members.len()..process_count * workers_each).map(|index| Subscription {
                     process_id: (index / workers_each).to_string(),
-                    details: Some(Details::default()),
                     ..Subscription::default()
                 }));
                 for round in 0.. {
@@ -329,7 +321,8 @@ mod tests {
                         prop_assert!(is_first || share.tasks.iter().all(has_state));
                         member.tasks.clone_from(&share.tasks);
                         member.offset_sums.extend(share.tasks.iter().chain(&share.standbys).chain(&share.warm_ups).map(|id| (*id, END)));
-                        member.details = Some(Details { standbys: share.standbys.clone(), warm_ups: share.warm_ups.clone(), ..Details::default() });
+                        member.standbys.clone_from(&share.standbys);
+                        member.warm_ups.clone_from(&share.warm_ups);
                     }
                     if shares.iter().all(|share| !share.must_rejoin && share.warm_ups.is_empty()) {
                         break;
@@ -346,10 +339,11 @@ mod tests {
         fn tasks_move_only_after_they_were_closed_and_two_rounds_assign_all(
             drawn in vec((0..3_u8, prop::bool::weighted(0.85), btree_set((0..2_u32, 0..6_i32), 0..5)), 0..5),
         ) {
-            let mut members = vec![Subscription { topology_hash: 1, ..Subscription::default() }];
+            let mut members = vec![Subscription { topology_hash: 1, sources_hash: 1, ..Subscription::default() }];
             members.extend(drawn.into_iter().map(|(process, is_current, tasks)| Subscription {
                 process_id: process.to_string(),
                 topology_hash: if is_current { 1 } else { 2 },
+                sources_hash: if is_current { 1 } else { 2 },
                 tasks: tasks.into_iter().map(|(subtopology, partition)| TaskId { subtopology, partition }).collect(),
                 ..Subscription::default()
             }));

@@ -6,7 +6,7 @@ use klamm_util::sync::Poison;
 
 use super::interrupt::Interrupt;
 use super::slot::{Membership, Worker};
-use crate::formats::membership::{Assignment, Details, Readiness, Subscription};
+use crate::formats::membership::{Assignment, Subscription};
 use crate::internal_topics::{sources_hash, topology_hash};
 use crate::record::TaskId;
 
@@ -41,7 +41,17 @@ impl Worker {
         let stateless = instance.app.graph.partitioned_subtopologies().filter(|(_, subtopology)| {
             !instance.app.stores_of(subtopology).any(|(_, store)| store.has_changelog)
         });
-        let readiness = Readiness {
+
+        let subscription = Subscription {
+            process_id: instance.process_id.clone(),
+            topology_hash,
+            layout_hash: self.joined_layout_hash,
+            tasks: self.task_ids(Role::Active),
+            offset_sums: sums.offsets,
+            standbys: self.task_ids(Role::Standby),
+            warm_ups: self.task_ids(Role::Warmup),
+            endpoint: group.endpoint.clone(),
+            tags: group.tags.clone(),
             end_offset_sums: sums.end_offsets,
             takeovers: self
                 .handovers
@@ -55,21 +65,6 @@ impl Worker {
             stateless: stateless.map(|(id, _)| id).collect(),
             started_at_ms: *self.handovers.started_at_ms.get_or_insert(instance.now().wall_ms),
             upgraded: self.handovers.upgraded.clone(),
-        };
-
-        let subscription = Subscription {
-            process_id: instance.process_id.clone(),
-            topology_hash,
-            layout_hash: self.joined_layout_hash,
-            tasks: self.task_ids(Role::Active),
-            offset_sums: sums.offsets,
-            details: Some(Details {
-                standbys: self.task_ids(Role::Standby),
-                warm_ups: self.task_ids(Role::Warmup),
-                endpoint: group.endpoint.clone(),
-                tags: group.tags.clone(),
-                readiness: Some(readiness),
-            }),
         };
 
         self.consumer.join(subscription.encode().into());

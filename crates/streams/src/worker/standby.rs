@@ -38,8 +38,7 @@ impl Worker {
         self.note_standby_progress();
         self.note_closest_progress();
 
-        // The leader of an earlier release compares offsets that were read at different times, which needs a reserve.
-        let lag_max = self.instance.settings.group.acceptable_lag / 2;
+        let lag_max = self.instance.settings.group.acceptable_lag;
         if self.timers.handover_at.is_some_and(|at| now_ms >= at)
             && self.membership == Membership::Assigned
             && let Some((id, _)) = self.handovers.closest.iter().find(|(_, closest)| closest.lag <= lag_max)
