@@ -255,16 +255,13 @@ impl Planner<'_> {
             to: to.map(str::to_owned),
         };
 
-        let has_topics = !self.state.has_no_topics;
-        // Exports of earlier releases have this value although nobody has set it.
-        let is_unasked = resource.kind == ConfigKind::Broker && key == REQUIRED_BROKER_KEY && to == Some("1");
         let risk = match Risk::of_setting(key, before, after) {
-            Some(risk @ Risk::LowersDurability) if !(has_topics && is_unasked) => {
+            Some(risk @ Risk::LowersDurability) => {
                 let message = format!("the change of {key} {risk}");
                 self.plan.warnings.push(self.problem(&action.subject(), key, message));
                 None
             }
-            risk => risk.filter(|_| has_topics),
+            risk => risk.filter(|_| !self.state.has_no_topics),
         };
         self.add(action, risk);
     }

@@ -137,7 +137,7 @@ fn removing_an_administrators_access_is_risky() {
 }
 
 #[test]
-fn fewer_copies_and_a_removed_denial_are_risks() {
+fn a_removed_denial_is_a_risk_and_a_lower_minimum_is_a_warning() {
     let mut state = cluster();
     let two = Setting { own: Some("2".to_owned()), inherited: None };
     state.settings.insert(all_brokers(), [(REQUIRED_BROKER_KEY.to_owned(), two)].into());
@@ -146,13 +146,10 @@ fn fewer_copies_and_a_removed_denial_are_risks() {
     );
 
     let wanted = "brokers.config.min.insync.replicas = 1\n[users.eve]".parse().unwrap();
-    let risks = Plan::new(&wanted, &state, PRUNE).changes.into_iter().map(|change| change.risk);
-    assert_eq!(Vec::from_iter(risks), [Some(Risk::LowersDurability), Some(Risk::GrantsAccess)]);
-
-    let three = Setting { own: Some("3".to_owned()), inherited: None };
-    state.settings.insert(all_brokers(), [(REQUIRED_BROKER_KEY.to_owned(), three)].into());
-    let chosen = Plan::new(&"brokers.config.min.insync.replicas = 2".parse().unwrap(), &state, KEEP);
-    assert_eq!((chosen.changes[0].risk, chosen.warnings.len()), (None, 1));
+    let plan = Plan::new(&wanted, &state, PRUNE);
+    let risks = plan.changes.iter().map(|change| change.risk);
+    assert_eq!(Vec::from_iter(risks), [None, Some(Risk::GrantsAccess)]);
+    assert!(plan.warnings.iter().any(|warning| warning.message.contains(REQUIRED_BROKER_KEY)));
 }
 
 #[test]
