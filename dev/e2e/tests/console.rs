@@ -134,5 +134,5 @@ fn the_overview_headline_reflects_the_loss_of_a_node() {
     wait_for_text("", "lone-2 has no leader");
     wait_for_text("", "partitions under-replicated");
     wait_for_text("topics/lone/messages", r#"has no leader.",["2 found"#);
-    wait_for_text("brokers", "away");
+    wait_for_text("brokers", r#""offline""#);
 }

@@ -321,7 +321,6 @@ impl ToHtml for Cell {
                 text => html! { a href=(link) { (text) } }.append_html_to(out),
             },
             Self::Row(cells) => html! { @for cell in cells { (cell) " " } }.append_html_to(out),
-            Self::WithJsonValue(cell, _) => cell.append_html_to(out),
         }
     }
 }

@@ -69,43 +69,29 @@ fn value(cell: &Cell) -> Value {
         Cell::Rate(rate) => json!(rate),
         Cell::Link(text, _) => value(text),
         Cell::Row(cells) => cells.iter().map(value).collect(),
-        Cell::WithJsonValue(_, text) => json!(text),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::page::html::{self, Frame};
-    use crate::page::input::Input;
     use crate::page::link::Base;
-    use crate::page::model::{Table, cells, labels};
+    use crate::page::model::{Table, Tone, cells, labels};
 
     #[test]
-    fn rewording_a_label_or_a_value_changes_the_html_but_not_the_json() {
+    fn keys_are_the_labels_in_snake_case_and_values_are_as_on_the_page() {
         let mut page = Page::default();
-        page.facts(labels!["Replicas" => "copies", "High watermark"], vec![Cell::Count(3), Cell::Number(7)]);
-        page.add(Block::Actions(vec![(
-            Label::new("Continue").with_key("go_on"),
-            Base::default().link(["more"]),
-        )]));
-        let row = cells![Cell::from("offline").with_json_value("away")];
-        page.table(Table::new("brokers", &labels!["Status" => "state"], std::iter::once(row)));
+        page.facts(
+            labels!["In-sync replicas", "Records (upper bound)"],
+            vec![Cell::Count(3), Cell::Number(7)],
+        );
+        page.add(Block::Actions(vec![(Label::new("Continue"), Base::default().link(["more"]))]));
+        let row = cells![Cell::Badge(Tone::Bad, "offline".to_owned())];
+        page.table(Table::new("brokers", &labels!["State"], std::iter::once(row)));
 
         let document: Value = serde_json::from_str(&render(&page)).unwrap();
-        assert_eq!(document["facts"], json!({"copies": 3, "high_watermark": 7}));
-        assert_eq!(document["links"], json!({"go_on": "/more"}));
-        assert_eq!(document["brokers"], json!([{"state": "away"}]));
-
-        let input = Input::default();
-        let frame =
-            Frame { base: &Base::default(), path: &[], cluster: None, user: None, token: "", input: &input };
-        let markup = html::render(&page, &frame);
-        for text in [">Replicas<", ">High watermark<", ">Continue<", ">Status<", ">offline<"] {
-            assert!(markup.contains(text), "{text} is missing from {markup}");
-        }
-        for text in ["copies", "go_on", "state", "away"] {
-            assert!(!markup.contains(text), "{text} is in {markup}");
-        }
+        assert_eq!(document["facts"], json!({"in_sync_replicas": 3, "records_upper_bound": 7}));
+        assert_eq!(document["links"], json!({"continue": "/more"}));
+        assert_eq!(document["brokers"], json!([{"state": "offline"}]));
     }
 }

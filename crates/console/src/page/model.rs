@@ -53,13 +53,12 @@ pub(crate) enum Block {
     Chart(Chart),
 }
 
-/// The name of a column, fact, action or chart: the text that HTML shows, and the key that JSON uses.
+/// The name of a column, fact, action or chart. HTML shows the text, and JSON has it in snake case as a key.
 ///
-/// Scripts depend on the keys, so when you reword a label, give it its previous key explicitly.
+/// Scripts depend on the keys, so use Kafka's word, and give a rewording an entry in the changelog.
 #[derive(Clone, Copy)]
 pub(crate) struct Label {
     pub(super) text: &'static str,
-    key: Option<&'static str>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -88,8 +87,6 @@ pub(crate) enum Cell {
     Badge(Tone, String),
     Link(Box<Cell>, Link),
     Row(Vec<Cell>),
-    /// The cell that HTML shows, and the value that JSON has instead.
-    WithJsonValue(Box<Cell>, &'static str),
 }
 
 pub(crate) struct Table {
@@ -118,10 +115,10 @@ macro_rules! cells {
 }
 pub(crate) use cells;
 
-/// Builds an array of labels. Each is either `"Text"` or `"Text" => "json_key"`.
+/// Builds an array of labels.
 macro_rules! labels {
-    ($($text:literal $(=> $key:literal)?),* $(,)?) => {
-        [$($crate::page::model::Label::new($text)$(.with_key($key))?),*]
+    ($($text:literal),* $(,)?) => {
+        [$($crate::page::model::Label::new($text)),*]
     };
 }
 pub(crate) use labels;
@@ -191,17 +188,12 @@ impl Table {
 }
 
 impl Label {
-    /// Creates a label whose key is its text in snake case.
     pub(crate) const fn new(text: &'static str) -> Self {
-        Self { text, key: None }
-    }
-
-    pub(crate) const fn with_key(self, key: &'static str) -> Self {
-        Self { text: self.text, key: Some(key) }
+        Self { text }
     }
 
     pub(super) fn key(self) -> String {
-        self.key.map_or_else(|| self.text.to_lowercase().replace(' ', "_"), str::to_owned)
+        self.text.to_lowercase().replace([' ', '-'], "_").replace(['(', ')'], "")
     }
 }
 
@@ -212,11 +204,6 @@ impl Cell {
             ..=0 => Self::Unknown,
             _ => Self::Percent((i128::from(part.clamp(0, whole)) * 100 / i128::from(whole)) as i64),
         }
-    }
-
-    /// Sets the value in JSON, so that the displayed text can be reworded without breaking scripts.
-    pub(crate) fn with_json_value(self, value: &'static str) -> Self {
-        Self::WithJsonValue(Box::new(self), value)
     }
 }
 

@@ -47,7 +47,7 @@ impl Risk {
         format!("{} {problem}", pluralize(count, noun))
     }
 
-    /// Returns the short text for a row in a list.
+    /// Returns the short text for a row in a list. A search for this text finds the rows with the risk.
     pub(crate) fn label(self) -> &'static str {
         match self {
             Self::NoLeader => "no leader",
@@ -62,29 +62,6 @@ impl Risk {
             Self::SingleCopy => "single replica",
             Self::UncleanElection => "unclean election enabled",
             Self::HungTransaction => "hanging transaction",
-        }
-    }
-
-    /// Returns whether a search in a list asks for this risk, by either its label or its name.
-    pub(crate) fn matches(self, query: &str) -> bool {
-        query == self.label() || query == self.name()
-    }
-
-    /// Returns the value that stands for this risk in JSON. Scripts depend on it, so it must not change.
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::NoLeader => "no leader",
-            Self::OfflineDirectory => "directory offline",
-            Self::UnderMinIsr => "under min ISR",
-            Self::LastCopy => "last copy",
-            Self::UnderReplicated => "under-replicated",
-            Self::DeletedUnread => "deleted unread",
-            Self::BeyondEnd => "beyond the end",
-            Self::Expiring => "about to expire",
-            Self::DiskFull => "disk filling",
-            Self::SingleCopy => "single copy",
-            Self::UncleanElection => "unclean elections",
-            Self::HungTransaction => "hung transaction",
         }
     }
 

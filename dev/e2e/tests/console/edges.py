@@ -106,7 +106,7 @@ def small_faults():
     visitor.ask("new-topic").send(name="brief", settings="retention.ms=7").gives(200, "7 (7 ms)").send().gives(200, "Created topic")
 
     sh("printf %0900000d 1 | klamm produce u -X client.id=large; seq 200 | klamm produce u -X client.id=chatty -X batch.size=1")
-    ranked = [it["client"] for it in visitor.json("clients?sort=produced")["clients"]]
+    ranked = [it["client_id"] for it in visitor.json("clients?sort=produced")["clients"]]
     assert ranked.index("large") < ranked.index("chatty")
     assert re.search(r'produced_bytes_total{user="ANONYMOUS",client_id="large"} 900\d\d\d\n', visitor.ask("/metrics").text)
 
@@ -134,7 +134,7 @@ def verdicts():
     soon(lambda: "with unread records that will be deleted within a day" in visitor.json("")["title"])
     visitor.ask("topics/t/delete-records?p=0&before=3").send()
     soon(lambda: visitor.json("")["title"].count("Data is at risk: 1 group with records that were deleted before being read."))
-    assert [it["group"] for it in visitor.json("groups?q=deleted+unread")["groups"]] == ["slow"]
+    assert [it["group"] for it in visitor.json("groups?q=unread+records+deleted")["groups"]] == ["slow"]
 
 
 def ports():

@@ -39,7 +39,7 @@ def group_page():
 
 
 page = wait_until("the console knows the schedule topic", group_page)
-assert '"waiting": 2' in json.dumps(page["queue"]) and '"pending": 1' in json.dumps(page["scheduled"]), page
+assert '"waiting_for_a_retry": 2' in json.dumps(page["queue"]) and '"pending": 1' in json.dumps(page["scheduled"]), page
 
 blockers = refusal(cluster, "migrate", "check", "--to", "kafka")
 assert "never deliver scheduled records" in blockers and "klamm.share.retry.backoff.ms" in blockers, blockers

@@ -20,9 +20,9 @@ const COLUMNS: [Label; 7] = labels![
     "Principal",
     "Permission",
     "Operation",
-    "Resource type" => "type",
-    "Resource name" => "name",
-    "Pattern type" => "pattern",
+    "Resource type",
+    "Resource name",
+    "Pattern type",
     "Host",
 ];
 
@@ -96,8 +96,7 @@ pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page) -> PageR
     };
 
     let add = context.may_change.then(|| (Label::new("Add an ACL"), context.link(&["acls", "new"])));
-    let check =
-        (Label::new("Check a permission").with_key("check_a_right"), context.link(&["acls", "check"]));
+    let check = (Label::new("Check a permission"), context.link(&["acls", "check"]));
     page.add(Block::Actions(add.into_iter().chain([check]).collect()));
     page.form(Form::query(context.self_link(), "Search").text("q", "Principal or resource name"));
 
@@ -111,7 +110,7 @@ pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page) -> PageR
     }
     acls.shared_sort_by(|a, b| (&a.principal, a).cmp(&(&b.principal, b)));
 
-    let actions = context.may_change.then_some(Label::new("Actions").with_key("change"));
+    let actions = context.may_change.then_some(Label::new("Actions"));
     let columns = Vec::from_iter(COLUMNS.into_iter().chain(actions));
     page.table(context.paginate("acls", &columns, &acls, |acl| {
         [row(acl), cells![context.link(&["acls", "delete"]).with("acl", digest(acl)).named("Delete")]]

@@ -19,12 +19,12 @@ use crate::web::context::{PageError, PageResult, RequestContext};
 const COLUMNS: [Label; 9] = labels![
     "Address",
     "Rack",
-    "Leader partitions" => "leads",
+    "Leader partitions",
     "Replicas",
-    "Write rate" => "written",
-    "Log size" => "stored",
+    "Write rate",
+    "Log size",
     "Disk used",
-    "Free space" => "free",
+    "Free space",
     "State",
 ];
 
@@ -58,17 +58,17 @@ fn show_reassignments(
     page.heading("Reassignments");
     let total = rows.iter().filter_map(|row| row.progress).reduce(Progress::plus);
     page.facts(
-        labels!["Partitions" => "reassigning", "Copied", "To copy in total" => "to_copy", "Progress"],
+        labels!["Reassigning partitions", "Copied", "To copy in total", "Progress"],
         [cells![rows.len()], progress_cells(total)].concat(),
     );
 
     let columns = labels![
         "Topic",
         "Partition",
-        "To brokers" => "adding",
-        "From brokers" => "removing",
+        "Adding replicas",
+        "Removing replicas",
         "Copied",
-        "To copy in total" => "to_copy",
+        "To copy in total",
         "Progress",
     ];
     page.table(context.paginate("reassignments", &columns, rows, |row| {
@@ -103,9 +103,9 @@ fn show_conditions(page: &mut Page, nodes: &Nodes, only: Option<i32>) {
 
 fn state_cell(node: Option<&Node>, row: &BrokerRow) -> Cell {
     let conditions = match node.and_then(|node| node.conditions.as_ref()) {
-        None => return Cell::Badge(Tone::Bad, "offline".to_owned()).with_json_value("away"),
+        None => return Cell::Badge(Tone::Bad, "offline".to_owned()),
         Some(Err(error)) if is_transient(error) => {
-            return Cell::Badge(Tone::Bad, "not responding".to_owned()).with_json_value("away");
+            return Cell::Badge(Tone::Bad, "not responding".to_owned());
         }
         Some(conditions) => conditions.as_deref().unwrap_or_default(),
     };
@@ -113,11 +113,7 @@ fn state_cell(node: Option<&Node>, row: &BrokerRow) -> Cell {
     let worst = conditions.iter().map(|condition| level(condition.is_problem)).min();
     let badges =
         Vec::from_iter(worst.map(Cell::from).into_iter().chain(row.risks.keys().map(|risk| (*risk).into())));
-    if badges.is_empty() {
-        Cell::Badge(Tone::Good, "online".to_owned()).with_json_value("serving")
-    } else {
-        badges.into()
-    }
+    if badges.is_empty() { Cell::Badge(Tone::Good, "online".to_owned()) } else { badges.into() }
 }
 
 fn broker_cells(health: &Health, nodes: &Nodes, id: i32) -> Vec<Cell> {
@@ -191,7 +187,7 @@ pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page) -> PageR
     if let Some(quorum) = quorum.map(|state| &state.quorum) {
         page.heading("Controllers");
         page.facts(
-            labels!["Cluster ID", "Leader epoch" => "epoch", "High watermark"],
+            labels!["Cluster ID", "Leader epoch", "High watermark"],
             cells![
                 snapshot.map(|snapshot| Cell::Code(snapshot.cluster_id.clone())),
                 quorum.leader_epoch,
@@ -207,7 +203,7 @@ pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page) -> PageR
         );
         page.table(context.paginate(
             "quorum",
-            &labels!["Node", "Role", "Last caught up" => "caught_up_at", "Lag" => "behind"],
+            &labels!["Node", "Role", "Last caught up", "Lag"],
             &replicas,
             |&(replica, role)| {
                 cells![
@@ -229,11 +225,7 @@ pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page) -> PageR
                 format!("{} to {}", feature.supported.start(), feature.supported.end())
             ]
         });
-        page.table(Table::new(
-            "features",
-            &labels!["Feature", "Level", "Supported levels" => "supported"],
-            rows,
-        ));
+        page.table(Table::new("features", &labels!["Feature", "Level", "Supported levels"], rows));
     }
     Ok(())
 }
@@ -266,7 +258,7 @@ pub(super) async fn detail(context: &RequestContext<'_>, page: &mut Page, id: &s
             directory.error.as_ref().map_or("online".to_owned(), ToString::to_string),
         ]
     });
-    let columns = labels!["Path", "Log size" => "stored", "Free space" => "free", "Capacity" => "disk", "Disk used", "State"];
+    let columns = labels!["Path", "Log size", "Free space", "Capacity", "Disk used", "State"];
     page.table(Table::new("directories", &columns, rows));
 
     let reassignments = snapshot.reassignments.iter().flatten();

@@ -45,7 +45,7 @@ pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page) -> PageR
     rows.shared_sort_by_key(|row| std::cmp::Reverse(total(row)));
     page.text("The bytes per second that each client has produced and fetched in the last 30 seconds.");
 
-    let columns = labels!["User", "Client ID" => "client", "Produced", "Fetched", "Total"];
+    let columns = labels!["User", "Client ID", "Produced", "Fetched", "Total"];
     page.table(context.sorted(
         "clients",
         &columns,

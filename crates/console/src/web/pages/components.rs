@@ -41,7 +41,7 @@ impl From<Status> for Cell {
 
 impl From<Risk> for Cell {
     fn from(risk: Risk) -> Self {
-        Self::Badge(risk_tone(risk), risk.label().to_owned()).with_json_value(risk.name())
+        Self::Badge(risk_tone(risk), risk.label().to_owned())
     }
 }
 
@@ -79,7 +79,7 @@ pub(super) fn show_concern(page: &mut Page, tone: Tone, concern: impl ToString) 
 pub(super) fn show_throughput(page: &mut Page, points: Vec<(i64, i64)>) {
     if !points.is_empty() {
         page.add(Block::Chart(Chart {
-            title: Label::new("One-minute average of writes").with_key("records_per_minute"),
+            title: Label::new("One-minute average of writes"),
             unit: |per_minute| Cell::Rate(per_minute as f64 / 60.0),
             step_ms: throughput::STEP_MS,
             points,

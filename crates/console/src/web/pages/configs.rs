@@ -87,14 +87,13 @@ fn fallback(resource: &ConfigResource, key: &str, entry: &ConfigEntry) -> String
 }
 
 fn source(resource: &ConfigResource, entry: &ConfigEntry) -> Cell {
-    let (text, json_value) = match entry.source {
-        source if source == resource.own_source() => ("dynamic config", "set here"),
-        ConfigSource::Broker => ("dynamic broker config", "set for the broker"),
-        ConfigSource::AllBrokers => ("dynamic cluster-wide config", "set for all brokers"),
-        ConfigSource::File => ("static config", "set at the start"),
-        _ => ("default", "default"),
-    };
-    Cell::from(text).with_json_value(json_value)
+    Cell::from(match entry.source {
+        source if source == resource.own_source() => "dynamic config",
+        ConfigSource::Broker => "dynamic broker config",
+        ConfigSource::AllBrokers => "dynamic cluster-wide config",
+        ConfigSource::File => "static config",
+        _ => "default",
+    })
 }
 
 pub(super) async fn list(

@@ -25,7 +25,7 @@ use crate::web::context::{Outcome, PageError, PageResult, RequestContext, digest
 
 const SORT_COLUMNS: [SortColumn<GroupRow>; 3] = [
     ("lag", |group| group.lag),
-    ("age", |group| group.age_ms),
+    ("time_lag", |group| group.age_ms),
     ("members", |group| Some(group.member_count? as i64)),
 ];
 
@@ -44,21 +44,12 @@ pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page) -> PageR
         .groups
         .iter()
         .filter(|group| {
-            matches(&group.listing.group_id) || group.risks.keys().any(|risk| risk.matches(query))
+            matches(&group.listing.group_id) || group.risks.keys().any(|risk| risk.label() == query)
         })
         .collect();
     let count = groups.len();
 
-    let columns = labels![
-        "Group",
-        "Status",
-        "Lag",
-        "Time lag" => "age",
-        "Members",
-        "State",
-        "Reason",
-        "Risks",
-    ];
+    let columns = labels!["Group", "Status", "Lag", "Time lag", "Members", "State", "Reason", "Risks",];
     page.table(context.sorted(
         "groups",
         &columns,
@@ -133,7 +124,7 @@ pub(super) async fn detail(context: &RequestContext<'_>, page: &mut Page, name: 
 
     let lags = Vec::from_iter(progress.keys().map(|partition| view.partition_lag(partition)));
     page.facts(
-        labels!["Status", "Lag", "Time lag" => "age", "Members", "State", "Protocol"],
+        labels!["Status", "Lag", "Time lag", "Members", "State", "Protocol"],
         cells![
             stranded.map(|group| group.status()).or(view.status()),
             total_lag(&lags).map(Cell::Count),
@@ -169,15 +160,8 @@ pub(super) async fn detail(context: &RequestContext<'_>, page: &mut Page, name: 
     .await?;
 
     page.heading("Partitions");
-    let columns = labels![
-        "Partition",
-        "Status",
-        "Committed offset" => "offset",
-        "End offset" => "end",
-        "Lag",
-        "Time lag" => "age",
-        "Member",
-    ];
+    let columns =
+        labels!["Partition", "Status", "Committed offset", "End offset", "Lag", "Time lag", "Member",];
     page.table(context.paginate("partitions", &columns, &rows, |&(partition, owner)| {
         view.row(context, partition, owner)
     })?);
@@ -305,7 +289,7 @@ fn members(context: &RequestContext<'_>, page: &mut Page, group: &GroupDescripti
         page.heading("Members");
         page.table(context.paginate(
             "members",
-            &labels!["Client ID" => "client", "Host", "Member ID" => "id", "Partitions"],
+            &labels!["Client ID", "Host", "Member ID", "Partitions"],
             &group.members,
             |member| {
                 cells![
@@ -327,13 +311,13 @@ fn charts(context: &RequestContext<'_>, page: &mut Page, history: &History) {
 
     page.heading(["Last five hours", "Last week"][resolution]);
     page.add(Block::Chart(Chart {
-        title: Label::new("Lag in records").with_key("unread_records"),
+        title: Label::new("Lag in records"),
         unit: Cell::Count,
         step_ms,
         points: points().map(|(time, lag, _)| (time, lag)).collect(),
     }));
     page.add(Block::Chart(Chart {
-        title: Label::new("Time lag").with_key("age_of_the_oldest"),
+        title: Label::new("Time lag"),
         unit: Cell::Duration,
         step_ms,
         points: points().filter_map(|(time, _, age_ms)| Some((time, age_ms?))).collect(),
@@ -389,7 +373,7 @@ pub(super) async fn delete(context: &RequestContext<'_>, page: &mut Page, name: 
     );
     page.table(context.paginate(
         "partitions",
-        &labels!["Partition", "Committed offset" => "offset"],
+        &labels!["Partition", "Committed offset"],
         &Vec::from_iter(&offsets),
         |(partition, committed)| cells![partition.to_string(), **committed],
     )?);

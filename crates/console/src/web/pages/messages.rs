@@ -122,10 +122,10 @@ pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page, name: &s
     let link = || context.self_link_with_params(&["resume"]);
     let export_link =
         |kind| context.self_link_with_params(&["resume", "format", "limit"]).with("export", kind);
-    let next = (Label::new("Continue").with_key("go_on"), link().with("resume", resume));
+    let next = (Label::new("Continue"), link().with("resume", resume));
     let exports = [
-        (Label::new("Export as JSON lines").with_key("export_jsonl"), export_link("jsonl")),
-        (Label::new("Export as CSV").with_key("export_csv"), export_link("csv")),
+        (Label::new("Export as JSON lines"), export_link("jsonl")),
+        (Label::new("Export as CSV"), export_link("csv")),
     ];
     page.add(Block::Actions(
         (!result.remaining.is_empty()).then_some(next).into_iter().chain(exports).collect(),
@@ -228,13 +228,10 @@ pub(super) async fn detail(
              a later record.",
         );
         let reset = context.link(&["groups", group, "reset"]).with("topic", topic).with("p", partition);
-        actions.push((
-            Label::new("Skip this record").with_key("skip_it"),
-            reset.with("to", "offset").with("at", offset + 1),
-        ));
+        actions.push((Label::new("Skip this record"), reset.with("to", "offset").with("at", offset + 1)));
     }
     actions.push((
-        Label::new("Resend").with_key("send_it_again"),
+        Label::new("Resend"),
         with_view(
             context,
             context.link(&["topics", topic, "messages", partition, &offset.to_string(), "again"]),
@@ -248,8 +245,8 @@ pub(super) async fn detail(
         .with("p", partition)
         .with("from", offset);
     actions.extend([
-        (Label::new("Older messages").with_key("older"), around.clone().with("dir", "older")),
-        (Label::new("Newer messages").with_key("newer"), around),
+        (Label::new("Older messages"), around.clone().with("dir", "older")),
+        (Label::new("Newer messages"), around),
     ]);
     page.add(Block::Actions(actions));
     show_record(context, page, &record).await?;
@@ -262,17 +259,12 @@ pub(super) async fn show_record(
     record: &ConsumedRecord<'_>,
 ) -> PageResult {
     let clock = if record.is_log_append_time() {
-        Cell::from("broker (LogAppendTime)").with_json_value("the broker")
+        Cell::from("broker (LogAppendTime)")
     } else {
-        Cell::from("producer (CreateTime)").with_json_value("the producer")
+        Cell::from("producer (CreateTime)")
     };
     page.facts(
-        labels![
-            "Timestamp" => "time",
-            "Timestamp source" => "stamped_by",
-            "Partition",
-            "Offset",
-        ],
+        labels!["Timestamp", "Timestamp source", "Partition", "Offset",],
         cells![Cell::Time(record.timestamp()), clock, record.partition(), record.offset()],
     );
 

@@ -43,14 +43,7 @@ pub(super) async fn show(context: &RequestContext<'_>, page: &mut Page) -> PageR
     let user_topics = &snapshot.topics[..snapshot.topics.partition_point(|topic| !topic.is_internal)];
     page.heading("Cluster");
     page.facts(
-        labels![
-            "Topics",
-            "Groups",
-            "Brokers",
-            "Write rate" => "written",
-            "Log size" => "stored",
-            "As of",
-        ],
+        labels!["Topics", "Groups", "Brokers", "Write rate", "Log size", "As of",],
         cells![
             context.link(&["topics"]).named(user_topics.len()),
             context.link(&["groups"]).named(snapshot.groups.len()),
@@ -114,5 +107,5 @@ fn show_busiest_topics(context: &RequestContext<'_>, page: &mut Page, user_topic
             topic.size_bytes.map(Cell::Bytes)
         ]
     });
-    page.table(Table::new("topics", &labels!["Topic", "Write rate" => "written", "Size"], rows));
+    page.table(Table::new("topics", &labels!["Topic", "Write rate", "Size"], rows));
 }

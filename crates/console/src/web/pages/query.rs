@@ -183,9 +183,5 @@ pub(super) fn show_hits(context: &RequestContext<'_>, page: &mut Page, topic: &s
             hit.value.clone().map(Cell::Code),
         ]
     });
-    page.table(Table::new(
-        "messages",
-        &labels!["Offset", "Partition", "Timestamp" => "time", "Key", "Value"],
-        rows,
-    ));
+    page.table(Table::new("messages", &labels!["Offset", "Partition", "Timestamp", "Key", "Value"], rows));
 }

@@ -69,7 +69,7 @@ pub(super) async fn show(context: &RequestContext<'_>, page: &mut Page, name: &s
     }
     page.table(context.paginate(
         "partitions",
-        &labels!["Partition", "Old offset", "New offset", "Skipped", "Reread" => "again"],
+        &labels!["Partition", "Old offset", "New offset", "Skipped", "Reread"],
         &plan.0,
         |(partition, OffsetChange { old, new, effect, .. })| {
             cells![

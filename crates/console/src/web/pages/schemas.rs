@@ -194,7 +194,7 @@ pub(super) async fn detail(context: &RequestContext<'_>, page: &mut Page, name: 
     let version = subject.version(number).await?;
 
     page.facts(
-        labels!["Version", "Schema ID" => "id", "Type", "Compatibility"],
+        labels!["Version", "Schema ID", "Type", "Compatibility"],
         cells![number, version.id, version.schema_type.as_deref().unwrap_or(TYPES[0]), subject.level().await],
     );
     if may_change(context) {

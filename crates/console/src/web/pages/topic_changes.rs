@@ -131,7 +131,7 @@ async fn show_dependents(context: &RequestContext<'_>, page: &mut Page, name: &s
     if let Some(row) = context.snapshot().await?.topic(name).filter(|row| !row.lags.is_empty()) {
         page.table(context.paginate(
             "groups",
-            &labels!["Group" => "read_by", "Lag" => "not_yet_read"],
+            &labels!["Group", "Lag"],
             &Vec::from_iter(&row.lags),
             |(group, (_, lag))| cells![context.item_link("groups", group), lag.map(Cell::Count)],
         )?);
@@ -170,12 +170,7 @@ pub(super) async fn delete_records(
     page.note(Tone::Bad, format!("Up to {count} of {name} will be permanently deleted."));
     page.table(context.paginate(
         "partitions",
-        &labels![
-            "Partition",
-            "Start offset" => "first_offset",
-            "New start offset" => "new_first_offset",
-            "Remaining" => "left",
-        ],
+        &labels!["Partition", "Start offset", "New start offset", "Remaining",],
         &plan,
         |&(topic_partition, start, new_start, end)| {
             cells![topic_partition.partition, start, new_start, Cell::Count(end - new_start)]

@@ -17,7 +17,7 @@ use crate::web::context::{PageResult, RequestContext};
 const SORT_COLUMNS: [SortColumn<TopicRow>; 4] = [
     ("partitions", |topic| Some(topic.sizes_bytes.len() as i64)),
     ("size", |topic| topic.size_bytes),
-    ("written", |topic| Some((topic.rate? * 1e3) as i64)),
+    ("write_rate", |topic| Some((topic.rate? * 1e3) as i64)),
     ("lag", max_lag),
 ];
 
@@ -34,7 +34,7 @@ fn retention_cell(retention: Retention) -> Cell {
     ];
     match parts.into_iter().flatten().reduce(|a, b| format!("{a}, {b}")) {
         Some(text) => Cell::Text(text),
-        None => Cell::from("unlimited").with_json_value("for ever"),
+        None => Cell::from("unlimited"),
     }
 }
 
@@ -52,20 +52,12 @@ pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page) -> PageR
     let topics: Vec<_> = snapshot
         .topics
         .iter()
-        .filter(|topic| matches(&topic.name) || topic.risks.keys().any(|risk| risk.matches(query)))
+        .filter(|topic| matches(&topic.name) || topic.risks.keys().any(|risk| risk.label() == query))
         .collect();
     let count = topics.len();
 
-    let columns = labels![
-        "Topic",
-        "Partitions",
-        "Replicas" => "copies",
-        "Size",
-        "Write rate" => "written",
-        "Lag",
-        "Retention",
-        "Risks",
-    ];
+    let columns =
+        labels!["Topic", "Partitions", "Replicas", "Size", "Write rate", "Lag", "Retention", "Risks",];
     page.table(context.sorted(
         "topics",
         &columns,
@@ -122,12 +114,12 @@ pub(super) async fn detail(context: &RequestContext<'_>, page: &mut Page, name: 
         "partitions",
         &labels![
             "Partition",
-            "Start offset" => "first_offset",
-            "End offset" => "end",
+            "Start offset",
+            "End offset",
             "Size",
             "Leader",
             "Replicas",
-            "In-sync replicas" => "in_sync",
+            "In-sync replicas",
             "Risks",
         ],
         &partitions,
@@ -168,13 +160,7 @@ pub(super) async fn detail(context: &RequestContext<'_>, page: &mut Page, name: 
 
 fn show_facts(page: &mut Page, topic_id: &str, row: &TopicRow, bounds: &Bounds) {
     page.facts(
-        labels![
-            "Records (upper bound)" => "records_at_most",
-            "Size",
-            "Write rate" => "written",
-            "Retention",
-            "Topic ID" => "id",
-        ],
+        labels!["Records (upper bound)", "Size", "Write rate", "Retention", "Topic ID",],
         cells![
             Cell::Count(bounds.values().map(|range| range.end - range.start).sum()),
             row.size_bytes.map(Cell::Bytes),
@@ -186,11 +172,7 @@ fn show_facts(page: &mut Page, topic_id: &str, row: &TopicRow, bounds: &Bounds) 
 
     if let Some(remote) = row.remote {
         page.facts(
-            labels![
-                "Remote size" => "remote_size",
-                "Copy lag" => "copy_lag",
-                "Local retention" => "local_retention",
-            ],
+            labels!["Remote size", "Copy lag", "Local retention",],
             cells![
                 Cell::Bytes(remote.size_bytes),
                 Cell::Bytes(remote.copy_lag_bytes),

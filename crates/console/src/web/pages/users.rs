@@ -21,14 +21,14 @@ pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page) -> PageR
     page.form(Form::query(context.self_link(), "Search").text("q", "Name"));
 
     let rows = Vec::from_iter(users.iter().filter(|(name, _)| matches(name)));
-    let columns = labels!["User", "Mechanisms", "ACLs" => "rights", "Actions" => "change"];
+    let columns = labels!["User", "Mechanisms", "ACLs", "Actions"];
     page.table(context.paginate(
         "users",
         &columns[..3 + usize::from(context.may_change)],
         &rows,
         |&(name, mechanisms)| {
             let link_to = |path| context.link(&["users", path]).with("name", name);
-            let set_password = link_to("set").named("Change the password").with_json_value("Password");
+            let set_password = link_to("set").named("Change the password");
             cells![
                 name,
                 joined(mechanisms.keys(), ", "),

@@ -17,7 +17,7 @@ pub(super) fn show_queue(
     bounds: &Bounds,
 ) -> PageResult {
     page.heading("Queue");
-    let columns = labels!["Partition", "Start offset" => "start", "Lag", "Waiting for a retry" => "waiting"];
+    let columns = labels!["Partition", "Start offset", "Lag", "Waiting for a retry"];
     page.table(context.paginate("queue", &columns, &Vec::from_iter(queue), |(partition, progress)| {
         let known = progress.as_ref().zip(bounds.get(partition));
         cells![
@@ -54,7 +54,7 @@ pub(super) async fn show_scheduled(
     }
 
     page.heading("Scheduled records");
-    let columns = labels!["Partition", "Pending", "Next due" => "next_due"];
+    let columns = labels!["Partition", "Pending", "Next due"];
     page.table(context.paginate("scheduled", &columns, &rows, |(partition, pending)| {
         cells![
             context.link(&["topics", &partition.topic]).named(partition.to_string()),
