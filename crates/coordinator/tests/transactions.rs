@@ -134,11 +134,9 @@ fn two_transactions_at_version_2() {
     send(&mut world, add(producer(1000, 0), partitions(&[0]), 2));
     send(&mut world, end(producer(1000, 0), TransactionResult::Commit, 2));
     perform(&mut world);
-    // The client retries after a lost response. An abort does not count as a retry of the commit, and
-    // committing an empty transaction is an error.
+    // The client retries after a lost response. An abort does not count as a retry of the commit.
     send(&mut world, end(producer(1000, 0), TransactionResult::Commit, 2));
     send(&mut world, end(producer(1000, 0), TransactionResult::Abort, 2));
-    send(&mut world, end(producer(1000, 1), TransactionResult::Commit, 2));
     send(&mut world, add(producer(1000, 0), partitions(&[0]), 2));
     send(&mut world, add(producer(1000, 1), partitions(&[1]), 2));
     send(&mut world, end(producer(1000, 1), TransactionResult::Abort, 2));
@@ -449,6 +447,31 @@ fn invalid_requests_are_rejected() {
     }
     send(&mut world, end(producer(1000, 0), TransactionResult::Commit, 0));
     send(&mut world, end(producer(1000, 0), TransactionResult::Abort, 0));
-    send(&mut world, end(producer(1000, 0), TransactionResult::Commit, 2));
     assert_snapshot!(world.take_transcript());
+}
+
+/// Covers KAFKA-20785, also where the abort replaces the producer ID.
+#[test]
+fn the_commit_of_a_transaction_that_has_timed_out_is_fenced() {
+    for (mut world, epoch) in [(initialized_world(2), 0), (world_at_last_epoch(), i16::MAX - 1)] {
+        send(&mut world, add(producer(1000, epoch), partitions(&[0]), 2));
+        world.advance(70_000);
+        perform(&mut world);
+
+        let reply = send(&mut world, end(producer(1000, epoch), TransactionResult::Commit, 2));
+        assert_eq!(reply, Some(TransactionReply::EndTxn(Err(ErrorCode::ProducerFenced))));
+    }
+}
+
+/// Covers KAFKA-21181: as the first transaction, after a commit and after an abort.
+#[test]
+fn an_empty_transaction_of_version_2_can_be_committed() {
+    use TransactionResult::{Abort, Commit};
+    let mut world = initialized_world(2);
+    for (epoch, ending) in (0..).zip([Commit, Commit, Abort, Commit]) {
+        let ended = Some(TransactionReply::EndTxn(Ok(producer(1000, epoch + 1))));
+        assert_eq!(send(&mut world, end(producer(1000, epoch), ending, 2)), ended);
+        assert_eq!(send(&mut world, end(producer(1000, epoch), ending, 2)), ended, "a retry");
+    }
+    assert!(world.effects.is_empty(), "there are no markers to write");
 }

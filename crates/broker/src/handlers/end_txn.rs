@@ -11,8 +11,8 @@
 //! |---|---|
 //! | `INVALID_REQUEST` | The transactional ID is empty. |
 //! | `INVALID_PRODUCER_ID_MAPPING` | The transactional ID is unknown or belongs to another producer. |
-//! | `PRODUCER_FENCED` | The producer epoch does not match. |
-//! | `INVALID_TXN_STATE` | No transaction is open, or it already ended with the opposite result. |
+//! | `PRODUCER_FENCED` | The producer epoch does not match, or the coordinator has aborted the transaction that the request commits. |
+//! | `INVALID_TXN_STATE` | The transaction already ended with the opposite result, or none is open before version 5. |
 //! | `CONCURRENT_TRANSACTIONS` | The request is a retry, and the markers are still being written. |
 //! | `COORDINATOR_LOAD_IN_PROGRESS`, `COORDINATOR_NOT_AVAILABLE`, `NOT_COORDINATOR` | The coordinator is loading, unavailable or on another broker. |
 

@@ -218,8 +218,12 @@ fn end_v2(current: &Transaction, request: &EndTxn, now_ms: i64) -> Result<EndTra
             Ok(EndTransition::Prepared(prepare(current, ending, client_version, new_producer_id, now_ms)?))
         }
         state if is_retry && state.completed() == Some(ending) => Ok(EndTransition::AlreadyEnded),
-        // A client aborts if it does not know whether any part of its transaction reached the coordinator.
-        _ if !is_retry && ending == TransactionResult::Abort => {
+        // A retry repeats its request, so this abort was the coordinator's own, for example after a timeout.
+        // Applications recover from being fenced, but not from an invalid state (KAFKA-20785).
+        TransactionState::CompleteAbort if is_retry => Err(ErrorCode::ProducerFenced.into()),
+        // The transaction is empty. A client aborts if it does not know whether any part of it has arrived. A commit
+        // is written too, so that a coordinator that has been replaced fails with a retriable error (KAFKA-21181).
+        _ if !is_retry => {
             let mut next = prepare(current, ending, client_version, new_producer_id, now_ms)?;
             next.start_ms = now_ms;
             Ok(EndTransition::Prepared(next))
