@@ -8,7 +8,8 @@
 //!
 //! - INCONSISTENT_GROUP_PROTOCOL if the protocol type or name is missing.
 //! - UNKNOWN_SERVER_ERROR if the assignments do not fit into one batch of the internal topic.
-//! - NOT_COORDINATOR or COORDINATOR_LOAD_IN_PROGRESS.
+//! - REBALANCE_IN_PROGRESS while the coordinator is loading.
+//! - NOT_COORDINATOR.
 
 use klamm_coordinator::group::requests;
 use klamm_protocol::error_code::ErrorCode;
@@ -28,5 +29,9 @@ pub(super) async fn handle(cx: RequestContext, request: SyncGroupRequest) -> Syn
     // Copy the ID, because the request may wait for a long time and a slice would keep the whole frame alive.
     let group_id = String::from(&request.group_id);
     let result = cx.broker.coordinators.groups.call(&group_id, requests::sync_group(request)).await;
-    result.unwrap_or_else(failed)
+    result.unwrap_or_else(|error| match error {
+        // Java's consumer would throw from `poll`, and a Connect worker would exit (KAFKA-21468).
+        ErrorCode::CoordinatorLoadInProgress => failed(ErrorCode::RebalanceInProgress),
+        error => failed(error),
+    })
 }

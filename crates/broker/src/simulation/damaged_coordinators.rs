@@ -6,6 +6,8 @@
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
+use klamm_protocol::messages::sync_group::SyncGroupRequest;
+
 use super::codes::BROKER_RESOURCE;
 use super::groups::{commit, offset_request, prepare};
 use super::transactional_client::{TransactionVersion, TransactionalClient};
@@ -105,6 +107,22 @@ fn flipped_bit_loses_no_committed_offset() {
         });
         assert_eq!(offsets, (Ok(7), Ok(3)), "bit {bit}");
     }
+}
+
+/// Covers KAFKA-21468: Java's consumer throws from `poll` if SyncGroup returns `COORDINATOR_LOAD_IN_PROGRESS`.
+#[test]
+fn a_loading_coordinator_makes_a_syncing_member_rejoin() {
+    let disk = disk_with_offsets();
+    let log = first_segment_of("__consumer_offsets");
+    corrupt(&disk, &log, &batches(&disk, &log)[1], b"why");
+
+    sim::run_on(2, disk, |host| async move {
+        let (_running, mut client) = start_and_load(&host, &one_partition_each()).await;
+        assert_eq!(committed_offset(&mut client, "g").await, Err(LOADING));
+
+        let request = SyncGroupRequest { group_id: "g".into(), member_id: "m".into(), ..Default::default() };
+        assert_eq!(client.call(&request, 4).await.error_code, ErrorCode::RebalanceInProgress.code());
+    });
 }
 
 #[test]
