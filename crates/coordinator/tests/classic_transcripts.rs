@@ -435,7 +435,7 @@ fn records_that_exceed_the_batch_size_are_rejected_before_writing() {
     let written = world.log.len();
 
     world.batch_bytes_max = 100;
-    assert_eq!(world.commit(&ids[0], 1, 10), ErrorCode::UnknownServerError);
+    assert_eq!(world.commit(&ids[0], 1, 10), ErrorCode::InvalidCommitOffsetSize);
 
     let partition = TxnOffsetCommitRequestPartition::default();
     let topic =
@@ -454,7 +454,7 @@ fn records_that_exceed_the_batch_size_are_rejected_before_writing() {
     };
     let errors: Vec<i16> =
         response.topics[0].partitions.iter().map(|partition| partition.error_code).collect();
-    assert_eq!(errors, [ErrorCode::UnknownServerError.code(); 2]);
+    assert_eq!(errors, [ErrorCode::InvalidCommitOffsetSize.code(); 2]);
 
     // If the leader's assignment is too large, the group starts another rebalance.
     let joined = world.join("a", member(&ids[0]));
@@ -472,4 +472,23 @@ fn records_that_exceed_the_batch_size_are_rejected_before_writing() {
     let synced = world.sync_as(&ids[0], 3, &ids[0], &ids);
     assert_eq!(world.sync_response(synced).error_code, 0);
     assert_eq!(world.commit(&ids[0], 3, 10), ErrorCode::None);
+}
+
+/// Covers KAFKA-21648.
+#[test]
+fn a_rebalancing_group_is_described_without_assignments() {
+    let mut world = world_without_delay();
+    let ids = world.stable_group(&["a"]);
+    let has_assignments = |world: &mut World, state: &str| {
+        let group = world.describe();
+        assert_eq!(group.group_state, state);
+        group.members.iter().any(|member| !member.member_assignment.is_empty())
+    };
+    assert!(has_assignments(&mut world, "Stable"));
+
+    let b = world.new_id("b");
+    world.join("b", member(&b));
+    assert!(!has_assignments(&mut world, "PreparingRebalance"));
+    world.join("a", member(&ids[0]));
+    assert!(!has_assignments(&mut world, "CompletingRebalance"));
 }

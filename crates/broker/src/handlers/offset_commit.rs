@@ -13,7 +13,7 @@
 //! | `UNKNOWN_MEMBER_ID`, `ILLEGAL_GENERATION`, `FENCED_INSTANCE_ID`, `REBALANCE_IN_PROGRESS`, `STALE_MEMBER_EPOCH` | The group rejected the member. |
 //! | `POLICY_VIOLATION` | The request has Klamm's tagged field `IsFromMirror`, and one of its topics has been promoted. |
 //! | `GROUP_ID_NOT_FOUND` | A member committed to a group that does not exist. Before version 9, the error is `ILLEGAL_GENERATION`. |
-//! | `UNKNOWN_SERVER_ERROR` | The whole commit, including metadata and names, exceeds the internal topic's `max.message.bytes`. |
+//! | `INVALID_COMMIT_OFFSET_SIZE` | The whole commit, including metadata and names, exceeds the internal topic's `max.message.bytes`. |
 //! | `NOT_COORDINATOR`, `COORDINATOR_LOAD_IN_PROGRESS` | The coordinator is on another broker, or is still loading. |
 
 use std::collections::BTreeMap;

@@ -23,7 +23,7 @@
 //! | `TRANSACTION_ABORTABLE`, or `INVALID_TXN_STATE` before version 4 | The offsets were not added to the transaction. |
 //! | `INVALID_TXN_STATE` | The transaction ended while the request was in progress. |
 //! | `CONCURRENT_TRANSACTIONS` | The previous transaction has not completed yet. |
-//! | `UNKNOWN_SERVER_ERROR` | The offsets, with their metadata and names, exceed the internal topic's `max.message.bytes`. |
+//! | `INVALID_COMMIT_OFFSET_SIZE` | The offsets, with their metadata and names, exceed the internal topic's `max.message.bytes`. |
 //! | `NOT_COORDINATOR`, `COORDINATOR_NOT_AVAILABLE`, `COORDINATOR_LOAD_IN_PROGRESS` | This broker is not the coordinator, or is not ready yet. |
 
 use std::collections::BTreeMap;

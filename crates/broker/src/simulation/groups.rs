@@ -11,8 +11,8 @@ use klamm_protocol::messages::offset_fetch::{
 
 use super::*;
 
-const UNKNOWN_SERVER_ERROR: i16 = -1;
 const LOADING: i16 = 14;
+const INVALID_COMMIT_OFFSET_SIZE: i16 = 28;
 
 pub(super) fn few_partitions() -> [String; 1] {
     ["offsets.topic.num.partitions=3".to_owned()]
@@ -175,7 +175,9 @@ fn an_oversized_commit_is_rejected_without_unloading_the_coordinator() {
         let mut client = Client::connect(&host, &running);
         prepare(&host, &mut client).await;
 
-        for (count, error) in [(11, 0), (12, UNKNOWN_SERVER_ERROR), (100_000, UNKNOWN_SERVER_ERROR)] {
+        for (count, error) in
+            [(11, 0), (12, INVALID_COMMIT_OFFSET_SIZE), (100_000, INVALID_COMMIT_OFFSET_SIZE)]
+        {
             let partition = OffsetCommitRequestPartition { committed_offset: count, ..Default::default() };
             let partitions = vec![partition; count as usize];
             let topic = OffsetCommitRequestTopic { name: "t".into(), partitions, ..Default::default() };

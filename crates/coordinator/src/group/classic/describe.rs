@@ -1,8 +1,8 @@
 //! DescribeGroups for classic groups.
 //!
 //! A group that does not exist or has another type is reported as `Dead`. From version 6, the response also
-//! carries an error (KIP-1043). The protocol and member metadata are only shown while the group is stable;
-//! assignments are always shown.
+//! carries an error (KIP-1043). The protocol, the member metadata and the assignments are only shown while
+//! the group is stable. During a rebalance, members may have revoked their last assignment (KAFKA-21648).
 
 use bytes::Bytes;
 use klamm_protocol::error_code::ErrorCode;
@@ -36,7 +36,8 @@ impl GroupCoordinator {
 
 impl ClassicGroup {
     fn describe(&self, id: &str) -> DescribedGroup {
-        let protocol = if self.state == State::Stable { self.protocol.as_deref() } else { None };
+        let is_stable = self.state == State::Stable;
+        let protocol = self.protocol.as_deref().filter(|_| is_stable);
         let member = |(id, member): (&std::sync::Arc<str>, &Member)| {
             let (client_id, client_host) = member.client();
             let metadata = protocol.and_then(|protocol| member.metadata(protocol)).unwrap_or_default();
@@ -46,7 +47,7 @@ impl ClassicGroup {
                 client_id,
                 client_host,
                 member_metadata: Bytes::copy_from_slice(metadata),
-                member_assignment: Bytes::copy_from_slice(&member.assignment),
+                member_assignment: Bytes::copy_from_slice(if is_stable { &member.assignment } else { &[] }),
             }
         };
         DescribedGroup {

@@ -219,8 +219,8 @@ fn batch_size_error<'a>(
             RECORD_BYTES_MAX + group.len() + topic.len() + metadata.map_or(0, |text| text.len())
         },
     );
-    // Kafka's coordinator returns this error when its log rejects a batch as too large.
-    (BATCH_HEADER_BYTES + sizes.sum::<usize>() > cx.batch_bytes_max).then_some(ErrorCode::UnknownServerError)
+    (BATCH_HEADER_BYTES + sizes.sum::<usize>() > cx.batch_bytes_max)
+        .then_some(ErrorCode::InvalidCommitOffsetSize)
 }
 
 /// Returns whether the metadata exceeds the limit, counted in UTF-16 code units as in Java.
