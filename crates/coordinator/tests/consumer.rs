@@ -12,7 +12,7 @@ use klamm_coordinator::group::{Client, GroupCommand, GroupReply, GroupTimer, Top
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::consumer_group_heartbeat::ConsumerGroupHeartbeatRequest;
 use klamm_protocol::messages::group_records::{
-    ConsumerGroupPartitionMetadataKey, ConsumerGroupPartitionMetadataValue,
+    ConsumerGroupMemberMetadataKey, ConsumerGroupPartitionMetadataKey, ConsumerGroupPartitionMetadataValue,
 };
 use klamm_protocol::messages::metadata_records::{AccessControlEntryRecord, ConfigRecord};
 use klamm_protocol::messages::offset_commit::{
@@ -315,7 +315,7 @@ fn setting_the_clock_back_does_not_delay_regex_resolution() {
     world.advance(10_000);
     send(&mut world, heartbeat("a", 1));
     world.advance(0);
-    let assignment = send(&mut world, heartbeat("a", 1)).assignment.expect("a topic matches");
+    let assignment = send(&mut world, heartbeat("a", 2)).assignment.expect("a topic matches");
     assert_eq!(assignment.topic_partitions.len(), 1);
 }
 
@@ -626,4 +626,78 @@ fn offset_retention_starts_when_the_last_member_leaves() {
         world.advance(2_000);
         assert_ne!(describe(&mut world).error_code, 0);
     }
+}
+
+/// Covers KAFKA-21409.
+#[test]
+fn a_member_that_changes_to_a_regex_without_topics_hands_its_partitions_over() {
+    let mut world = world();
+    world.create_topic("t", 2);
+    let with_regex = |regex: &str, request: ConsumerGroupHeartbeatRequest| ConsumerGroupHeartbeatRequest {
+        subscribed_topic_regex: Some(text(regex)),
+        ..request
+    };
+    send(&mut world, with_regex("t.*", join("a", &[])));
+    world.advance(0);
+    let a_epoch = send(&mut world, with_regex("t.*", join("a", &[]))).member_epoch;
+    let b_epoch = send(&mut world, with_regex("t.*", join("b", &[]))).member_epoch;
+
+    world.advance(10_001);
+    send(&mut world, with_regex("none.*", owning("a", a_epoch, &[])));
+    world.advance(0);
+
+    let assignment =
+        send(&mut world, heartbeat("b", b_epoch)).assignment.expect("the assignment has changed");
+    assert_eq!(assignment.topic_partitions[0].partitions, [0, 1]);
+}
+
+#[test]
+fn a_static_member_can_repeat_its_join() {
+    let mut world = world();
+    world.create_topic("t", 2);
+    let first = send(&mut world, with_instance_id("i", join("a", &["t"])));
+
+    let written = world.log.len();
+    assert_eq!(send(&mut world, with_instance_id("i", join("a", &["t"]))), first);
+    assert_eq!(world.log.len(), written);
+}
+
+#[test]
+fn a_member_cannot_change_its_instance_id() {
+    let mut world = world();
+    send(&mut world, join("dynamic", &["t"]));
+    send(&mut world, with_instance_id("i", join("static", &["t"])));
+    send(&mut world, with_instance_id("j", join("away", &["t"])));
+    send(&mut world, with_instance_id("j", heartbeat("away", -2)));
+
+    for (member_id, instance_id) in [("dynamic", "j"), ("dynamic", "k"), ("static", "j"), ("static", "k")] {
+        let response = send(&mut world, with_instance_id(instance_id, join(member_id, &["t"])));
+        assert_eq!(error_of(&response).0, ErrorCode::InvalidRequest, "{member_id} as {instance_id}");
+    }
+}
+
+#[test]
+fn only_a_join_removes_the_rack() {
+    let mut world = world();
+    let in_rack = ConsumerGroupHeartbeatRequest { rack_id: Some(text("r")), ..join("a", &["t"]) };
+    send(&mut world, with_instance_id("i", in_rack));
+    send(&mut world, with_instance_id("i", heartbeat("a", 2)));
+    assert_eq!(describe(&mut world).members[0].rack_id.as_deref(), Some("r"));
+
+    send(&mut world, with_instance_id("i", heartbeat("a", -2)));
+    send(&mut world, with_instance_id("i", join("b", &["t"])));
+    assert_eq!(describe(&mut world).members[0].rack_id, None);
+}
+
+/// Covers KAFKA-21102: a load that overlaps a compaction can miss the other tombstones of a member.
+#[test]
+fn the_tombstone_of_a_member_also_removes_its_target() {
+    let mut world = world();
+    world.create_topic("t", 2);
+    send(&mut world, join("a", &["t"]));
+
+    let key = ConsumerGroupMemberMetadataKey { group_id: text("g"), member_id: text("a") };
+    world.append((key.clone(), None).into());
+    world.append((key, Some(Default::default())).into());
+    assert_eq!(describe(&mut world).members[0].target_assignment.topic_partitions, []);
 }

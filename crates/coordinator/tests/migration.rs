@@ -9,6 +9,7 @@ use klamm_coordinator::contract::ReplyKey;
 use klamm_coordinator::group::GroupCommand;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::TopicId;
+use klamm_protocol::messages::consumer_group_heartbeat::ConsumerGroupHeartbeatRequest;
 use klamm_protocol::messages::consumer_protocol::{
     ConsumerProtocolAssignment, ConsumerProtocolAssignmentTopicPartition, ConsumerProtocolSubscription,
     ConsumerProtocolSubscriptionTopicPartition,
@@ -470,4 +471,126 @@ fn empty_groups_are_converted_directly() {
     assert_eq!(world.join_response(key).generation_id, 1);
     assert_snapshot!(world.take_transcript());
     assert_eq!(world.state(), "CompletingRebalance");
+}
+
+/// Covers KAFKA-21303. The group's own session timeout is 45 seconds.
+#[test]
+fn a_classic_member_keeps_its_session_timeout_after_a_load() {
+    for session_timeout_ms in [10_000, 120_000] {
+        let (mut world, _) = world(&[("group.consumer.migration.policy", "upgrade")]);
+        send(&mut world, join("new", &["t"]));
+        let a = world.new_id("a");
+        join_classic(&mut world, JoinGroupRequest { session_timeout_ms, ..member(&a) });
+        sync_partitions(&mut world, &a, 3);
+
+        world.crash();
+        let is_member =
+            |world: &mut World| describe(world).members.iter().any(|member| member.member_id == a);
+        world.advance(session_timeout_ms as u64 - 1);
+        assert!(is_member(&mut world), "{session_timeout_ms} ms");
+        world.advance(1);
+        assert!(!is_member(&mut world), "{session_timeout_ms} ms");
+    }
+}
+
+/// Covers KAFKA-21458.
+#[test]
+fn a_consumer_group_of_classic_members_assigns_added_partitions() {
+    let (mut world, _) = world(&[("group.consumer.migration.policy", "upgrade")]);
+    let a = classic_group(&mut world);
+    send(&mut world, join("new", &["t"]));
+    send(&mut world, heartbeat("new", -1));
+    assert_eq!(join_classic(&mut world, rejoin_owning(&a, &[0, 1, 2, 3])), (ErrorCode::None, 3));
+    assert_eq!(sync_partitions(&mut world, &a, 3), [0, 1, 2, 3]);
+
+    world.create_topic("t", 5);
+    assert_eq!(world.heartbeat(&a, 3), ErrorCode::RebalanceInProgress);
+    assert_eq!(join_classic(&mut world, rejoin_owning(&a, &[0, 1, 2, 3])), (ErrorCode::None, 4));
+    assert_eq!(sync_partitions(&mut world, &a, 4), [0, 1, 2, 3, 4]);
+}
+
+/// Creates a classic group from these join requests, whose leader assigns the given partitions of `t`. Returns the
+/// member IDs.
+fn classic_group_of(world: &mut World, members: &[(JoinGroupRequest, &[i32])]) -> Vec<String> {
+    let keys: Vec<_> =
+        members.iter().map(|(request, _)| world.join_with_version("c", request.clone(), 3)).collect();
+    world.advance(0);
+    let responses: Vec<_> = keys.into_iter().map(|key| world.join_response(key)).collect();
+
+    let ids: Vec<String> = responses.iter().map(|response| response.member_id.to_string()).collect();
+    let assignments: Vec<_> =
+        ids.iter().zip(members).map(|(id, (_, partitions))| (&**id, assignment(partitions, None))).collect();
+    let key = sync_with(world, &responses[0].leader, 1, &assignments);
+    assert_eq!(world.sync_response(key).error_code, 0);
+    ids
+}
+
+/// Returns the partitions that the members of the consumer group hold, sorted, with any duplicates.
+fn held_partitions(world: &mut World) -> Vec<i32> {
+    let topics = describe(world).members.into_iter().flat_map(|member| member.assignment.topic_partitions);
+    let mut partitions: Vec<i32> = topics.flat_map(|topic| topic.partitions).collect();
+    partitions.sort_unstable();
+    partitions
+}
+
+/// Covers KAFKA-21684.
+#[test]
+fn an_upgrade_leaves_a_partition_that_was_assigned_twice_with_one_member() {
+    let (mut world, _) = world(&[]);
+    let ids = classic_group_of(&mut world, &[(member(""), &[0, 1, 2]), (instance("i"), &[2, 3])]);
+
+    send(&mut world, with_instance_id("i", join("new", &["t"])));
+    assert_eq!(world.heartbeat(&ids[0], 1), ErrorCode::RebalanceInProgress);
+    assert_eq!(held_partitions(&mut world), [0, 1, 2, 3]);
+}
+
+/// Covers KAFKA-21649.
+#[test]
+fn an_upgrade_drops_the_partitions_that_a_recreated_topic_lacks() {
+    let (mut world, _) = world(&[]);
+    classic_group_of(&mut world, &[(instance("i"), &[0, 1, 2, 3])]);
+    world.delete_topic("t");
+    world.create_topic("t", 2);
+
+    let joined = send(&mut world, with_instance_id("i", join("new", &["t"])));
+    assert_eq!(joined.assignment.unwrap().topic_partitions[0].partitions, [0, 1]);
+}
+
+/// Covers KAFKA-21645. The static member's only JoinGroup preceded its assignment, so it reported no partitions.
+#[test]
+fn an_upgrade_after_an_interrupted_rebalance_leaves_a_silent_member_its_partitions() {
+    let (mut world, _) = world(&[]);
+    let silent = JoinGroupRequest { session_timeout_ms: 120_000, ..instance("i") };
+    let ids = classic_group_of(&mut world, &[(member(""), &[]), (silent, &[0, 1, 2, 3])]);
+    let rejoined = world.join("a", rejoin_owning(&ids[0], &[]));
+    world.advance(60_000);
+    assert_eq!(world.join_response(rejoined).generation_id, 2);
+    world.join_with_version("c", member(""), 3);
+
+    let joined = send(&mut world, join("new", &["t"]));
+    assert_eq!(joined.assignment.unwrap().topic_partitions, []);
+}
+
+/// Covers KAFKA-21719.
+#[test]
+fn a_classic_member_can_sync_with_the_selected_protocol_after_an_upgrade() {
+    let (mut world, _) = world(&[]);
+    let protocols = protocols(&[("roundrobin", subscription(&["t"])), ("range", subscription(&["t"]))]);
+    let prefers_another = JoinGroupRequest { protocols, ..member("") };
+    let ids = classic_group_of(&mut world, &[(instance("i"), &[0, 1]), (prefers_another, &[2, 3])]);
+
+    send(&mut world, with_instance_id("i", join("new", &["t"])));
+    let key = world.sync(&ids[1], 1, &[]);
+    assert_eq!(world.sync_response(key).error_code, 0);
+}
+
+#[test]
+fn a_classic_member_that_joins_without_a_rack_has_none() {
+    let (mut world, _) = world(&[]);
+    send(&mut world, join("other", &["t"]));
+    let in_rack = ConsumerGroupHeartbeatRequest { rack_id: Some(text("r")), ..join("new", &["t"]) };
+    send(&mut world, with_instance_id("i", in_rack));
+
+    assert_eq!(join_classic(&mut world, instance("i")).0, ErrorCode::None);
+    assert!(describe(&mut world).members.iter().all(|member| member.rack_id.is_none()));
 }

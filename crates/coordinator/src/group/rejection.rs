@@ -51,6 +51,15 @@ impl Rejection {
         Self::new(ErrorCode::UnreleasedInstanceId, message)
     }
 
+    /// The error for a join that would give an existing member another instance ID, or its first one.
+    pub fn changed_instance(member_id: &str, instance_id: &str) -> Self {
+        let message = format!(
+            "Member {member_id} is already in the group without the instance id {instance_id}. Join with a new \
+             member id."
+        );
+        Self::new(ErrorCode::InvalidRequest, message)
+    }
+
     pub fn fenced_epoch(kind: &str, received: i32, known: i32) -> Self {
         let relation = if received > known { "greater" } else { "smaller" };
         let message = format!(

@@ -53,10 +53,10 @@ impl ClassicGroup {
 
     /// Starts a rebalance, which requires all members to rejoin.
     pub(super) fn prepare_rebalance(&mut self, call: &mut CallContext<'_, '_>) {
-        // The members that wait for an assignment will not get one in this generation.
+        // The members that wait for an assignment will not get one in this generation. They keep their last one,
+        // because cooperative members still consume it, and an upgrade must know that (KAFKA-21645).
         if self.state == State::CompletingRebalance {
             for (id, member) in &mut self.members {
-                member.assignment = Box::default();
                 if let Some(key) = member.awaiting_sync.take() {
                     call.reject_sync(key, ErrorCode::RebalanceInProgress);
                     member.renew_session(call, id);

@@ -27,6 +27,7 @@ use super::heartbeat::RequestContext;
 use super::member::{ClassicMember, Member, MemberState};
 use super::request::NO_TIMEOUT;
 use super::target::MemberUpdate;
+use super::topics::TopicCache;
 use super::{ConsumerTimer, Rejection, embedded, migration, new_member_id, records, set_timer};
 use crate::contract::ReplyKey;
 
@@ -282,13 +283,15 @@ impl GroupCoordinator {
         }
         lookup.renew_session(cx, out);
 
-        let group = &lookup.group;
-        // No member uses the consumer protocol, so a classic member must rejoin to trigger the computation of
-        // the assignment.
-        let is_unassigned =
-            group.epoch > group.assignment_epoch && group.classic_count() == group.members().len();
-        let must_rejoin = is_unassigned
-            || lookup.member.member_epoch < group.assignment_epoch
+        // The group has no leader that watches the topics, and may have no member that uses the consumer protocol.
+        // Classic heartbeats therefore keep the target assignment up to date too (KAFKA-21431, KAFKA-21458).
+        let ClassicMemberLookup { id, group, topics, member_id, member, .. } = &mut lookup;
+        let configs = ConsumerGroupConfig::for_group(cx, id);
+        let mut context = RequestContext { cx, id, configs: &configs, topics, out };
+        let epoch = context.update_metadata(group, Some(member), member, false);
+        let target = context.target(group, MemberUpdate { id: member_id, old: Some(member), member }, epoch);
+
+        let must_rejoin = lookup.member.member_epoch < target.epoch
             || match lookup.member.state {
                 MemberState::UnrevokedPartitions => true,
                 MemberState::UnreleasedPartitions => !lookup.waits_on_unreleased_partition(),
@@ -322,7 +325,7 @@ impl GroupCoordinator {
         let member_id = owner_id.clone();
         let member = member.clone();
         let classic = member.classic.clone().ok_or(ErrorCode::UnknownMemberId)?;
-        Ok(ClassicMemberLookup { id, group, member_id, member, classic })
+        Ok(ClassicMemberLookup { id, group, topics: &mut self.topics, member_id, member, classic })
     }
 }
 
@@ -330,6 +333,7 @@ impl GroupCoordinator {
 struct ClassicMemberLookup<'a> {
     id: Arc<str>,
     group: &'a mut ConsumerGroup,
+    topics: &'a mut TopicCache,
     member_id: Arc<str>,
     member: Member,
     classic: Arc<ClassicMember>,
@@ -381,9 +385,7 @@ fn updated_member(
     if let Some(instance_id) = request.group_instance_id.as_deref() {
         member.instance_id = Some(Arc::from(instance_id));
     }
-    if let Some(rack_id) = subscription.rack_id.as_deref().filter(|rack_id| !rack_id.is_empty()) {
-        member.rack_id = Some(Arc::from(rack_id));
-    }
+    member.rack_id = subscription.rack_id.as_deref().filter(|rack_id| !rack_id.is_empty()).map(Arc::from);
     if rebalance_timeout_ms != NO_TIMEOUT {
         member.rebalance_timeout_ms = rebalance_timeout_ms;
     }

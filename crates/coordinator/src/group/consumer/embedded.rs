@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use klamm_cluster::image::MetadataImage;
-use klamm_protocol::ids::TopicId;
+use klamm_protocol::ids::PartitionIndex;
 use klamm_protocol::messages::consumer_group_heartbeat::RequestTopicPartitions;
 use klamm_protocol::messages::consumer_protocol::{
     ConsumerProtocolAssignment, ConsumerProtocolAssignmentTopicPartition, ConsumerProtocolSubscription,
@@ -63,11 +63,13 @@ pub(super) fn owned_partitions(
     topics.collect()
 }
 
-/// Returns the assignment by topic ID, omitting topics that do not exist.
+/// Returns the assignment by topic ID, omitting topics and partitions that do not exist. A topic may have been
+/// created again with fewer partitions (KAFKA-21649).
 pub(super) fn with_ids(image: &MetadataImage, assignment: &ConsumerProtocolAssignment) -> Assignment {
     let topics = assignment.assigned_partitions.iter().filter_map(|assigned| {
-        let id: TopicId = image.topic_by_name(&assigned.topic)?.id;
-        Some((id, assigned.partitions.iter().copied().collect_ordered()))
+        let topic = image.topic_by_name(&assigned.topic)?;
+        let exists = |index: &i32| topic.partitions.contains_key(&PartitionIndex(*index));
+        Some((topic.id, assigned.partitions.iter().copied().filter(exists).collect_ordered()))
     });
     topics.collect_ordered()
 }

@@ -280,6 +280,8 @@ impl ConsumerGroup {
     pub(super) fn remove_member(&mut self, id: &str) {
         self.unindex(id);
         self.members.remove(id);
+        // A load that overlaps a compaction can miss the target's own tombstone (KAFKA-21102).
+        self.targets.remove(id);
         self.soft.sessions.remove(id);
         self.soft.joining.remove(id);
     }

@@ -260,16 +260,18 @@ impl RequestContext<'_, '_> {
             check_epoch(owner, request)?;
             return Ok((owner.clone(), false));
         }
+
+        if group.member(member_id).is_some_and(|member| member.instance_id.as_deref() != Some(instance_id)) {
+            return Err(Rejection::changed_instance(member_id, instance_id));
+        }
         match owner {
-            None => {
-                Ok((group.member(member_id).cloned().unwrap_or_default(), group.member(member_id).is_none()))
-            }
-            Some((owner_id, owner)) => {
-                if !owner.is_classic() && owner.member_epoch != STATIC_LEAVE_EPOCH {
-                    return Err(Rejection::unreleased_instance(member_id, instance_id, owner_id));
-                }
+            None => Ok((Member::default(), true)),
+            Some((owner_id, owner)) if owner.is_classic() || owner.member_epoch == STATIC_LEAVE_EPOCH => {
                 Ok((self.replace(group, owner_id, owner, member_id), false))
             }
+            // The member was fenced, or has lost the response to its join.
+            Some((owner_id, owner)) if owner_id == member_id => Ok((owner.clone(), false)),
+            Some((owner_id, _)) => Err(Rejection::unreleased_instance(member_id, instance_id, owner_id)),
         }
     }
 
@@ -314,12 +316,7 @@ impl RequestContext<'_, '_> {
             || regex.is_resolved
             || (regex.is_updated && updated.is_classic())
             || self.changes_preferred_assignor(group, existing, updated);
-        let is_checked = group.soft.checked_topics == Some(self.topics.version());
-        let epoch = if must_bump || !is_checked {
-            self.update_metadata(group, existing, updated, must_bump)
-        } else {
-            group.epoch
-        };
+        let epoch = self.update_metadata(group, existing, updated, must_bump);
         Ok((epoch, has_topics_changed || regex.is_updated))
     }
 
@@ -350,14 +347,18 @@ impl RequestContext<'_, '_> {
     }
 
     /// Compares the hash of the subscribed topics' metadata with the group's, and bumps the group epoch if
-    /// necessary.
-    fn update_metadata(
+    /// necessary. Returns the group epoch.
+    pub fn update_metadata(
         &mut self,
         group: &mut ConsumerGroup,
         existing: Option<&Member>,
         updated: &Member,
         must_bump: bool,
     ) -> i32 {
+        if !must_bump && group.soft.checked_topics == Some(self.topics.version()) {
+            return group.epoch;
+        }
+
         let hash = if existing.is_some_and(|existing| {
             existing.subscribed == updated.subscribed && existing.regex == updated.regex
         }) {

@@ -10,6 +10,7 @@
 //!   way as a load would.
 //! - An upgraded member holds its assignment, and the unassigned partitions that it owned when it last joined. A
 //!   cooperative member consumes those until it rejoins.
+//! - After an upgrade, every partition that a member holds exists, and no other member holds it.
 //! - A downgraded group records the partitions that its members hold. With their targets, a partition could go to a
 //!   second member before the first has revoked it.
 //! - If the members of a downgraded group must rejoin, its record names no leader, so this requirement
@@ -39,7 +40,7 @@ use super::{ConsumerTimer, Rejection, embedded, records, set_timer};
 struct Converted {
     epoch: i32,
     members: BTreeMap<Arc<str>, Member>,
-    /// Whether a finished rebalance has assigned every subscribed partition.
+    /// Whether a finished rebalance has assigned every subscribed partition to exactly one member.
     is_settled: bool,
 }
 
@@ -95,16 +96,23 @@ impl GroupCoordinator {
         let malformed = |_: DecodeError| reject("the embedded consumer protocol is malformed.");
         let mut upgraded = BTreeMap::new();
         let mut claims = Vec::new();
-        for member in members {
-            let chosen = member.protocols.iter().find(|(name, _)| Some(name) == protocol.as_ref());
-            let Some((_, metadata)) = chosen.or(member.protocols.first()) else {
+        let mut held = BTreeSet::new();
+        let mut has_overlap = false;
+        for mut member in members {
+            // A consumer group expects a member's first protocol in its SyncGroup, but the member will name the one
+            // that the classic group has selected (KAFKA-21719).
+            if let Some(index) = member.protocols.iter().position(|(name, _)| Some(name) == protocol.as_ref())
+            {
+                member.protocols[..=index].rotate_right(1);
+            }
+            let Some((_, metadata)) = member.protocols.first() else {
                 return Err(reject("the embedded consumer protocol is malformed."));
             };
             let subscription = embedded::decode_subscription(metadata).map_err(malformed)?;
             claims.push((member.member_id.clone(), embedded::owned_partitions(cx.image, &subscription)));
 
             // A member that has not fetched an assignment yet has none.
-            let assigned = if member.assignment.is_empty() {
+            let mut assigned = if member.assignment.is_empty() {
                 Assignment::new()
             } else {
                 let assignment = embedded::decode_assignment(&member.assignment).map_err(malformed)?;
@@ -116,6 +124,14 @@ impl GroupCoordinator {
                 }
                 embedded::with_ids(cx.image, &assignment)
             };
+
+            // A client's assignor may have given a partition to two members. The first keeps it (KAFKA-21684).
+            assigned.retain(|topic, partitions| {
+                let count = partitions.len();
+                partitions.retain(|partition| held.insert((*topic, *partition)));
+                has_overlap |= partitions.len() < count;
+                !partitions.is_empty()
+            });
 
             let with_epoch = |partitions: &BTreeSet<i32>| {
                 partitions.iter().map(|partition| (*partition, generation)).collect_ordered()
@@ -148,7 +164,7 @@ impl GroupCoordinator {
         }
 
         let mut unassigned = unassigned_partitions(cx.image, &upgraded);
-        let is_settled = is_stable && unassigned.is_empty();
+        let is_settled = is_stable && !has_overlap && unassigned.is_empty();
         for (member_id, owned) in claims {
             let member = upgraded.get_mut(&member_id).expect("it was added above");
             for topic in owned {

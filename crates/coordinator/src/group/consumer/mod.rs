@@ -94,7 +94,10 @@ impl ConsumerGroup {
         let Some(member) = self.member(member_id) else { return };
         let is_revoking = member.state == MemberState::UnrevokedPartitions && !member.is_classic();
         let rebalance_timeout_ms = is_revoking.then_some(member.rebalance_timeout_ms);
-        let session_timeout_ms = configs::ConsumerGroupConfig::for_group(cx, id).session_timeout_ms;
+        let session_timeout_ms = match &member.classic {
+            Some(classic) => u64::try_from(classic.session_timeout_ms).unwrap_or(0),
+            None => configs::ConsumerGroupConfig::for_group(cx, id).session_timeout_ms,
+        };
         self.soft.renew_session(cx, id, member_id, session_timeout_ms, out);
         if let Some(timeout_ms) = rebalance_timeout_ms {
             set_timer(cx, id, ConsumerTimer::Rebalance(member_id.clone()), timeout_ms, out);

@@ -111,8 +111,9 @@ impl GroupCoordinator {
                 group.soft.topic_authorizer.as_ref().is_none_or(|authorizer| authorizer.0(name))
             });
 
-            let previous = group.resolved().get(regex);
-            if previous.map_or(!resolved.topics.is_empty(), |previous| previous.topics != resolved.topics) {
+            // The first resolution bumps the epoch even if nothing matches. The change of the subscription has not
+            // done that, and other members must take over what the member was assigned before (KAFKA-21409).
+            if group.resolved().get(regex).is_none_or(|previous| previous.topics != resolved.topics) {
                 must_bump = true;
                 group.remove_resolved_topics(&mut names, regex);
                 for name in &resolved.topics {

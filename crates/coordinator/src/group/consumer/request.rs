@@ -118,6 +118,11 @@ pub(super) fn updated_member(
     client: &Client,
 ) -> Member {
     let mut member = old.clone();
+    if request.member_epoch == 0 {
+        // A static member's previous process may have had a rack.
+        member.rack_id = None;
+    }
+
     let replace = |old: &mut Option<Arc<str>>, new: Option<&str>| {
         if new.is_some() && old.as_deref() != new {
             *old = new.map(Arc::from);

@@ -143,6 +143,8 @@ impl ShareGroup {
             }
             GroupRecord::ShareGroupMemberMetadata(key, None) => {
                 self.members.remove(&*key.member_id);
+                // A load that overlaps a compaction can miss the target's own tombstone (KAFKA-21102).
+                self.targets.remove(&*key.member_id);
             }
             GroupRecord::ShareGroupTargetAssignmentMetadata(_, value) => {
                 self.assignment_epoch = value.as_ref().map_or(-1, |value| value.assignment_epoch);
@@ -196,4 +198,20 @@ fn read_partitions(value: &ShareGroupStatePartitionMetadataValue) -> StatePartit
         state.mark_initialized(partition);
     }
     state
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Covers KAFKA-21102: a load that overlaps a compaction can miss the other tombstones of a member.
+    #[test]
+    fn the_tombstone_of_a_member_also_removes_its_target() {
+        let mut group = ShareGroup::default();
+        group.apply(&target("g", "a", Some(&Assignment::new())));
+
+        let key = ShareGroupMemberMetadataKey { group_id: "g".into(), member_id: "a".into() };
+        group.apply(&(key, None).into());
+        assert!(group.targets.is_empty());
+    }
 }
