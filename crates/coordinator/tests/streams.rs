@@ -7,6 +7,7 @@ use klamm_protocol::messages::offset_commit::{
 };
 use klamm_protocol::messages::offset_fetch::OffsetFetchRequestGroup;
 use klamm_protocol::messages::streams_group_heartbeat::{KeyValue, RequestEndpoint, TaskOffset};
+use klamm_protocol::messages::streams_group_records::StreamsGroupMemberMetadataKey;
 use klamm_protocol::messages::txn_offset_commit::{TxnOffsetCommitRequest, TxnOffsetCommitRequestTopic};
 
 use crate::classic_client;
@@ -458,4 +459,57 @@ fn an_empty_group_expires_or_is_deleted_with_its_offsets() {
         world.compact();
         assert!(world.log.is_empty());
     }
+}
+
+#[test]
+fn a_member_cannot_change_its_instance_id() {
+    let world = &mut world();
+    send_ok(world, join("a"));
+    assert_eq!(send_err(world, with_instance_id(join("a"))), ErrorCode::InvalidRequest);
+
+    send_ok(world, with_instance_id(join("b")));
+    assert_eq!(
+        send_err(world, Request { instance_id: Some("j".into()), ..join("b") }),
+        ErrorCode::InvalidRequest
+    );
+}
+
+/// Covers KAFKA-21212.
+#[test]
+fn only_a_join_removes_the_rack() {
+    let world = &mut world();
+    send_ok(world, with_instance_id(Request { rack_id: Some("r".into()), ..join("a1") }));
+    send_ok(world, with_instance_id(heartbeat("a1", 2)));
+    assert_eq!(describe(world).members[0].rack_id.as_deref(), Some("r"));
+
+    send_ok(world, with_instance_id(heartbeat("a1", -2)));
+    send_ok(world, with_instance_id(join("a2")));
+    assert_eq!(describe(world).members[0].rack_id, None);
+}
+
+/// Covers KAFKA-21182.
+#[test]
+fn a_task_is_described_as_assigned_until_it_has_been_revoked() {
+    let world = &mut world();
+    let described =
+        |world: &mut World| describe(world).members[0].assignment.active_tasks[0].partitions.clone();
+    send_ok(world, join("a"));
+    send_ok(world, join("b"));
+
+    assert_eq!(send_summary(world, heartbeat("a", 2)), "2 [0] []");
+    assert_eq!(described(world), [0, 1]);
+    send_ok(world, owning("a", 2, &[0], &[]));
+    assert_eq!(described(world), [0]);
+}
+
+/// Covers KAFKA-21102: a load that overlaps a compaction can miss the other tombstones of a member.
+#[test]
+fn the_tombstone_of_a_member_also_removes_its_target() {
+    let world = &mut world();
+    send_ok(world, join("a"));
+
+    let key = StreamsGroupMemberMetadataKey { group_id: "g".into(), member_id: "a".into() };
+    world.append((key.clone(), None).into());
+    world.append((key, Some(Default::default())).into());
+    assert_eq!(describe(world).members[0].target_assignment.active_tasks, []);
 }

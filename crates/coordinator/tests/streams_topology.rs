@@ -2,7 +2,7 @@
 
 use klamm_coordinator::group::requests;
 use klamm_protocol::error_code::ErrorCode;
-use klamm_protocol::messages::streams_group_heartbeat::{KeyValue, Topology};
+use klamm_protocol::messages::streams_group_heartbeat::{CopartitionGroup, KeyValue, Topology};
 use proptest::prelude::*;
 
 use crate::streams_client::*;
@@ -30,14 +30,14 @@ fn join_modified(parts: &[&str], change: impl FnOnce(&mut Topology)) -> Request 
 fn the_group_adopts_the_first_topology() {
     let world = &mut world();
     send_ok(world, join_with("a", &["t", "log"]));
-    assert_eq!(send_err(world, join("b")), ErrorCode::InvalidRequest);
+    assert_eq!(send_err(world, join("b")), ErrorCode::StreamsInvalidTopologyEpoch);
     assert_eq!(
         send_err(world, join_modified(&["t", "log"], |topology| topology.epoch = 2)),
         ErrorCode::InvalidRequest
     );
     assert_eq!(
         send_err(world, join_modified(&[], |topology| topology.epoch = -1)),
-        ErrorCode::InvalidRequest
+        ErrorCode::StreamsInvalidTopology
     );
     let long = join_modified(&["t"], |topology| {
         topology.epoch = 0;
@@ -49,6 +49,22 @@ fn the_group_adopts_the_first_topology() {
         "3 [] []"
     );
     assert_eq!(send_summary(world, join_modified(&["other"], |topology| topology.epoch = 0)), "4 [] [] !0");
+}
+
+/// Covers KAFKA-21302.
+#[test]
+fn the_order_of_copartitioned_topics_does_not_distinguish_topologies() {
+    let world = &mut world();
+    let with_groups = |groups: [[i16; 2]; 2]| {
+        join_modified(&["w x y z"], |topology| {
+            let group =
+                |indexes| CopartitionGroup { source_topics: Vec::from(indexes), ..Default::default() };
+            topology.subtopologies[0].copartition_groups = groups.map(group).into();
+        })
+    };
+    send_ok(world, with_groups([[0, 1], [2, 3]]));
+    send_ok(world, with_groups([[3, 2], [1, 0]]));
+    assert_eq!(send_err(world, with_groups([[0, 2], [1, 3]])), ErrorCode::StreamsInvalidTopologyEpoch);
 }
 
 #[test]

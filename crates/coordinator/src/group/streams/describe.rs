@@ -9,6 +9,7 @@ use klamm_protocol::messages::streams_group_describe::{
 };
 use klamm_protocol::messages::streams_group_records::TopicInfo;
 use klamm_protocol::wire::WireStr;
+use klamm_util::ordered::CollectOrdered;
 use klamm_util::sort::SharedSort;
 
 use super::super::record::wire;
@@ -112,7 +113,8 @@ fn describe_member(
         client_tags: profile.client_tags.iter().map(|tag| key_value(&tag.key, &tag.value)).collect(),
         task_offsets: restored.map(|restored| offsets(&restored.report.offsets)).unwrap_or_default(),
         task_end_offsets: restored.map(|restored| offsets(&restored.report.end_offsets)).unwrap_or_default(),
-        assignment: assignment(&member.current.assigned),
+        // A member is responsible for a task until it has revoked it (KAFKA-21182).
+        assignment: assignment(&member.current.held().cloned().collect_ordered()),
         target_assignment: target.map(assignment).unwrap_or_default(),
         is_classic: false,
     }

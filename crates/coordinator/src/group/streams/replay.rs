@@ -80,6 +80,8 @@ impl StreamsGroup {
             }
             GroupRecord::StreamsGroupMemberMetadata(key, None) => {
                 self.remove_member(&key.member_id);
+                // A load that overlaps a compaction can miss the target's own tombstone (KAFKA-21102).
+                self.targets.remove(&*key.member_id);
             }
             GroupRecord::StreamsGroupTargetAssignmentMetadata(_, value) => {
                 self.assignment_epoch = value.as_ref().map_or(FIRST_EPOCH, |value| value.assignment_epoch);

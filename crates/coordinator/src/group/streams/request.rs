@@ -67,12 +67,6 @@ pub(super) fn validate(request: &Request) -> Result<(), Rejection> {
         return reject(&format!("A SubtopologyId has more than {SUBTOPOLOGY_ID_BYTES_MAX} bytes."));
     }
 
-    // A negative epoch would count as older than any topology, so the request's topics could differ from the
-    // group's. The member would then never be authorized for the group's topics.
-    if request.topology.as_ref().is_some_and(|topology| topology.epoch < 0) {
-        return reject("The topology's epoch is negative.");
-    }
-
     match request.member_epoch {
         0 if request.rebalance_timeout_ms == NO_TIMEOUT => {
             reject("RebalanceTimeoutMs must be provided in first request.")
@@ -96,6 +90,12 @@ pub(super) fn validate(request: &Request) -> Result<(), Rejection> {
 }
 
 fn validate_topology(topology: &sent::Topology) -> Result<(), Rejection> {
+    // A negative epoch would count as older than any topology, so the request's topics could differ from the
+    // group's. The member would then never be authorized for the group's topics.
+    if topology.epoch < 0 {
+        return Err(invalid("The topology's epoch is negative.".to_owned()));
+    }
+
     let matching_names = |is_bad: fn(&str) -> bool| {
         let mut seen = BTreeSet::new();
         let names: Vec<_> =
@@ -244,11 +244,16 @@ fn find_joining_member<'a>(
 ) -> Result<Option<(&'a Arc<str>, &'a Member)>, Rejection> {
     let existing = group.members().get_key_value(&*request.member_id);
     if let Some(instance_id) = request.instance_id.as_deref()
+        && existing.is_some_and(|(_, member)| member.profile.instance_id.as_deref() != Some(instance_id))
+    {
+        return Err(Rejection::changed_instance(&request.member_id, instance_id));
+    }
+
+    if let Some(instance_id) = request.instance_id.as_deref()
         && let Some((owner_id, owner)) = group.static_member(instance_id)
     {
         // The instance ID's current owner may rejoin after it was fenced or lost its first response.
-        let may_take = existing.map_or(owner.current.epoch == STATIC_LEAVE_EPOCH, |(id, _)| id == owner_id);
-        if !may_take {
+        if existing.is_none() && owner.current.epoch != STATIC_LEAVE_EPOCH {
             return Err(Rejection::unreleased_instance(&request.member_id, instance_id, owner_id));
         }
         return Ok(Some((owner_id, owner)));
@@ -262,7 +267,14 @@ fn find_joining_member<'a>(
 /// Returns the group's topology, or the request's if the group has none yet.
 pub(super) fn topology(group: &StreamsGroup, request: &Request) -> Result<Arc<Topology>, Rejection> {
     match (&group.topology, request.topology.as_ref().map(Topology::from_request)) {
-        (Some(current), Some(sent)) if sent.epoch() >= current.epoch() && sent != **current => {
+        (Some(current), Some(sent)) if sent.epoch() == current.epoch() && sent != **current => {
+            let message = format!(
+                "The group already has another topology at epoch {}. Run one version of the application in all members.",
+                current.epoch()
+            );
+            Err(Rejection::new(ErrorCode::StreamsInvalidTopologyEpoch, message))
+        }
+        (Some(current), Some(sent)) if sent.epoch() > current.epoch() => {
             Err(Rejection::new(ErrorCode::InvalidRequest, "Topology updates are not supported yet."))
         }
         (Some(current), _) => Ok(current.clone()),
@@ -278,9 +290,11 @@ pub(super) fn updated_profile(old: Profile, request: &Request, client: &Client) 
         request.user_endpoint.as_ref().map(|sent| Endpoint { host: sent.host.clone(), port: sent.port });
     let tags =
         request.client_tags.as_ref().map(|tags| sorted_tags(tags.iter().map(|tag| (&tag.key, &tag.value))));
+    // A join describes the member completely, so it also removes what a static member's previous process had.
+    let is_joining = request.member_epoch == 0;
     Profile {
         instance_id: request.instance_id.clone().or(old.instance_id),
-        rack_id: request.rack_id.clone().or(old.rack_id),
+        rack_id: request.rack_id.clone().or(old.rack_id.filter(|_| !is_joining)),
         client_id: client.id.clone(),
         client_host: client.host.clone(),
         rebalance_timeout_ms: match request.rebalance_timeout_ms {
@@ -289,7 +303,7 @@ pub(super) fn updated_profile(old: Profile, request: &Request, client: &Client) 
         },
         topology_epoch: request.topology.as_ref().map_or(old.topology_epoch, |topology| topology.epoch),
         process_id: request.process_id.clone().unwrap_or(old.process_id),
-        user_endpoint: if request.member_epoch == 0 { endpoint } else { endpoint.or(old.user_endpoint) },
+        user_endpoint: endpoint.or(old.user_endpoint.filter(|_| !is_joining)),
         client_tags: tags.unwrap_or(old.client_tags),
     }
 }

@@ -8,6 +8,7 @@ use klamm_protocol::messages::streams_group_heartbeat as sent;
 use klamm_protocol::messages::streams_group_records::{
     CopartitionGroup, StreamsGroupTopologyValue, Subtopology, TopicConfig, TopicInfo,
 };
+use klamm_util::ordered::CollectOrdered;
 
 #[derive(Debug)]
 pub(super) struct Topology {
@@ -79,8 +80,20 @@ impl Topology {
 
 impl PartialEq for Topology {
     fn eq(&self, other: &Self) -> bool {
-        self.epoch() == other.epoch() && self.subtopologies().eq(other.subtopologies())
+        self.epoch() == other.epoch()
+            && self.subtopologies().map(comparable).eq(other.subtopologies().map(comparable))
     }
+}
+
+/// Returns a subtopology in a form that ignores the order of its copartition groups and of their topics. That order
+/// can differ between the instances of one application (KAFKA-21302).
+fn comparable(subtopology: &Subtopology) -> (Subtopology, BTreeSet<[BTreeSet<i16>; 3]>) {
+    let mut rest = subtopology.clone();
+    let groups = std::mem::take(&mut rest.copartition_groups).into_iter().map(|group| {
+        [group.source_topics, group.source_topic_regex, group.repartition_source_topics]
+            .map(|indexes| indexes.into_iter().collect_ordered())
+    });
+    (rest, groups.collect_ordered())
 }
 
 fn topic_info(topic: &sent::TopicInfo) -> TopicInfo {
