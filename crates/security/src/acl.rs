@@ -68,7 +68,7 @@ impl ClientIdentity {
         self.ip
     }
 
-    /// Returns the address as Java formats it, which is the form that ACL hosts are compared with.
+    /// Returns the address as Java formats it.
     #[must_use]
     pub fn host(&self) -> &str {
         &self.host
@@ -77,12 +77,34 @@ impl ClientIdentity {
     fn applicable_acls<'a>(&'a self, bucket: &'a Bucket) -> impl Iterator<Item = &'a AclEntry> {
         let for_principal =
             [&*self.principal, "User:*"].into_iter().filter_map(|principal| bucket.get(principal));
-        for_principal.flatten().map(|acl| &**acl).filter(|acl| {
-            &*acl.host == "*"
-                || *acl.host == self.host
-                || acl.host.parse().is_ok_and(|range: IpNet| range.contains(&self.ip))
-        })
+        for_principal.flatten().map(|acl| &**acl).filter(|acl| host_covers(&acl.host, self.ip))
     }
+}
+
+/// Returns whether the host of an ACL covers `ip`. The host is `*`, a range or an address. Addresses are compared by
+/// value, because an ACL that denies `::1` must also deny `0:0:0:0:0:0:0:1`.
+#[must_use]
+pub fn host_covers(host: &str, ip: IpAddr) -> bool {
+    let ip = ip.to_canonical();
+    match host {
+        "*" => true,
+        _ if host.contains('/') => host.parse().is_ok_and(|range: IpNet| range.contains(&ip)),
+        _ => parse_address(host).is_some_and(|address| address.to_canonical() == ip),
+    }
+}
+
+/// Parses an address as Kafka's authorizer does. It ignores the zone of an IPv6 address, and reads IPv4 octets with
+/// leading zeros as decimal numbers.
+fn parse_address(host: &str) -> Option<IpAddr> {
+    let address = host.split_once('%').filter(|_| host.contains(':')).map_or(host, |(address, _)| address);
+    address.parse().ok().or_else(|| {
+        let (prefix, dotted) = address.split_at(address.rfind(':').map_or(0, |colon| colon + 1));
+        let octets = dotted.split('.').map(|octet| {
+            let number: u8 = octet.parse().ok().filter(|_| !octet.starts_with('+'))?;
+            Some(number.to_string())
+        });
+        format!("{prefix}{}", octets.collect::<Option<Vec<_>>>()?.join(".")).parse().ok()
+    })
 }
 
 /// Authorizes operations against a set of ACLs. Cloning is cheap.
@@ -347,6 +369,35 @@ mod tests {
                     prop_assert_eq!(decided, linear_scan_allows(&acls, allow_by_default, *operation as i8, &name));
                 }
             }
+        }
+    }
+
+    #[test]
+    fn an_acl_applies_to_an_address_however_its_host_is_written() {
+        let applies = |host: &str, ip: &str| {
+            let acl = AclEntry {
+                resource_type: ResourceType::Topic as i8,
+                resource_name: "t".into(),
+                pattern_type: LITERAL,
+                principal: "User:a".into(),
+                host: host.into(),
+                operation: Operation::Read as i8,
+                permission_type: ALLOW,
+            };
+            let authorizer = Authorizer::new("", false).with_acls(&Acls::unit(Uuid(1), Arc::new(acl)));
+            let client = ClientIdentity::new("User:a".to_owned(), ip.parse().unwrap());
+            authorizer.check(&client, Operation::Read, ResourceType::Topic, "t").is_ok()
+        };
+        for host in ["fe80:0:0:0:0:0:0:a", "fe80::a", "FE80::000A", "fe80::a%eth0", "fe80::/64"] {
+            assert!(applies(host, "fe80::a") && !applies(host, "fe81::a"), "{host}");
+        }
+        for host in ["10.0.0.1", "010.000.0.01", "::ffff:10.0.0.1", "::ffff:010.0.0.1", "::ffff:a00:1"] {
+            assert!(applies(host, "10.0.0.1") && !applies(host, "8.0.0.1"), "{host}");
+        }
+        for host in
+            ["", "localhost", "10.1", "10.0.0.257", "+10.0.0.1", "10.0.0.1%eth0", "10.0.0.1.", "::10.0.0.1"]
+        {
+            assert!(!applies(host, "10.0.0.1"), "{host}");
         }
     }
 

@@ -8,6 +8,7 @@ use klamm_admin::acls;
 use klamm_client::Error;
 use klamm_client::admin::{Acl, AclFilter, Operation, PatternType, Permission, ResourceType};
 use klamm_protocol::error_code::ErrorCode;
+use klamm_security::acl::host_covers;
 use klamm_util::sort::SharedSort;
 
 use crate::display::pluralize;
@@ -120,7 +121,7 @@ pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page) -> PageR
     Ok(())
 }
 
-/// Formats an IP address as Java does. The host of an ACL matches only in this format.
+/// Formats an IP address as Java does. Before Kafka 4.4.1, the host of an ACL matches only in this format.
 fn java_address_format(ip: IpAddr) -> String {
     match ip.to_canonical() {
         IpAddr::V4(ip) => ip.to_string(),
@@ -136,10 +137,8 @@ fn applies_to(acl: &Acl, requested: &Acl, ip: IpAddr) -> bool {
         (acl.operation, requested.operation),
         (Read | Write | Delete | Alter, Describe) | (AlterConfigs, DescribeConfigs)
     );
-    let host = java_address_format(ip);
     [&*requested.principal, "User:*"].contains(&&*acl.principal)
-        && (["*", &host].contains(&&*acl.host)
-            || acl.host.parse().is_ok_and(|range: ipnet::IpNet| range.contains(&ip)))
+        && host_covers(&acl.host, ip)
         && ([All, requested.operation].contains(&acl.operation)
             || implies && acl.permission == Permission::Allow)
 }
