@@ -196,7 +196,7 @@ impl PendingFetch {
         let is_current = may_replicate && !replica_fetch::is_stale(&broker.image.load(), follower);
         let session = session_request(broker, request, cx.version, is_current.then_some(follower));
         let random_id = || (broker.host.random() & 0x7fff_ffff) as i32;
-        let (context, mut partitions) =
+        let (mut context, mut partitions) =
             broker.fetch_sessions.resolve(broker.host.mono(), session, random_id)?;
 
         let denied = match &cx.access {
@@ -208,6 +208,13 @@ impl PendingFetch {
             }
             None => BTreeMap::new(),
         };
+        // Otherwise, a client without any permission could occupy the sessions that other clients need.
+        if !denied.is_empty() && !may_replicate {
+            broker
+                .fetch_sessions
+                .close(std::mem::replace(&mut context, FetchContext::Sessionless).session_id());
+        }
+
         // A follower's offsets advance the high watermark, so they count only after authorization.
         let rejected = if is_replica && denied.is_empty() {
             replica_fetch::record_positions(broker, follower, &partitions, limits)

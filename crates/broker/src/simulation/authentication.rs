@@ -1,9 +1,11 @@
-//! Tests of SASL session expiry, re-authentication and delegation tokens in virtual time.
+//! Tests of SASL session expiry, re-authentication, delegation tokens and denied fetches in virtual time.
 
+use klamm_cluster::acl::{ALLOW, LITERAL, Operation, ResourceType};
 use klamm_protocol::messages::alter_user_scram_credentials::{
     AlterUserScramCredentialsRequest, ScramCredentialDeletion, ScramCredentialUpsertion,
 };
 use klamm_protocol::messages::api_versions::ApiVersionsRequest;
+use klamm_protocol::messages::create_acls::{AclCreation, CreateAclsRequest};
 use klamm_protocol::messages::create_delegation_token::CreateDelegationTokenRequest;
 use klamm_protocol::messages::sasl_authenticate::SaslAuthenticateRequest;
 use klamm_protocol::messages::sasl_handshake::SaslHandshakeRequest;
@@ -179,5 +181,47 @@ fn api_versions_after_the_handshake_gets_an_error_and_ends_the_connection() {
         let response = client.call(&ApiVersionsRequest::default(), 0).await;
         assert_eq!(ErrorCode::of(response.error_code), ErrorCode::IllegalSaslState);
         assert_eq!(client.receive().await, None);
+    });
+}
+
+#[test]
+fn a_client_has_no_fetch_session_while_one_of_its_partitions_is_denied() {
+    let settings = format!(
+        "listeners=SASL_PLAINTEXT://127.0.0.1:9092\nsasl.enabled.mechanisms=PLAIN\n\
+        listener.name.sasl_plaintext.plain.sasl.jaas.config={PLAIN_MODULE} required user_root=pw user_a=pw;\n\
+        authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer\nsuper.users=User:root"
+    );
+    sim::run(1, |host| async move {
+        let running = start_with(&host, &Vec::from_iter(settings.lines().map(str::to_owned))).await.unwrap();
+        let mut root = Client::connect(&host, &running);
+        root.authenticate_plain("root").await.unwrap();
+        root.create_topic("open", 1).await;
+        root.create_topic("closed", 1).await;
+        let creations = vec![AclCreation {
+            resource_type: ResourceType::Topic as i8,
+            resource_name: "open".into(),
+            resource_pattern_type: LITERAL,
+            principal: "User:a".into(),
+            host: "*".into(),
+            operation: Operation::Read as i8,
+            permission_type: ALLOW,
+        }];
+        assert_eq!(root.call(&CreateAclsRequest { creations }, 3).await.results[0].error_code, 0);
+
+        let mut client = Client::connect(&host, &running);
+        client.authenticate_plain("a").await.unwrap();
+        let mut fetch = async |topic, session_id, session_epoch| {
+            client
+                .call(&FetchRequest { session_id, session_epoch, ..fetch_request(topic, 0, 0, 0) }, 11)
+                .await
+        };
+        assert_eq!(fetch("closed", 0, 0).await.session_id, 0);
+        let session_id = fetch("open", 0, 0).await.session_id;
+        assert_eq!(running.broker().fetch_sessions.count(), 1);
+
+        let response = fetch("closed", session_id, 1).await;
+        let closed = response.responses.iter().find(|topic| topic.topic == "closed").unwrap();
+        assert_eq!(closed.partitions[0].error_code, ErrorCode::TopicAuthorizationFailed.code());
+        assert_eq!((response.session_id, running.broker().fetch_sessions.count()), (0, 0));
     });
 }
