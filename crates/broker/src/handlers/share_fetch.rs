@@ -8,7 +8,7 @@
 //! | Top-level error | Cause |
 //! |---|---|
 //! | `UNSUPPORTED_VERSION` | `share.version` is 0. |
-//! | `INVALID_REQUEST` | The group or member ID is missing, the acquire mode is unknown, a new session has acknowledgements, or a renewal requests records. |
+//! | `INVALID_REQUEST` | The group or member ID is missing, the acquire mode is unknown, `MaxRecords` is negative, a new session has acknowledgements, or a renewal requests records. |
 //! | `SHARE_SESSION_NOT_FOUND`, `INVALID_SHARE_SESSION_EPOCH` | The session does not exist, or expects a different epoch. |
 //! | `SHARE_SESSION_LIMIT_REACHED` | The broker has too many sessions. This is returned only after `MaxWaitMs`, so that clients do not retry in a tight loop. |
 
@@ -123,6 +123,7 @@ fn enter_session(
         [request.max_wait_ms, request.min_bytes, request.max_bytes, request.max_records] != [0; 4];
     if acknowledgements.is_renewal && wants_records
         || epoch == INITIAL_EPOCH && !acknowledgements.batches.is_empty()
+        || request.max_records < 0
         || !matches!(request.share_acquire_mode, BATCH_OPTIMIZED | RECORD_LIMIT)
     {
         return Err(ErrorCode::InvalidRequest);

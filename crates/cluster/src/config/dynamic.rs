@@ -9,6 +9,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
+use klamm_protocol::topics::check_topic_name;
 use klamm_util::ordered::CollectOrdered;
 
 use super::{
@@ -249,6 +250,9 @@ fn validate_group_names(configs: &Values) -> Result<(), ConfigError> {
     if text(DEAD_LETTERS).is_some_and(|topic| topic.starts_with("__")) {
         return reject(format!("{DEAD_LETTERS}: DLQ topic name must not start with '__'"));
     }
+    if let Some(Err(error)) = text(DEAD_LETTERS).filter(|topic| !topic.is_empty()).map(check_topic_name) {
+        return reject(format!("{DEAD_LETTERS}: DLQ topic name is not valid - {error}"));
+    }
     Ok(())
 }
 
@@ -470,6 +474,12 @@ mod tests {
                 "streams.rack.aware.assignment.tags must not contain duplicate tag keys.",
             ),
             ("errors.deadletterqueue.topic.name", "dlq.foo", "ok"),
+            ("errors.deadletterqueue.topic.name", "", "ok"),
+            (
+                "errors.deadletterqueue.topic.name",
+                "..",
+                "errors.deadletterqueue.topic.name: DLQ topic name is not valid - a topic cannot be named '.' or '..'",
+            ),
             (
                 "errors.deadletterqueue.topic.name",
                 "__foo",

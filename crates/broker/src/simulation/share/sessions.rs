@@ -33,11 +33,12 @@ fn a_stale_or_invalid_session_epoch_is_rejected_and_changes_nothing() {
             assert_eq!(response.error_code, ErrorCode::InvalidShareSessionEpoch.code());
         }
 
-        let invalid: [fn(&mut ShareFetchRequest); 5] = [
+        let invalid: [fn(&mut ShareFetchRequest); 6] = [
             |request| with_acknowledgement(request, 0, ACCEPT),
             |request| request.group_id = None,
             |request| request.member_id = Some("x".repeat(37).into()),
             |request| request.share_acquire_mode = 2,
+            |request| request.max_records = -1,
             |request| request.is_renew_ack = true,
         ];
         for change in invalid {
