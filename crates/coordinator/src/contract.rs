@@ -83,6 +83,9 @@ pub trait Coordinator: Sized + Send + 'static {
         Vec::new()
     }
 
+    /// Called during a replay where the partition has given offsets up. Their records are gone, and may have changed anything.
+    fn handle_lost_records(&mut self) {}
+
     /// Called once the partition has been replayed to its end. Sets the timers that a live partition would
     /// have.
     fn loaded(&mut self, cx: &Ctx<'_, Self::Settings>, out: &mut Outcome<Self>);

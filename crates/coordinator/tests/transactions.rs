@@ -7,7 +7,7 @@ use crate::transaction_world::{World, partitions, producer};
 use insta::assert_snapshot;
 use klamm_coordinator::contract::Coordinator;
 use klamm_coordinator::transaction::{
-    AddPartitions, EndTxn, InitProducerId, Markers, Partitions, Producer, TransactionCommand,
+    AbortCut, AddPartitions, EndTxn, InitProducerId, Markers, Partitions, Producer, TransactionCommand,
     TransactionEffect, TransactionRecord, TransactionReply, TransactionResult,
 };
 use klamm_protocol::error_code::ErrorCode;
@@ -428,6 +428,55 @@ fn a_replay_gap_removes_an_id_unless_its_transaction_is_prepared() {
         };
         let existing = [ID, "open", "decided", "later"].map(&mut exists);
         assert_eq!(existing, [is_known, false, true, true]);
+    }
+}
+
+#[test]
+fn no_producer_commits_after_the_coordinator_has_lost_some_of_its_records() {
+    for level in [1, 2] {
+        for lost_count in 0..=5 {
+            let mut world = initialized_world(level);
+            let first = producer(1000, 0);
+            send(&mut world, add(first, partitions(&[0]), level));
+            send(&mut world, end(first, TransactionResult::Commit, level));
+            perform(&mut world);
+            let second = producer(1000, i16::from(level == 2));
+            send(&mut world, add(second, partitions(&[0]), level));
+            send(&mut world, add(second, partitions(&[1]), level));
+
+            world.lose_records(lost_count);
+            perform(&mut world);
+            let added = send(&mut world, add(second, partitions(&[2]), level));
+            assert_eq!(added, Some(TransactionReply::AddPartitions(Err(ErrorCode::ProducerFenced))));
+            let ended = send(&mut world, end(second, TransactionResult::Commit, level));
+            assert_eq!(ended, Some(TransactionReply::EndTxn(Err(ErrorCode::ProducerFenced))), "{lost_count}");
+
+            let Some(TransactionReply::InitProducerId(Ok(successor))) = send(&mut world, init(None)) else {
+                panic!("a new producer should start");
+            };
+            send(&mut world, add(successor, partitions(&[0]), level));
+            let ended = send(&mut world, end(successor, TransactionResult::Commit, level));
+            assert!(matches!(ended, Some(TransactionReply::EndTxn(Ok(_)))), "{ended:?}");
+        }
+    }
+}
+
+#[test]
+fn a_loss_aborts_only_the_earlier_transactions_that_have_its_partition() {
+    for (lost, age_ms, is_aborted) in [(0, 500, true), (1, 500, false), (0, 1_500, false)] {
+        for (mut world, epoch) in [(initialized_world(2), 0), (world_at_last_epoch(), i16::MAX - 1)] {
+            let writer = producer(1000, epoch);
+            send(&mut world, add(writer, partitions(&[0]), 2));
+            world.advance(1_000);
+
+            let mut request = AbortCut { partitions: partitions(&[lost]), age_ms, new_producer_id: None };
+            while world.call(TransactionCommand::AbortCut(request.clone())) != TransactionReply::Done {
+                request.new_producer_id = Some(world.allocate_producer_id());
+            }
+            perform(&mut world);
+            let ended = send(&mut world, end(writer, TransactionResult::Commit, 2));
+            assert_eq!(matches!(ended, Some(TransactionReply::EndTxn(Err(_)))), is_aborted, "{ended:?}");
+        }
     }
 }
 

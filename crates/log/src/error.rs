@@ -35,18 +35,14 @@ pub enum LogError {
         /// A description of the problem.
         reason: String,
     },
-    /// A commit journal is damaged or lost, or was written by a later version.
+    /// A file was written by a later release.
     #[error(
-        "cannot restore records from {}: {reason}. Put the intact file back, or start and stop the version of Klamm that wrote \
-         it. To start without it, move it and the directory start-and-stop-klamm-before-kafka elsewhere. Partitions without \
-         another replica then lose the last seconds of acknowledged records, and give their offsets to new ones",
+        "{} has a later format than this release of Klamm reads; start the release that wrote it, and stop it cleanly",
         path.display()
     )]
-    UnreadableJournal {
-        /// The journal.
+    LaterFormat {
+        /// The file.
         path: PathBuf,
-        /// A description of the problem.
-        reason: String,
     },
     /// The directory belongs to a broker whose metadata is in ZooKeeper.
     #[error(
@@ -145,7 +141,7 @@ impl LogError {
             Self::Poisoned { .. } => true,
             Self::Corrupt { .. }
             | Self::Malformed { .. }
-            | Self::UnreadableJournal { .. }
+            | Self::LaterFormat { .. }
             | Self::ZooKeeperMode { .. }
             | Self::TopicIdMismatch { .. }
             | Self::CaseCollision { .. }

@@ -63,8 +63,8 @@ pub use copy::LogCopy;
 pub use error::{AppendError, LogError, ReadError};
 pub use flush::FlushJob;
 pub use journal::{
-    CommitJournal, FullHalf, JOURNAL, JournalRound, JournaledBatches, JournaledTails, KAFKA_GUARD,
-    read_journal, remove_journal, rewrite_journal,
+    CommitJournal, FullHalf, JOURNAL, JournalContents, JournalRound, JournaledBatches, JournaledLogs,
+    KAFKA_GUARD, read_journal, remove_journal, rewrite_journal,
 };
 pub use leader_epochs::{EpochEnd, EpochStart, LeaderEpochs};
 pub use limits::{LogLimits, LogPosition};

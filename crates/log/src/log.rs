@@ -78,6 +78,12 @@ impl Log {
         &self.dir
     }
 
+    /// Returns the disk that holds the log's files.
+    #[must_use]
+    pub fn disk(&self) -> &dyn Disk {
+        &*self.disk
+    }
+
     /// Returns the log's settings.
     #[must_use]
     pub fn config(&self) -> &LogConfig {

@@ -128,7 +128,7 @@ impl Log {
     /// be the leader.
     ///
     /// Open transactions are aborted. A producer that still continues one is fenced, so it cannot commit the rest.
-    pub fn skip_lost_tail(&mut self, end: Offset, now: WallMs) -> Result<(), LogError> {
+    pub fn skip_lost_end(&mut self, end: Offset, now: WallMs) -> Result<(), LogError> {
         let lost = self.view.limits().end.offset..end;
         let leader_epoch = self.view.latest_epoch().unwrap_or(LeaderEpoch(0));
         let open = self.producers.iter().filter(|(_, entry)| entry.current_txn_first_offset.is_some());

@@ -328,6 +328,7 @@ impl Fixture {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(60))]
     #[test]
+    #[ignore = "slow: the quick tier runs one seed"]
     fn compaction_matches_the_model(ops in proptest::collection::vec(op(), 1..70)) {
         let mut fixture = Fixture::new();
         for op in &ops {

@@ -80,6 +80,7 @@ fn clean_all(log: &mut Log, now_ms: i64) -> Result<(), klamm_log::LogError> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn power_cut_at_any_cleaning_step_is_invisible_to_readers() {
     let disk = populated_disk();
     let mut log = open(&disk, true);

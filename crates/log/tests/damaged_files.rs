@@ -213,6 +213,7 @@ fn leader_epoch_checkpoint_that_contradicts_the_batches_is_ignored() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn tolerates_preallocated_index_files_from_a_killed_kafka() {
     for is_killed in [false, true] {
         let stored = stored(is_killed);

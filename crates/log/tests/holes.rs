@@ -211,7 +211,7 @@ fn a_skipped_tail_is_no_lost_write_and_fences_an_open_transaction() {
         let disk = MemoryDisk::new();
         let mut log = create(&disk, LogConfig { verifies_transactions: false, ..config() });
         append_one(&mut log, data_batch(1, 0, 0, true)).unwrap();
-        log.skip_lost_tail(Offset(end), NOW).unwrap();
+        log.skip_lost_end(Offset(end), NOW).unwrap();
         assert_eq!(error_kind(&append_one(&mut log, data_batch(1, 0, 1, true)).unwrap_err()), "epoch");
         append_one(&mut log, plain_batch(&[1])).unwrap();
         log.flush().unwrap();

@@ -2,21 +2,25 @@
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+use std::assert_matches;
 use std::io::ErrorKind;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use crate::support::{EPOCH, NOW, append, create, open_params, plain_batch, small_config};
-use klamm_log::disk::{Disk, DiskFile, DiskOperation, Fault, MemoryDisk, OpenMode, RealDisk, write_all_at};
+use klamm_log::disk::{Disk, DiskOperation, Fault, MemoryDisk, OpenMode, RealDisk, write_all_at};
 use klamm_log::{
     AppendContext, AppendOrigin, CommitJournal, JournalRound, JournaledBatches, LeaderEpochs, Log, LogConfig,
     LogError, OpenLogOptions, read_journal, remove_journal, rewrite_journal,
 };
 use klamm_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, TopicId, Uuid};
+use klamm_protocol::time::MonoMs;
 use proptest::prelude::*;
 
 const TOPIC: TopicId = TopicId(Uuid(5000));
 const PARTITION: PartitionIndex = PartitionIndex(0);
 const HALF_BYTES: u32 = 4_096;
+/// The size of a round with one batch.
+const ROUND_BYTES: usize = 256;
 
 fn log_dir() -> &'static Path {
     Path::new("/logs")
@@ -48,7 +52,7 @@ fn commit(log: &mut Log, journal: &CommitJournal) -> bool {
 }
 
 fn journaled_batches(disk: &MemoryDisk) -> JournaledBatches {
-    read_journal(disk, log_dir()).unwrap().remove(&(TOPIC, PARTITION)).unwrap_or_default()
+    read_journal(disk, log_dir()).unwrap().logs.remove(&(TOPIC, PARTITION)).unwrap_or_default()
 }
 
 /// Recovers the log, and returns its end offset and the number of batches restored from the journal.
@@ -131,12 +135,12 @@ fn journal_half_has_a_fixed_capacity_and_is_ignored_once_cleared() {
     let full = journal.switch_half();
     assert!(commit(&mut log, &journal), "the other half should be empty");
     log.flush().unwrap();
-    let both_halves = read_journal(&disk, log_dir()).unwrap();
+    let both_halves = read_journal(&disk, log_dir()).unwrap().logs;
     assert_eq!(both_halves.len(), 1);
 
     journal.clear(&full).unwrap();
     journal.clear(&journal.switch_half()).unwrap();
-    assert!(read_journal(&disk, log_dir()).unwrap().is_empty());
+    assert!(read_journal(&disk, log_dir()).unwrap().logs.is_empty());
 
     // Reusing a half must not revive the remains of its previous contents.
     append(&mut log, &[plain_batch(&[3])]);
@@ -147,7 +151,7 @@ fn journal_half_has_a_fixed_capacity_and_is_ignored_once_cleared() {
 
     remove_journal(&disk, log_dir()).unwrap();
     remove_journal(&disk, log_dir()).unwrap();
-    assert!(read_journal(&disk, log_dir()).unwrap().is_empty());
+    assert!(read_journal(&disk, log_dir()).unwrap().logs.is_empty());
 }
 
 #[test]
@@ -194,87 +198,167 @@ fn journaled_batches_of_an_older_epoch_are_not_restored_after_a_newer_epoch() {
     assert_eq!(recover(&disk, Offset(1)), (3, 0));
 }
 
+fn journal_path() -> PathBuf {
+    log_dir().join(klamm_log::JOURNAL)
+}
+
+/// Returns the positions of the rounds that have batches.
+fn round_starts(disk: &MemoryDisk) -> Vec<usize> {
+    let bytes = disk.read_file(&journal_path(), u64::MAX).unwrap();
+    let is_round = |at: &usize| bytes[*at..].starts_with(b"KCJ2") && bytes[at + 20..at + 24] != [0; 4];
+    Vec::from_iter((0..bytes.len()).filter(is_round))
+}
+
+/// Commits one batch for each of these partitions, in a round of its own. All are copies of the one log's batches.
+fn commit_rounds(log: &mut Log, journal: &CommitJournal, partitions: &[i32]) {
+    for partition in partitions {
+        append(log, &[plain_batch(&[2])]);
+        let job = log.begin_flush().unwrap();
+        let mut round = JournalRound::new();
+        assert!(round.add(TOPIC, PartitionIndex(*partition), &job).unwrap() && journal.write(&mut round, ()));
+        journal.flush(0).unwrap();
+        job.finish_journaled().unwrap();
+    }
+}
+
 proptest! {
-    /// Any journal content is parsed as valid rounds, ignored or refused.
+    /// Only the last round has no later one that shows it to have been flushed.
     #[test]
-    fn damaged_journal_yields_a_prefix_of_its_batches(
-        flips in prop::collection::vec((0..2 * HALF_BYTES, 1..=255u8), 1..4),
-        half_len in 0..=2 * HALF_BYTES,
+    fn a_flipped_bit_is_harmless_or_reported_unless_it_is_in_the_last_round(
+        counts in [0..4_usize, 0..4, 1..4],
+        position in any::<prop::sample::Index>(),
+        near_a_round: bool,
+        bit in 0..8_u8,
     ) {
         let disk = MemoryDisk::new();
         let (mut log, journal) = log_with_journal(&disk);
-        for timestamp in 2..8 {
-            append(&mut log, &[plain_batch(&[timestamp])]);
-            prop_assert!(commit(&mut log, &journal));
+        commit_rounds(&mut log, &journal, &vec![0; counts[0]]);
+        journal.clear(&journal.switch_half()).unwrap();
+        commit_rounds(&mut log, &journal, &vec![0; counts[1]]);
+        let _uncleared = journal.switch_half();
+        commit_rounds(&mut log, &journal, &vec![0; counts[2] - 1]);
+        let before_last = disk.read_file(&journal_path(), u64::MAX).unwrap();
+        let without_last = format!("{:?}", journaled_batches(&disk));
+        commit_rounds(&mut log, &journal, &[0]);
+        let whole = format!("{:?}", journaled_batches(&disk));
+
+        let bytes = disk.read_file(&journal_path(), u64::MAX).unwrap();
+        let last_start = bytes.iter().zip(before_last).position(|(now, before)| *now != before).unwrap() / ROUND_BYTES * ROUND_BYTES;
+        let positions = Vec::from_iter(round_starts(&disk).into_iter().flat_map(|start| start..start + ROUND_BYTES));
+        let position = if near_a_round { *position.get(&positions) } else { position.index(bytes.len()) };
+        disk.tamper(&journal_path(), |bytes| bytes[position] ^= 1_u8 << bit).unwrap();
+
+        let is_reported = read_journal(&disk, log_dir()).unwrap().damage.is_some();
+        let found = format!("{:?}", journaled_batches(&disk));
+        if (last_start..last_start + ROUND_BYTES).contains(&position) {
+            prop_assert!(!is_reported && found == without_last);
+        } else {
+            prop_assert_eq!(is_reported, found != whole);
         }
-        let original = format!("{:?}", journaled_batches(&disk));
-        let file = disk.open(&log_dir().join("klamm-commit-journal"), OpenMode::Write).unwrap();
-        for (position, mask) in flips {
-            let mut byte = [0];
-            klamm_log::disk::read_full_at(&*file, &mut byte, u64::from(position)).unwrap();
-            write_all_at(&*file, &[byte[0] ^ mask], u64::from(position)).unwrap();
+    }
+
+    #[test]
+    fn no_power_cut_counts_as_damage(actions in prop::collection::vec(0..6, 0..24), seed: u64) {
+        let disk = MemoryDisk::new();
+        let (mut log, journal) = log_with_journal(&disk);
+        let mut uncleared = None;
+        let cut_after = seed % 40;
+        append(&mut log, &[plain_batch(&[2])]);
+        let job = log.begin_flush().unwrap();
+        disk.cut_power_after(cut_after);
+        for (action, second) in actions.into_iter().zip(0..) {
+            match action {
+                0 => drop(journal.flush(0)),
+                1 if uncleared.is_none() => uncleared = Some(journal.switch_half()),
+                1 | 2 => {
+                    if let Some(full) = uncleared.take_if(|full| journal.clear(full).is_ok()) {
+                        let _ = journal.erase(&full, MonoMs(second * 30_000));
+                    }
+                }
+                _ => {
+                    let mut round = JournalRound::new();
+                    // Enough copies make the round span several sectors.
+                    (0..action * 2).for_each(|index| drop(round.add(TOPIC, PartitionIndex(index), &job)));
+                    let _ = journal.write(&mut round, ());
+                }
+            }
         }
-        // Changing the file size moves the start of the second half.
-        if half_len < HALF_BYTES {
-            DiskFile::set_len(&*file, u64::from(half_len) * 2).unwrap();
-        }
-        if matches!(read_journal(&disk, log_dir()), Err(LogError::UnreadableJournal { .. })) {
-            return Ok(());
-        }
-        let damaged = format!("{:?}", journaled_batches(&disk));
-        let prefix = damaged.trim_end_matches(['}', ')']);
-        prop_assert!(original.starts_with(prefix), "{damaged} is not a prefix of {original}");
+        prop_assert_eq!(read_journal(&disk.after_power_cut(seed), log_dir()).unwrap().damage, None);
     }
 }
 
 #[test]
-fn a_journal_whose_defect_no_crash_explains_is_refused() {
-    let is_refused = |damage: &dyn Fn(&dyn DiskFile, &[usize])| {
-        let disk = MemoryDisk::new();
-        let (mut log, journal) = log_with_journal(&disk);
-        for timestamp in 2..8 {
-            append(&mut log, &[plain_batch(&[timestamp])]);
-            assert!(commit(&mut log, &journal));
-        }
+fn a_later_batch_proves_that_a_damaged_round_has_cost_a_log_nothing() {
+    let disk = MemoryDisk::new();
+    let (mut log, journal) = log_with_journal(&disk);
+    commit_rounds(&mut log, &journal, &[0, 1, 2, 1]);
+    let damaged = round_starts(&disk)[2] + 100;
+    disk.tamper(&journal_path(), |bytes| bytes[damaged] ^= 1).unwrap();
 
-        let path = log_dir().join("klamm-commit-journal");
-        let bytes = disk.read_file(&path, u64::MAX).unwrap();
-        let starts = Vec::from_iter((0..bytes.len()).filter(|at| bytes[*at..].starts_with(b"KCJ1")));
-        damage(&*disk.open(&path, OpenMode::Write).unwrap(), &starts);
-        matches!(read_journal(&disk, log_dir()), Err(LogError::UnreadableJournal { .. }))
-    };
-    let overwrite = |file: &dyn DiskFile, position: usize| write_all_at(file, b"2", position as u64).unwrap();
-
-    assert!(is_refused(&|file, _| file.set_len(6_000).unwrap()), "cut off");
-    assert!(
-        is_refused(&|file, starts| (1..4).for_each(|round| overwrite(file, starts[round]))),
-        "three headers"
-    );
-    assert!(is_refused(&|file, _| overwrite(file, 3)), "a later version");
-    assert!(is_refused(&|file, starts| overwrite(file, starts[1] + 100)), "four rounds follow");
-    assert!(!is_refused(&|file, starts| overwrite(file, starts[2] + 100)), "all four may have been running");
-    assert!(!is_refused(&|file, _| overwrite(file, 100)), "the half may have been cleared");
+    let contents = read_journal(&disk, log_dir()).unwrap();
+    assert_eq!(contents.damage.unwrap(), "round 2 is damaged, although it was flushed");
+    let ends = contents.logs.iter().map(|((_, index), batches)| (index.0, batches.proven_end()));
+    assert_eq!(Vec::from_iter(ends), [(0, None), (1, Some(Offset(5)))]);
 }
 
 #[test]
-fn a_journal_that_is_too_large_is_refused() {
+fn a_journal_that_is_gone_cut_off_or_zeroed_is_damaged() {
+    let damages: [fn(&mut Vec<u8>); 5] = [
+        Vec::clear,
+        |bytes| bytes.truncate(6_000),
+        |bytes| bytes.truncate(4_096),
+        |bytes| bytes.truncate(bytes.len() / 2),
+        |bytes| bytes[HALF_BYTES as usize..][..4_096].fill(0),
+    ];
+    let disk = MemoryDisk::new();
+    let (mut log, journal) = log_with_journal(&disk);
+    commit_rounds(&mut log, &journal, &[0]);
+    for (number, damage) in damages.into_iter().enumerate() {
+        let damaged = disk.fork();
+        damaged.tamper(&journal_path(), damage).unwrap();
+        assert!(read_journal(&damaged, log_dir()).unwrap().damage.is_some(), "damage {number}");
+    }
+
+    disk.remove_file(&journal_path()).unwrap();
+    assert_eq!(read_journal(&disk, log_dir()).unwrap().damage.unwrap(), "it is missing");
+    disk.remove_dir_all(&log_dir().join(klamm_log::KAFKA_GUARD)).unwrap();
+    assert_eq!(read_journal(&disk, log_dir()).unwrap().damage, None);
+
     let dir = tempfile::tempdir().unwrap();
-    RealDisk
-        .open(&dir.path().join(klamm_log::JOURNAL), OpenMode::Create)
-        .unwrap()
-        .set_len(256 << 20)
-        .unwrap();
-    assert!(matches!(read_journal(&RealDisk, dir.path()), Err(LogError::UnreadableJournal { .. })));
+    drop(CommitJournal::create(&RealDisk, dir.path(), 64 << 10, 7).unwrap());
+    let path = dir.path().join(klamm_log::JOURNAL);
+    std::fs::write(&path, vec![0; std::fs::read(&path).unwrap().len()]).unwrap();
+    assert!(read_journal(&RealDisk, dir.path()).unwrap().damage.is_some());
 }
 
 #[test]
-fn a_lost_journal_is_refused_until_its_guard_is_removed_too() {
+fn a_journal_of_a_later_format_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = RealDisk.open(&dir.path().join(klamm_log::JOURNAL), OpenMode::Create).unwrap();
+    file.set_len(256 << 20).unwrap();
+    assert_matches!(read_journal(&RealDisk, dir.path()), Err(LogError::LaterFormat { .. }));
+
+    file.set_len(1 << 20).unwrap();
+    write_all_at(&*file, b"KCJ3", 0).unwrap();
+    assert_matches!(read_journal(&RealDisk, dir.path()), Err(LogError::LaterFormat { .. }));
+}
+
+/// Release 0.4.0 wrote the sample. It has six rounds, with the offsets 1 to 6.
+#[test]
+fn a_journal_of_version_1_is_restored() {
+    let sample = include_bytes!("samples/journal-1");
     let disk = MemoryDisk::new();
     drop(log_with_journal(&disk));
-    disk.remove_file(&log_dir().join(klamm_log::JOURNAL)).unwrap();
-    assert!(matches!(read_journal(&disk, log_dir()), Err(LogError::UnreadableJournal { .. })));
-    disk.remove_dir_all(&log_dir().join(klamm_log::KAFKA_GUARD)).unwrap();
-    assert!(read_journal(&disk, log_dir()).unwrap().is_empty());
+    disk.write_file_atomically(&journal_path(), sample).unwrap();
+    assert_eq!(read_journal(&disk, log_dir()).unwrap().damage, None);
+    assert_eq!(recover(&disk.fork(), Offset(1)), (7, 6));
+
+    // That version ran up to four flushes at a time, and cleared a half by overwriting its first round.
+    for (round, is_damaged) in [(0, false), (1, true), (2, false)] {
+        let damaged = disk.fork();
+        damaged.tamper(&journal_path(), |bytes| bytes[round * ROUND_BYTES + 100] ^= 1).unwrap();
+        assert_eq!(read_journal(&damaged, log_dir()).unwrap().damage.is_some(), is_damaged, "round {round}");
+    }
 }
 
 #[test]
@@ -288,10 +372,10 @@ fn rounds_start_on_page_boundaries_on_a_real_disk() {
     }
 
     let bytes = RealDisk.read_file(&dir.path().join("klamm-commit-journal"), 1 << 20).unwrap();
-    assert!(bytes[4_096..].starts_with(b"KCJ1") && bytes[8_192..].starts_with(b"KCJ1"));
-    assert_eq!(read_journal(&RealDisk, dir.path()).unwrap().len(), 1);
+    assert!(bytes[4_096..].starts_with(b"KCJ2") && bytes[8_192..].starts_with(b"KCJ2"));
+    assert_eq!(read_journal(&RealDisk, dir.path()).unwrap().logs.len(), 1);
     journal.clear(&journal.switch_half()).unwrap();
-    assert!(read_journal(&RealDisk, dir.path()).unwrap().is_empty());
+    assert!(read_journal(&RealDisk, dir.path()).unwrap().logs.is_empty());
 }
 
 #[test]
@@ -420,7 +504,7 @@ fn a_rewritten_journal_restores_the_same_batches() {
         assert!(commit(&mut log, &journal));
     }
 
-    rewrite_journal(&disk, log_dir(), &read_journal(&disk, log_dir()).unwrap()).unwrap();
+    rewrite_journal(&disk, log_dir(), &read_journal(&disk, log_dir()).unwrap().logs).unwrap();
     let recovered: Vec<_> = (0..20).map(|seed| recover(&disk.after_power_cut(seed), Offset(1))).collect();
     assert!(
         recovered.iter().all(|(end, _)| *end == 5) && recovered.iter().any(|(_, restored)| *restored > 0)

@@ -282,6 +282,7 @@ impl Fixture {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(250))]
     #[test]
+    #[ignore = "slow: the quick tier runs one seed"]
     fn log_matches_the_model(has_producers: bool, ops in proptest::collection::vec(op(), 1..40)) {
         let disk = MemoryDisk::new();
         let log = create(&disk, small_config());

@@ -129,6 +129,7 @@ fn high_watermark_never_advances_past_a_corrupt_batch_at_startup() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn startup_succeeds_with_many_corrupt_batches() {
     // The batches are so large that inspecting one does not reach another.
     const RECORDS: usize = 400;

@@ -168,6 +168,11 @@ pub struct FirstCopy {
     pub end: Offset,
 }
 
+impl FirstCopy {
+    /// A copy whose leader is not known, so that it starts again unless it has finished.
+    pub const UNKNOWN: Self = Self { leader_epoch: LeaderEpoch(-1), end: Offset(i64::MAX) };
+}
+
 /// What the follower of a compacted log must do before it appends a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FirstCopyStep {

@@ -5,4 +5,5 @@ mod followers;
 mod leaders;
 mod model_log;
 mod recorded;
+mod replicas;
 mod simulation;

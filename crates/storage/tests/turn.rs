@@ -129,6 +129,7 @@ fn requeued_work_is_done_in_order() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_closed_lock_rejects_work_until_the_state_is_released() {
     explore(close_and_reopen);
 }

@@ -130,7 +130,7 @@ pub fn run(data: &[u8]) {
         edit(&disk, &mut input);
     }
 
-    let mut journal = read_journal(&disk, Path::new("/logs")).unwrap_or_default();
+    let mut journal = read_journal(&disk, Path::new("/logs")).unwrap_or_default().logs;
     let journaled = journal.remove(&(open.topic_id, PartitionIndex(0))).unwrap_or_default();
     let open = OpenLogOptions { journaled_batches: journaled, ..open };
     let Ok((log, first)) = Log::open(open.clone()) else {

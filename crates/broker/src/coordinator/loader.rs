@@ -123,6 +123,9 @@ struct Replay<C> {
 impl<C: Coordinator> Replay<C> {
     fn replay_batch(&mut self, header: &BatchHeader, bytes: &[u8]) {
         let offset = header.base_offset;
+        if header.gap_start().is_some() {
+            self.machine.handle_lost_records();
+        }
         if header.attributes.is_control() {
             if let Some(marker) = end_marker(header, &Bytes::copy_from_slice(bytes)) {
                 self.machine.end_transaction(header.producer_id, marker.is_commit);

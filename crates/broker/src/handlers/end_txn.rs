@@ -23,7 +23,7 @@ use klamm_protocol::messages::end_txn::{EndTxnRequest, EndTxnResponse};
 
 use super::context::RequestContext;
 use crate::broker::Broker;
-use crate::transactions::call_with_fresh_id;
+use crate::transactions::{call_with_fresh_id, cut};
 
 /// The first version that supports `PRODUCER_FENCED`.
 const FENCED_VERSION_MIN: i16 = 2;
@@ -65,6 +65,9 @@ async fn end_transaction(
         })
     };
 
+    if request.committed {
+        cut::abort_before_commit(broker, &request.transactional_id).await?;
+    }
     let _admitted = if request.committed { Some(broker.commit_gate.admit(&broker.host).await) } else { None };
     call_with_fresh_id(broker, &request.transactional_id, command).await
 }

@@ -7,13 +7,16 @@
 //! and with `INVALID_REGULAR_EXPRESSION` for an invalid pattern.
 //!
 //! With Klamm's tagged field `CommitHoldStep`, the request lists nothing, and [holds the commits](klamm_protocol::commit_hold).
+//! With `LostTopics`, it [aborts the transactions that a loss has cut](cut).
 
 use std::collections::BTreeSet;
 
-use klamm_coordinator::transaction::{ListedTransaction, TransactionFilter, TransactionState, requests};
+use klamm_coordinator::transaction::{
+    ListedTransaction, Partitions, TransactionFilter, TransactionState, requests,
+};
 use klamm_protocol::commit_hold::{HoldState, HoldStep};
 use klamm_protocol::error_code::ErrorCode;
-use klamm_protocol::ids::ProducerId;
+use klamm_protocol::ids::{PartitionIndex, ProducerId};
 use klamm_protocol::messages::list_transactions::{
     ListTransactionsRequest, ListTransactionsResponse, TransactionState as ListedState,
 };
@@ -25,11 +28,15 @@ use super::context::RequestContext;
 use super::long_ids::LongIdBudget;
 use crate::broker::Broker;
 use crate::coordinator::CoordinatorUnavailable;
+use crate::transactions::cut::{self, Loss};
 use klamm_host::Pool;
 
 pub(super) async fn handle(cx: RequestContext, request: ListTransactionsRequest) -> ListTransactionsResponse {
     if let Some(step) = HoldStep::from_code(request.commit_hold_step) {
         return hold_commits(&cx.broker, request.commit_hold_id, step).await;
+    }
+    if !request.lost_topics.is_empty() {
+        return Box::pin(abort_cut(&cx.broker, &request)).await;
     }
 
     let parse_state =
@@ -82,6 +89,17 @@ async fn hold_commits(broker: &Broker, id: i64, step: HoldStep) -> ListTransacti
         commit_hold_state: state as i8,
         coordinated_partitions,
         transaction_partition_count: partition_count as i32,
+        ..Default::default()
+    }
+}
+
+async fn abort_cut(broker: &Broker, request: &ListTransactionsRequest) -> ListTransactionsResponse {
+    let mut loss = Loss { partitions: Partitions::default(), age_ms: request.lost_age_ms };
+    for topic in &request.lost_topics {
+        topic.partitions.iter().for_each(|index| loss.partitions.insert(&topic.name, PartitionIndex(*index)));
+    }
+    ListTransactionsResponse {
+        aborted_partitions: cut::abort_here(broker, &loss).await,
         ..Default::default()
     }
 }

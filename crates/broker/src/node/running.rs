@@ -35,7 +35,7 @@ use crate::observability::requests::RequestMetrics;
 use crate::peers::brokers::BrokerClient;
 use crate::peers::transactions::TransactionClient;
 use crate::remote;
-use crate::replication::{fetching, isr, replicated_ends, resignation, timeouts};
+use crate::replication::{fetching, isr, replicated_ends, steps, timeouts};
 use crate::request::limits::fair::FairBudget;
 use crate::request::limits::ip_overrides::IpOverrides;
 use crate::request::limits::memory::MemoryBudget;
@@ -259,7 +259,7 @@ impl Broker {
         let watching = watching::run(self.clone(), identity, stopped.clone(), fatal_error_sender);
         self.host.spawn("directories", watching);
         self.host.spawn("disk space", space::run(self.clone(), stopped.clone()));
-        self.host.spawn("resignation", resignation::run(self.clone(), identity, stopped.clone()));
+        self.host.spawn("replica steps", steps::run(self.clone(), identity, stopped.clone()));
         self.host.spawn("files", crate::replication::files::run(self.clone(), stopped.clone()));
         self.host.spawn("warnings", warnings::run(self.clone(), stopped.clone()));
 

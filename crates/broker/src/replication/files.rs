@@ -44,16 +44,15 @@ pub(crate) async fn run(broker: Arc<Broker>, mut stop: watch::Receiver<bool>) {
                 swept.extend(partition);
             }
         }
-        let has_work = broker.dirs.has_losses() || broker.dirs.has_replaced() || broker.dirs.has_lost_tails();
+        let has_work = broker.dirs.has_losses() || broker.dirs.has_replaced();
         if broker.dirs.node.is_stalled() || swept.is_empty() && !has_work {
             continue;
         }
 
         let dirs = broker.dirs.clone();
-        let (node, image, topics) =
-            (broker.config.node_id, broker.image.load_full(), broker.topics.load_full());
+        let image = broker.image.load_full();
+        let topics = broker.topics.load_full();
         let check = move || {
-            dirs.check_lost_tails(node, &image, &topics);
             dirs.check_losses(&image);
             dirs.release_replaced(&topics);
             for partition in swept {

@@ -11,5 +11,5 @@ pub(crate) mod isr;
 mod repair;
 pub(crate) mod replica_reads;
 pub(crate) mod replicated_ends;
-pub(crate) mod resignation;
+pub(crate) mod steps;
 pub(crate) mod timeouts;

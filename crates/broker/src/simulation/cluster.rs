@@ -18,6 +18,7 @@ mod host_names;
 mod idle_partitions;
 mod losses;
 mod lost_data;
+mod lost_ends;
 mod many_partitions;
 mod metadata_upkeep;
 mod mirrors;

@@ -72,7 +72,9 @@ fn the_journal_of_an_idle_node_is_all_zeros_within_a_minute() {
     let is_blank = move || {
         let bytes =
             klamm_log::disk::Disk::read_file(&*read_disk, Path::new("/data/klamm-commit-journal"), u64::MAX);
-        bytes.unwrap().iter().all(|byte| *byte == 0)
+        // Each half ends with a page that names its generation.
+        let bytes = bytes.unwrap();
+        bytes.chunks(bytes.len() / 2).flat_map(|half| &half[..half.len() - 4_096]).all(|byte| *byte == 0)
     };
     sim::run_on(1, disk.clone(), |host| async move {
         let running = start(&host).await;

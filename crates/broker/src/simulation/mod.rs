@@ -26,7 +26,7 @@ mod full_disk;
 mod group_versions;
 mod groups;
 mod histories;
-mod lost_tail;
+mod lost_end;
 mod markers;
 mod metrics;
 mod moves;
@@ -34,6 +34,7 @@ mod quotas;
 mod reclaiming_space;
 mod recreated_topics;
 mod rejected_batches;
+mod replica_records;
 mod retention;
 mod share;
 mod shutdown;
@@ -410,7 +411,8 @@ fn the_recovery_point_is_checkpointed_within_a_minute() {
     let file = disk
         .read_file("/data/recovery-point-offset-checkpoint".as_ref(), 1_000)
         .expect("the checkpoint should exist");
-    assert_eq!(String::from_utf8_lossy(&file), "0\n1\nt 0 3\n");
+    let text = String::from_utf8_lossy(&file);
+    assert!(text.starts_with("0\n2\nklamm:id:t:") && text.ends_with(" 00 0\nt 0 3\n"), "{text}");
 }
 
 #[test]

@@ -100,11 +100,10 @@ fn a_journal_of_a_later_version_stops_the_start() {
         let running = start(&host).await;
         produce_many(&host, &running, -1).await
     });
-    disk.tamper(&Path::new("/data").join(klamm_log::JOURNAL), |bytes| bytes[..4].copy_from_slice(b"KCJ2"))
-        .unwrap();
+    disk.tamper(&Path::new("/data").join(klamm_log::JOURNAL), |bytes| *bytes = b"KCJ3".repeat(64)).unwrap();
 
     sim::run_on(2, disk, |host| async move {
         let error = try_start(&host).await.err().expect("the start should fail");
-        assert!(error.to_string().contains("version 2 of the format"), "{error}");
+        assert!(error.to_string().contains("has a later format"), "{error}");
     });
 }

@@ -6,6 +6,7 @@
 
 pub(crate) mod admission;
 pub(crate) mod chunks;
+pub(crate) mod cut;
 pub(crate) mod effects;
 pub(crate) mod markers;
 mod remote;

@@ -10,7 +10,9 @@ use std::sync::Arc;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{Offset, ProducerEpoch, ProducerId};
 
-use super::state::{EPOCH_BUMP_LEVEL, Partitions, Producer, Transaction, TransactionResult};
+use super::state::{
+    EPOCH_BUMP_LEVEL, PRODUCER_EPOCH_LAST, Partitions, Producer, Transaction, TransactionResult,
+};
 use super::transition::{self, EndTransition, Initialization, NoTransition};
 use super::{
     AddPartitions, EndTxn, InitProducerId, Markers, SoftState, TransactionCommand, TransactionCtx,
@@ -26,6 +28,8 @@ pub(super) struct CallContext<'a> {
     current: Option<Cow<'a, Transaction>>,
     /// The offset of the ID's latest record when the call started.
     offset: Offset,
+    /// See [`TransactionEntry::is_doubtful`].
+    is_doubtful: bool,
     soft: &'a mut SoftState,
     out: &'a mut TransactionOutcome,
 }
@@ -40,7 +44,8 @@ impl<'a> CallContext<'a> {
     ) -> Self {
         let current = entry.map(|entry| Cow::Borrowed(&entry.transaction));
         let offset = entry.map_or(Offset::default(), |entry| entry.offset);
-        Self { cx, id, current, offset, soft, out }
+        let is_doubtful = entry.is_some_and(|entry| entry.is_doubtful);
+        Self { cx, id, current, offset, is_doubtful, soft, out }
     }
 
     pub(super) fn run(&mut self, key: ReplyKey, command: TransactionCommand) {
@@ -71,7 +76,7 @@ impl<'a> CallContext<'a> {
             TransactionCommand::Describe(_) => {
                 Ok(TransactionReply::Described(self.current.as_deref().cloned()))
             }
-            TransactionCommand::List(_) => return,
+            TransactionCommand::AbortCut(_) | TransactionCommand::List(_) => return,
         };
 
         match result {
@@ -169,7 +174,9 @@ impl<'a> CallContext<'a> {
     /// Aborts the transaction if it has timed out. If the epoch is exhausted and `new_producer_id` is `None`,
     /// requests a producer ID instead.
     pub(super) fn abort_timed_out(&mut self, new_producer_id: Option<ProducerId>) {
-        let Some(current) = self.current.as_deref().filter(|current| current.is_timed_out(self.cx)) else {
+        let Some(current) =
+            self.current.as_deref().filter(|current| current.must_abort(self.cx, self.is_doubtful))
+        else {
             return;
         };
         let producer = current.producer;
@@ -179,7 +186,7 @@ impl<'a> CallContext<'a> {
         }
     }
 
-    fn fence(&mut self, new_producer_id: Option<ProducerId>) -> Result<(), NoTransition> {
+    pub(super) fn fence(&mut self, new_producer_id: Option<ProducerId>) -> Result<(), NoTransition> {
         let level = feature_level(self.cx);
         let current = self.require_current()?;
         let last_epoch = (level >= EPOCH_BUMP_LEVEL).then_some(current.producer.epoch);
@@ -224,11 +231,26 @@ impl<'a> CallContext<'a> {
         if let Some(current) = self.current.as_deref() {
             self.write(transition::complete(current, ending, self.cx.wall.0));
         }
+        self.retire_if_idle();
         let Some(parked) = self.soft.parked.remove(self.id) else { return };
         self.out.cancel_timer(TransactionTimer::MarkerWait(self.id.clone()));
         for (key, command) in parked {
             self.run(key, command);
         }
+    }
+
+    /// Uses up the epochs of a doubtful producer between two transactions. That fences it whichever epoch it has reached, and
+    /// its successor gets a new producer ID.
+    pub(super) fn retire_if_idle(&mut self) {
+        let is_idle = |current: &&Transaction| current.state.may_expire() && !current.is_epoch_exhausted();
+        let Some(current) = self.current.as_deref().filter(|current| self.is_doubtful && is_idle(current))
+        else {
+            return;
+        };
+        let producer = Producer { epoch: PRODUCER_EPOCH_LAST, ..current.producer };
+        self.write(Transaction { producer, ..current.clone() });
+        self.set_last_epoch(None);
+        self.out.is_divisible = true;
     }
 
     fn require_current(&self) -> Result<&Transaction, NoTransition> {

@@ -84,6 +84,8 @@ pub enum TransactionCommand {
         /// A newly allocated producer ID.
         new_producer_id: ProducerId,
     },
+    /// Aborts the open transactions that a loss of records may have cut.
+    AbortCut(AbortCut),
     /// DescribeTransactions for one transactional ID.
     Describe(Arc<str>),
     /// ListTransactions.
@@ -131,10 +133,21 @@ pub struct EndTxn {
     pub new_producer_id: Option<ProducerId>,
 }
 
+/// A request to abort the open transactions that may have had records in offsets that were given up.
+#[derive(Clone, Debug)]
+pub struct AbortCut {
+    /// The partitions that have given offsets up.
+    pub partitions: Partitions,
+    /// How long ago that was. Later transactions are whole, so the request can be repeated.
+    pub age_ms: i64,
+    /// A producer ID that was allocated in response to [`TransactionReply::NeedsProducerId`].
+    pub new_producer_id: Option<ProducerId>,
+}
+
 /// A reply from the transaction coordinator.
 #[derive(Clone, Debug, PartialEq)]
 pub enum TransactionReply {
-    /// A reply to InitProducerId or EndTxn. The caller must allocate a new producer ID and retry with it.
+    /// A reply to InitProducerId, EndTxn or [`AbortCut`]. The caller must allocate a new producer ID and retry with it.
     NeedsProducerId,
     /// The reply to [`TransactionCommand::InitProducerId`].
     InitProducerId(Result<Producer, ErrorCode>),
@@ -147,7 +160,7 @@ pub enum TransactionReply {
     EndTxn(Result<Producer, ErrorCode>),
     /// The reply to [`TransactionCommand::Markers`], which is `None` if the transaction is complete.
     Markers(Option<Markers>),
-    /// The reply to [`TransactionCommand::MarkersWritten`] and [`TransactionCommand::AbortTimedOut`].
+    /// The reply to [`TransactionCommand::MarkersWritten`], [`TransactionCommand::AbortTimedOut`] and [`AbortCut`].
     Done,
     /// The reply to [`TransactionCommand::Describe`].
     Described(Option<Transaction>),
@@ -217,6 +230,9 @@ pub struct TransactionCoordinator {
 struct TransactionEntry {
     transaction: Transaction,
     offset: Offset,
+    /// Whether later records of this producer may have been lost. It may then be in a transaction that the coordinator does not
+    /// know, or in one with more partitions, so it must not commit anything again.
+    is_doubtful: bool,
 }
 
 /// The state that a reload discards.
@@ -239,7 +255,7 @@ impl TransactionCommand {
             | Self::AbortTimedOut { transactional_id, .. }
             | Self::Markers(transactional_id)
             | Self::Describe(transactional_id) => Some(transactional_id),
-            Self::List(_) => None,
+            Self::AbortCut(_) | Self::List(_) => None,
         }
     }
 
@@ -250,7 +266,9 @@ impl TransactionCommand {
             Self::AddPartitions(_) => TransactionReply::AddPartitions(Err(error)),
             Self::VerifyPartitions { .. } => TransactionReply::VerifyPartitions(Err(error)),
             Self::EndTxn(_) => TransactionReply::EndTxn(Err(error)),
-            Self::MarkersWritten { .. } | Self::AbortTimedOut { .. } => TransactionReply::Done,
+            Self::MarkersWritten { .. } | Self::AbortTimedOut { .. } | Self::AbortCut(_) => {
+                TransactionReply::Done
+            }
             Self::Markers(_) => TransactionReply::Markers(None),
             Self::Describe(_) => TransactionReply::Described(None),
             Self::List(_) => TransactionReply::Listed(Vec::new()),
@@ -277,13 +295,16 @@ impl Coordinator for TransactionCoordinator {
         command: TransactionCommand,
         out: &mut TransactionOutcome,
     ) {
-        match command.transactional_id().cloned() {
-            Some(id) => self.call_context(cx, &id, out).run(key, command),
-            None => {
-                if let TransactionCommand::List(filter) = command {
-                    out.reply(key, TransactionReply::Listed(self.list(cx, &filter)));
-                }
+        match (command.transactional_id().cloned(), command) {
+            (Some(id), command) => self.call_context(cx, &id, out).run(key, command),
+            (None, TransactionCommand::List(filter)) => {
+                out.reply(key, TransactionReply::Listed(self.list(cx, &filter)));
             }
+            (None, TransactionCommand::AbortCut(request)) => {
+                let reply = self.abort_cut(cx, request, out);
+                out.reply(key, reply);
+            }
+            (None, _) => unreachable!("every other command has a transactional ID"),
         }
     }
 
@@ -328,6 +349,10 @@ impl Coordinator for TransactionCoordinator {
         lost.filter(|(_, lost)| is_open(lost.transaction.state)).map(|(id, _)| id).collect()
     }
 
+    fn handle_lost_records(&mut self) {
+        self.transactions.values_mut().for_each(|entry| entry.is_doubtful = true);
+    }
+
     fn loaded(&mut self, cx: &TransactionCtx<'_>, out: &mut TransactionOutcome) {
         set_abort_timer(cx, out);
         set_expiration_timer(cx, out);
@@ -340,6 +365,10 @@ impl Coordinator for TransactionCoordinator {
         for id in prepared {
             self.call_context(cx, &id, out).request_markers();
         }
+        let doubtful = self.transactions.iter().filter(|(_, entry)| entry.is_doubtful);
+        for id in Vec::from_iter(doubtful.map(|(id, _)| id.clone())) {
+            self.call_context(cx, &id, out).retire_if_idle();
+        }
         // Without this, a partition that is reloaded more often than the timer fires would never abort a
         // transaction.
         self.abort_timed_out(cx, out);
@@ -349,7 +378,15 @@ impl Coordinator for TransactionCoordinator {
         let id = record.transactional_id.clone();
         match &record.transaction {
             Some(transaction) => {
-                let entry = TransactionEntry { transaction: transaction.clone(), offset: position.offset };
+                let is_doubtful = !transaction.is_epoch_exhausted()
+                    && self.transactions.get(&id).is_some_and(|earlier| {
+                        earlier.is_doubtful && earlier.transaction.producer.id == transaction.producer.id
+                    });
+                let entry = TransactionEntry {
+                    transaction: transaction.clone(),
+                    offset: position.offset,
+                    is_doubtful,
+                };
                 self.transactions.insert(id, entry)
             }
             None => self.transactions.remove(&id),
@@ -388,13 +425,41 @@ impl TransactionCoordinator {
         let timed_out: Vec<Arc<str>> = self
             .transactions
             .iter()
-            .filter(|(_, entry)| entry.transaction.is_timed_out(cx))
+            .filter(|(_, entry)| entry.transaction.must_abort(cx, entry.is_doubtful))
             .map(|(id, _)| id.clone())
             .collect();
         out.is_divisible = true;
         for id in timed_out {
             self.call_context(cx, &id, out).abort_timed_out(None);
         }
+    }
+
+    fn abort_cut(
+        &mut self,
+        cx: &TransactionCtx<'_>,
+        mut request: AbortCut,
+        out: &mut TransactionOutcome,
+    ) -> TransactionReply {
+        let is_cut = |transaction: &Transaction| {
+            transaction.state == TransactionState::Ongoing
+                && cx.ms_since(transaction.start_ms).is_none_or(|ms| ms >= request.age_ms)
+                && transaction
+                    .partitions
+                    .iter()
+                    .any(|(topic, index)| request.partitions.contains(topic, index))
+        };
+        let cut = self.transactions.iter().filter(|(_, entry)| is_cut(&entry.transaction));
+        let cut = Vec::from_iter(cut.map(|(id, entry)| (id.clone(), entry.transaction.is_epoch_exhausted())));
+
+        out.is_divisible = true;
+        let mut reply = TransactionReply::Done;
+        for (id, is_exhausted) in cut {
+            let new_producer_id = request.new_producer_id.take_if(|_| is_exhausted);
+            if self.call_context(cx, &id, out).fence(new_producer_id).is_err() {
+                reply = TransactionReply::NeedsProducerId;
+            }
+        }
+        reply
     }
 
     fn remove_expired_ids(&mut self, cx: &TransactionCtx<'_>, out: &mut TransactionOutcome) {

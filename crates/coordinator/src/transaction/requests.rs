@@ -8,8 +8,8 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{Offset, ProducerId};
 
 use super::{
-    AddPartitions, EndTxn, InitProducerId, ListedTransaction, Markers, Partitions, Producer, Transaction,
-    TransactionCommand, TransactionCoordinator, TransactionFilter, TransactionReply,
+    AbortCut, AddPartitions, EndTxn, InitProducerId, ListedTransaction, Markers, Partitions, Producer,
+    Transaction, TransactionCommand, TransactionCoordinator, TransactionFilter, TransactionReply,
 };
 use crate::contract;
 
@@ -60,6 +60,12 @@ typed_requests! {
     abort_timed_out(transactional_id: Arc<str>, producer: Producer, new_producer_id: ProducerId) -> () {
         TransactionCommand::AbortTimedOut { transactional_id, producer, new_producer_id };
         TransactionReply::Done => ()
+    }
+    /// Aborts the transactions that a loss may have cut. Returns false if one of them needs a new producer ID first.
+    abort_cut(request: AbortCut) -> bool {
+        TransactionCommand::AbortCut(request);
+        TransactionReply::Done => true,
+        TransactionReply::NeedsProducerId => false
     }
     /// Describes one transactional ID (DescribeTransactions).
     describe(transactional_id: Arc<str>) -> Option<Transaction> {

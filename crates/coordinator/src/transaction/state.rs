@@ -217,6 +217,11 @@ impl Transaction {
         self.state == TransactionState::Ongoing
             && cx.ms_since(self.start_ms).is_none_or(|ms| ms > i64::from(self.timeout_ms))
     }
+
+    /// Returns whether the coordinator must abort the transaction, because it has timed out or some of its records may be lost.
+    pub(super) fn must_abort(&self, cx: &TransactionCtx<'_>, is_doubtful: bool) -> bool {
+        self.is_timed_out(cx) || is_doubtful && self.state == TransactionState::Ongoing
+    }
 }
 
 #[cfg(test)]

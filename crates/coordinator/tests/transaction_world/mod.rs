@@ -191,8 +191,17 @@ impl World {
     /// Drops the coordinator and loads a new one. Only the first `kept` uncommitted records survive, and
     /// pending requests get no reply.
     pub fn crash(&mut self, kept: usize) {
+        self.reload(self.committed + kept, false);
+    }
+
+    /// Like [`Self::crash`], but the last `count` committed records are lost, and their offsets are given up.
+    pub fn lose_records(&mut self, count: usize) {
+        self.reload(self.committed - count, true);
+    }
+
+    fn reload(&mut self, record_count: usize, has_lost_records: bool) {
         writeln!(self.transcript, "! crash").unwrap();
-        self.log.truncate(self.committed + kept);
+        self.log.truncate(record_count);
         self.committed = self.log.len();
         self.held.clear();
         self.timers.clear();
@@ -204,6 +213,9 @@ impl World {
             let record = TransactionRecord::decode(Some(key.clone()), value.clone());
             let record = record.expect("the record decodes").expect("the record type is known");
             self.coordinator.apply(RecordPosition { offset: Offset(offset), transaction: None }, &record);
+        }
+        if has_lost_records {
+            self.coordinator.handle_lost_records();
         }
         self.drive(|coordinator, cx, out| coordinator.loaded(cx, out));
     }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 
-use klamm_protocol::ids::{Offset, PartitionIndex};
+use klamm_protocol::ids::{Offset, PartitionIndex, TopicId, Uuid};
 use klamm_protocol::records::crc32c;
 
 use crate::disk::Disk;
@@ -23,22 +23,44 @@ const FILE_BYTES_MAX: u64 = 512 << 20;
 /// drops the entry, and earlier releases drop the leading zero of its "partition". A stale checksum is thus never compared.
 const CHECKSUM_PREFIX: &str = "klamm:checksum 00 ";
 const CHECKSUM_NAME: &str = "klamm:checksum";
+/// An entry that names a topic's ID is `klamm:id:TOPIC:ID 00 0`, with the ID in hexadecimal. It lapses like the checksum.
+const TOPIC_ID_PREFIX: &str = "klamm:id:";
+const TOPIC_ID_SUFFIX: &str = " 00 0";
 
 /// The content of an offset checkpoint: one offset for each partition in a log directory.
 pub type OffsetCheckpoint = BTreeMap<(String, PartitionIndex), Offset>;
 
-/// Reads an offset checkpoint. The result is empty if the file does not exist.
-pub fn read_offsets(disk: &dyn Disk, path: &Path) -> Result<OffsetCheckpoint, LogError> {
-    read_checked_offsets(disk, path).map(|(offsets, _)| offsets)
+/// The ID that each topic name in a checkpoint stands for.
+pub type TopicIds = BTreeMap<String, TopicId>;
+
+/// An offset checkpoint with the entries that Klamm adds.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct AnnotatedCheckpoint {
+    /// Kafka's entries.
+    pub offsets: OffsetCheckpoint,
+    /// Empty if Kafka or a release up to 0.4.0 wrote the file.
+    pub topic_ids: TopicIds,
+    /// Whether the file has a checksum that does not match.
+    pub is_damaged: bool,
 }
 
-/// Like [`read_offsets`]. Also returns false if the file has a checksum that does not match.
-pub fn read_checked_offsets(disk: &dyn Disk, path: &Path) -> Result<(OffsetCheckpoint, bool), LogError> {
+/// Reads an offset checkpoint. The result is empty if the file does not exist.
+pub fn read_offsets(disk: &dyn Disk, path: &Path) -> Result<OffsetCheckpoint, LogError> {
+    read_annotated(disk, path).map(|checkpoint| checkpoint.offsets)
+}
+
+/// Like [`read_offsets`], with the entries that Klamm adds.
+pub fn read_annotated(disk: &dyn Disk, path: &Path) -> Result<AnnotatedCheckpoint, LogError> {
     let mut offsets = OffsetCheckpoint::new();
+    let mut topic_ids = TopicIds::new();
     let mut stored_checksum = None;
     for (number, line) in read_lines(disk, path)?.unwrap_or_default() {
         if line.starts_with(CHECKSUM_NAME) {
             stored_checksum = line.strip_prefix(CHECKSUM_PREFIX).map(|digits| digits.trim().parse());
+            continue;
+        }
+        if let Some(entry) = line.strip_prefix(TOPIC_ID_PREFIX) {
+            topic_ids.extend(parse_topic_id(entry));
             continue;
         }
 
@@ -58,13 +80,30 @@ pub fn read_checked_offsets(disk: &dyn Disk, path: &Path) -> Result<(OffsetCheck
         offsets.insert(key, offset);
     }
 
-    let is_intact = stored_checksum.is_none_or(|stored| stored == Ok(checksum(&offsets)));
-    Ok((offsets, is_intact))
+    let is_damaged = stored_checksum.is_some_and(|stored| stored != Ok(checksum(&offsets)));
+    Ok(AnnotatedCheckpoint { offsets, topic_ids, is_damaged })
+}
+
+fn parse_topic_id(entry: &str) -> Option<(String, TopicId)> {
+    let (topic, id) = entry.trim_end().strip_suffix(TOPIC_ID_SUFFIX)?.split_once(':')?;
+    Some((topic.to_owned(), TopicId(Uuid(u128::from_str_radix(id, 16).ok()?))))
 }
 
 /// Replaces an offset checkpoint.
 pub fn write_offsets(disk: &dyn Disk, path: &Path, offsets: &OffsetCheckpoint) -> Result<(), LogError> {
     write_lines(disk, path, offset_lines(offsets))
+}
+
+/// Like [`write_offsets`], with the IDs of the topics.
+pub fn write_identified_offsets(
+    disk: &dyn Disk,
+    path: &Path,
+    offsets: &OffsetCheckpoint,
+    topic_ids: &TopicIds,
+) -> Result<(), LogError> {
+    let ids =
+        topic_ids.iter().map(|(topic, id)| format!("{TOPIC_ID_PREFIX}{topic}:{:x}{TOPIC_ID_SUFFIX}", id.0.0));
+    write_lines(disk, path, ids.chain(offset_lines(offsets)))
 }
 
 /// Like [`write_offsets`], with a checksum. It is deliberately wrong unless `is_intact` is set.
@@ -157,8 +196,26 @@ mod tests {
             [(written, 5, true), (edited, 7, false), (by_kafka, 7, true), (by_earlier_release, 7, true)]
         {
             disk.write_file_atomically(path, text.as_bytes()).unwrap();
-            assert_eq!(read_checked_offsets(&disk, path).unwrap(), (at(offset), is_intact), "{text}");
+            let read = read_annotated(&disk, path).unwrap();
+            assert_eq!((read.offsets, !read.is_damaged), (at(offset), is_intact), "{text}");
         }
+    }
+
+    #[test]
+    fn topic_ids_lapse_when_an_earlier_release_writes_the_file() {
+        let disk = MemoryDisk::new();
+        let path = Path::new("/points");
+        let offsets = OffsetCheckpoint::from([(("t".to_owned(), PartitionIndex(0)), Offset(5))]);
+        let topic_ids = TopicIds::from([("t".to_owned(), TopicId(Uuid(0xab)))]);
+        write_identified_offsets(&disk, path, &offsets, &topic_ids).unwrap();
+        assert_eq!(disk.read_file(path, 100).unwrap(), b"0\n2\nklamm:id:t:ab 00 0\nt 0 5\n");
+        assert_eq!(read_annotated(&disk, path).unwrap().topic_ids, topic_ids);
+
+        disk.write_file_atomically(path, b"0\n2\nklamm:id:t:ab 0 0\nt 0 5\n").unwrap();
+        assert_eq!(
+            read_annotated(&disk, path).unwrap(),
+            AnnotatedCheckpoint { offsets, ..Default::default() }
+        );
     }
 
     #[test]

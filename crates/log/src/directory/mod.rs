@@ -17,7 +17,7 @@ use std::sync::Arc;
 use klamm_protocol::ids::{BrokerEpoch, PartitionIndex, Uuid};
 use klamm_util::sort::SharedSort;
 
-pub use self::checkpoint::OffsetCheckpoint;
+pub use self::checkpoint::{AnnotatedCheckpoint, OffsetCheckpoint, TopicIds};
 pub use self::meta_properties::MetaProperties;
 use crate::disk::{Disk, DiskLock};
 use crate::error::LogError;
@@ -251,18 +251,33 @@ impl LogDirectory {
     }
 
     /// Reads the recovery points: the offset up to which each log is durable.
-    pub fn recovery_points(&self) -> Result<OffsetCheckpoint, LogError> {
-        checkpoint::read_offsets(&*self.disk, &self.path.join(RECOVERY_POINTS))
+    pub fn recovery_points(&self) -> Result<AnnotatedCheckpoint, LogError> {
+        checkpoint::read_annotated(&*self.disk, &self.path.join(RECOVERY_POINTS))
+    }
+
+    /// Returns whether the file of the recovery points has any content. It has after a clean shutdown, even without logs.
+    #[must_use]
+    pub fn has_recovery_points_file(&self) -> bool {
+        self.disk.metadata(&self.path.join(RECOVERY_POINTS)).is_ok_and(|file| file.len_bytes > 0)
     }
 
     /// Replaces the recovery points.
-    pub fn write_recovery_points(&self, offsets: &OffsetCheckpoint) -> Result<(), LogError> {
-        checkpoint::write_offsets(&*self.disk, &self.path.join(RECOVERY_POINTS), offsets)
+    pub fn write_recovery_points(
+        &self,
+        offsets: &OffsetCheckpoint,
+        topic_ids: &TopicIds,
+    ) -> Result<(), LogError> {
+        checkpoint::write_identified_offsets(
+            &*self.disk,
+            &self.path.join(RECOVERY_POINTS),
+            offsets,
+            topic_ids,
+        )
     }
 
     /// Reads the log start offsets, and whether they are intact. Only logs from which records have been deleted need an entry.
-    pub fn log_starts(&self) -> Result<(OffsetCheckpoint, bool), LogError> {
-        checkpoint::read_checked_offsets(&*self.disk, &self.path.join(LOG_STARTS))
+    pub fn log_starts(&self) -> Result<AnnotatedCheckpoint, LogError> {
+        checkpoint::read_annotated(&*self.disk, &self.path.join(LOG_STARTS))
     }
 
     /// Replaces the log start offsets.

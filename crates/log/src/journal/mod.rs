@@ -7,15 +7,16 @@
 //! recovery restores the batches that had not reached the segments (see [`restore`]).
 //! `docs/adr/0002-group-commit.md` has the reasons and the measurements.
 //!
-//! Clearing leaves most bytes in place, so they are erased later (see [`residue`]). Rounds are padded to whole pages, and bypass the page cache if the file system allows that.
+//! Clearing a half writes only its [`trailer`], so the rounds are erased later (see [`residue`]). Rounds are padded to whole
+//! pages, and bypass the page cache if the file system allows that.
 //!
 //! The flusher, not this module, decides which rounds use the journal and when segments are flushed. The
 //! journal deliberately stores no file names. A copy belongs to an offset in a topic partition, so it applies
 //! only where that log ends, whichever file that is.
 //!
 //! **Invariants:** the file has two halves. Rounds are written to one half while the segments that the other
-//! half covers are flushed. A half is reused only after it has been durably cleared. Everything after an
-//! incomplete round is ignored. A log is truncated only while the journal has no copy of its batches (see
+//! half covers are flushed. A half is reused only after it has been durably cleared. A round that a later
+//! one counts as flushed is never taken for a torn write (see [`read`]). A log is truncated only while the journal has no copy of its batches (see
 //! [`CommitJournal::has_copies`]).
 
 mod buffer;
@@ -23,6 +24,7 @@ mod read;
 mod residue;
 mod restore;
 mod round;
+mod trailer;
 
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
@@ -36,10 +38,11 @@ use klamm_util::sync::Poison;
 
 use self::buffer::AlignedBuffer;
 use self::residue::Residue;
+use self::round::RoundHeader;
 use crate::disk::{DIRECT_ALIGN_BYTES, Disk, DiskFile, DiskMutex, OpenMode, write_all_at};
 use crate::error::LogError;
 
-pub use read::{JournaledTails, read_journal};
+pub use read::{JournalContents, JournaledLogs, read_journal};
 pub use restore::JournaledBatches;
 pub use round::JournalRound;
 
@@ -74,6 +77,7 @@ pub struct CommitJournal {
     fill_bytes: usize,
     residues: Mutex<[Residue; 2]>,
     writer: Mutex<Writer>,
+    progress: Mutex<Progress>,
     /// The partitions that have copies in each half.
     partitions: Mutex<[BTreeSet<(TopicId, PartitionIndex)>; 2]>,
 }
@@ -97,10 +101,36 @@ impl Writer {
     }
 }
 
+/// A generation, and a number of its first rounds.
+type RoundCount = (u64, u32);
+
+/// How far the rounds of each half have got.
+#[derive(Default)]
+struct Progress {
+    written: [RoundCount; 2],
+    flushed: [RoundCount; 2],
+}
+
+impl Progress {
+    fn header(&self, generation: u64, number: u32) -> RoundHeader {
+        let flushed_in = |wanted| {
+            self.flushed.iter().find(|(generation, _)| *generation == wanted).map_or(0, |(_, count)| *count)
+        };
+        RoundHeader {
+            generation,
+            number,
+            flushed_count: flushed_in(generation),
+            previous_flushed_count: flushed_in(generation.wrapping_sub(1)),
+        }
+    }
+}
+
 /// A half of the journal that accepts no more rounds.
 #[must_use = "pass the half to `CommitJournal::clear` so that it can be reused"]
 pub struct FullHalf {
     half: u8,
+    /// The generation of its next use, or `None` if it is unused and stays the current half.
+    next_generation: Option<u64>,
     last_write: Option<WriteOutcome>,
 }
 
@@ -120,12 +150,17 @@ impl CommitJournal {
         assert!(half_bytes.is_power_of_two());
         let path = dir.join(JOURNAL);
         let block_bytes = block_bytes(half_bytes as usize);
+        let generation = random / 2;
         let create = |mode, fill_bytes| {
             disk.open(&path, OpenMode::Create)?.set_len(0)?;
             let file = disk.open(&path, mode)?;
-            write_zeros(&*file, 0..2 * u64::from(half_bytes), fill_bytes)?;
+            for half in [0, 1] {
+                let rounds = rounds_range(half_bytes, half);
+                write_zeros(&*file, rounds.clone(), fill_bytes)?;
+                write_all_at(&*file, &trailer::build(generation + u64::from(half)), rounds.end)?;
+            }
             // A device with larger blocks rejects this write.
-            write_all_at(&*file, &AlignedBuffer::zeroed(block_bytes), u64::from(half_bytes))?;
+            write_all_at(&*file, &AlignedBuffer::zeroed(block_bytes), rounds_range(half_bytes, 1).start)?;
 
             file.sync_all()?;
             disk.sync_dir(dir)?;
@@ -139,7 +174,8 @@ impl CommitJournal {
                 block_bytes,
                 fill_bytes,
                 residues: Mutex::default(),
-                writer: Mutex::new(Writer::new(0, random / 2)),
+                writer: Mutex::new(Writer::new(0, generation)),
+                progress: Mutex::default(),
                 partitions: Mutex::default(),
             })
         };
@@ -165,13 +201,18 @@ impl CommitJournal {
         drop(guard);
 
         if let Some(Writer { half, generation, round_count, position, last_write }) = reserved {
-            let position = self.half_start(half) + u64::from(position);
-            let written = write_all_at(&*self.files[0], round.finish(generation, round_count), position);
+            let position = rounds_range(self.half_bytes, half).start + u64::from(position);
+            let header = self.progress.lock().unpoisoned().header(generation, round_count);
+            let written = write_all_at(&*self.files[0], round.finish(header), position);
             if written.is_err() {
                 self.close_half(generation);
             }
             // Recovery reads a round only if all earlier ones are complete.
             *is_written = last_write.is_none_or(|earlier| *earlier.lock().unpoisoned()) && written.is_ok();
+            if *is_written {
+                let written = &mut self.progress.lock().unpoisoned().written[usize::from(half)];
+                *written = (generation, round_count + 1).max(*written);
+            }
         }
         round.clear();
         *is_written
@@ -183,7 +224,14 @@ impl CommitJournal {
     /// # Errors
     /// As after any failed flush, it is unknown what is durable, so the log directory must go offline.
     pub fn flush(&self, slot: usize) -> Result<(), LogError> {
-        self.files[slot].sync_data().map_err(LogError::io("flush", &self.path))
+        let written = self.progress.lock().unpoisoned().written;
+        self.files[slot].sync_data().map_err(LogError::io("flush", &self.path))?;
+
+        let mut progress = self.progress.lock().unpoisoned();
+        for (flushed, written) in progress.flushed.iter_mut().zip(written) {
+            *flushed = written.max(*flushed);
+        }
+        Ok(())
     }
 
     /// Returns whether recovery could restore batches of this partition. It would also restore truncated ones.
@@ -209,10 +257,12 @@ impl CommitJournal {
     /// now has covered those logs.
     pub fn switch_half(&self) -> FullHalf {
         let mut writer = self.lock_writer();
-        let full = FullHalf { half: writer.half, last_write: writer.last_write.take() };
+        let mut full =
+            FullHalf { half: writer.half, next_generation: None, last_write: writer.last_write.take() };
         self.residues.lock().unpoisoned()[usize::from(full.half)].record_use(writer.position);
         // Only a half that takes no rounds can be erased.
         if self.has_residue() {
+            full.next_generation = Some(writer.generation + 2);
             *writer = Writer::new(1 - writer.half, writer.generation + 1);
         }
         full
@@ -223,17 +273,14 @@ impl CommitJournal {
     /// # Errors
     /// See [`CommitJournal::flush`].
     pub fn clear(&self, full: &FullHalf) -> Result<(), LogError> {
-        let Some(last_write) = &full.last_write else { return Ok(()) };
-        // A write that is still running could undo the clearing.
-        drop(last_write.lock().unpoisoned());
+        let Some(generation) = full.next_generation else { return Ok(()) };
+        // A write that is still running could overwrite a round of the next generation.
+        drop(full.last_write.as_ref().map(|last_write| last_write.lock().unpoisoned()));
 
-        write_all_at(
-            &*self.file_for_clearing,
-            &AlignedBuffer::zeroed(self.block_bytes),
-            self.half_start(full.half),
-        )
-        .and_then(|()| self.file_for_clearing.sync_data())
-        .map_err(LogError::io("clear", &self.path))?;
+        let position = rounds_range(self.half_bytes, full.half).end;
+        write_all_at(&*self.file_for_clearing, &trailer::build(generation), position)
+            .and_then(|()| self.file_for_clearing.sync_data())
+            .map_err(LogError::io("clear", &self.path))?;
         self.partitions.lock().unpoisoned()[usize::from(full.half)].clear();
         Ok(())
     }
@@ -253,7 +300,7 @@ impl CommitJournal {
         let mut residue = self.residues.lock().unpoisoned()[half];
         let stale = residue.take_stale(now);
         if !stale.is_empty() {
-            let start = self.half_start(cleared.half);
+            let start = rounds_range(self.half_bytes, cleared.half).start;
             let positions = start + u64::from(stale.start)..start + u64::from(stale.end);
             write_zeros(&*self.file_for_clearing, positions, self.fill_bytes)
                 .and_then(|()| self.file_for_clearing.sync_data())
@@ -276,7 +323,7 @@ impl CommitJournal {
         Some(before)
     }
 
-    /// Stops further rounds in the half of this generation. Recovery would take many rounds after a missing one for damage.
+    /// Stops further rounds in the half of this generation. Recovery would ignore them, because one before them is missing.
     fn close_half(&self, generation: u64) {
         let mut writer = self.lock_writer();
         if writer.generation == generation {
@@ -284,17 +331,19 @@ impl CommitJournal {
         }
     }
 
-    fn half_start(&self, half: u8) -> u64 {
-        u64::from(half) * u64::from(self.half_bytes)
-    }
-
     fn lock_writer(&self) -> MutexGuard<'_, Writer> {
         self.writer.lock().unpoisoned()
     }
 }
 
+/// Returns the positions of a half's rounds. Its trailer follows them.
+fn rounds_range(half_bytes: u32, half: u8) -> Range<u64> {
+    let start = u64::from(half) * (u64::from(half_bytes) + trailer::BYTES as u64);
+    start..start + u64::from(half_bytes)
+}
+
 fn block_bytes(half_bytes: usize) -> usize {
-    DIRECT_ALIGN_BYTES.min(half_bytes / ROUNDS_MIN).max(round::HEADER_BYTES)
+    1 << (half_bytes / ROUNDS_MIN).clamp(round::HEADER_BYTES, DIRECT_ALIGN_BYTES).ilog2()
 }
 
 fn write_zeros(file: &dyn DiskFile, positions: Range<u64>, write_bytes: usize) -> io::Result<()> {
@@ -304,19 +353,27 @@ fn write_zeros(file: &dyn DiskFile, positions: Range<u64>, write_bytes: usize) -
     })
 }
 
-/// Replaces the journal that an earlier process has left with one that has only `tails`.
+/// Replaces the journal that an earlier process has left with one that has only `logs`.
 ///
 /// # Errors
 /// Returns [`LogError::Io`] if a disk operation fails. A crash or a failure leaves either journal.
-pub fn rewrite_journal(disk: &dyn Disk, dir: &Path, tails: &JournaledTails) -> Result<(), LogError> {
+pub fn rewrite_journal(disk: &dyn Disk, dir: &Path, logs: &JournaledLogs) -> Result<(), LogError> {
     let mut round = JournalRound::new();
-    for (key, batches) in tails {
+    for (key, batches) in logs {
         round.add_copies(*key, batches);
     }
+    round.pad(DIRECT_ALIGN_BYTES);
 
-    // The round is in the first half, and the second is empty.
-    let mut bytes = round.finish(1, 0).to_vec();
-    bytes.resize(2 * bytes.len().next_power_of_two(), 0);
+    // The first half has that round, and an empty one that would show damage to it. The second half is empty.
+    let first = RoundHeader { generation: 1, ..RoundHeader::default() };
+    let mut bytes = round.finish(first).to_vec();
+    bytes.extend(JournalRound::new().finish(RoundHeader { number: 1, flushed_count: 1, ..first }));
+    let half_bytes = bytes.len().next_multiple_of(DIRECT_ALIGN_BYTES);
+    bytes.resize(half_bytes, 0);
+    bytes.extend(&*trailer::build(first.generation));
+    bytes.resize(bytes.len() + half_bytes, 0);
+    bytes.extend(&*trailer::build(first.generation + 1));
+
     let path = dir.join(JOURNAL);
     disk.write_file_atomically(&path, &bytes).map_err(LogError::io("replace", &path))
 }

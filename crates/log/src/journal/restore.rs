@@ -18,11 +18,31 @@ use klamm_protocol::records::BatchHeader;
 use crate::disk::{DiskFile, write_all_at};
 use crate::leader_epochs::LeaderEpochs;
 
-/// The batches of one partition in the journal, keyed by base offset.
+/// The batches of one partition in the journal.
 #[derive(Clone, Debug, Default)]
-pub struct JournaledBatches(BTreeMap<Offset, Bytes>);
+pub struct JournaledBatches {
+    by_base_offset: BTreeMap<Offset, Bytes>,
+    proven_end: Option<Offset>,
+}
 
 impl JournaledBatches {
+    /// Returns the offset of the first batch. The log was durable up to there before the batch was copied.
+    #[must_use]
+    pub fn start(&self) -> Option<Offset> {
+        self.by_base_offset.keys().next().copied()
+    }
+
+    /// Returns the end of the last batch, unless a damaged round follows it. A log that reaches it has lost nothing.
+    #[must_use]
+    pub fn proven_end(&self) -> Option<Offset> {
+        self.proven_end
+    }
+
+    /// Records that a later round is damaged, which may have had further batches.
+    pub(super) fn doubt_end(&mut self) {
+        self.proven_end = None;
+    }
+
     /// Adds consecutive batches. They were written after all batches added so far, so any earlier batch at
     /// the same or a higher offset must have been truncated and is dropped.
     pub(super) fn add(&mut self, mut batches: Bytes) {
@@ -31,13 +51,14 @@ impl JournaledBatches {
             if size_bytes > batches.len() {
                 return;
             }
-            self.0.split_off(&header.base_offset);
-            self.0.insert(header.base_offset, batches.split_to(size_bytes));
+            self.by_base_offset.split_off(&header.base_offset);
+            self.by_base_offset.insert(header.base_offset, batches.split_to(size_bytes));
+            self.proven_end = Some(header.next_offset());
         }
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Bytes> {
-        self.0.values()
+        self.by_base_offset.values()
     }
 
     /// Writes the batches from `offset` up to, but not including, `next` at `position`. Returns the number of
@@ -53,7 +74,7 @@ impl JournaledBatches {
         let mut count = 0;
         let mut end = u64::from(position);
         let mut expected = offset;
-        for (base, batch) in self.0.range(offset..next.unwrap_or(Offset(i64::MAX)).max(offset)) {
+        for (base, batch) in self.by_base_offset.range(offset..next.unwrap_or(Offset(i64::MAX)).max(offset)) {
             let Ok(header) = BatchHeader::parse(batch) else { break };
             let is_superseded =
                 epochs.epoch_for_offset(*base).is_some_and(|epoch| epoch > header.leader_epoch);

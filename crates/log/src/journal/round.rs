@@ -3,11 +3,13 @@
 //!
 //! | header | bytes |
 //! |---|---|
-//! | magic `KCJ1` | 4 |
+//! | magic `KCJ2` | 4 |
 //! | CRC-32C of the rest of the round | 4 |
 //! | generation of the half | 8 |
 //! | number of the round within the half | 4 |
 //! | size of the entries | 4 |
+//! | rounds of this generation that had been flushed | 4 |
+//! | rounds of the previous generation that had been flushed | 4 |
 //!
 //! | entry | bytes |
 //! |---|---|
@@ -16,7 +18,8 @@
 //! | size of the batches | 4 |
 //! | batches, as stored in the segment | |
 //!
-//! The entries may end with zeros, which read as entries without batches.
+//! The entries may end with zeros, which read as entries without batches. Version 1 has the magic `KCJ1`, and its header ends
+//! after the size.
 
 use bytes::{Buf, BufMut, Bytes};
 use crc_fast::{CrcAlgorithm, checksum};
@@ -27,8 +30,12 @@ use super::restore::JournaledBatches;
 use crate::error::LogError;
 use crate::flush::FlushJob;
 
-const MAGIC: [u8; 4] = *b"KCJ1";
-pub(super) const HEADER_BYTES: usize = 24;
+/// The magic continues with the digit of the version.
+const MAGIC_PREFIX: &[u8] = b"KCJ";
+pub(super) const HEADER_BYTES: usize = 32;
+const VERSION_1_HEADER_BYTES: usize = 24;
+/// Version 1 ran at most this many flushes at a time, so a round proves the flush of the one that is this far behind it.
+const VERSION_1_FLUSHES_MAX: u32 = 4;
 const ENTRY_HEADER_BYTES: usize = 24;
 /// The checksum covers everything after the magic and the checksum itself.
 const CHECKED_FROM: usize = 8;
@@ -40,10 +47,24 @@ pub struct JournalRound {
     keys: Vec<(TopicId, PartitionIndex)>,
 }
 
-/// A round that was read from the journal, with its size in the file.
-pub(super) struct ParsedRound {
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Version {
+    One = b'1' as isize,
+    Two = b'2' as isize,
+}
+
+/// A round's place in the journal, and what had been flushed when it was written.
+#[derive(Clone, Copy, Default)]
+pub(super) struct RoundHeader {
     pub generation: u64,
     pub number: u32,
+    pub flushed_count: u32,
+    pub previous_flushed_count: u32,
+}
+
+/// A round that was read from the journal, with its size in the file.
+pub(super) struct ParsedRound {
+    pub header: RoundHeader,
     pub entries: Vec<(TopicId, PartitionIndex, Bytes)>,
     pub size_bytes: usize,
 }
@@ -109,16 +130,21 @@ impl JournalRound {
         self.keys.clear();
     }
 
-    pub(super) fn finish(&mut self, generation: u64, number: u32) -> &[u8] {
+    pub(super) fn finish(&mut self, header: RoundHeader) -> &[u8] {
         let bytes = &mut *self.bytes;
         let entries_bytes = u32::try_from(bytes.len() - HEADER_BYTES).unwrap_or(u32::MAX);
-        bytes[8..16].copy_from_slice(&generation.to_be_bytes());
-        bytes[16..20].copy_from_slice(&number.to_be_bytes());
-        bytes[20..24].copy_from_slice(&entries_bytes.to_be_bytes());
+        let mut fields = &mut bytes[CHECKED_FROM..HEADER_BYTES];
+        fields.put_u64(header.generation);
+        fields.put_u32(header.number);
+        fields.put_u32(entries_bytes);
+        fields.put_u32(header.flushed_count);
+        fields.put_u32(header.previous_flushed_count);
 
         let crc = checksum(CrcAlgorithm::Crc32Iscsi, &bytes[CHECKED_FROM..]) as u32;
-        bytes[..4].copy_from_slice(&MAGIC);
-        bytes[4..8].copy_from_slice(&crc.to_be_bytes());
+        let mut fields = &mut bytes[..CHECKED_FROM];
+        fields.put_slice(MAGIC_PREFIX);
+        fields.put_u8(Version::Two as u8);
+        fields.put_u32(crc);
         bytes
     }
 
@@ -139,42 +165,68 @@ impl Default for JournalRound {
     }
 }
 
-/// Returns the version of the round at the start of `bytes`, if it has another one than this module reads.
-pub(super) fn other_version(bytes: &[u8]) -> Option<char> {
-    let version = *bytes.strip_prefix(&MAGIC[..3])?.first()?;
-    (version.is_ascii_digit() && version != MAGIC[3]).then_some(version.into())
+impl RoundHeader {
+    /// Returns how many rounds of `generation` this round shows to have been flushed.
+    pub(super) fn flushed_in(&self, generation: u64) -> u32 {
+        match self.generation.checked_sub(generation) {
+            Some(0) => self.flushed_count,
+            Some(1) => self.previous_flushed_count,
+            _ => 0,
+        }
+    }
 }
 
-/// Returns the generation and the number of the round at the start of `bytes`, going by its header alone.
-pub(super) fn peek(bytes: &[u8]) -> Option<(u64, u32)> {
-    let mut header = bytes.get(CHECKED_FROM..HEADER_BYTES).filter(|_| bytes.starts_with(&MAGIC))?;
-    Some((header.get_u64(), header.get_u32()))
+impl Version {
+    fn header_bytes(self) -> usize {
+        match self {
+            Self::One => VERSION_1_HEADER_BYTES,
+            Self::Two => HEADER_BYTES,
+        }
+    }
+}
+
+/// Returns the digit of the version, if `bytes` start with the magic of any.
+pub(super) fn version_digit(bytes: &[u8]) -> Option<u8> {
+    bytes.strip_prefix(MAGIC_PREFIX)?.first().copied().filter(u8::is_ascii_digit)
+}
+
+/// Returns the header of the round at the start of `bytes`, without verifying its checksum.
+pub(super) fn peek(bytes: &[u8], version: Version) -> Option<RoundHeader> {
+    let fields = bytes.get(CHECKED_FROM..version.header_bytes());
+    let mut fields = fields.filter(|_| version_digit(bytes) == Some(version as u8))?;
+    let generation = fields.get_u64();
+    let number = fields.get_u32();
+    fields.advance(size_of::<u32>());
+
+    let (flushed_count, previous_flushed_count) = match version {
+        Version::One => (number.saturating_sub(VERSION_1_FLUSHES_MAX - 1), 0),
+        Version::Two => (fields.get_u32(), fields.get_u32()),
+    };
+    Some(RoundHeader { generation, number, flushed_count, previous_flushed_count })
 }
 
 impl ParsedRound {
     /// Parses the round at the start of `bytes`. Returns `None` if no round starts there or if it is
-    /// incomplete.
-    pub(super) fn parse(bytes: &Bytes) -> Option<Self> {
-        let mut header = bytes.get(..HEADER_BYTES)?;
-        let magic = header.get_u32();
-        let crc = header.get_u32();
-        let generation = header.get_u64();
-        let number = header.get_u32();
-        let size_bytes = HEADER_BYTES.checked_add(usize::try_from(header.get_u32()).ok()?)?;
-        let checked = bytes.get(CHECKED_FROM..size_bytes)?;
-        if magic.to_be_bytes() != MAGIC || checksum(CrcAlgorithm::Crc32Iscsi, checked) as u32 != crc {
+    /// incomplete. The batches are copied, so that they do not keep the whole half in memory.
+    pub(super) fn parse(bytes: &[u8], version: Version) -> Option<Self> {
+        let header = peek(bytes, version)?;
+        let crc = (&bytes[4..]).get_u32();
+        let entries_bytes = usize::try_from((&bytes[20..]).get_u32()).ok()?;
+        let size_bytes = version.header_bytes().checked_add(entries_bytes)?;
+        if checksum(CrcAlgorithm::Crc32Iscsi, bytes.get(CHECKED_FROM..size_bytes)?) as u32 != crc {
             return None;
         }
-        let mut rest = bytes.slice(HEADER_BYTES..size_bytes);
+
+        let mut rest = &bytes[version.header_bytes()..size_bytes];
         let mut entries = Vec::new();
         while rest.len() >= ENTRY_HEADER_BYTES {
             let topic = TopicId(Uuid(rest.get_u128()));
             let partition = PartitionIndex(rest.get_i32());
             let count = usize::try_from(rest.get_u32()).ok().filter(|count| *count <= rest.len())?;
             if count > 0 {
-                entries.push((topic, partition, rest.split_to(count)));
+                entries.push((topic, partition, rest.copy_to_bytes(count)));
             }
         }
-        Some(Self { generation, number, entries, size_bytes })
+        Some(Self { header, entries, size_bytes })
     }
 }

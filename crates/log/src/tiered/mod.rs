@@ -5,10 +5,8 @@
 
 mod export;
 mod head;
-mod marks;
 mod stored;
 
 pub use export::{ExportedIndexes, SegmentExport};
 pub use head::RemoteState;
-pub use marks::Mark;
 pub use stored::{StoredBatch, StoredHeaderError, decode_aborted, offset_before_timestamp, position_before};

@@ -20,6 +20,10 @@ pub struct ListTransactionsRequest {
     pub commit_hold_id: i64,
     /// Every version, tag 10001, ignorable.
     pub commit_hold_step: i8,
+    /// Every version, tag 10002, ignorable.
+    pub lost_topics: Vec<LostTopic>,
+    /// Every version, tag 10003, ignorable.
+    pub lost_age_ms: i64,
 }
 
 impl Default for ListTransactionsRequest {
@@ -31,6 +35,8 @@ impl Default for ListTransactionsRequest {
             transactional_id_pattern: None,
             commit_hold_id: 0,
             commit_hold_step: 0,
+            lost_topics: Vec::new(),
+            lost_age_ms: 0,
         }
     }
 }
@@ -47,11 +53,15 @@ impl Structure for ListTransactionsRequest {
             transactional_id_pattern: if version >= 2 { d.nullable_string(true)? } else { None },
             commit_hold_id: 0,
             commit_hold_step: 0,
+            lost_topics: Vec::new(),
+            lost_age_ms: 0,
         };
         d.tagged_fields(|d, tag| {
             match tag {
                 10000 => this.commit_hold_id = d.i64()?,
                 10001 => this.commit_hold_step = d.i8()?,
+                10002 => this.lost_topics = d.array(true, version)?,
+                10003 => this.lost_age_ms = d.i64()?,
                 _ => return Ok(false),
             }
             Ok(true)
@@ -77,7 +87,12 @@ impl Structure for ListTransactionsRequest {
                 version,
             )?;
         }
-        let present = [self.commit_hold_id != 0, self.commit_hold_step != 0];
+        let present = [
+            self.commit_hold_id != 0,
+            self.commit_hold_step != 0,
+            !self.lost_topics.is_empty(),
+            self.lost_age_ms != 0,
+        ];
         s.tag_count(present);
         if present[0] {
             s.tagged(10000, &self.commit_hold_id, version)?;
@@ -85,11 +100,45 @@ impl Structure for ListTransactionsRequest {
         if present[1] {
             s.tagged(10001, &self.commit_hold_step, version)?;
         }
+        if present[2] {
+            s.tagged(10002, &self.lost_topics, version)?;
+        }
+        if present[3] {
+            s.tagged(10003, &self.lost_age_ms, version)?;
+        }
         Ok(())
     }
 }
 
 message!(ListTransactionsRequest, 0..=2);
+
+/// Part of [`ListTransactionsRequest`].
+#[derive(Clone, Debug, PartialEq, Default)]
+pub struct LostTopic {
+    /// Every version, a topic name.
+    pub name: WireStr,
+    /// Every version.
+    pub partitions: Vec<i32>,
+}
+
+impl Structure for LostTopic {
+    const SIZE_MIN: usize = 3;
+
+    #[inline(never)]
+    fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError> {
+        let this = Self { name: d.string(true)?, partitions: d.array(true, version)? };
+        d.no_tagged_fields()?;
+        Ok(this)
+    }
+
+    #[inline(never)]
+    fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError> {
+        s.string(&self.name, true)?;
+        s.array(&self.partitions, true, version)?;
+        s.tag_count([]);
+        Ok(())
+    }
+}
 
 /// `ListTransactionsResponse`, versions 0-2, flexible.
 #[derive(Clone, Debug, PartialEq, Default)]
@@ -108,6 +157,8 @@ pub struct ListTransactionsResponse {
     pub coordinated_partitions: Vec<i32>,
     /// Every version, tag 10002, ignorable.
     pub transaction_partition_count: i32,
+    /// Every version, tag 10003, ignorable.
+    pub aborted_partitions: Vec<i32>,
 }
 
 impl Structure for ListTransactionsResponse {
@@ -123,12 +174,14 @@ impl Structure for ListTransactionsResponse {
             commit_hold_state: 0,
             coordinated_partitions: Vec::new(),
             transaction_partition_count: 0,
+            aborted_partitions: Vec::new(),
         };
         d.tagged_fields(|d, tag| {
             match tag {
                 10000 => this.commit_hold_state = d.i8()?,
                 10001 => this.coordinated_partitions = d.array(true, version)?,
                 10002 => this.transaction_partition_count = d.i32()?,
+                10003 => this.aborted_partitions = d.array(true, version)?,
                 _ => return Ok(false),
             }
             Ok(true)
@@ -146,6 +199,7 @@ impl Structure for ListTransactionsResponse {
             self.commit_hold_state != 0,
             !self.coordinated_partitions.is_empty(),
             self.transaction_partition_count != 0,
+            !self.aborted_partitions.is_empty(),
         ];
         s.tag_count(present);
         if present[0] {
@@ -156,6 +210,9 @@ impl Structure for ListTransactionsResponse {
         }
         if present[2] {
             s.tagged(10002, &self.transaction_partition_count, version)?;
+        }
+        if present[3] {
+            s.tagged(10003, &self.aborted_partitions, version)?;
         }
         Ok(())
     }

@@ -315,7 +315,6 @@ async fn swap_in(
 
     // A replica that has been added or emptied since the cleaning began needs what it has removed.
     let job_partition = partition.clone();
-    let disk = host.disk();
     let swap = move |log: &mut klamm_log::Log| {
         if !is_checkpointed
             || job_partition.replicated_end() < replicated_end
@@ -323,7 +322,7 @@ async fn swap_in(
         {
             return log.discard_cleaned(&group).map(|()| None);
         }
-        job_partition.raise_tombstone_end(&*disk, log.dir(), group.tombstone_end)?;
+        job_partition.raise_tombstone_end(log, group.tombstone_end)?;
         log.replace_segments(&group)
     };
     let replaced = match partition.with_log_blocking(host, swap).await {

@@ -28,7 +28,7 @@ pub use cap::{CapState, CapUsage};
 pub use flag::ChangeFlag;
 use flusher::DirFlusher;
 use klamm_host::DirPressure;
-pub use node::NodeState;
+pub use node::{NodeState, PendingAborts};
 use work_queue::WorkQueue;
 
 /// How many jobs on the logs of one directory may block a thread at a time. Hundreds of threads do not make a disk faster,

@@ -1,18 +1,22 @@
 //! The state that all log directories of a node share, and that each partition reaches through its directory.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use klamm_host::Host;
 use klamm_log::TailBudget;
 use klamm_protocol::ids::{PartitionIndex, TopicId};
+use klamm_protocol::time::WallMs;
 use klamm_util::sync::Poison;
 use tokio::sync::Notify;
 
 use super::ChangeFlag;
 use crate::producer_budget::ProducerBudget;
 use crate::rejected_batches::RejectedBatches;
+
+/// The partitions that have given offsets up, each with its topic's name and the time of that.
+pub type PendingAborts = BTreeMap<(TopicId, PartitionIndex), (Arc<str>, WallMs)>;
 
 /// See the module's documentation.
 #[derive(Default)]
@@ -25,6 +29,8 @@ pub struct NodeState {
     pub has_new_fault: ChangeFlag,
     /// Set when a damaged replica has been repaired, so that compaction is worth another attempt.
     pub has_repaired: ChangeFlag,
+    /// Notified when a replica has given offsets up, so that transactions must be aborted at once.
+    pub abort_due: Notify,
     /// Notified when a healthy disk stalls.
     pub stall_began: Notify,
     /// Set while connections leave few descriptors for files.
@@ -36,6 +42,7 @@ pub struct NodeState {
     pub(crate) is_stalled: AtomicBool,
     pub(crate) is_unwell: AtomicBool,
     interrupted_logs: Mutex<BTreeSet<(TopicId, PartitionIndex)>>,
+    pending_aborts: Mutex<PendingAborts>,
     tails: OnceLock<Arc<TailBudget>>,
 }
 
@@ -48,6 +55,11 @@ impl NodeState {
     /// Returns the logs that were closed in the middle of a change, and must be recovered as after a crash.
     pub(crate) fn interrupted_logs(&self) -> MutexGuard<'_, BTreeSet<(TopicId, PartitionIndex)>> {
         self.interrupted_logs.lock().unpoisoned()
+    }
+
+    /// Returns the partitions whose earlier transactions must not commit.
+    pub fn pending_aborts(&self) -> MutexGuard<'_, PendingAborts> {
+        self.pending_aborts.lock().unpoisoned()
     }
 
     /// Returns true while a call to one of the node's disks hangs.

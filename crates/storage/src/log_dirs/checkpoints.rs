@@ -4,7 +4,8 @@
 //! The files identify partitions by topic name, and a later topic may reuse that name. An entry is therefore
 //! recorded only while the directory's checkpoints are locked and the name is confirmed to belong to the
 //! partition. Code that releases a name removes the entry afterwards. Code that gives the name to another
-//! partition persists that removal first.
+//! partition persists that removal first. A crash can still leave a deleted topic's entries, so the file of the
+//! recovery points also has each topic's ID.
 //!
 //! **Invariants:**
 //! - An entry never refers to an earlier topic of the same name.
@@ -17,9 +18,9 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard};
 
-use klamm_log::directory::{LogDirectory, OffsetCheckpoint};
+use klamm_log::directory::{AnnotatedCheckpoint, LogDirectory, OffsetCheckpoint, TopicIds};
 use klamm_log::{Log, LogError, LogLimits};
-use klamm_protocol::ids::{Offset, PartitionIndex};
+use klamm_protocol::ids::{Offset, PartitionIndex, TopicId};
 use klamm_util::sync::Poison;
 
 use super::{Dir, LogDirs};
@@ -31,6 +32,8 @@ type Key = (String, PartitionIndex);
 /// The intended contents of a directory's checkpoint files. Entries of partitions that are not open are kept.
 pub(super) struct Checkpoints {
     recovery_points: Checkpoint,
+    /// The topic that the entries of each name belong to, where that is known.
+    topic_ids: TopicIds,
     log_starts: Checkpoint,
     /// The log start offsets that were read from a file with a wrong checksum.
     doubtful_starts: OffsetCheckpoint,
@@ -40,6 +43,8 @@ pub(super) struct Checkpoints {
     high_watermarks: Checkpoint,
     /// True if no recovery point was found, because the file is corrupt, lost or has never been written.
     has_no_recovery_points: bool,
+    /// True if that file was corrupt, empty or missing, and did not just list no logs.
+    has_lost_recovery_points: bool,
     /// True if an entry was lowered and the files may still contain the higher value.
     has_unwritten_truncation: bool,
     /// The flusher's round count at the time of the last checkpoint.
@@ -70,6 +75,11 @@ impl Checkpoint {
 
     fn get(&self, key: &Key) -> Option<Offset> {
         self.offsets.get(key).copied()
+    }
+
+    fn keys_of(&self, topic: &str) -> impl Iterator<Item = &Key> {
+        let [first, last] = [i32::MIN, i32::MAX].map(|index| (topic.to_owned(), PartitionIndex(index)));
+        self.offsets.range(first..=last).map(|(key, _)| key)
     }
 
     fn set(&mut self, key: Key, offset: Offset) {
@@ -103,14 +113,18 @@ impl Checkpoint {
 
 impl Checkpoints {
     pub(super) fn read(directory: &LogDirectory) -> Self {
+        let mut points = directory.recovery_points();
+        let has_lost_recovery_points = points.is_err() || !directory.has_recovery_points_file();
+        let topic_ids =
+            points.as_mut().map(|points| std::mem::take(&mut points.topic_ids)).unwrap_or_default();
         let recovery_points = Checkpoint::read(
-            directory.recovery_points(),
+            points.map(|points| points.offsets),
             "cannot read the recovery point checkpoint; recovering every log from its start",
         );
         let starts = directory.log_starts();
-        let is_doubtful = matches!(starts, Ok((_, false)));
+        let is_doubtful = matches!(starts, Ok(AnnotatedCheckpoint { is_damaged: true, .. }));
         let log_starts = Checkpoint::read(
-            starts.map(|(offsets, _)| offsets),
+            starts.map(|starts| starts.offsets),
             "cannot read the log start offset checkpoint; deleted records whose segments still exist become readable again",
         );
         let mut doubtful_starts = OffsetCheckpoint::new();
@@ -124,7 +138,9 @@ impl Checkpoints {
 
         Self {
             has_no_recovery_points: recovery_points.offsets.is_empty(),
+            has_lost_recovery_points,
             recovery_points,
+            topic_ids,
             log_starts,
             doubtful_starts,
             cleaned: Checkpoint::read(
@@ -144,6 +160,37 @@ impl Checkpoints {
             has_unwritten_truncation: false,
             rounds: 0,
         }
+    }
+
+    /// Gives a name to the topic `id`. The entries of any earlier topic with that name are removed.
+    fn claim(&mut self, topic: &str, id: TopicId) {
+        let earlier = self.topic_ids.get(topic).copied();
+        if earlier == Some(id) {
+            return;
+        }
+
+        if earlier.is_some() {
+            let all = [&self.recovery_points, &self.log_starts, &self.cleaned, &self.high_watermarks];
+            let keys = all.into_iter().flat_map(|checkpoint| checkpoint.keys_of(topic));
+            for key in Vec::from_iter(keys.cloned()) {
+                self.remove(&key);
+            }
+        }
+        let has_entries = self.recovery_points.keys_of(topic).next().is_some();
+        self.recovery_points.is_dirty |= has_entries;
+        self.topic_ids.insert(topic.to_owned(), id);
+    }
+
+    fn set_recovery_point(&mut self, partition: &Partition, offset: Offset) {
+        self.claim(&partition.topic, partition.topic_id);
+        self.recovery_points.set(checkpoint_key(partition), offset);
+    }
+
+    fn write_recovery_points(&mut self, directory: &LogDirectory) -> Result<(), LogError> {
+        if self.recovery_points.is_dirty {
+            self.topic_ids.retain(|topic, _| self.recovery_points.keys_of(topic).next().is_some());
+        }
+        self.recovery_points.write(|offsets| directory.write_recovery_points(offsets, &self.topic_ids))
     }
 
     /// Records a higher log start offset. Only a truncation lowers one, and an offset of 0 needs no entry.
@@ -192,7 +239,7 @@ impl Checkpoints {
 
     /// Durably writes every checkpoint that has changed.
     fn write(&mut self, directory: &LogDirectory) -> Result<(), LogError> {
-        self.recovery_points.write(|offsets| directory.write_recovery_points(offsets))?;
+        self.write_recovery_points(directory)?;
         self.write_log_starts(directory)?;
         self.cleaned.write(|offsets| directory.write_cleaner_offsets(offsets))?;
         self.high_watermarks.write(|offsets| directory.write_high_watermarks(offsets))?;
@@ -281,8 +328,8 @@ impl LogDirs {
             return Ok(false);
         }
 
-        checkpoints.recovery_points.set(checkpoint_key(partition), partition.view.limits().flushed.offset);
-        checkpoints.recovery_points.write(|points| dir.directory.write_recovery_points(points)).map(|()| true)
+        checkpoints.set_recovery_point(partition, partition.view.limits().flushed.offset);
+        checkpoints.write_recovery_points(&dir.directory).map(|()| true)
     }
 
     /// Durably lowers the entries of truncating partitions to the given offsets, with one write for each directory.
@@ -381,7 +428,7 @@ impl LogDirs {
 
             let key = checkpoint_key(partition);
             let limits = partition.view.limits();
-            checkpoints.recovery_points.set(key.clone(), limits.flushed.offset);
+            checkpoints.set_recovery_point(partition, limits.flushed.offset);
             if !partition.is_sole_replica() {
                 checkpoints.high_watermarks.set(key.clone(), limits.high_watermark.offset);
             } else if is_final {
@@ -398,6 +445,34 @@ impl LogDirs {
 impl Dir {
     fn checkpoints(&self) -> MutexGuard<'_, Checkpoints> {
         self.checkpoints.lock().unpoisoned()
+    }
+
+    /// Removes the entries that an earlier topic of this name has left. Without an ID in the file, those are the partition's
+    /// entries if `has_foreign_dir`, which means that its directory belongs to another topic.
+    pub(super) fn claim_offsets(
+        &self,
+        topic: &str,
+        index: PartitionIndex,
+        id: TopicId,
+        has_foreign_dir: bool,
+    ) {
+        let mut checkpoints = self.checkpoints();
+        if has_foreign_dir && checkpoints.topic_ids.get(topic) != Some(&id) {
+            checkpoints.remove(&(topic.to_owned(), index));
+        }
+        if checkpoints.topic_ids.contains_key(topic) {
+            checkpoints.claim(topic, id);
+        }
+    }
+
+    /// Returns whether this directory has checkpointed a log of the partition.
+    pub(super) fn has_checkpoint(&self, topic: &str, index: PartitionIndex) -> bool {
+        self.checkpoints().recovery_points.get(&(topic.to_owned(), index)).is_some()
+    }
+
+    /// Returns whether the startup found no usable file of recovery points.
+    pub(super) fn has_lost_checkpoints(&self) -> bool {
+        self.checkpoints().has_lost_recovery_points
     }
 
     /// Returns a partition's checkpointed recovery point and log start offset.
@@ -467,7 +542,7 @@ impl Dir {
         let LogLimits { log_start, high_watermark, end, .. } = partition.view.limits();
         let mut checkpoints = self.checkpoints();
         checkpoints.remove(&key);
-        checkpoints.recovery_points.set(key.clone(), end.offset);
+        checkpoints.set_recovery_point(partition, end.offset);
         if !partition.is_sole_replica() {
             checkpoints.high_watermarks.set(key.clone(), high_watermark.offset);
         }

@@ -2,37 +2,40 @@
 //! logs.
 //!
 //! **Invariant:** an old journal is kept, and no new one is created, as long as a log that could not be
-//! opened needs it. It has no copies for the other logs by the time that one of them is truncated.
+//! opened needs it. A damaged one is kept until every log has its lost end in its record. It has no copies for the other logs by the time that one of them is truncated.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::MutexGuard;
 
 use klamm_log::disk::Disk;
-use klamm_log::{JournaledBatches, JournaledTails, LogError, read_journal, remove_journal, rewrite_journal};
-use klamm_protocol::ids::{PartitionIndex, TopicId};
+use klamm_log::{JournaledBatches, JournaledLogs, LogError, read_journal, remove_journal, rewrite_journal};
+use klamm_protocol::ids::{Offset, PartitionIndex, TopicId};
+use klamm_replication::replica::JournalState;
 use klamm_util::sync::Poison;
 
-use super::{Dir, LogDirs};
+use super::{Dir, LogDirs, PartitionSpec};
 
 /// The batches in one directory's journal that belong to logs that have not been opened yet.
 #[derive(Default)]
 pub(super) struct JournalRecovery {
-    tails: JournaledTails,
-    /// The partitions in `tails` whose log could not be opened.
+    logs: JournaledLogs,
+    /// The partitions in `logs` whose log could not be opened.
     unopened: BTreeSet<(TopicId, PartitionIndex)>,
+    /// True if the journal is damaged, until it is settled.
+    is_damaged: bool,
     /// True once an attempt has been made to open every partition.
     is_settled: bool,
-    /// True if the file has copies that are no longer in `tails`.
+    /// True if the file has copies that are no longer in `logs`.
     has_obsolete_copies: bool,
 }
 
 impl JournalRecovery {
     fn shrink(&mut self, disk: &dyn Disk, dir: &Path) -> Result<(), LogError> {
         if self.has_obsolete_copies {
-            match self.tails.is_empty() {
+            match self.logs.is_empty() {
                 true => remove_journal(disk, dir)?,
-                false => rewrite_journal(disk, dir, &self.tails)?,
+                false => rewrite_journal(disk, dir, &self.logs)?,
             }
             self.has_obsolete_copies = false;
         }
@@ -43,9 +46,21 @@ impl JournalRecovery {
 impl Dir {
     /// Reads the journal after an unclean shutdown. Must be called before any log is opened.
     pub(super) fn load_journal(&self, disk: &dyn Disk) -> Result<(), LogError> {
-        if !self.was_clean {
-            self.journal_recovery().tails = read_journal(disk, self.directory.path())?;
+        if self.was_clean {
+            return Ok(());
         }
+
+        let contents = read_journal(disk, self.directory.path())?;
+        if let Some(reason) = &contents.damage {
+            tracing::error!(
+                directory = %self.directory.path().display(), reason,
+                "the commit journal is damaged, so the logs in this directory may lack their last records. Each is \
+                 copied from another replica, or else reported as lost; check the disk"
+            );
+        }
+        let mut recovery = self.journal_recovery();
+        recovery.logs = contents.logs;
+        recovery.is_damaged = contents.damage.is_some();
         Ok(())
     }
 
@@ -60,9 +75,9 @@ impl Dir {
     ) {
         let mut recovery = self.journal_recovery();
         let key = (topic, partition);
-        if !is_open && recovery.tails.contains_key(&key) {
+        if !is_open && recovery.logs.contains_key(&key) {
             recovery.unopened.insert(key);
-        } else if is_open && recovery.tails.remove(&key).is_some() {
+        } else if is_open && recovery.logs.remove(&key).is_some() {
             recovery.has_obsolete_copies = true;
             if recovery.is_settled {
                 self.finish_journal_recovery(disk, &mut recovery);
@@ -81,7 +96,7 @@ impl Dir {
             return;
         }
 
-        let is_needed = !recovery.tails.is_empty();
+        let is_needed = !recovery.logs.is_empty();
         // A journal without any batches must be removed too.
         recovery.has_obsolete_copies |= !is_needed;
         match recovery.shrink(disk, self.directory.path()) {
@@ -106,8 +121,19 @@ impl LogDirs {
         partition: PartitionIndex,
     ) -> JournaledBatches {
         let mut dirs = std::iter::once(own).chain(&self.dirs);
-        dirs.find_map(|dir| dir.journal_recovery().tails.get(&(topic, partition)).cloned())
-            .unwrap_or_default()
+        dirs.find_map(|dir| dir.journal_recovery().logs.get(&(topic, partition)).cloned()).unwrap_or_default()
+    }
+
+    /// Returns the state of the journal that a log in `own` wrote to before the crash, and where its batches there start.
+    pub(super) fn journal_state(&self, own: &Dir, spec: &PartitionSpec) -> (JournalState, Option<Offset>) {
+        let batches = self.journaled_batches(own, spec.topic_id, spec.index);
+        let mut dirs = self.dirs.iter().filter(|dir| [own.state.id, spec.directory].contains(&dir.state.id));
+        let state = match batches.proven_end() {
+            _ if !dirs.any(|dir| dir.journal_recovery().is_damaged) => JournalState::Intact,
+            Some(end) => JournalState::DamagedBefore(end),
+            None => JournalState::Damaged,
+        };
+        (state, batches.start())
     }
 
     /// Finishes journal recovery after an attempt has been made to open every partition. Batches of logs that
@@ -115,8 +141,10 @@ impl LogDirs {
     pub fn settle_journals(&self) {
         for dir in &self.dirs {
             let mut recovery = dir.journal_recovery();
-            let JournalRecovery { tails, unopened, is_settled, has_obsolete_copies } = &mut *recovery;
-            *has_obsolete_copies |= tails.extract_if(.., |key, _| !unopened.contains(key)).count() > 0;
+            let JournalRecovery { logs, unopened, is_damaged, is_settled, has_obsolete_copies } =
+                &mut *recovery;
+            *has_obsolete_copies |= logs.extract_if(.., |key, _| !unopened.contains(key)).count() > 0;
+            *has_obsolete_copies |= std::mem::take(is_damaged);
             *is_settled = true;
             dir.finish_journal_recovery(&*self.disk, &mut recovery);
         }

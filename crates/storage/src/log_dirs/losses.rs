@@ -17,7 +17,7 @@ use klamm_log::{Log, LogError};
 use klamm_protocol::ids::{Offset, PartitionIndex, TopicId, Uuid};
 use klamm_protocol::topics::TRANSACTION_TOPIC;
 
-use super::{LogDirs, io_error, lost_tail};
+use super::{LogDirs, io_error};
 use crate::log_dir::DirState;
 use crate::partition::Partition;
 
@@ -92,10 +92,6 @@ impl LogDirs {
         Ok(())
     }
 
-    pub(super) fn has_reported_loss(&self, dir: &DirState, key: (TopicId, PartitionIndex)) -> bool {
-        self.faulty_logs().losses.contains_key(&report_path(dir, key))
-    }
-
     /// Returns whether this node had metadata that the controllers have forgotten.
     pub(super) fn has_lost_metadata(&self) -> bool {
         self.faulty_logs().losses.keys().any(|path| is_metadata(path))
@@ -107,8 +103,6 @@ impl LogDirs {
             let path = dir.join(&entry.name);
             if !entry.is_dir && reported_topic(&path).is_some() {
                 self.load_offset_report(path);
-            } else if let Some(name) = entry.name.strip_prefix(lost_tail::FILE_PREFIX) {
-                self.load_lost_tail(&path, name);
             } else if entry.name.ends_with("-stray") {
                 self.load_stray(path);
             }

@@ -3,7 +3,8 @@
 //!
 //! The API is synchronous and must be called where blocking is allowed. `start` locks and reads the
 //! directories, `opening` opens or creates partitions, and `journal_recovery` holds their batches from the
-//! commit journals. `checkpoints` maintains the offset files, `strays` sets partitions aside and deletes
+//! commit journals. `records` compares each log with its replica's record, and `lost_end` acts on the result.
+//! `checkpoints` maintains the offset files, `strays` sets partitions aside and deletes
 //! them, `losses` reports lost records, and `moves` moves a partition between directories. Notifying the controller is left to
 //! `broker/src/node/directories/watching.rs`.
 //!
@@ -21,12 +22,13 @@ mod error;
 mod journal_recovery;
 mod locations;
 mod losses;
-mod lost_tail;
+mod lost_end;
 mod moves;
+mod old_records;
 mod opening;
+mod records;
 mod replacement;
 mod reserves;
-mod shortened;
 mod stalls;
 mod start;
 mod strays;

@@ -224,7 +224,8 @@ impl LogDirs {
         // After a crash, the source's journal would also be restored to the log in its new place.
         source.state.remove_copies(host, partition.topic_id, partition.index)?;
         copy.finish(&partition.view)?;
-        partition.store_compaction_state(&*self.disk, &target.directory.path().join(&future.name))?;
+        // Whichever directory opens the log next removes the other one's record.
+        self.record_file(target, (partition.topic_id, partition.index)).write(&partition.record())?;
 
         let live = PartitionDirectory::live_name(&partition.topic, partition.index);
         let old = source.directory.path().join(&live);

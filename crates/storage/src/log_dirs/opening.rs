@@ -6,10 +6,10 @@ use std::sync::{Arc, MutexGuard};
 
 use klamm_host::Host;
 use klamm_log::directory::partition_metadata;
-use klamm_log::tiered::Mark;
 use klamm_log::{Log, LogConfig, LogError, OpenLogOptions, RecoveryReport, Tail};
-use klamm_protocol::ids::{DirectoryId, Offset, PartitionIndex, TopicId};
+use klamm_protocol::ids::{DirectoryId, PartitionIndex, TopicId};
 use klamm_protocol::time::WallMs;
+use klamm_replication::replica::{Files, JournalState, ReplicaRecord, Standing};
 use klamm_util::sync::Poison;
 
 use super::{Dir, LogDirs, io_error};
@@ -48,6 +48,14 @@ pub struct PartitionSpec {
 
 /// The result of opening a partition: `None` if its log could not be opened.
 pub(crate) type OpenedPartition = ((TopicId, PartitionIndex), Option<Arc<Partition>>);
+
+/// A log that has been opened or created, with what is known about it.
+struct OpenedLog {
+    log: Log,
+    report: RecoveryReport,
+    record: ReplicaRecord,
+    standing: Standing,
+}
 
 impl LogDirs {
     /// Opens or creates partitions. A failure is logged and yields `None` for that partition.
@@ -114,18 +122,15 @@ impl LogDirs {
             .state
             .remove_copies(host, spec.topic_id, spec.index)
             .and_then(|()| self.replace_if_requested(dir_index, spec))
-            .and_then(|()| self.open_log(dir, spec, now))
-            .and_then(|(mut log, report)| {
-                if spec.role.is_sole_replica() || spec.role.is_leader() {
-                    self.skip_lost_tail(&dir.state, (&spec.topic, key), &mut log, &spec.role, now)?;
-                }
-                Ok((log, report))
-            });
+            .and_then(|()| self.open_log(dir, spec, now));
+        if opened.is_err() {
+            self.keep_journal_damage(dir, spec, now);
+        }
         for dir in &self.dirs {
             dir.record_open_attempt(&*self.disk, spec.topic_id, spec.index, opened.is_ok());
         }
 
-        let (mut log, report) = match opened {
+        let OpenedLog { mut log, report, record, standing } = match opened {
             Ok(opened) => opened,
             Err(error) => {
                 self.handle_open_failure(dir, spec, &error, is_retry);
@@ -153,14 +158,16 @@ impl LogDirs {
             spec.flush_policy,
             dir.state.clone(),
         );
-        if spec.config.is_compacted {
-            partition
-                .load_compaction_state(&*self.disk, &dir.directory.partition_path(&spec.topic, spec.index));
-        }
+        partition.adopt_record(record, standing);
 
         let limits = partition.view.limits();
-        if spec.config.is_tiered && limits.log_start == limits.end.offset && spec.may_have_archive {
+        let may_lack_archived = limits.log_start == limits.end.offset || partition.has_lost_end();
+        if spec.config.is_tiered && may_lack_archived && spec.may_have_archive {
             partition.tiered.raise_doubt(Doubt::Opened);
+        }
+        if let Err(error) = partition.with_unshared_log(|log| self.settle_end_now(host, &partition, log)) {
+            // The broker tries again, and logs the failure.
+            partition.report_error(&error);
         }
 
         // One write then serves all logs that will be repaired.
@@ -169,6 +176,18 @@ impl LogDirs {
         }
         report.corruptions.iter().for_each(|corruption| partition.suspect(&corruption.path));
         Some(partition)
+    }
+
+    /// Stores that a log that could not be opened may have lost its end with the journal, which is about to be replaced.
+    fn keep_journal_damage(&self, dir: &Dir, spec: &PartitionSpec, now: WallMs) {
+        if self.journal_state(dir, spec).0 == JournalState::Intact {
+            return;
+        }
+        let stored = self.load_record(dir, spec, None, now);
+        if let Err(error) = stored.and_then(|stored| self.examine(dir, spec, stored, Files::Unopened, now)) {
+            // An offline directory keeps its journal.
+            dir.state.fail(&error);
+        }
     }
 
     fn handle_open_failure(&self, dir: &Dir, spec: &PartitionSpec, error: &LogError, is_retry: bool) {
@@ -205,28 +224,20 @@ impl LogDirs {
         self.unopened.lock().unpoisoned()
     }
 
-    fn open_log(
-        &self,
-        dir: &Dir,
-        spec: &PartitionSpec,
-        now: WallMs,
-    ) -> Result<(Log, RecoveryReport), LogError> {
+    fn open_log(&self, dir: &Dir, spec: &PartitionSpec, now: WallMs) -> Result<OpenedLog, LogError> {
         let path = dir.directory.partition_path(&spec.topic, spec.index);
         let has_dir = self.disk.exists(&path).map_err(io_error("stat", &path))?;
         let exists = has_dir
             && partition_metadata::read_intact(&*self.disk, &path)?
                 .is_none_or(|found| found == spec.topic_id);
-        let (flushed_end, _) = dir.checkpointed_offsets(&spec.topic, spec.index);
+        dir.claim_offsets(&spec.topic, spec.index, spec.topic_id, has_dir && !exists);
+        let stored = self.load_record(dir, spec, exists.then_some(&path), now)?;
+
+        let mut missing = None;
         if !exists {
-            if !spec.is_new && flushed_end > Offset(0) {
-                self.record_shortened(dir, spec, Offset(0), flushed_end);
-            } else if !spec.is_new {
-                self.record_missing();
-            }
+            missing = Some(self.examine(dir, spec, stored, self.missing_files(dir, spec), now)?);
             if has_dir {
                 self.set_aside(dir, &spec.topic, spec.index)?;
-            } else {
-                self.find_lost_tail(dir, spec, None, now)?;
             }
             dir.remove_offsets_durably(&spec.topic, spec.index)?;
         }
@@ -259,25 +270,24 @@ impl LogDirs {
             now,
         };
 
-        if !exists {
-            let mut log = Log::create(options)?;
-            if spec.config.is_tiered && spec.may_have_archive {
-                log.set_mark(Mark::Recreated)?;
-            }
-            return Ok((log, RecoveryReport::default()));
+        if let Some((record, standing)) = missing {
+            return Ok(OpenedLog {
+                log: Log::create(options)?,
+                report: RecoveryReport::default(),
+                record,
+                standing,
+            });
         }
 
         let (mut log, report) = Log::open(options)?;
         log.set_config(spec.config.clone());
         log_report(&report);
 
-        let end = log.view().limits().end.offset;
-        if end < recovery_point {
-            self.record_shortened(dir, spec, end, recovery_point);
-        }
-        self.find_lost_tail(dir, spec, Some(end), now)?;
-        dir.lower_offsets(&spec.topic, spec.index, end);
-        Ok((log, report))
+        let limits = log.view().limits();
+        let files = Files::Log { start: limits.log_start, end: limits.end.offset };
+        let (record, standing) = self.examine(dir, spec, stored, files, now)?;
+        dir.lower_offsets(&spec.topic, spec.index, limits.end.offset);
+        Ok(OpenedLog { log, report, record, standing })
     }
 }
 

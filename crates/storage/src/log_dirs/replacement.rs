@@ -16,8 +16,6 @@ use klamm_log::directory::{DirectoryKind, PartitionDirectory, partition_metadata
 use klamm_protocol::ids::{Offset, PartitionIndex, TopicId, Uuid};
 use klamm_util::sync::Poison;
 
-use super::lost_tail::LostTail;
-use super::shortened::ShortenedLogs;
 use super::{LogDirs, PartitionSpec, io_error, mark_as_lost};
 use crate::partition::registry::{LocalReplica, TopicIndex};
 
@@ -38,8 +36,6 @@ pub struct OpenFailure {
 #[derive(Default)]
 pub(super) struct FaultyLogs {
     pub(super) failures: BTreeMap<Key, OpenFailure>,
-    pub(super) shortened: ShortenedLogs,
-    pub(super) lost_tails: BTreeMap<Key, LostTail>,
     pub(super) losses: BTreeMap<PathBuf, String>,
     /// The ID that names the old directory, and the old log's high watermark.
     to_replace: BTreeMap<Key, (Uuid, Offset)>,

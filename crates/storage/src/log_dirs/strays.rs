@@ -96,6 +96,7 @@ impl LogDirs {
         for DeletedReplica { topic, index, log, .. } in &mut replicas {
             *log = None;
             self.faulty_logs().failures.remove(&(topic.id, *index));
+            self.node.pending_aborts().remove(&(topic.id, *index));
             self.cancel_move(&(topic.name.clone(), *index));
         }
 
@@ -124,6 +125,8 @@ impl LogDirs {
 
             for (replica, deletion) in here {
                 dir.remove_offsets(&replica.topic.name, replica.index);
+                // A record that stays is removed at the next start.
+                let _ = self.record_file(dir, (replica.topic.id, replica.index)).unlink();
                 marked.push(deletion);
             }
         }

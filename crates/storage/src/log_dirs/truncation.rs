@@ -6,10 +6,11 @@
 use std::sync::Arc;
 
 use klamm_host::{Host, Pool};
-use klamm_log::tiered::{Mark, RemoteState};
+use klamm_log::tiered::RemoteState;
 use klamm_log::{Log, LogError};
 use klamm_protocol::ids::{LeaderEpoch, Offset, Uuid};
 use klamm_protocol::mirror_link::LinkState;
+use klamm_replication::replica::StartOrigin;
 
 use super::LogDirs;
 use crate::partition::Partition;
@@ -144,7 +145,7 @@ impl LogDirs {
         let result = match truncation {
             Truncation::To(offset) => {
                 _truncating = self.forget_tail(host, partition, log.end_after_truncation(offset)?)?;
-                log.truncate_to(offset, now).inspect(|()| partition.lower_tombstone_end(&*self.disk, log))
+                log.truncate_to(offset, now).inspect(|()| partition.lower_tombstone_end(log))
             }
             Truncation::Rescue(offset) => {
                 self.rescue(partition, log, offset, Uuid(host.random()))?;
@@ -164,7 +165,7 @@ impl LogDirs {
             Truncation::LowerStart(start) => {
                 log.finish_removals()?;
                 self.lower_log_start(partition, log, start)?;
-                log.clear_mark(Mark::OwnStart)
+                partition.update_record(log, |record| record.start = StartOrigin::Shared)
             }
             Truncation::Reset(offset) => {
                 _truncating = self.forget_tail(host, partition, offset)?;

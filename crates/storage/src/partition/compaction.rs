@@ -9,23 +9,16 @@
 //! A replica can also return from an old snapshot of its disk. Each replica therefore stores the offset below which it may have
 //! removed tombstones, so that a follower that is behind it can tell.
 
-use std::path::Path;
 use std::sync::{Arc, MutexGuard};
 
 use klamm_host::Host;
-use klamm_log::disk::Disk;
-use klamm_log::{Log, LogError, Marker};
-use klamm_protocol::ids::{LeaderEpoch, Offset};
+use klamm_log::{Log, LogError};
+use klamm_protocol::ids::Offset;
 use klamm_protocol::time::MonoMs;
 use klamm_replication::follower::FirstCopy;
 use klamm_util::sync::Poison;
 
 use super::Partition;
-
-/// A file in the partition's directory with the leader epoch and the end offset of an unfinished first copy.
-const FIRST_COPY_FILE: &str = "klamm-first-copy";
-/// A file in the partition's directory with the offset below which tombstones may have been removed.
-const TOMBSTONE_END_FILE: &str = "klamm-tombstone-end";
 
 #[derive(Default)]
 pub(super) struct CompactionState {
@@ -33,8 +26,6 @@ pub(super) struct CompactionState {
     replicated_end: Offset,
     /// The end of the batches that compaction has kept for other replicas, and since when it has kept any.
     held: Option<(Offset, MonoMs)>,
-    first_copy: Option<FirstCopy>,
-    tombstone_end: Offset,
 }
 
 impl Partition {
@@ -79,7 +70,7 @@ impl Partition {
 
     /// Returns the first copy of this compacted log, if it has not finished.
     pub fn first_copy(&self) -> Option<FirstCopy> {
-        self.compaction().first_copy
+        self.record().first_copy
     }
 
     /// Durably records that the first copy begins or has finished.
@@ -88,83 +79,36 @@ impl Partition {
         host: &Host,
         copy: Option<FirstCopy>,
     ) -> Result<(), LogError> {
-        let disk = host.disk();
         let partition = self.clone();
         let stored = self.with_log_blocking(host, move |log| {
             // A crash must not take a finished copy back to where it was incomplete.
             log.flush()?;
-            store_first_copy(&*disk, log.dir(), copy)?;
-            partition.compaction().first_copy = copy;
-            Ok(())
+            partition.update_record(log, |record| record.first_copy = copy)
         });
         stored.await.unwrap_or(Ok(())).inspect_err(|error| self.report_error(error))
     }
 
     /// Returns the offset below which this log may lack tombstones and markers.
     pub fn tombstone_end(&self) -> Offset {
-        self.compaction().tombstone_end
+        self.record().tombstone_end
     }
 
-    /// Durably raises that offset, before the log is cleaned or copies a cleaned one. Call this with the log's lock.
+    /// Durably raises that offset, before the log is cleaned or copies a cleaned one.
     ///
     /// # Errors
     /// Fails if the disk does.
-    pub fn raise_tombstone_end(&self, disk: &dyn Disk, dir: &Path, end: Offset) -> Result<(), LogError> {
-        if end > self.tombstone_end() {
-            self.dir().reserve.with_space(LogError::is_full, || store_tombstone_end(disk, dir, end))?;
-            self.compaction().tombstone_end = end;
-        }
-        Ok(())
+    pub fn raise_tombstone_end(&self, log: &Log, end: Offset) -> Result<(), LogError> {
+        self.update_record(log, |record| record.tombstone_end = record.tombstone_end.max(end))
     }
 
     /// Lowers that offset to the end of a truncated log, whose new records have all their tombstones.
-    pub(crate) fn lower_tombstone_end(&self, disk: &dyn Disk, log: &Log) {
+    pub(crate) fn lower_tombstone_end(&self, log: &Log) {
         let end = log.view().limits().end.offset;
-        if end < self.tombstone_end() {
-            // A value that is too high only costs a follower a new copy.
-            let _ = store_tombstone_end(disk, log.dir(), end);
-            self.compaction().tombstone_end = end;
-        }
-    }
-
-    /// Writes this module's files to the directory that the partition moves to.
-    pub(crate) fn store_compaction_state(&self, disk: &dyn Disk, dir: &Path) -> Result<(), LogError> {
-        store_first_copy(disk, dir, self.first_copy())?;
-        if self.tombstone_end() > Offset(0) {
-            store_tombstone_end(disk, dir, self.tombstone_end())
-        } else {
-            Ok(())
-        }
-    }
-
-    /// Reads this module's files from the partition's directory.
-    pub(crate) fn load_compaction_state(&self, disk: &dyn Disk, dir: &Path) {
-        let tombstone_end = Marker::new(disk, dir, TOMBSTONE_END_FILE).text().parse().unwrap_or(0);
-        self.compaction().tombstone_end = Offset(tombstone_end);
-
-        let Some(text) = Marker::new(disk, dir, FIRST_COPY_FILE).read().unwrap_or(Some(String::new())) else {
-            return;
-        };
-        let parsed = text.trim().split_once(' ').and_then(|(epoch, end)| {
-            Some(FirstCopy { leader_epoch: LeaderEpoch(epoch.parse().ok()?), end: Offset(end.parse().ok()?) })
-        });
-        let unreadable = FirstCopy { leader_epoch: LeaderEpoch(-1), end: Offset(i64::MAX) };
-        self.compaction().first_copy = Some(parsed.unwrap_or(unreadable));
+        // A value that is too high only costs a follower a new copy.
+        let _ = self.update_record(log, |record| record.tombstone_end = record.tombstone_end.min(end));
     }
 
     fn compaction(&self) -> MutexGuard<'_, CompactionState> {
         self.compaction.lock().unpoisoned()
     }
-}
-
-fn store_tombstone_end(disk: &dyn Disk, dir: &Path, end: Offset) -> Result<(), LogError> {
-    Marker::new(disk, dir, TOMBSTONE_END_FILE).write(&format!("{end}\n"))
-}
-
-fn store_first_copy(disk: &dyn Disk, dir: &Path, copy: Option<FirstCopy>) -> Result<(), LogError> {
-    let marker = Marker::new(disk, dir, FIRST_COPY_FILE);
-    copy.map_or_else(
-        || marker.remove(),
-        |copy| marker.write(&format!("{} {}\n", copy.leader_epoch.0, copy.end.0)),
-    )
 }

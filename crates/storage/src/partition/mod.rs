@@ -25,6 +25,7 @@ mod error_throttle;
 pub mod follower;
 mod invariants;
 pub mod joint_append;
+pub(crate) mod record;
 pub mod registry;
 mod replicated;
 pub mod resting;
@@ -46,6 +47,7 @@ use klamm_protocol::ids::{PartitionIndex, TopicId};
 use klamm_protocol::records::ValidatedBatch;
 use klamm_protocol::time::MonoMs;
 use klamm_replication::follower::CatchUp;
+use klamm_replication::replica::{ReplicaRecord, Standing};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use crate::log_dir::flusher::DirtyFlags;
@@ -59,7 +61,7 @@ pub use durability::FlushPolicy;
 pub use error_throttle::ErrorThrottle;
 use klamm_host::{Host, Panics, Pool};
 use role::ReplicationState;
-pub use role::{ReplicationRole, Role};
+pub use role::{ReplicationRole, Role, membership};
 use waiters::Waiters;
 use waker::Completion;
 use watermark::Watermark;
@@ -220,6 +222,9 @@ pub struct Partition {
     producers: ProducerShare,
     compaction: Mutex<compaction::CompactionState>,
     damage: Mutex<damage::Damage>,
+    replica_state: Mutex<record::ReplicaState>,
+    /// True if the record has a lost end, so that requests need not lock it.
+    has_lost_end: AtomicBool,
     replication: Mutex<ReplicationState>,
     log: CombiningLock<Box<Log>, Work>,
     dir: Arc<DirState>,
@@ -275,6 +280,12 @@ impl Partition {
             producers: ProducerShare::new(dir.node.producers.clone(), log.producers().len()),
             compaction: Mutex::default(),
             damage: Mutex::default(),
+            replica_state: Mutex::new(record::ReplicaState {
+                record: ReplicaRecord::default(),
+                standing: Standing::Unproven,
+                membership: role.membership,
+            }),
+            has_lost_end: AtomicBool::new(false),
             replication: Mutex::default(),
             log: CombiningLock::new(Box::new(log)),
             dir,
@@ -415,6 +426,19 @@ impl Partition {
     /// Returns true while an append might block the calling thread.
     pub fn is_slow(&self, host: &Host) -> bool {
         self.dir.is_slow(host)
+    }
+
+    /// Runs `job` with the log of a partition that is not shared yet.
+    pub(crate) fn with_unshared_log<T>(&self, job: impl FnOnce(&mut Log) -> T) -> T {
+        let TakeResult::Free(mut log) = self.log.take() else { panic!("nothing else has the partition yet") };
+        let result = job(&mut log);
+        assert!(self.log.release(log).is_none(), "nothing else can have queued work");
+        result
+    }
+
+    /// Returns whether an error of this partition may be logged now.
+    pub(crate) fn should_log_error(&self, now: MonoMs) -> bool {
+        self.error_throttle.should_log_error(now)
     }
 
     /// Waits until the log is free and takes it. Returns `None` if the partition is closed.

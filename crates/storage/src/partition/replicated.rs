@@ -148,6 +148,7 @@ impl Partition {
     /// Sets the role. The caller must hold the log, or the partition must not be shared yet.
     pub(super) fn set_role(&self, role: &Role) {
         self.set_partition_epoch(role.assignment.partition_epoch);
+        self.observe_membership(role.membership);
         let epoch = role.assignment.leader_epoch;
 
         let mut replication = self.replication();
@@ -184,7 +185,7 @@ impl Partition {
             self.dir.has_watermark_moved.set();
         }
 
-        if role.is_leader() && role.is_recovering && is_new_epoch && self.view.is_tiered() {
+        if role.is_leader() && role.membership.is_recovering && is_new_epoch && self.view.is_tiered() {
             self.tiered.raise_doubt(Doubt::UncleanElection);
         } else if !role.is_leader() && !self.is_in_isr() && role.assignment.isr.contains(&role.node) {
             self.tiered.resolve(Doubt::StoreTakenOver);
@@ -197,7 +198,7 @@ impl Partition {
         }
         self.is_leader.store(role.is_leader(), Ordering::Release);
 
-        if self.is_held() {
+        if self.awaits_archive() {
             self.tiered.doubted.notify_one();
         }
     }
@@ -210,6 +211,20 @@ impl Partition {
             **followers = self.new_leader_state(&role);
             followers.leader.set_unjoined(role.unjoined);
         }
+        Ok(())
+    }
+
+    /// Lets the partition go on after the markers that skip its lost offsets have been flushed.
+    pub(crate) fn continue_after_skip(&self, log: &mut Log, now: MonoMs) -> Result<(), LogError> {
+        if self.is_leader() {
+            self.restart_leadership(log, now)?;
+        }
+        if self.is_sole_replica() {
+            self.view.raise_high_watermark_to_end();
+        }
+        self.raise_watermark();
+        self.dir.has_watermark_moved.set();
+        self.wake_after_role_change();
         Ok(())
     }
 

@@ -3,10 +3,12 @@
 
 use std::sync::Arc;
 
+use klamm_cluster::image::{PartitionImage, RecoveryState};
 use klamm_log::LogPosition;
-use klamm_protocol::ids::{LeaderEpoch, NodeId, Offset};
+use klamm_protocol::ids::{DirectoryId, LeaderEpoch, NodeId, Offset};
 use klamm_protocol::time::MonoMs;
 use klamm_replication::leader::{Assignment, Leader, UnjoinedReplicas};
+use klamm_replication::replica::{self, Candidacy, Membership};
 
 use super::append_ends::AppendEnds;
 use super::resting::SharedFetchTimes;
@@ -22,8 +24,8 @@ pub struct Role {
     pub assignment: Assignment,
     /// The new replicas that do not count towards the minimum ISR yet.
     pub unjoined: Option<UnjoinedReplicas>,
-    /// Whether the leader was elected although it may lack records (KIP-704).
-    pub is_recovering: bool,
+    /// Who leads, and how this replica could be elected.
+    pub membership: Membership,
     /// `replica.lag.time.max.ms`.
     pub lag_ms_max: u64,
     /// When this node learned about the role.
@@ -41,6 +43,29 @@ pub enum ReplicationRole {
     Follower(NodeId),
 }
 
+/// Returns the place of the replica on `node` in its partition.
+pub fn membership(node: NodeId, state: &PartitionImage) -> Membership {
+    let leader = match state.leader {
+        leader if leader == node => replica::Leader::This,
+        _ if state.has_leader() => replica::Leader::Other,
+        _ => replica::Leader::Nobody,
+    };
+    let lists = [
+        (&state.isr, Candidacy::InSync),
+        (&state.elr, Candidacy::Eligible),
+        (&state.last_known_elr, Candidacy::LastKnown),
+    ];
+    let listed = lists.into_iter().find(|(nodes, _)| nodes.contains(&node));
+    Membership {
+        leader,
+        candidacy: listed.map_or(Candidacy::Outside, |(_, candidacy)| candidacy),
+        is_sole: state.replicas.len() <= 1,
+        is_recovering: state.recovery_state == RecoveryState::Recovering,
+        has_other_candidate: state.isr.iter().chain(&state.elr).any(|other| *other != node),
+        has_lost_replica: state.directories.contains(&DirectoryId::LOST),
+    }
+}
+
 impl Role {
     /// Returns the role of a leader that is the only replica.
     pub fn sole_replica(leader_epoch: LeaderEpoch) -> Self {
@@ -52,7 +77,7 @@ impl Role {
             leader: node,
             assignment,
             unjoined: None,
-            is_recovering: false,
+            membership: Membership::SOLE_LEADER,
             lag_ms_max: 0,
             since: MonoMs(0),
         }

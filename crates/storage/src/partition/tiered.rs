@@ -83,8 +83,8 @@ impl TieredState {
 }
 
 impl Partition {
-    /// Returns whether this is a leader that must not serve yet.
-    pub fn is_held(&self) -> bool {
+    /// Returns whether this is a leader that is held until its log has been compared with remote storage.
+    pub fn awaits_archive(&self) -> bool {
         self.view.is_tiered() && self.is_leader() && self.tiered.doubt().is_some()
     }
 

@@ -16,10 +16,10 @@ use std::sync::Arc;
 
 use klamm_cluster::config::{ConfigLayers, DiskCap};
 use klamm_host::Pool;
-use klamm_log::tiered::Mark;
 use klamm_log::{Log, LogError};
 use klamm_protocol::ids::{DirectoryId, Offset, TopicId};
 use klamm_protocol::time::{MonoMs, WallMs};
+use klamm_replication::replica::StartOrigin;
 use tokio::sync::watch;
 
 use super::RetentionTask;
@@ -379,10 +379,11 @@ impl RetentionTask {
             storage.removals.push(replica.partition.clone(), removal, 0);
 
             // If the topic is tiered later, this start offset must not delete the leader's copies.
+            let start = StartOrigin::Own(log.view().limits().log_start);
             if bytes > 0
                 && !replica.partition.is_leader()
                 && storage.layers.load().has_remote_storage()
-                && let Err(error) = log.set_mark(Mark::OwnStart)
+                && let Err(error) = replica.partition.update_record(log, |record| record.start = start)
             {
                 replica.partition.dir().record_error(&error);
             }

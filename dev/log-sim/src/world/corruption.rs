@@ -45,7 +45,7 @@ impl Simulation {
         if is_below_recovery_point {
             self.checkpoint()?;
         }
-        let points = self.directory().recovery_points().map_err(error_text)?;
+        let points = self.directory().recovery_points().map_err(error_text)?.offsets;
         let point = points.get(&("t".to_owned(), PartitionIndex(0))).map_or(0, |point| point.0);
 
         let live = &self.model.live;

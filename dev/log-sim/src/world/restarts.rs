@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
 
-use klamm_log::directory::{CleanShutdown, LogDirectory, OffsetCheckpoint};
+use klamm_log::directory::{CleanShutdown, LogDirectory, OffsetCheckpoint, TopicIds};
 use klamm_log::disk::Fault;
 use klamm_log::{Log, OpenLogOptions, read_journal, remove_journal};
 use klamm_protocol::ids::{BrokerEpoch, LeaderEpoch, Offset, PartitionIndex, TopicId, Uuid};
@@ -32,7 +32,7 @@ impl Simulation {
 
     pub(super) fn write_recovery_point(&self, recovery_point: i64) -> StepResult {
         let points = OffsetCheckpoint::from([(("t".to_owned(), PartitionIndex(0)), Offset(recovery_point))]);
-        self.directory().write_recovery_points(&points).map_err(error_text)
+        self.directory().write_recovery_points(&points, &TopicIds::new()).map_err(error_text)
     }
 
     pub(super) fn checkpoint(&mut self) -> StepResult {
@@ -112,13 +112,17 @@ impl Simulation {
 
         let key = ("t".to_owned(), PartitionIndex(0));
         let offset_in = |offsets: &OffsetCheckpoint| offsets.get(&key).copied().unwrap_or_default();
-        let recovery_point = offset_in(&directory.recovery_points().map_err(error_text)?);
-        let log_start = offset_in(&directory.log_starts().map_err(error_text)?.0);
+        let recovery_point = offset_in(&directory.recovery_points().map_err(error_text)?.offsets);
+        let log_start = offset_in(&directory.log_starts().map_err(error_text)?.offsets);
         directory.remove_clean_shutdown().map_err(error_text)?;
         self.directory = Some(directory);
         self.remove_other_directories()?;
 
-        let mut journaled = read_journal(&*disk, Path::new(DIRECTORY)).map_err(error_text)?;
+        let journal = read_journal(&*disk, Path::new(DIRECTORY)).map_err(error_text)?;
+        if let Some(damage) = journal.damage {
+            return Err(format!("a crash counts as damage to the journal: {damage}"));
+        }
+        let mut journaled = journal.logs;
         let path = self.log_path();
         let exists = disk.exists(&path).map_err(error_text)?;
         let open = OpenLogOptions {

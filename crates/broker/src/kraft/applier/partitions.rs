@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use futures_util::future::join_all;
 use klamm_cluster::config::TopicConfig;
 use klamm_cluster::controller::is_internal;
-use klamm_cluster::image::{MetadataImage, PartitionImage, RecoveryState, TopicImage};
-use klamm_log::Log;
+use klamm_cluster::image::{MetadataImage, PartitionImage, TopicImage};
 use klamm_protocol::ids::{LeaderEpoch, PartitionIndex, TopicId, Uuid};
 use klamm_replication::leader::{Assignment, UnjoinedReplicas};
 
@@ -15,7 +15,7 @@ use super::Applier;
 use klamm_host::Pool;
 use klamm_storage::log_dirs::{DeletedReplica, PartitionSpec};
 use klamm_storage::partition::registry::{LocalReplica, Topic, TopicIndex};
-use klamm_storage::partition::{FlushPolicy, Partition, ReplicationRole, Role};
+use klamm_storage::partition::{FlushPolicy, Partition, ReplicationRole, Role, membership};
 
 type OpenedReplicas = BTreeMap<(TopicId, PartitionIndex), LocalReplica>;
 
@@ -81,31 +81,18 @@ impl Applier {
             return;
         }
 
-        for (partition, state) in updates.iter().filter(|(_, state)| state.leader == self.node) {
-            if self.dirs.has_lost_tail((partition.topic_id, partition.index)) {
-                Box::pin(self.skip_lost_tail(partition, self.role(state))).await;
-            }
-        }
-
         let change = self.published.replicated_partitions.begin_change();
-        for (partition, state) in updates {
+        for (partition, state) in &updates {
             let role = self.role(state);
             let replication_role = role.replication_role();
             partition.update_role(&self.host, role).await;
-            change.set(&partition, replication_role);
+            change.set(partition, replication_role);
         }
-    }
+        drop(change);
 
-    async fn skip_lost_tail(&self, partition: &Arc<Partition>, role: Role) {
-        let (dirs, replica, now) = (self.dirs.clone(), partition.clone(), self.host.wall());
-        let skip = move |log: &mut Log| {
-            let name = (&*replica.topic, (replica.topic_id, replica.index));
-            dirs.skip_lost_tail(&replica.dir(), name, log, &role, now)
-        };
-        if let Some(Err(error)) = partition.with_log_blocking(&self.host, skip).await {
-            tracing::error!(topic = %partition.topic, partition = %partition.index, %error, "cannot skip the offsets of lost records");
-            partition.report_error(&error);
-        }
+        // The coordinators load their partitions next, so a leader with a lost end cannot wait for the replicas' task.
+        let held = updates.iter().filter(|(partition, _)| partition.has_lost_end() && partition.is_leader());
+        join_all(held.map(|(partition, _)| self.dirs.settle_end(&self.host, partition))).await;
     }
 
     /// Opens and deletes the partitions of an existing topic that [`Self::update_roles`] has left in `changed`.
@@ -187,7 +174,7 @@ impl Applier {
         let unjoined = UnjoinedReplicas { partition_epoch, count: state.adding_replicas.len() };
         Role {
             unjoined: (!state.adding_replicas.iter().any(has_joined)).then_some(unjoined),
-            is_recovering: state.recovery_state == RecoveryState::Recovering,
+            membership: membership(self.node, state),
             node: self.node,
             leader: state.leader,
             assignment: Assignment { leader_epoch, partition_epoch, replicas, isr },
@@ -236,7 +223,9 @@ impl Applier {
             if let Some(partition) = &partition {
                 change.set(partition, roles[&key]);
             }
-            if partition.as_ref().is_none_or(|open| open.may_be_damaged()) {
+            let has_steps =
+                |open: &Arc<Partition>| open.has_lost_end() || open.record().aborts_before.is_some();
+            if partition.as_ref().is_none_or(|open| open.may_be_damaged() || has_steps(open)) {
                 self.has_opened_faulty.set();
             }
             local.insert(key, partition.map_or(LocalReplica::Unopened, LocalReplica::Open));

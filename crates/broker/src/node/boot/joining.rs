@@ -5,7 +5,7 @@
 //! [`Membership`](crate::broker::membership)). Startup waits for the controllers for up to
 //! `initial.broker.registration.timeout.ms`, and reports what it is waiting for.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -20,8 +20,6 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{BrokerEpoch, DirectoryId, NodeId};
 use klamm_protocol::time::MonoMs;
 use klamm_quorum::member::ReplicaKey;
-use klamm_storage::partition::registry::TopicIndex;
-use klamm_storage::shared::Key;
 use tokio::sync::watch;
 
 use super::cluster::{
@@ -46,6 +44,7 @@ use crate::kraft::remote::RemoteController;
 use crate::peers::connection::with_timeout;
 use crate::security::NodeSecurity;
 use klamm_host::{Host, Pool};
+use klamm_replication::replica::{Health, Step};
 use klamm_storage::log_dirs::LogDirs;
 
 /// The delay between registration attempts.
@@ -171,8 +170,7 @@ pub(super) async fn join(
     let (published, coordinators, applier) = open_partitions(host, config, security, &dirs, &image).await;
     let follower = spawn_follower(host, applier, &image, observed);
 
-    let has_lost_records =
-        report_shortened(host, quorum, &client, identity, &dirs, &follower, &published).await?;
+    let has_lost_records = give_way(host, quorum, &client, identity, &dirs, &follower, &published).await?;
 
     let logs = LocalLogs {
         dirs: dirs.clone(),
@@ -236,9 +234,9 @@ fn is_registered(
         && lost.iter().all(is_reported)
 }
 
-/// Reports the replicas whose logs were shortened as lost, and only then forgets that they were. Returns whether there
-/// were any, or logs that are missing altogether.
-async fn report_shortened(
+/// Reports as lost the replicas that must [give way](Step::GiveWay), before the broker can be elected or fetches anything.
+/// Returns whether any replica has a lost end.
+async fn give_way(
     host: &Host,
     quorum: &ControllerQuorum,
     client: &ControllerClient,
@@ -247,15 +245,23 @@ async fn report_shortened(
     follower: &FollowerHandle,
     published: &PublishedMetadata,
 ) -> Result<bool, StartError> {
-    let listed = dirs.clone();
-    let shortened = host.offload(Pool::Flush, move || listed.shortened()).await;
-    let has_any = !shortened.is_empty() || dirs.has_missing_logs();
-    let shortened =
-        shortened_replicas(&published.image.load(), identity.node, shortened, &published.topics.load());
+    let topics = published.topics.load_full();
+    let replicas = topics.topics().flat_map(|topic| topic.partitions.load().to_vec()).flatten();
+    let incomplete = Vec::from_iter(replicas.filter(|replica| replica.has_lost_end()));
 
-    if !shortened.is_empty() {
+    let has_directories = published.image.load().metadata_version().has_directories();
+    let electable = incomplete.iter().filter(|replica| {
+        has_directories && replica.describe(Health::SOUND).end_step() == Some(Step::GiveWay)
+    });
+    let electable = Vec::from_iter(electable.map(|replica| DirectoryAssignment {
+        topic: replica.topic_id,
+        partition: replica.index,
+        directory: replica.dir().id,
+    }));
+
+    if !electable.is_empty() {
         let lost = Vec::from_iter(
-            shortened.iter().map(|replica| DirectoryAssignment { directory: DirectoryId::LOST, ..*replica }),
+            electable.iter().map(|replica| DirectoryAssignment { directory: DirectoryId::LOST, ..*replica }),
         );
         let deadline = host.mono().plus_ms(quorum.registration_timeout_ms);
         report_lost(host, client, identity, &lost, deadline).await?;
@@ -265,12 +271,9 @@ async fn report_shortened(
             () = follower.wait_for(|| is_registered(&published.image.load(), identity, &lost, dirs)) => {}
             () = host.sleep_until(deadline) => {}
         }
-        shortened.into_iter().for_each(|replica| dirs.record_later(replica));
+        electable.into_iter().for_each(|replica| dirs.record_later(replica));
     }
-
-    let reported = dirs.clone();
-    host.offload(Pool::Flush, move || reported.forget_shortened()).await;
-    Ok(has_any)
+    Ok(!incomplete.is_empty())
 }
 
 /// Returns the replicas that have no local log after a start with different log directories than `image`
@@ -308,31 +311,6 @@ fn lost_replicas(image: &MetadataImage, node: NodeId, dirs: &LogDirs) -> Vec<Dir
         }
     }
     lost
-}
-
-/// Returns the replicas that have lost flushed records, and that could be elected instead of one that still has them.
-fn shortened_replicas(
-    image: &MetadataImage,
-    node: NodeId,
-    shortened: BTreeSet<Key>,
-    topics: &TopicIndex,
-) -> Vec<DirectoryAssignment> {
-    let shortened = shortened.into_iter().filter(|_| image.metadata_version().has_directories());
-    let electable =
-        shortened.filter_map(|(topic, partition)| {
-            let state = image.partition(topic, partition)?;
-            let candidates = [&state.isr[..], &state.elr[..]].concat();
-            let replica = topics.by_id(topic)?.replica(partition).ok()?;
-            let directory = replica.dir().id;
-
-            // The last candidate stays one, unless another replica is likely to have more. The controller then compares the logs.
-            let has_rival = candidates.len() > 1
-                || state.directories.contains(&DirectoryId::LOST)
-                || replica.view.limits().end.offset.0 == 0;
-            (has_rival && state.replicas.len() > 1 && candidates.contains(&node))
-                .then_some(DirectoryAssignment { topic, partition, directory })
-        });
-    electable.collect()
 }
 
 /// Reports lost replicas before their logs are recreated. Once a log exists, nothing shows that it was lost.

@@ -7,6 +7,8 @@
 //! 2. The controller makes this replica the only one that can be elected, in an epoch above the archive's.
 //! 3. The log restarts at the end of the archive. Followers then do the same, like any new replica.
 //! 4. The transactions whose markers were lost are aborted.
+//!
+//! A log that has [lost its end](klamm_replication::replica) then skips the offsets that it may have used after the archive.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,11 +17,11 @@ use std::sync::atomic::Ordering;
 use klamm_archive::{Survey, Tip};
 use klamm_cluster::image::RecoveryState;
 use klamm_host::Pool;
-use klamm_log::tiered::Mark;
 use klamm_log::{AppendOrigin, Log, PartitionView, trusted_batch};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{LeaderEpoch, Offset};
 use klamm_protocol::records::BatchBuilder;
+use klamm_replication::replica::StartOrigin;
 use klamm_storage::log_dirs::Truncation;
 use klamm_storage::partition::Ticket;
 use klamm_storage::partition::tiered::Doubt;
@@ -53,7 +55,7 @@ impl Replica<'_> {
         let tiered = &self.partition.tiered;
         let mut failure_count = 0_u32;
         loop {
-            if !self.partition.is_held() {
+            if !self.partition.awaits_archive() {
                 failure_count = 0;
                 self.set_failure("recovery", None);
                 tiered.doubted.notified().await;
@@ -61,6 +63,9 @@ impl Replica<'_> {
             }
 
             let Err(error) = Box::pin(self.recover()).await else {
+                if self.partition.has_lost_end() {
+                    self.remote.broker.dirs.settle_end(&self.remote.broker.host, &self.partition).await;
+                }
                 self.wake.notify_one();
                 continue;
             };
@@ -133,7 +138,7 @@ impl Replica<'_> {
     async fn give_up_own_start(&self, leader_epoch: LeaderEpoch) -> Result<(), RemoteError> {
         let broker = &self.remote.broker;
         let log_start = self.partition.view.limits().log_start;
-        if log_start == Offset(0) || !self.has_mark(Mark::OwnStart).await? {
+        if log_start == Offset(0) || self.partition.record().start != StartOrigin::Own(log_start) {
             return Ok(());
         }
 
@@ -146,13 +151,6 @@ impl Replica<'_> {
             .truncate_held(&broker.host, &self.partition, leader_epoch, Truncation::LowerStart(start))
             .await?;
         if is_done { Ok(()) } else { Err(RemoteError::Changed) }
-    }
-
-    async fn has_mark(&self, mark: Mark) -> Result<bool, RemoteError> {
-        self.partition
-            .with_log_blocking(&self.remote.broker.host, move |log| log.has_mark(mark))
-            .await
-            .ok_or(RemoteError::Changed)
     }
 
     async fn settled_access(&self) -> Access {
@@ -175,8 +173,9 @@ impl Replica<'_> {
         }
 
         // The metadata may have been lost together with the log.
-        let is_recreated =
-            is_empty && self.has_mark(Mark::Recreated).await? && !self.remote.sources().is_empty();
+        let is_recreated = is_empty
+            && self.partition.record().start == StartOrigin::Recreated(limits.log_start)
+            && !self.remote.sources().is_empty();
         match self.compare_with_store(Writer::ThisCluster, leader_epoch).await {
             Err(RemoteError::NoAccess | RemoteError::Store(_))
                 if is_behind == Some(false) && !is_recreated =>
@@ -184,7 +183,11 @@ impl Replica<'_> {
                 Ok(())
             }
             Ok(()) if is_recreated => {
-                self.change_log(|log| log.clear_mark(Mark::Recreated).map(|()| None)).await
+                let partition = self.partition.clone();
+                let confirm = move |log: &mut Log| {
+                    partition.update_record(log, |record| record.start = StartOrigin::Shared)
+                };
+                self.change_log(move |log| confirm(log).map(|()| None)).await
             }
             compared => compared,
         }

@@ -303,11 +303,9 @@ async fn check_tombstones(
         return Ok(false);
     }
 
-    let disk = broker.host.disk();
     let replica = partition.clone();
-    let raised = partition
-        .with_log_blocking(&broker.host, move |log| replica.raise_tombstone_end(&*disk, log.dir(), end))
-        .await;
+    let raised =
+        partition.with_log_blocking(&broker.host, move |log| replica.raise_tombstone_end(log, end)).await;
     Ok(raised.transpose()?.is_some())
 }
 

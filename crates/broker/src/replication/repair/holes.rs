@@ -236,13 +236,12 @@ impl Repair {
             }
 
             let dirs = self.broker.dirs.clone();
-            let disk = host.disk();
             let replica = partition.clone();
             let refill = slot.take().expect("the refill was put back");
             let finish = move |log: &mut Log| {
                 let finished = dirs
                     .forget_cleaning(&replica)
-                    .and_then(|()| replica.raise_tombstone_end(&*disk, log.dir(), tombstone_end))
+                    .and_then(|()| replica.raise_tombstone_end(log, tombstone_end))
                     .and_then(|()| log.finish_refill(&refill, end));
                 replica.dir().cap.record_written(refill.size_bytes());
                 refill.discard().and(finished)

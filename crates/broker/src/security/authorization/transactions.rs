@@ -157,6 +157,9 @@ impl Guarded for list_transactions::ListTransactionsRequest {
         if self.commit_hold_step != 0 && !access.allows_on_cluster(Describe) {
             self.commit_hold_step = 0;
         }
+        if !self.lost_topics.is_empty() && !access.allows_on_cluster(ClusterAction) {
+            self.lost_topics.clear();
+        }
         amend(move |response: &mut Self::Response| {
             response.transaction_states.retain(|state| {
                 access.allows(Describe, ResourceType::TransactionalId, &state.transactional_id)

@@ -52,7 +52,6 @@ impl Cluster {
             Loss::ForgottenWrites => self.machine(node).disk = earlier.into(),
             _ => damage(&self.machine(node).disk, &earlier, loss, rng),
         }
-        give_up_unreadable_journals(&self.machine(node).disk);
 
         // The damaged node has the best chance to lead if it starts first.
         let mut order = self.nodes.clone();
@@ -118,15 +117,6 @@ fn damage(disk: &MemoryDisk, earlier: &MemoryDisk, loss: Loss, rng: &mut Rng) {
                 _ => disk.remove_file(&path).and_then(|()| disk.sync_dir(&dir)),
             }
             .unwrap();
-        }
-    }
-}
-
-/// Follows the advice of a node that refuses to start without its journal's records.
-fn give_up_unreadable_journals(disk: &MemoryDisk) {
-    for dir in children(disk, Path::new("/"), true) {
-        if klamm_log::read_journal(disk, &dir).is_err() {
-            klamm_log::remove_journal(disk, &dir).unwrap();
         }
     }
 }

@@ -155,7 +155,7 @@ fn a_journal_that_is_kept_for_an_unopened_log_has_no_other_copies() {
         cluster.wait_until("node 2 serves", async |cluster| !cluster.end_offsets(2, topic).is_empty()).await;
         assert_eq!(cluster.end_offsets(2, topic).len(), PARTITIONS as usize - 1);
         let copies = klamm_log::read_journal(&*disk, Path::new("/data")).unwrap();
-        assert_eq!(Vec::from_iter(copies.into_keys()), [(TopicId(topic), PartitionIndex(5))]);
+        assert_eq!(Vec::from_iter(copies.logs.into_keys()), [(TopicId(topic), PartitionIndex(5))]);
 
         disk.clear_faults();
         let has_restored_all =

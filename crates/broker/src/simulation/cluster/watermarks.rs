@@ -336,9 +336,10 @@ fn the_recovery_point_is_lowered_on_disk_before_a_log_is_truncated() {
         let disk = cluster.machine(1).disk.clone();
         let checkpoint = || {
             let file = Path::new("/data/recovery-point-offset-checkpoint");
-            String::from_utf8(disk.after_power_cut(0).read_file(file, 100).unwrap()).unwrap()
+            let text = String::from_utf8(disk.after_power_cut(0).read_file(file, 100).unwrap()).unwrap();
+            text.lines().last().unwrap().to_owned()
         };
-        assert_eq!(checkpoint(), "0\n1\nt 0 2\n");
+        assert_eq!(checkpoint(), "t 0 2");
 
         drop(disk.take_journal());
         cluster.start(1);
@@ -346,7 +347,7 @@ fn the_recovery_point_is_lowered_on_disk_before_a_log_is_truncated() {
         cluster
             .wait_until("the log is truncated", async |_| disk.take_journal().iter().any(is_truncation))
             .await;
-        assert_eq!(checkpoint(), "0\n1\nt 0 1\n");
+        assert_eq!(checkpoint(), "t 0 1");
     });
 }
 

@@ -410,8 +410,8 @@ async fn a_truncating_partition_leaves_the_journal_and_stays_out() {
         run(&dir, &host, start_round(&dir));
     };
     let journaled = || {
-        let tails = klamm_log::read_journal(&disk, &dir.path).expect("the journal can be read");
-        Vec::from_iter(tails.keys().map(|(_, index)| index.0))
+        let journal = klamm_log::read_journal(&disk, &dir.path).expect("the journal can be read");
+        Vec::from_iter(journal.logs.keys().map(|(_, index)| index.0))
     };
     commit();
     commit();
