@@ -87,12 +87,6 @@ impl Cluster {
         self.broker(node).dirs.losses().into_keys().collect()
     }
 
-    /// A leader that was elected alone after a crash cannot prove that another replica's last records were never committed.
-    pub(super) fn reports_certain_loss(&mut self, node: i32) -> bool {
-        let dirs = self.broker(node).dirs.clone();
-        dirs.losses().keys().any(|path| !dirs.is_in_doubt(path))
-    }
-
     pub(super) fn reports(&mut self, node: i32, kind: ConditionKind) -> bool {
         self.broker(node).conditions().iter().any(|condition| condition.kind == kind)
     }

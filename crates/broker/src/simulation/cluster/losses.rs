@@ -62,7 +62,10 @@ impl Cluster {
         }
 
         self.wait_until("every replica is whole", async |cluster| cluster.is_whole().await).await;
-        assert!(NODES.iter().all(|node| !self.reports_certain_loss(*node)), "records were given up");
+        assert!(
+            NODES.iter().all(|node| !self.reports(*node, ConditionKind::LostRecords)),
+            "records were given up"
+        );
     }
 
     /// Reads all replicas, because some damage is found only then.

@@ -3,6 +3,9 @@
 //! The other runs wait until one loss is repaired, start every node in time, and look only at what clients get in the end. A repair
 //! that passes through a state with fewer copies goes unnoticed there. These runs look at the disks after every step (see
 //! [`witness`]), and let [`incidents`] strike again while a repair is under way.
+//!
+//! A fourth invariant is checked after each incident: a history that loses nothing raises no report, leaves no stray directory
+//! to delete, and skips no offsets.
 
 mod incidents;
 mod witness;
@@ -31,7 +34,8 @@ struct Run<'a> {
     topic: Uuid,
     witness: Witness,
     write_count: u64,
-    has_accepted_loss: bool,
+    /// How far earlier losses have moved the offsets beyond the number of writes.
+    skipped_offsets: i64,
     /// Whether the operator sends commands at random moments.
     is_operator_active: bool,
 }
@@ -67,6 +71,10 @@ impl Run<'_> {
 
     /// Tries to write a record with a key of its own. Returns whether it was acknowledged.
     async fn try_write(&mut self) -> bool {
+        self.try_write_within(1_000).await
+    }
+
+    async fn try_write_within(&mut self, timeout_ms: u64) -> bool {
         let Some(leader) = self.cluster.leading_node() else { return false };
         self.write_count += 1;
         let value = format!("value {}", self.write_count);
@@ -74,7 +82,7 @@ impl Run<'_> {
         builder.push(self.cluster.client.wall().0, Some(value.as_bytes()), Some(value.as_bytes()), &[]);
         let mut request = produce_request(TOPIC, 0, builder.build());
         request.topic_data[0].topic_id = self.topic;
-        request.timeout_ms = 1_000;
+        request.timeout_ms = timeout_ms as i32;
 
         let response = self.cluster.send_request(leader, &request).await;
         let is_acknowledged =
@@ -149,14 +157,10 @@ impl Run<'_> {
             may_lose || gone.is_subset(&self.witness.destroyed),
             "{gone:?} are gone, although a replica had them in time"
         );
-        // The other topics have one replica, and the markers of an earlier loss can be lost too.
-        let may_report = may_lose || self.has_accepted_loss || !self.witness.created_topics.is_empty();
-        assert!(
-            may_report || !gone.is_empty() || !is_reported(self.cluster),
-            "a loss is reported, but there is none"
-        );
+        if gone.is_empty() && !self.witness.has_lost_batch {
+            self.expect_no_alarm().await;
+        }
         if !gone.is_empty() {
-            self.has_accepted_loss = true;
             // The witness fails as soon as the cluster looks healthy.
             for node in NODES {
                 self.cluster.stop_and_wait(node).await;
@@ -174,6 +178,35 @@ impl Run<'_> {
         }
         self.witness.accept_losses(self.cluster);
         self.until("no loss is reported", |cluster| !is_reported(cluster)).await;
+        self.skipped_offsets = self.witness.end_offset().0 - self.write_count as i64;
+        self.delete_created_topics().await;
+    }
+
+    /// Checks that a history that has lost nothing needs no operator, and has skipped no offsets.
+    async fn expect_no_alarm(&mut self) {
+        for node in NODES {
+            let reports = self.cluster.loss_reports(node);
+            assert!(reports.is_empty(), "nothing is lost, but node {node} reports {reports:?}");
+        }
+        self.until("no stray directory is left to delete", |cluster| {
+            NODES.into_iter().all(|node| cluster.lasting_strays(node).is_empty())
+        })
+        .await;
+
+        let end = self.witness.end_offset();
+        let end_max = self.skipped_offsets + self.write_count as i64;
+        assert!(end.0 <= end_max, "nothing is lost, but the offsets have jumped from {end_max} to {end}");
+    }
+
+    /// These topics have one replica, so the next incident could lose them for good.
+    async fn delete_created_topics(&mut self) {
+        for name in std::mem::take(&mut self.witness.created_topics) {
+            let request = message!(delete_topics::DeleteTopicsRequest {
+                timeout_ms = 4_000, topics [name = Some(name.into())]
+            });
+            let response = self.cluster.send_request(1, &request).await;
+            assert_eq!(response.map(|response| response.responses[0].error_code), Some(0));
+        }
     }
 }
 
@@ -190,6 +223,12 @@ impl Cluster {
 
     fn state_of(&mut self, node: i32) -> Option<klamm_cluster::image::PartitionImage> {
         self.machine(node).status.is_serving().then(|| self.partition_states(node, TOPIC).remove(0))
+    }
+
+    /// Returns the names of the stray directories that only an operator would delete.
+    fn lasting_strays(&mut self, node: i32) -> Vec<String> {
+        let entries = self.machine(node).disk.list_dir("/data".as_ref()).unwrap();
+        entries.into_iter().map(|entry| entry.name).filter(|name| name.ends_with("-stray")).collect()
     }
 
     fn is_repaired(&mut self) -> bool {
@@ -236,7 +275,7 @@ fn no_repair_or_election_makes_a_loss_worse() {
                 topic,
                 witness: Witness::default(),
                 write_count: 0,
-                has_accepted_loss: false,
+                skipped_offsets: 0,
                 is_operator_active: false,
             };
             let possible = Incident::ALL

@@ -262,15 +262,21 @@ impl Operator<'_> {
         self.sleep_between(0, 5_000).await;
     }
 
-    /// All nodes die at once. One restarts late, possibly without its data, and the others must serve in the
-    /// meantime.
+    /// All nodes die, at once or with one of them up to a second later. That one restarts late, possibly without its data, and
+    /// the others must serve in the meantime.
     async fn stop_everything(&mut self) {
         let nodes = self.cluster.nodes.clone();
+        let controller = self.cluster.describe_quorum(1).await.map(|quorum| quorum.leader_id);
+        let absent = controller.filter(|node| NODES.contains(node) && self.clients.one_in(2));
+        let absent = absent.unwrap_or_else(|| self.clients.pick(&NODES));
+        if self.clients.one_in(2) {
+            nodes.iter().filter(|node| **node != absent).for_each(|node| self.cluster.kill(*node));
+            self.sleep_between(300, 1_000).await;
+        }
         nodes.iter().for_each(|node| self.cut_power(*node));
         if !self.plan.is_flushed {
             return;
         }
-        let absent = self.clients.pick(&NODES);
         for node in nodes.into_iter().filter(|node| *node != absent) {
             self.sleep_between(0, 3_000).await;
             self.cluster.start(node);

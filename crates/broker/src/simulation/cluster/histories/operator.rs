@@ -1,6 +1,7 @@
 //! The operator of a simulation run. It sets up the cluster, sends administrative requests, and repairs the
 //! cluster after faults.
 
+use klamm_protocol::ids::PartitionIndex;
 use klamm_protocol::messages::create_topics::CreatableTopicConfig;
 use klamm_protocol::messages::elect_leaders::TopicPartitions;
 use klamm_protocol::wire::Request;
@@ -291,10 +292,19 @@ impl<'a> Operator<'a> {
         NODES.into_iter().for_each(|node| self.expect_no_false_alarm(node));
     }
 
+    /// Checks that a history that loses nothing raises no report and skips no offsets.
     fn expect_no_false_alarm(&mut self, node: i32) {
+        /// More records than any run writes, and fewer than a replica skips after a crash.
+        const RECORDS_MAX: i64 = 1_000_000;
+
         let Some(broker) = self.cluster.machine(node).status.broker.borrow().upgrade() else { return };
         let may_lose = self.plan.incidents.contains(&Incident::UncleanElection);
-        assert!(may_lose || !self.cluster.reports_certain_loss(node), "{:?}", broker.conditions());
+        assert!(may_lose || self.cluster.loss_reports(node).is_empty(), "{:?}", broker.conditions());
+
+        let topics = broker.topics.load();
+        let plain = topics.by_name(PLAIN_TOPIC).and_then(|topic| topic.replica(PartitionIndex(0)).ok());
+        let end = plain.map_or(0, |replica| replica.view.limits().end.offset.0);
+        assert!(may_lose || end < RECORDS_MAX, "nothing is lost, but the offsets have jumped to {end}");
         assert!(
             self.plan.sickness.is_some() || broker.metrics.replica_repairs.get() == 0,
             "node {node} has repaired an intact replica"

@@ -3,10 +3,11 @@
 use std::path::{Path, PathBuf};
 
 use klamm_log::disk::Disk;
+use klamm_protocol::messages::create_topics::CreateTopicsRequest;
 use klamm_protocol::messages::unregister_broker::UnregisterBrokerRequest;
 
 use super::super::CONTROLLER;
-use super::super::client::create_topic_request;
+use super::super::client::{create_topic_request, send_request};
 use super::{Cluster, ConditionKind, DETECTION_MS, NODES, Run, TOPIC, pick};
 
 #[derive(Clone, Copy, Debug)]
@@ -27,10 +28,14 @@ pub(super) enum Incident {
     EmptiedBroker,
     /// Two nodes lose the same segment, and the third is gone for good.
     DeadNode,
+    /// Two nodes die, and the active controller follows within a second. It boots last, after the wait. No disk forgets anything.
+    StaggeredPowerCut,
+    /// The followers die before their leader. One of them boots first, and is elected alone. No disk forgets anything.
+    LoneSurvivor,
 }
 
 impl Incident {
-    pub(super) const ALL: [Self; 8] = [
+    pub(super) const ALL: [Self; 10] = [
         Self::LateController,
         Self::LateBroker,
         Self::LostSegments,
@@ -39,12 +44,14 @@ impl Incident {
         Self::ImpatientOperator,
         Self::EmptiedBroker,
         Self::DeadNode,
+        Self::StaggeredPowerCut,
+        Self::LoneSurvivor,
     ];
 
     /// Returns `None` if the incident works with either kind of controller.
     pub(super) fn needs_dedicated_controller(self) -> Option<bool> {
         match self {
-            Self::LateController => Some(false),
+            Self::LateController | Self::StaggeredPowerCut => Some(false),
             Self::LostSegments | Self::VanishedSegments => None,
             _ => Some(true),
         }
@@ -63,6 +70,8 @@ impl Run<'_> {
             Incident::ImpatientOperator => Box::pin(self.elect_impatiently(nodes)).await,
             Incident::EmptiedBroker => Box::pin(self.empty_a_broker(nodes)).await,
             Incident::DeadNode => Box::pin(self.outlive_a_node(nodes)).await,
+            Incident::StaggeredPowerCut => Box::pin(self.stagger_a_power_cut()).await,
+            Incident::LoneSurvivor => Box::pin(self.elect_a_lone_survivor(nodes)).await,
         };
         Box::pin(self.recover(may_lose)).await;
     }
@@ -109,6 +118,55 @@ impl Run<'_> {
             self.pass(22_000).await;
         }
         is_too_late
+    }
+
+    async fn stagger_a_power_cut(&mut self) -> bool {
+        let late = self.cluster.describe_quorum(1).await.expect("the quorum should have a leader").leader_id;
+        let others = Vec::from_iter(NODES.into_iter().filter(|node| *node != late));
+        self.die_one_after_another(&others, late).await;
+
+        others.iter().for_each(|node| self.cluster.start(*node));
+        self.write_some().await;
+        false
+    }
+
+    async fn elect_a_lone_survivor(&mut self, [late, first, second]: [i32; 3]) -> bool {
+        // The controller would otherwise take the followers out of the ISR.
+        self.prefer(late).await;
+        self.cluster.cut_power(CONTROLLER);
+        self.die_one_after_another(&[first, second], late).await;
+
+        [CONTROLLER, first].into_iter().for_each(|node| self.cluster.start(node));
+        self.until("the survivor leads", |cluster| cluster.leading_node() == Some(first)).await;
+        self.cluster.start(second);
+        self.write_some().await;
+        false
+    }
+
+    /// Ends the `early` nodes, and then the `late` one, which meanwhile takes requests that it cannot commit.
+    async fn die_one_after_another(&mut self, early: &[i32], late: i32) {
+        self.prefer(late).await;
+        self.write_some().await;
+
+        // The controller fences a broker at once only if its machine still refuses connections.
+        let is_killed = self.rng.below(4) > 0;
+        for node in early {
+            if is_killed { self.cluster.kill(*node) } else { self.cluster.cut_power(*node) }
+        }
+        if self.rng.below(3) == 0 {
+            let request = CreateTopicsRequest { timeout_ms: 100, ..create_topic_request("w", &NODES) };
+            let client = self.cluster.client.clone();
+            let sent = async {
+                tokio::select! { biased;
+                    _ = send_request(&client, late, &request) => {}
+                    () = client.sleep_until(client.mono().plus_ms(100)) => {}
+                }
+            };
+            self.cluster.drive(sent).await;
+        }
+        let gap_ms = self.rng.between(300..=900);
+        assert!(!self.try_write_within(gap_ms).await, "a write was acknowledged without the followers");
+        self.cluster.cut_power(late);
     }
 
     async fn lose_segments(&mut self, [first, second, third]: [i32; 3], while_stopped: bool) -> bool {

@@ -26,6 +26,9 @@ pub(super) struct Witness {
     pub(super) acknowledged: BTreeSet<String>,
     /// Those of which the faults have left no copy.
     pub(super) destroyed: BTreeSet<String>,
+    /// Whether a fault has destroyed the last copy of any batch. It may have been the marker of an earlier loss, or a record
+    /// whose producer had given up. A node cannot know what a missing file held, so it must report those too.
+    pub(super) has_lost_batch: bool,
     pub(super) created_topics: BTreeSet<&'static str>,
     disks: BTreeMap<i32, Contents>,
     /// The checksum of each batch that was ever seen, by log, epoch and offset.
@@ -40,6 +43,8 @@ struct Contents {
     /// Identifies the state of the disk that was read.
     version: Option<(Arc<MemoryDisk>, u64)>,
     live: BTreeMap<Offset, String>,
+    /// The first and the next offset of each batch in the live log, including markers.
+    live_batches: BTreeSet<(Offset, Offset)>,
     /// The values in the live log and in stray directories.
     copies: BTreeSet<String>,
 }
@@ -72,9 +77,12 @@ impl Witness {
 
     /// Takes note of files that a fault or an operator has just removed.
     pub(super) fn record_fault(&mut self, cluster: &mut Cluster) {
+        let before = self.live_batches();
         for node in cluster.nodes.clone() {
             self.read(cluster, node);
         }
+        self.has_lost_batch |= !before.is_subset(&self.live_batches());
+
         let has_copy =
             |value: &&String| self.disks.values().any(|disk| disk.live.values().any(|live| live == *value));
         let destroyed = Vec::from_iter(self.acknowledged.iter().filter(|value| !has_copy(value)).cloned());
@@ -103,6 +111,12 @@ impl Witness {
         self.acknowledged.retain(|value| !gone.contains(value));
         self.created_topics.retain(|name| !gone.contains(*name));
         self.destroyed.clear();
+        self.has_lost_batch = false;
+    }
+
+    /// Returns the highest log end offset of the test topic.
+    pub(super) fn end_offset(&self) -> Offset {
+        self.live_batches().into_iter().map(|(_, next)| next).max().unwrap_or_default()
     }
 
     pub(super) fn check_same_metadata(&self, cluster: &mut Cluster) {
@@ -110,6 +124,10 @@ impl Witness {
         for pair in images.windows(2).filter(|pair| pair[0].next_offset() == pair[1].next_offset()) {
             assert_eq!(pair[0], pair[1], "two nodes have different metadata at the same offset");
         }
+    }
+
+    fn live_batches(&self) -> BTreeSet<(Offset, Offset)> {
+        self.disks.values().flat_map(|disk| &disk.live_batches).copied().collect()
     }
 
     fn check_in_sync_replicas(&mut self, cluster: &mut Cluster) {
@@ -159,6 +177,14 @@ impl Witness {
                 files.iter().filter(|file| file.name.ends_with(".log") || file.name.ends_with(".log.swap"))
             {
                 let bytes = disk.read_file(&dir.join(&file.name), u64::MAX).unwrap();
+                if entry.name == PARTITION_DIR {
+                    contents.live_batches.extend(scan_batches(&bytes).map_while(|scanned| match scanned {
+                        Ok(ScannedEntry::Batch(batch)) => {
+                            Some((batch.header.base_offset, batch.header.next_offset()))
+                        }
+                        _ => None,
+                    }));
+                }
                 for (offset, value) in self.scan(log, &bytes) {
                     contents.live.extend((!is_stray).then(|| (offset, value.clone())));
                     contents.copies.insert(value);
