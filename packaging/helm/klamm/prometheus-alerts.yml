@@ -175,6 +175,13 @@ groups:
         annotations:
           summary: "Compaction on {{ $labels.instance }} waits for an absent replica. Start or reassign that replica."
 
+      - alert: KlammUnconfirmedRecords
+        # The condition lasts for a week and needs no action, so the alert ends after an hour.
+        expr: klamm_conditions{kind="unconfirmed_records"} > 0 unless klamm_conditions{kind="unconfirmed_records"} offset 1h > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has set unconfirmed records aside after a crash. Run `klamm cluster health`."
+
       - alert: KlammScheduleBlocked
         expr: klamm_conditions{kind="schedule_blocked"} > 0
         for: 2m

@@ -39,10 +39,11 @@ pub(crate) enum ConditionKind {
     RemoteStorage,
     ScheduleBlocked,
     QueueBlocked,
+    UnconfirmedRecords,
 }
 
 impl ConditionKind {
-    pub(crate) const ALL: [Self; 12] = [
+    pub(crate) const ALL: [Self; 13] = [
         Self::StalledDisk,
         Self::UnopenedReplica,
         Self::CorruptReplica,
@@ -55,6 +56,7 @@ impl ConditionKind {
         Self::RemoteStorage,
         Self::ScheduleBlocked,
         Self::QueueBlocked,
+        Self::UnconfirmedRecords,
     ];
 
     pub(crate) fn name(self) -> &'static str {
@@ -71,6 +73,7 @@ impl ConditionKind {
             Self::RemoteStorage => "remote_storage",
             Self::ScheduleBlocked => "schedule_blocked",
             Self::QueueBlocked => "queue_blocked",
+            Self::UnconfirmedRecords => "unconfirmed_records",
         }
     }
 
@@ -331,6 +334,15 @@ impl Broker {
 pub(crate) fn disk_conditions(dirs: &LogDirs) -> Vec<Condition> {
     let mut conditions =
         Vec::from_iter(dirs.losses().into_values().map(|message| ConditionKind::LostRecords.with(message)));
+    let unconfirmed = dirs.unconfirmed();
+    if let Some(example) = unconfirmed.keys().next() {
+        conditions.push(ConditionKind::UnconfirmedRecords.with(format!(
+            "after a crash, this broker has set aside the last records of {} partition(s), for example in {}; they were never \
+             acknowledged unless another broker's disk has forgotten flushed writes, and are deleted after a week",
+            unconfirmed.len(),
+            example.display()
+        )));
+    }
     for disk in dirs.disks() {
         let state = match disk.state {
             DiskState::Healthy => continue,

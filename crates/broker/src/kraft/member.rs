@@ -10,6 +10,7 @@
 //! **Invariants:** [`Action`]s are performed in order. A failed write ends the task.
 
 mod actions;
+mod committed_offset;
 mod compaction;
 mod forgotten;
 mod lineage;
@@ -220,6 +221,10 @@ struct MemberTask {
     cluster_id: Arc<str>,
     /// The history that this log is bound to.
     history: Option<HistoryId>,
+    /// The offset below which an earlier process may have seen the records committed.
+    committed_before_start: Offset,
+    /// Stores that offset for the next process. A standalone node has no quorum that could forget anything.
+    committed_offset_writer: Option<watch::Sender<Offset>>,
     last_written_at: WallMs,
     timers: CompactionTimers,
     /// Set if this node is a controller.
@@ -285,6 +290,7 @@ impl MemberTask {
 
         let open = move || {
             let history = history::read(&*disk, &dir)?;
+            let stored_commit = committed_offset::read(&*disk, &dir);
             let (mut replica, image) =
                 MetadataReplica::open(disk, dir, reserve, limits, voters, sole_copy, now)?;
             let election = replica.election()?;
@@ -296,9 +302,10 @@ impl MemberTask {
                 has_joined: !may_join || replica.has_joined(is_new)?,
             };
             let bootstrap = replica.take_bootstrap();
-            Ok::<_, MetadataError>((replica, image, start, bootstrap, history))
+            Ok::<_, MetadataError>((replica, image, start, bootstrap, history, stored_commit))
         };
-        let (replica, image, start, bootstrap, history) = host.offload(Pool::Flush, open).await?;
+        let (replica, image, start, bootstrap, history, stored_commit) =
+            host.offload(Pool::Flush, open).await?;
 
         let cluster_id = settings.observer.cluster_id.as_str().into();
         let seed = host.random() as u64;
@@ -310,6 +317,10 @@ impl MemberTask {
         });
         let (response_sender, responses) = mpsc::channel(QUEUE_LEN_MAX);
 
+        let committed_before_start = stored_commit.unwrap_or(replica.end());
+        let committed_offset_writer =
+            sole_copy.is_none().then(|| committed_offset::spawn_writer(host, log.dir.clone()));
+
         let task = Self {
             host: host.clone(),
             settings,
@@ -319,6 +330,8 @@ impl MemberTask {
             log,
             cluster_id,
             history,
+            committed_before_start,
+            committed_offset_writer,
             last_written_at: now,
             timers: CompactionTimers::new(host.mono()),
             controller,
@@ -612,7 +625,7 @@ impl MemberTask {
                     failure: None,
                     must_restart: false,
                     recovery_until,
-                    was_ahead: current.was_ahead,
+                    forgotten: current.forgotten.clone(),
                 };
             }
             has_changed
@@ -624,7 +637,22 @@ impl MemberTask {
         let metrics = self.published.borrow().has_caught_up.then_some(&*self.metrics);
         apply(&mut self.replay, batch, metrics);
         self.last_written_at = WallMs(batch.max_timestamp_ms);
+
+        // A controller that runs Kafka writes a record that changes nothing twice a second.
+        let is_change = batch_records(batch).any(|record| !matches!(record, MetadataRecord::NoOp(_)));
+        if let Some(writer) = self.committed_offset_writer.as_ref().filter(|_| is_change) {
+            writer.send_replace(batch.end_offset);
+        }
     }
+}
+
+/// Returns the metadata records of a batch. A control batch has none.
+fn batch_records(batch: &DecodedBatch) -> impl Iterator<Item = &MetadataRecord> {
+    let records = match &batch.content {
+        BatchContent::Records(records) => &records[..],
+        BatchContent::Control(_) => &[],
+    };
+    records.iter().map(|(_, record)| record)
 }
 
 fn apply(replay: &mut Replay, batch: &DecodedBatch, metrics: Option<&QuorumMetrics>) {

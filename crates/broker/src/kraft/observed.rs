@@ -1,7 +1,10 @@
 //! The cluster state that the quorum member publishes to the rest of the node.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
 use klamm_cluster::image::{ConfigResource, MetadataImage};
-use klamm_protocol::ids::{LeaderEpoch, NodeId};
+use klamm_protocol::ids::{LeaderEpoch, NodeId, PartitionIndex, TopicId};
 use klamm_protocol::time::MonoMs;
 use klamm_quorum::log_summary::Voters;
 use klamm_quorum::member::ReplicaKey;
@@ -34,8 +37,23 @@ pub struct ObservedCluster {
     pub must_restart: bool,
     /// Until when this voter waits for the others, although a majority is running.
     pub recovery_until: Option<MonoMs>,
-    /// Whether this node's metadata log has had records that the quorum continued without.
-    pub was_ahead: bool,
+    /// The committed metadata that this node has had, and that the quorum has continued without.
+    pub forgotten: Arc<ForgottenChanges>,
+}
+
+/// The partitions whose leader, ISR or settings the quorum has forgotten. Writes may have been committed without the replicas that
+/// it has elected since.
+#[derive(Clone, Debug, Default)]
+pub struct ForgottenChanges {
+    /// Whether any partition may be affected.
+    pub(crate) are_unknown: bool,
+    pub(crate) partitions: BTreeSet<(TopicId, PartitionIndex)>,
+}
+
+impl ForgottenChanges {
+    pub(crate) fn may_affect(&self, topic: TopicId, index: PartitionIndex) -> bool {
+        self.are_unknown || self.partitions.contains(&(topic, index))
+    }
 }
 
 impl ObservedCluster {

@@ -17,7 +17,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use klamm_cluster::epoch_skips::{EpochSkip, is_skip_record};
 use klamm_cluster::history::HistoryId;
 use klamm_cluster::image::MetadataImage;
 use klamm_cluster::metadata_log::METADATA_TOPIC_ID;
@@ -304,32 +303,9 @@ impl MetadataReplica {
         })
     }
 
-    /// Returns whether an uncommitted record that the era after `skip` lacks is more than the controller's own bookkeeping. Such a
-    /// record may have been committed without this node's knowledge.
-    pub(crate) fn has_changes_beyond(&self, skip: EpochSkip) -> bool {
-        use MetadataRecord::*;
-        let is_bookkeeping = |record: &MetadataRecord| {
-            matches!(
-                record,
-                NoOp(_)
-                    | PartitionChange(_)
-                    | RegisterBroker(_)
-                    | RegisterController(_)
-                    | BrokerRegistrationChange(_)
-                    | FenceBroker(_)
-                    | UnfenceBroker(_)
-                    | ProducerIds(_)
-                    | BeginTransaction(_)
-                    | EndTransaction(_)
-                    | AbortTransaction(_)
-            ) || is_skip_record(record)
-        };
-        self.uncommitted.iter().filter(|batch| skip.lacks(batch.epoch, batch.end_offset)).any(|batch| {
-            match &batch.content {
-                BatchContent::Records(records) => !records.iter().all(|(_, record)| is_bookkeeping(record)),
-                BatchContent::Control(_) => false,
-            }
-        })
+    /// Returns the batches that this process does not know to be committed.
+    pub(crate) fn uncommitted(&self) -> impl Iterator<Item = &DecodedBatch> {
+        self.uncommitted.iter()
     }
 
     /// Returns the number of bytes that the next start would replay.

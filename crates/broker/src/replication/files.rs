@@ -44,7 +44,7 @@ pub(crate) async fn run(broker: Arc<Broker>, mut stop: watch::Receiver<bool>) {
                 swept.extend(partition);
             }
         }
-        let has_work = broker.dirs.has_losses() || broker.dirs.has_replaced();
+        let has_work = broker.dirs.has_losses() || broker.dirs.has_replaced() || broker.dirs.has_unconfirmed();
         if broker.dirs.node.is_stalled() || swept.is_empty() && !has_work {
             continue;
         }
@@ -52,9 +52,11 @@ pub(crate) async fn run(broker: Arc<Broker>, mut stop: watch::Receiver<bool>) {
         let dirs = broker.dirs.clone();
         let image = broker.image.load_full();
         let topics = broker.topics.load_full();
+        let now = broker.host.wall();
         let check = move || {
             dirs.check_losses(&image);
             dirs.release_replaced(&topics);
+            dirs.expire_unconfirmed(now);
             for partition in swept {
                 if partition.view.vanished_segments().is_ok_and(|vanished| !vanished.is_empty()) {
                     partition.report_vanished();

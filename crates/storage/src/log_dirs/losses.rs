@@ -23,7 +23,7 @@ use crate::partition::Partition;
 
 /// Marks a stray directory whose records the cluster has lost.
 const MARKER: &str = "klamm-committed-records";
-/// The marker's content if this replica does not know whether its records were committed.
+/// The marker's content if a disk has forgotten writes, but this replica does not know whether its records were committed.
 const IN_DOUBT: &[u8] = b"in doubt\n";
 /// The name of a file about lost offsets continues with the topic ID in hexadecimal, a hyphen and the partition.
 const FILE_PREFIX: &str = "klamm-lost-records-";
@@ -117,12 +117,13 @@ impl LogDirs {
     }
 
     /// Returns whether it is unknown if the records in a reported directory were ever committed. This blocks.
-    pub fn is_in_doubt(&self, stray: &Path) -> bool {
+    fn is_in_doubt(&self, stray: &Path) -> bool {
         self.disk.read_file(&stray.join(MARKER), FILE_BYTES_MAX).is_ok_and(|content| content == IN_DOUBT)
     }
 
     pub(super) fn load_stray(&self, path: PathBuf) {
         if !self.disk.exists(&path.join(MARKER)).unwrap_or(false) {
+            self.load_unconfirmed(&path);
             return self.load_replaced(path);
         }
         let advice = if is_metadata(&path) {
@@ -144,6 +145,28 @@ impl LogDirs {
         offset: Offset,
         unique_id: Uuid,
     ) -> Result<(), LogError> {
+        let committed_end = partition.view.limits().high_watermark.offset;
+        let marker = (MARKER, if offset < committed_end { &[] } else { IN_DOUBT });
+        self.move_to_stray(partition, log, offset, unique_id, marker, &|path| {
+            tracing::error!(
+                topic = %partition.topic, partition = %partition.index, from = %offset,
+                %committed_end, kept = %path.display(),
+                "the leader lacks records that may have been committed; this replica keeps its copy in another directory"
+            );
+        })
+    }
+
+    /// Moves the records from `offset` on to a new directory with a marker of this name and content. Calls `announce` with the
+    /// directory if it stays.
+    pub(super) fn move_to_stray(
+        &self,
+        partition: &Partition,
+        log: &mut Log,
+        offset: Offset,
+        unique_id: Uuid,
+        (marker, content): (&str, &[u8]),
+        announce: &dyn Fn(&Path),
+    ) -> Result<(), LogError> {
         let dir = partition.dir();
         let name = PartitionDirectory::marked_name(
             &partition.topic,
@@ -153,13 +176,9 @@ impl LogDirs {
         );
         let path = dir.path.join(name);
 
-        let committed_end = partition.view.limits().high_watermark.offset;
         let create = || {
             self.disk.create_dir_all(&path)?;
-            self.disk.write_file_atomically(
-                &path.join(MARKER),
-                if offset < committed_end { b"" } else { IN_DOUBT },
-            )?;
+            self.disk.write_file_atomically(&path.join(marker), content)?;
             self.disk.sync_dir(&dir.path)
         };
         let moved = create().map_err(io_error("create", &path)).and_then(|()| log.move_tail(offset, &path));
@@ -169,11 +188,7 @@ impl LogDirs {
             return moved;
         }
 
-        tracing::error!(
-            topic = %partition.topic, partition = %partition.index, from = %offset,
-            %committed_end, kept = %path.display(),
-            "the leader lacks records that may have been committed; this replica keeps its copy in another directory"
-        );
+        announce(&path);
         self.load_stray(path);
         moved
     }

@@ -33,6 +33,7 @@ mod stalls;
 mod start;
 mod strays;
 mod truncation;
+mod unconfirmed;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

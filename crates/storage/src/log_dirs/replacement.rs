@@ -37,6 +37,7 @@ pub struct OpenFailure {
 pub(super) struct FaultyLogs {
     pub(super) failures: BTreeMap<Key, OpenFailure>,
     pub(super) losses: BTreeMap<PathBuf, String>,
+    pub(super) unconfirmed: BTreeMap<PathBuf, klamm_protocol::time::WallMs>,
     /// The ID that names the old directory, and the old log's high watermark.
     to_replace: BTreeMap<Key, (Uuid, Offset)>,
     /// The ID that names the old directories, if all followers' logs are replaced at this start.

@@ -23,6 +23,8 @@ pub enum Truncation {
     To(Offset),
     /// The same, but the records are kept in another directory, because some of them are committed.
     Rescue(Offset),
+    /// The same, but only for a while, because nothing shows whether any of them was committed.
+    KeepUnconfirmed(Offset),
     /// Everything. The empty log starts at this offset.
     Reset(Offset),
     /// Nothing. The tiered log starts at this lower offset.
@@ -149,6 +151,11 @@ impl LogDirs {
             }
             Truncation::Rescue(offset) => {
                 self.rescue(partition, log, offset, Uuid(host.random()))?;
+                self.truncate_now(host, partition, log, Truncation::To(offset))
+                    .inspect_err(|error| log.interrupt(error))
+            }
+            Truncation::KeepUnconfirmed(offset) => {
+                self.keep_unconfirmed(partition, log, offset, Uuid(host.random()), now)?;
                 self.truncate_now(host, partition, log, Truncation::To(offset))
                     .inspect_err(|error| log.interrupt(error))
             }

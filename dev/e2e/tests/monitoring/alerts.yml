@@ -357,6 +357,20 @@ tests:
             exp_annotations:
               summary: "Compaction on a waits for an absent replica. Start or reassign that replica."
 
+  - name: KlammUnconfirmedRecords fires for the first hour
+    interval: 1m
+    input_series:
+      - {series: 'klamm_conditions{job="k",instance="a",kind="unconfirmed_records"}', values: 0 0 1x70}
+    alert_rule_test:
+      - {alertname: KlammUnconfirmedRecords, eval_time: 1m}
+      - {alertname: KlammUnconfirmedRecords, eval_time: 65m}
+      - alertname: KlammUnconfirmedRecords
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: k, instance: a, kind: unconfirmed_records}
+            exp_annotations:
+              summary: "a has set unconfirmed records aside after a crash. Run `klamm cluster health`."
+
   - name: KlammOwnTokenExpiring fires once renewals fail
     interval: 1m
     input_series:

@@ -1,15 +1,24 @@
 //! Handles a node that has metadata which the quorum has forgotten.
 //!
 //! That can happen only where the quorum has [skipped epochs](klamm_cluster::epoch_skips). A leader lists its skips in every
-//! response that would make a node drop records. If the node has committed those records, or if they may be an operator's changes,
-//! it sets its log aside and copies the leader's. Otherwise it truncates as usual.
+//! response that would make a node drop records. What the node does depends on what it knows about those records:
+//!
+//! | The records | The node |
+//! |---|---|
+//! | It has never [seen them committed](super::committed_offset). | Truncates as usual. A controller that outlives its peers always has such records. |
+//! | They were committed, and are the controller's bookkeeping. | Truncates, and doubts the last records of the partitions that they have changed. |
+//! | They were committed, and have been applied or include an operator's changes. | Sets its log aside, copies the leader's, and doubts every partition. |
 //!
 //! **Invariant:** a broker never applies an image that lacks committed records of an earlier one, because it would delete the
 //! forgotten topics. A running node exits instead.
 
-use klamm_cluster::epoch_skips::EpochSkip;
+use std::sync::Arc;
+
+use klamm_cluster::epoch_skips::{EpochSkip, is_skip_record};
+use klamm_cluster::metadata_log::batches::DecodedBatch;
+use klamm_cluster::record::MetadataRecord;
 use klamm_log::directory::{DirectoryKind, PartitionDirectory};
-use klamm_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, Uuid};
+use klamm_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, TopicId, Uuid};
 use klamm_protocol::messages::fetch::AbortedTransaction;
 use klamm_protocol::topics::METADATA_TOPIC;
 use klamm_quorum::member::Response;
@@ -17,7 +26,7 @@ use klamm_quorum::observer::FollowerResponse;
 use klamm_storage::log_dirs::mark_as_lost;
 
 use super::super::error::{MetadataError, io_error};
-use super::MemberTask;
+use super::{MemberTask, batch_records};
 use klamm_host::Pool;
 
 impl MemberTask {
@@ -61,13 +70,33 @@ impl MemberTask {
 
         let summary = self.replica.summary();
         let skip = skips.find(|skip| skip.lacks(summary.last_epoch(), summary.end))?;
-        self.published.send_modify(|observed| observed.was_ahead = true);
 
         let committed = self.member.committed();
         let epoch = summary.epochs.iter().rfind(|(_, start)| *start < committed).map(|(epoch, _)| *epoch);
         let epoch = epoch.or(summary.snapshot.map(|snapshot| snapshot.epoch));
-        (epoch.is_some_and(|epoch| skip.lacks(epoch, committed)) || self.replica.has_changes_beyond(skip))
-            .then_some(skip)
+        let is_applied = epoch.is_some_and(|epoch| skip.lacks(epoch, committed));
+
+        let lacked = self.replica.uncommitted().filter(|batch| skip.lacks(batch.epoch, batch.end_offset));
+        let (forgotten, unconfirmed): (Vec<_>, Vec<_>) =
+            lacked.partition(|batch| batch.end_offset <= self.committed_before_start);
+        if is_applied || has_operator_change(&forgotten) {
+            self.published.send_modify(|observed| Arc::make_mut(&mut observed.forgotten).are_unknown = true);
+            return Some(skip);
+        }
+
+        if has_operator_change(&unconfirmed) {
+            tracing::warn!(offset = %skip.offset, "dropping changes to the metadata that were not committed before a crash");
+        }
+        if !forgotten.is_empty() {
+            tracing::warn!(
+                offset = %skip.offset,
+                "the controllers have continued without committed metadata, which has no change by an operator; check their disks"
+            );
+            let changed = forgotten.into_iter().flat_map(batch_records).filter_map(changed_partition);
+            self.published
+                .send_modify(|observed| Arc::make_mut(&mut observed.forgotten).partitions.extend(changed));
+        }
+        None
     }
 
     /// Sets the log aside, where it is reported as lost, and continues with an empty one.
@@ -104,4 +133,31 @@ impl MemberTask {
         let (task, _) = Box::pin(Self::open(&host, settings, log, controller)).await?;
         Ok(Self { active, published, metrics, ..task })
     }
+}
+
+/// Returns whether any record is more than the controller's own bookkeeping.
+fn has_operator_change(batches: &[&DecodedBatch]) -> bool {
+    use MetadataRecord::*;
+    let is_bookkeeping = |record: &MetadataRecord| {
+        matches!(
+            record,
+            NoOp(_)
+                | PartitionChange(_)
+                | RegisterBroker(_)
+                | RegisterController(_)
+                | BrokerRegistrationChange(_)
+                | FenceBroker(_)
+                | UnfenceBroker(_)
+                | ProducerIds(_)
+                | BeginTransaction(_)
+                | EndTransaction(_)
+                | AbortTransaction(_)
+        ) || is_skip_record(record)
+    };
+    !batches.iter().copied().flat_map(batch_records).all(is_bookkeeping)
+}
+
+fn changed_partition(record: &MetadataRecord) -> Option<(TopicId, PartitionIndex)> {
+    let MetadataRecord::PartitionChange(change) = record else { return None };
+    Some((TopicId(change.topic_id), PartitionIndex(change.partition_id)))
 }

@@ -38,26 +38,30 @@ pub(super) async fn tail_truncation(
         );
         return Ok(Truncation::To(offset));
     }
-    Ok(Truncation::Rescue(offset))
+    let has_evidence = has_committed_from(partition, lacked_from) || has_forgotten_change(broker, partition);
+    Ok(if has_evidence { Truncation::Rescue(offset) } else { Truncation::KeepUnconfirmed(offset) })
 }
 
 /// A replica learns only later that a record is committed. Its last records therefore count too, if the leader may have forgotten
-/// them: it was elected without a comparison, or by controllers that lack metadata which this node had when it crashed.
+/// them: it was elected without a comparison, or by controllers that have forgotten a change to the partition.
 pub(super) fn may_have_committed_from(broker: &Broker, partition: &Partition, offset: Offset) -> bool {
     let end = partition.view.limits().end.offset;
     let last_epoch = partition
         .view
         .epoch_for_offset(end.plus(-1))
         .filter(|_| offset.max(partition.view.local_start()) < end);
-    let has_crashed_ahead = || {
-        broker.dirs.previous_epoch().is_none()
-            && broker.controller.remote().is_some_and(|remote| remote.observed().borrow().was_ahead)
-    };
     let is_in_doubt = last_epoch.is_some_and(|last| {
         let skipped = SkippedEpochs::between(last, partition.leader_epoch());
-        skipped.for_election || skipped.for_quorum && has_crashed_ahead()
+        skipped.for_election || skipped.for_quorum && has_forgotten_change(broker, partition)
     });
     is_in_doubt || has_committed_from(partition, offset)
+}
+
+/// Returns whether a disk is known to have forgotten a change to this partition, and therefore probably its records too.
+fn has_forgotten_change(broker: &Broker, partition: &Partition) -> bool {
+    broker.controller.remote().is_some_and(|remote| {
+        remote.observed().borrow().forgotten.may_affect(partition.topic_id, partition.index)
+    })
 }
 
 fn has_committed_from(partition: &Partition, offset: Offset) -> bool {

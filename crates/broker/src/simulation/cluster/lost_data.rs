@@ -146,6 +146,37 @@ fn a_replica_that_returns_too_late_keeps_and_reports_its_committed_records() {
 }
 
 #[test]
+fn unconfirmed_records_that_a_lone_leader_lacks_raise_one_warning_that_expires() {
+    with_segments(&[1, 2], &[], async |cluster, topic| {
+        [4, 2].into_iter().for_each(|node| cluster.kill(node));
+        assert_ne!(cluster.produce(1, topic, "unconfirmed").await, Some(ErrorCode::None));
+        cluster.kill(1);
+        [4, 2].into_iter().for_each(|node| cluster.start(node));
+        cluster.sleep(40_000).await;
+
+        for _ in 0..2 {
+            cluster.kill(1);
+            cluster.start_and_sync().await;
+            let kinds = Vec::from_iter(cluster.broker(1).conditions().iter().map(|condition| condition.kind));
+            assert_eq!(kinds, [ConditionKind::UnconfirmedRecords]);
+        }
+        let (dir, expires_at) = cluster.broker(1).dirs.unconfirmed().pop_first().unwrap();
+        let disk = cluster.machine(1).disk.clone();
+        let kept = disk.read_file(&dir.join(format!("{:020}.log", VALUES.len())), u64::MAX).unwrap();
+        assert_eq!(data_values(&kept).1, ["unconfirmed"]);
+
+        let remaining_ms = expires_at.0 - cluster.client.wall().0;
+        assert!(remaining_ms > 6 * 24 * 3_600_000);
+        cluster.kill_all();
+        cluster.machines.iter_mut().for_each(|machine| machine.wall_ahead_ms = remaining_ms);
+        cluster.start_and_sync().await;
+        cluster.sleep(5_000).await;
+        assert!(!cluster.reports(1, ConditionKind::UnconfirmedRecords));
+        assert!(!disk.exists(&dir).unwrap());
+    });
+}
+
+#[test]
 fn metadata_that_one_voter_forgets_and_one_never_had_survives() {
     run(1, &[STATIC_QUORUM], async |cluster| {
         cluster.start_with_topic(&NODES).await;

@@ -150,7 +150,8 @@ impl Run<'_> {
         self.witness.check_same_metadata(self.cluster);
 
         let is_reported = |cluster: &mut Cluster| {
-            NODES.iter().any(|node| cluster.reports(*node, ConditionKind::LostRecords))
+            let kinds = [ConditionKind::LostRecords, ConditionKind::UnconfirmedRecords];
+            NODES.iter().any(|node| kinds.iter().any(|kind| cluster.reports(*node, *kind)))
         };
         let gone = self.witness.gone(self.cluster);
         assert!(
@@ -171,7 +172,8 @@ impl Run<'_> {
 
         for node in NODES {
             let disk = self.cluster.machine(node).disk.clone();
-            for path in self.cluster.loss_reports(node) {
+            let unconfirmed = self.cluster.broker(node).dirs.unconfirmed().into_keys();
+            for path in self.cluster.loss_reports(node).into_iter().chain(unconfirmed) {
                 disk.remove_dir_all(&path).or_else(|_| disk.remove_file(&path)).unwrap();
             }
             disk.sync_dir("/data".as_ref()).unwrap();
@@ -187,6 +189,14 @@ impl Run<'_> {
         for node in NODES {
             let reports = self.cluster.loss_reports(node);
             assert!(reports.is_empty(), "nothing is lost, but node {node} reports {reports:?}");
+
+            // A leader that was elected alone might have forgotten another replica's last records, and no disk shows whether
+            // it has. That is worth a warning that expires, but only then.
+            let has_doubt = self.cluster.reports(node, ConditionKind::UnconfirmedRecords);
+            assert!(
+                !has_doubt || self.witness.has_lone_leader,
+                "node {node} doubts a leader that was compared"
+            );
         }
         self.until("no stray directory is left to delete", |cluster| {
             NODES.into_iter().all(|node| cluster.lasting_strays(node).is_empty())
@@ -227,8 +237,10 @@ impl Cluster {
 
     /// Returns the names of the stray directories that only an operator would delete.
     fn lasting_strays(&mut self, node: i32) -> Vec<String> {
+        let expiring = self.broker(node).dirs.unconfirmed();
         let entries = self.machine(node).disk.list_dir("/data".as_ref()).unwrap();
-        entries.into_iter().map(|entry| entry.name).filter(|name| name.ends_with("-stray")).collect()
+        let strays = entries.into_iter().map(|entry| entry.name).filter(|name| name.ends_with("-stray"));
+        strays.filter(|name| !expiring.keys().any(|path| path.ends_with(name))).collect()
     }
 
     fn is_repaired(&mut self) -> bool {

@@ -108,6 +108,10 @@ impl Run<'_> {
             .filter(|node| *node != late)
             .for_each(|node| self.cluster.start(node));
 
+        // A dedicated controller remembers that the forgetful node is the only other candidate. If the late one has crashed before
+        // it could store its high watermark, it cannot tell its records from ones that were never committed.
+        self.witness.has_lone_leader = pause_ms == 0 && self.cluster.nodes.contains(&CONTROLLER);
+
         let is_too_late = self.rng.below(3) > 0;
         if is_too_late {
             self.write_some().await;
@@ -136,6 +140,7 @@ impl Run<'_> {
         self.cluster.cut_power(CONTROLLER);
         self.die_one_after_another(&[first, second], late).await;
 
+        self.witness.has_lone_leader = true;
         [CONTROLLER, first].into_iter().for_each(|node| self.cluster.start(node));
         self.until("the survivor leads", |cluster| cluster.leading_node() == Some(first)).await;
         self.cluster.start(second);

@@ -29,6 +29,8 @@ pub(super) struct Witness {
     /// Whether a fault has destroyed the last copy of any batch. It may have been the marker of an earlier loss, or a record
     /// whose producer had given up. A node cannot know what a missing file held, so it must report those too.
     pub(super) has_lost_batch: bool,
+    /// Whether the incident has a crashed replica elected without the other candidates.
+    pub(super) has_lone_leader: bool,
     pub(super) created_topics: BTreeSet<&'static str>,
     disks: BTreeMap<i32, Contents>,
     /// The checksum of each batch that was ever seen, by log, epoch and offset.
@@ -59,8 +61,10 @@ impl Witness {
         }
         self.check_in_sync_replicas(cluster);
 
+        let has_lone_leader = self.has_lone_leader;
         let has_problem = |cluster: &mut Cluster, node| {
             !cluster.is_synced(node)
+                || has_lone_leader && cluster.reports(node, ConditionKind::UnconfirmedRecords)
                 || [ConditionKind::CorruptReplica, ConditionKind::LostRecords]
                     .iter()
                     .any(|kind| cluster.reports(node, *kind))
@@ -112,6 +116,7 @@ impl Witness {
         self.created_topics.retain(|name| !gone.contains(*name));
         self.destroyed.clear();
         self.has_lost_batch = false;
+        self.has_lone_leader = false;
     }
 
     /// Returns the highest log end offset of the test topic.
