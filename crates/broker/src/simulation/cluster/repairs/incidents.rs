@@ -135,10 +135,8 @@ impl Run<'_> {
     }
 
     async fn elect_a_lone_survivor(&mut self, [late, first, second]: [i32; 3]) -> bool {
-        // The controller would otherwise take the followers out of the ISR.
-        self.prefer(late).await;
-        self.cluster.cut_power(CONTROLLER);
-        self.die_one_after_another(&[first, second], late).await;
+        // The controller dies too, because it would otherwise take the followers out of the ISR.
+        self.die_one_after_another(&[CONTROLLER, first, second], late).await;
 
         self.witness.has_lone_leader = true;
         [CONTROLLER, first].into_iter().for_each(|node| self.cluster.start(node));

@@ -26,8 +26,9 @@ pub(super) struct Witness {
     pub(super) acknowledged: BTreeSet<String>,
     /// Those of which the faults have left no copy.
     pub(super) destroyed: BTreeSet<String>,
-    /// Whether a fault has destroyed the last copy of any batch. It may have been the marker of an earlier loss, or a record
-    /// whose producer had given up. A node cannot know what a missing file held, so it must report those too.
+    /// Whether a report is right even if every acknowledged record is there. A node cannot know what a missing file held, so it
+    /// must also report the last copy of a record whose producer had given up. And a replica that fills a hole with the markers of
+    /// an accepted loss cannot tell them from new ones, so it reports that loss again.
     pub(super) has_lost_batch: bool,
     /// Whether the incident has a crashed replica elected without the other candidates.
     pub(super) has_lone_leader: bool,
@@ -47,6 +48,8 @@ struct Contents {
     live: BTreeMap<Offset, String>,
     /// The first and the next offset of each batch in the live log, including markers.
     live_batches: BTreeSet<(Offset, Offset)>,
+    /// The offsets of the markers among them.
+    markers: BTreeSet<Offset>,
     /// The values in the live log and in stray directories.
     copies: BTreeSet<String>,
 }
@@ -83,7 +86,9 @@ impl Witness {
     pub(super) fn record_fault(&mut self, cluster: &mut Cluster) {
         let before = self.live_batches();
         for node in cluster.nodes.clone() {
-            self.read(cluster, node);
+            let Some(old) = self.read(cluster, node) else { continue };
+            let new = &self.disks[&node];
+            self.has_lost_batch |= !new.live_batches.is_empty() && !old.markers.is_subset(&new.markers);
         }
         self.has_lost_batch |= !before.is_subset(&self.live_batches());
 
@@ -182,13 +187,11 @@ impl Witness {
                 files.iter().filter(|file| file.name.ends_with(".log") || file.name.ends_with(".log.swap"))
             {
                 let bytes = disk.read_file(&dir.join(&file.name), u64::MAX).unwrap();
-                if entry.name == PARTITION_DIR {
-                    contents.live_batches.extend(scan_batches(&bytes).map_while(|scanned| match scanned {
-                        Ok(ScannedEntry::Batch(batch)) => {
-                            Some((batch.header.base_offset, batch.header.next_offset()))
-                        }
-                        _ => None,
-                    }));
+                for scanned in scan_batches(&bytes).take_while(|_| entry.name == PARTITION_DIR) {
+                    let Ok(ScannedEntry::Batch(batch)) = scanned else { break };
+                    let header = batch.header;
+                    contents.live_batches.insert((header.base_offset, header.next_offset()));
+                    contents.markers.extend(header.attributes.is_control().then_some(header.base_offset));
                 }
                 for (offset, value) in self.scan(log, &bytes) {
                     contents.live.extend((!is_stray).then(|| (offset, value.clone())));
