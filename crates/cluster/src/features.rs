@@ -21,6 +21,8 @@ pub const TRANSACTION_VERSION: &str = "transaction.version";
 pub const KRAFT_VERSION: &str = "kraft.version";
 /// A marker that is never finalized. A controller that advertises it is a Klamm controller.
 pub const KLAMM_CONTROLLER: &str = "klamm.controller";
+/// A marker that is never finalized. A controller that advertises it ends the elections that its predecessor has deferred.
+pub const KLAMM_DEFERRED_ELECTIONS: &str = "klamm.deferred.elections";
 /// A marker that is never finalized. A broker that advertises it is a Klamm broker that can throttle replication.
 pub const KLAMM_BROKER: &str = "klamm.broker";
 /// A marker that is never finalized. A broker that advertises it was started with `klamm.durability=flushed`.

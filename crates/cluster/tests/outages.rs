@@ -91,6 +91,7 @@ fn return_with(world: &mut World, waited_ms: u64, logs: &[(i32, i64, i64)]) {
         brokers: brokers.collect(),
         silent: Vec::new(),
         wait: RecoveryWait::new(30, 9),
+        voter_wait: Default::default(),
     };
     world.execute(ControllerCommand::UnfenceBrokers(command));
 }
@@ -113,6 +114,38 @@ fn crashed_replicas_wait_for_each_other_and_the_most_complete_one_leads() {
             (NodeId(leader), nodes(isr)),
             "{waited_ms} ms, {logs:?}"
         );
+    }
+}
+
+/// Returns a cluster in which broker 1 has been unfenced, while its partition waits for a second replica.
+fn deferred_cluster() -> World {
+    let mut world = crashed_cluster(flushed_cluster());
+    return_with(&mut world, 9, &[(0, 5, 5)]);
+    assert!(world.image().is_active(NodeId(1)));
+    world
+}
+
+#[test]
+fn nothing_but_a_second_replica_or_the_end_of_the_wait_ends_a_deferred_election() {
+    for (waited_ms, logs, leader, skipped_epochs) in
+        [(30, &[(0, 5, 5)][..], 1, 1_000), (10, &[(0, 5, 5), (0, 9, 5)], 2, 0)]
+    {
+        let mut world = deferred_cluster();
+        let before = partition(&world);
+        assert_eq!((before.leader, &before.isr), (NodeId(-1), &nodes(&[1, 2, 3])));
+
+        let mut process = new_process(&world, 2);
+        flushing(&mut process);
+        register(&mut world, process).expect("the registration is valid");
+        assign_directory(&mut world, 1, DirectoryId::UNASSIGNED);
+        world.execute(ControllerCommand::BalanceLeaders);
+        world.execute(ControllerCommand::ElectUncleanLeaders);
+        return_with(&mut world, 29, &[(0, 5, 5)]);
+        assert_eq!((partition(&world).leader, partition(&world).isr), (before.leader, before.isr));
+
+        return_with(&mut world, waited_ms, logs);
+        assert_eq!(partition(&world).leader, NodeId(leader));
+        assert_eq!(partition(&world).leader_epoch.0, before.leader_epoch.0 + 1 + skipped_epochs);
     }
 }
 

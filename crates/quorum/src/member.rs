@@ -32,7 +32,8 @@
 //! - A candidate with an empty log needs the consent of every voter, so empty disks never outvote the last
 //!   copy of the log.
 //! - For a limited time after its start, a candidate needs the consent of every voter that responds, and after a crash that of
-//!   all. A majority may include a disk that has forgotten committed records.
+//!   all. A majority may include a disk that has forgotten committed records. The time is shorter for a voter that had shut down
+//!   before the crash, because it has such records only if that disk has also forgotten its return.
 //! - A voter is *unconfirmed* from its start until it has caught up with a leader. A candidate that wins without some voter,
 //!   and only with an unconfirmed one, [skips to a new era](klamm_cluster::epoch_skips), so no forgotten epoch is used again.
 //! - A member that started with an empty disk is restricted until it has followed a leader up to the high
@@ -48,8 +49,10 @@ pub mod messages;
 mod reconfiguration;
 mod replica_key;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
+use klamm_cluster::controller::liveness::AwaitedElection;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{DirectoryId, LeaderEpoch, NodeId, Offset};
 use klamm_protocol::time::MonoMs;
@@ -118,8 +121,12 @@ pub struct Member {
     /// When this node next starts an election, gives up on the current one, or leaves the resigned role.
     election_at: MonoMs,
     deadline: MonoMs,
-    /// The end of the wait for more voters, which begins when a majority with an unconfirmed voter first consents.
-    recovery_until: Option<MonoMs>,
+    /// The wait for more voters, which begins when a majority with an unconfirmed voter first consents.
+    recovery: Option<Range<MonoMs>>,
+    /// The voters that have responded to a vote request of this process.
+    responders: BTreeSet<NodeId>,
+    /// The last election that this node has won, if it ended the wait after its start.
+    awaited_election: Option<AwaitedElection>,
     /// Whether this process has led, or has caught up with a leader.
     is_confirmed: bool,
     has_joined: bool,
@@ -162,7 +169,9 @@ impl Member {
 
         let mut member = Self {
             observer: Observer::new(settings.observer.clone(), election.epoch, committed, seed as usize),
-            recovery_until: None,
+            recovery: None,
+            responders: BTreeSet::new(),
+            awaited_election: None,
             is_confirmed: false,
             settings,
             role: if election.leader == Some(own_id) { Role::Resigned } else { Role::Follower },
@@ -223,7 +232,7 @@ impl Member {
 
         if self.observer.is_caught_up() && self.observer.has_live_leader() || self.leading_epoch().is_some() {
             self.is_confirmed = true;
-            self.recovery_until = None;
+            self.recovery = None;
         }
         self.was_last_leader &= self.followed_leader().is_none();
         if !self.has_joined && (self.observer.is_caught_up() || self.vote().is_some()) {
@@ -250,7 +259,13 @@ impl Member {
     /// Until when this node waits for more voters, although a majority would elect it.
     #[must_use]
     pub fn recovery_until(&self) -> Option<MonoMs> {
-        self.recovery_until
+        self.recovery.as_ref().map(|recovery| recovery.end)
+    }
+
+    /// The election that has made this node the leader, if it has waited for the other voters after its start.
+    #[must_use]
+    pub fn awaited_election(&self) -> Option<&AwaitedElection> {
+        self.awaited_election.as_ref()
     }
 
     /// The offset below which all records are committed and present in the local log.
@@ -383,7 +398,9 @@ impl Member {
 
     fn election_timeout(&mut self, now: MonoMs) -> MonoMs {
         let timeout = self.settings.election_timeout_ms;
-        now.plus_ms(timeout + self.rng.between(0..=timeout))
+        let random = now.plus_ms(timeout + self.rng.between(0..=timeout));
+        // A node that waits for more voters tries again as soon as a majority is enough.
+        self.recovery_until().filter(|until| *until > now).map_or(random, |until| until.min(random))
     }
 
     /// Whether this node may stand for election: it is a voter and is not stopping. A voter that is being

@@ -113,8 +113,9 @@ fn address(index: usize) -> Address {
 pub fn settings(index: usize, count: usize) -> MemberSettings {
     let Address { host, port } = address(index);
     MemberSettings {
-        recovery_wait_ms: 0,
+        recovery_wait: Default::default(),
         has_crashed: false,
+        stopped_nodes: Vec::new(),
         observer: ObserverSettings {
             cluster_id: "kLaMmPeErKaFkA0000000A".to_owned(),
             node: NodeId(index as i32),

@@ -73,7 +73,7 @@ pub(super) async fn run(node: Arc<ControllerNode>) {
 
         let Some(active) = node.active() else { continue };
         let now = node.host.mono();
-        let (overdue, unconnected) = node.with_liveness(active.epoch, |liveness| {
+        let (overdue, unconnected) = node.with_liveness(&active, |liveness| {
             active.set_returning(liveness.unfencing(now, &image, node.config.recovery_wait(), None));
             let unconnected = liveness.unconnected(&image).cloned().collect::<Vec<_>>();
             (liveness.next_expired(now, &image), unconnected)

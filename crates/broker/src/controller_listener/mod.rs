@@ -158,10 +158,11 @@ impl ControllerNode {
     }
 
     /// Runs `action` on the broker liveness of `epoch`. The liveness is reset when the epoch changes.
-    fn with_liveness<T>(&self, epoch: LeaderEpoch, action: impl FnOnce(&mut Liveness) -> T) -> T {
+    fn with_liveness<T>(&self, active: &ActiveController, action: impl FnOnce(&mut Liveness) -> T) -> T {
         let mut liveness = self.liveness.lock().unpoisoned();
-        if liveness.0 != epoch {
-            *liveness = (epoch, Liveness::new(self.config.broker_session_timeout_ms, self.host.mono()));
+        if liveness.0 != active.epoch {
+            let fresh = Liveness::new(self.config.broker_session_timeout_ms, self.host.mono());
+            *liveness = (active.epoch, fresh.after(active.awaited_election.as_deref().cloned()));
         }
         action(&mut liveness.1)
     }
@@ -170,7 +171,7 @@ impl ControllerNode {
     fn silent_brokers(&self) -> Vec<NodeId> {
         let Some(active) = self.active() else { return Vec::new() };
         let image = self.observed.borrow().image.clone();
-        self.with_liveness(active.epoch, |liveness| liveness.silent(self.host.mono(), &image))
+        self.with_liveness(&active, |liveness| liveness.silent(self.host.mono(), &image))
     }
 
     /// Records that the connection which carried `broker`'s heartbeats has closed.

@@ -58,7 +58,7 @@ impl ControllerNode {
         let Some(previous) = image.broker(id).filter(|previous| !previous.is_fenced) else { return false };
         let has_same_directories = !previous.directories.is_empty()
             && previous.directories.iter().all(|directory| command.directories.contains(directory));
-        let is_connected = self.with_liveness(active.epoch, |liveness| {
+        let is_connected = self.with_liveness(&active, |liveness| {
             !liveness.unconnected(&image).any(|unconnected| unconnected.id == id)
         });
         has_same_directories && !is_connected && probe(&self.host, previous).await != ProbeResult::Accepted
@@ -181,7 +181,7 @@ pub(super) async fn heartbeat(
     };
     let now = node.host.mono();
     let log_ends = Arc::new(LogEnd::decode_all(&request.log_ends));
-    let mut outcome = node.with_liveness(active.epoch, |liveness| {
+    let mut outcome = node.with_liveness(&active, |liveness| {
         liveness.reports.insert(broker.node, log_ends.clone());
         let outcome = liveness.handle_heartbeat(now, &image, registration, &heartbeat);
         active.set_stalled_brokers(liveness.stalled());
@@ -197,8 +197,8 @@ pub(super) async fn heartbeat(
     if unfencing.is_some() {
         let returning =
             ReturningBroker { identity: broker, has_crashed: request.has_crashed, log_ends, waited_ms: 0 };
-        let command = node.with_liveness(active.epoch, |liveness| {
-            liveness.add_returning(now, returning);
+        let command = node.with_liveness(&active, |liveness| {
+            liveness.add_returning(now, &image, returning);
             liveness.unfencing(now, &image, node.config.recovery_wait(), Some(broker.node))
         });
         active.set_returning(command.clone());
@@ -210,8 +210,8 @@ pub(super) async fn heartbeat(
 
     let now = node.host.mono();
     let own = ClockReading { shown: node.host.system_wall(), at: node.host.boot_time() };
-    let cluster_time = node
-        .with_liveness(active.epoch, |liveness| liveness.cluster_time(now, &image, node.config.node_id, own));
+    let cluster_time =
+        node.with_liveness(&active, |liveness| liveness.cluster_time(now, &image, node.config.node_id, own));
     if !node.config.is_broker {
         node.host.reference_clock().adopt(cluster_time.clone(), own.at);
     }
@@ -249,6 +249,12 @@ fn heartbeat_changes(
         controller_requests.push(requests::cordon_directories(broker, directories(cordoned)));
     }
 
+    // A broker that leads nothing may stop at once. The record of its shutdown shortens the voters' wait for it after a crash.
+    let is_stopping =
+        request.want_shut_down && matches!(state_change, Some(ControllerCommand::FenceBroker(_)));
+    if is_stopping && image.is_active(broker.node) {
+        controller_requests.push(requests::begin_controlled_shutdown(broker));
+    }
     controller_requests.extend(state_change.map(|command| match command {
         ControllerCommand::BeginControlledShutdown(broker) => requests::begin_controlled_shutdown(broker),
         _ => requests::fence_broker(broker),

@@ -6,6 +6,7 @@
 
 use std::sync::{Arc, Mutex};
 
+use klamm_cluster::controller::liveness::AwaitedElection;
 use klamm_cluster::controller::requests::TypedRequest;
 use klamm_cluster::controller::{Controller, ControllerCommand, UnfenceBrokers};
 use klamm_cluster::epoch_skips::EpochSkip;
@@ -27,6 +28,8 @@ const QUEUE_COMMANDS_MAX: usize = 1_024;
 #[derive(Clone)]
 pub(crate) struct ActiveController {
     pub(crate) epoch: LeaderEpoch,
+    /// The election that began this epoch, if the voters have waited for it.
+    pub(crate) awaited_election: Option<Arc<AwaitedElection>>,
     pub(super) log: MetadataLog,
     commands: mpsc::Sender<ControllerMessage>,
     reported: Arc<Mutex<Reported>>,
@@ -63,7 +66,7 @@ impl ActiveController {
         let controller_host = ControllerHost::new(host.clone(), log.clone(), controller, metrics);
         let reported = controller_host.reported.clone();
         host.spawn("controller", controller_host.run(receiver));
-        Self { epoch, log, commands, reported }
+        Self { epoch, awaited_election: None, log, commands, reported }
     }
 
     /// Calls [`Controller::set_stalled_brokers`] before the next decision.

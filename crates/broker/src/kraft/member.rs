@@ -25,13 +25,14 @@ use klamm_cluster::controller::{
     ApiError, Controller, ControllerSettings, ScramChange, bootstrap_records_with_users,
 };
 use klamm_cluster::history::HistoryId;
+use klamm_cluster::image::MetadataImage;
 use klamm_cluster::metadata_log::batches::{BatchContent, DecodedBatch};
 use klamm_cluster::metadata_log::control::Voter;
 use klamm_cluster::record::MetadataRecord;
 use klamm_cluster::replay::Replay;
 use klamm_config::MetadataLogLimits;
 use klamm_log::Reserve;
-use klamm_protocol::ids::{LeaderEpoch, Offset};
+use klamm_protocol::ids::{LeaderEpoch, NodeId, Offset};
 use klamm_protocol::time::{MonoMs, WallMs};
 use klamm_quorum::member::{
     Action, CallerId, ElectionState, Event, InitialState, Member, MemberSettings, Request, RequestFailure,
@@ -141,8 +142,9 @@ pub(crate) fn observer_member_settings(observer: ObserverSettings) -> MemberSett
         endpoints: Vec::new(),
         election_timeout_ms: 0,
         election_backoff_ms_max: 0,
-        recovery_wait_ms: 0,
+        recovery_wait: Default::default(),
         has_crashed: false,
+        stopped_nodes: Vec::new(),
     }
 }
 
@@ -273,7 +275,7 @@ enum OutboundMessage {
 impl MemberTask {
     async fn open(
         host: &Host,
-        settings: MemberSettings,
+        mut settings: MemberSettings,
         log: MetadataLogSettings,
         controller: Option<ControllerOptions>,
     ) -> Result<(Self, watch::Receiver<ObservedCluster>), MetadataError> {
@@ -306,6 +308,10 @@ impl MemberTask {
         };
         let (replica, image, start, bootstrap, history, stored_commit) =
             host.offload(Pool::Flush, open).await?;
+
+        if settings.has_crashed {
+            settings.stopped_nodes = stopped_brokers(&image, &replica);
+        }
 
         let cluster_id = settings.observer.cluster_id.as_str().into();
         let seed = host.random() as u64;
@@ -571,7 +577,7 @@ impl MemberTask {
 
         let voters = self.replica.summary().voters.all.iter().map(|voter| voter.node).collect();
         let controller = Controller::new(options.settings.clone(), self.replay.clone()).with_voters(voters);
-        let active = ActiveController::start(
+        let mut active = ActiveController::start(
             &self.host,
             controller,
             epoch,
@@ -580,6 +586,7 @@ impl MemberTask {
             self.skips(),
             self.metrics.clone(),
         );
+        active.awaited_election = self.member.awaited_election().cloned().map(Arc::new);
         self.active.send_replace(Some(active));
     }
 
@@ -644,6 +651,17 @@ impl MemberTask {
             writer.send_replace(batch.end_offset);
         }
     }
+}
+
+/// Returns the brokers that have completed a controlled shutdown, as of the end of the log. `image` is that of its snapshot.
+fn stopped_brokers(image: &MetadataImage, replica: &MetadataReplica) -> Vec<NodeId> {
+    let mut replay = Replay::from_image(image.clone());
+    replica.uncommitted().for_each(|batch| apply(&mut replay, batch, None));
+    let brokers = replay.image().brokers().values();
+    brokers
+        .filter(|broker| broker.is_fenced && broker.in_controlled_shutdown)
+        .map(|broker| broker.id)
+        .collect()
 }
 
 /// Returns the metadata records of a batch. A control batch has none.

@@ -26,6 +26,7 @@ mod new_topics;
 mod operations;
 mod quotas_and_sessions;
 mod read_replicas;
+mod recovery_waits;
 mod repairs;
 mod replicas;
 mod schedule_histories;

@@ -40,6 +40,25 @@ pub(super) enum NodeEvent {
     LogLost,
 }
 
+/// Returns the candidates that could lead a partition, but are kept waiting for another one (see [`super::returning`]).
+pub(super) fn deferred_candidates<'a>(
+    image: &'a MetadataImage,
+    partition: &'a PartitionImage,
+) -> impl Iterator<Item = NodeId> + 'a {
+    partition.isr.iter().chain(&partition.elr).copied().filter(|node| {
+        !partition.has_leader()
+            && image.is_active(*node)
+            && image
+                .broker(*node)
+                .is_some_and(|broker| broker.is_directory_online(partition.directory_of(*node)))
+    })
+}
+
+/// Returns whether a partition has such a candidate.
+pub(super) fn is_deferred(image: &MetadataImage, partition: &PartitionImage) -> bool {
+    deferred_candidates(image, partition).next().is_some()
+}
+
 /// Returns the records that apply `event` to every partition with a replica on `node`.
 pub(super) fn partition_changes(
     controller: &Controller,
@@ -97,7 +116,8 @@ pub(super) fn directory_change(
         PartitionChangeRecord { topic_id: topic.id.0, partition_id: index.0, ..Default::default() };
 
     let elector = Elector::new(controller, topic);
-    let may_lead = !partition.has_leader() && controller.image().is_active(node);
+    let image = controller.image();
+    let may_lead = !partition.has_leader() && image.is_active(node) && !is_deferred(image, partition);
     let event = if directory == DirectoryId::LOST && partition.replicas.len() > 1 {
         Some(NodeEvent::LogLost)
     } else {
@@ -199,6 +219,7 @@ pub(super) fn preferred_election(
     }
     let elector = Elector::new(controller, topic);
     let may_lead = partition.isr.contains(&preferred)
+        && !is_deferred(controller.image(), partition)
         && controller.image().is_active(preferred)
         && elector.is_online(partition, preferred);
     let target = Target { leader: preferred, ..Target::from_partition(partition) };
@@ -230,6 +251,10 @@ pub(super) fn unclean_election(
 ) -> Result<PartitionChangeRecord, ErrorCode> {
     if partition.has_leader() {
         return Err(ErrorCode::ElectionNotNeeded);
+    }
+
+    if matches!(election, UncleanElection::Periodic) && is_deferred(controller.image(), partition) {
+        return Err(ErrorCode::EligibleLeadersNotAvailable);
     }
 
     let mut elector = Elector::new(controller, topic);
@@ -378,6 +403,7 @@ impl<'a> Elector<'a> {
             event => event,
         };
 
+        let is_deferred = is_deferred(self.image, partition);
         match event {
             NodeEvent::Activated => {
                 if partition.leader == node {
@@ -390,6 +416,8 @@ impl<'a> Elector<'a> {
                     self.elect(partition, &may_lead, &mut target);
                 }
             }
+            // Nothing is committed without a leader, so an intact replica stays a candidate.
+            NodeEvent::Deactivated | NodeEvent::Interrupted if is_deferred && is_online(node) => {}
             NodeEvent::Deactivated
             | NodeEvent::Interrupted
             | NodeEvent::StoppedUncleanly
@@ -412,7 +440,7 @@ impl<'a> Elector<'a> {
 
                 // A leaderless partition also needs an election, because the last known leader may have been
                 // waiting for this replica.
-                if partition.leader == node || !partition.has_leader() {
+                if partition.leader == node || !partition.has_leader() && !is_deferred {
                     target.leader = NodeId(-1);
                     let may_lead = |other| other != node && self.image.is_active(other) && is_online(other);
                     self.elect(partition, &may_lead, &mut target);

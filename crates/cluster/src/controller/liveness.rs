@@ -6,14 +6,16 @@
 //! **Invariant:** a newly active controller gives every broker a full session, because it has not received
 //! any heartbeats yet.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use klamm_protocol::ids::{NodeId, Offset};
 use klamm_protocol::time::{BootMs, MonoMs, WallMs};
+use klamm_util::ordered::CollectOrdered;
 use klamm_util::sort::SharedSort;
 
-use super::returning::{LogEnds, RecoveryWait, ReturningBroker, UnfenceBrokers};
+use super::election::deferred_candidates;
+use super::returning::{LogEnds, RecoveryWait, ReturningBroker, UnfenceBrokers, VoterWait};
 use super::{BrokerIdentity, ControllerCommand};
 use crate::image::{BrokerRegistration, MetadataImage};
 
@@ -59,6 +61,19 @@ pub struct HeartbeatOutcome {
     pub may_shut_down: bool,
 }
 
+/// An election of the quorum for which the voters have waited, because some of them had crashed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AwaitedElection {
+    /// When a majority first consented.
+    pub waiting_since: MonoMs,
+    /// The winner, and the voters that have responded to it.
+    pub present: Vec<NodeId>,
+    /// The other voters.
+    pub absent: Vec<NodeId>,
+    /// The end of the metadata log at the election.
+    pub log_end: Offset,
+}
+
 #[derive(Clone, Copy, Debug)]
 struct BrokerSession {
     last_heartbeat_at: MonoMs,
@@ -78,8 +93,11 @@ pub struct Liveness {
     session_timeout_ms: u64,
     active_since: MonoMs,
     sessions: BTreeMap<NodeId, BrokerSession>,
-    /// The fenced brokers whose last heartbeat has asked to lead, and since when they have been asking.
+    /// The brokers whose last heartbeat has asked to lead, and since when they have been asking. Each is fenced or `deferred`.
     returning: Vec<(MonoMs, ReturningBroker)>,
+    /// The brokers that wait for a deferred election, and the end of the image that shows that.
+    deferred: (Offset, BTreeSet<NodeId>),
+    election: Option<AwaitedElection>,
     /// The logs in each broker's last heartbeat.
     pub reports: BTreeMap<NodeId, LogEnds>,
 }
@@ -94,8 +112,16 @@ impl Liveness {
             active_since: now,
             sessions: BTreeMap::new(),
             returning: Vec::new(),
+            deferred: Default::default(),
+            election: None,
             reports: BTreeMap::new(),
         }
+    }
+
+    /// Sets the election that has made this controller active, if the voters have waited for it.
+    #[must_use]
+    pub fn after(self, election: Option<AwaitedElection>) -> Self {
+        Self { election, ..self }
     }
 
     /// Handles a heartbeat from the broker with the given registration.
@@ -131,10 +157,11 @@ impl Liveness {
         };
 
         let may_lead = !heartbeat.wants_fence && !heartbeat.wants_shutdown && is_caught_up;
+        let is_returning = may_lead && (registration.is_fenced || self.is_deferred(image, broker.node));
         self.returning.retain(|(_, ReturningBroker { identity, .. })| {
-            identity.node != broker.node || *identity == broker && registration.is_fenced && may_lead
+            identity.node != broker.node || *identity == broker && is_returning
         });
-        if registration.is_fenced {
+        if registration.is_fenced || is_returning {
             let command = may_lead.then_some(ControllerCommand::UnfenceBroker(broker));
             return HeartbeatOutcome { command, is_fenced: !may_lead, ..fence };
         }
@@ -178,9 +205,24 @@ impl Liveness {
         HeartbeatOutcome { may_shut_down: true, ..fence }
     }
 
-    /// Records that `broker` wants to be unfenced.
-    pub fn add_returning(&mut self, now: MonoMs, broker: ReturningBroker) {
+    /// Returns whether a partition that `node` could lead still waits for another replica.
+    fn is_deferred(&mut self, image: &MetadataImage, node: NodeId) -> bool {
+        if self.deferred.0 != image.next_offset() {
+            let partitions = image.topics().values().flat_map(|topic| topic.partitions.values());
+            let leaderless = partitions.filter(|partition| !partition.has_leader());
+            let nodes = leaderless.flat_map(|partition| deferred_candidates(image, partition));
+            self.deferred = (image.next_offset(), nodes.collect_ordered());
+        }
+        self.deferred.1.contains(&node)
+    }
+
+    /// Records that `broker` wants to be unfenced, or waits for a deferred election.
+    pub fn add_returning(&mut self, now: MonoMs, image: &MetadataImage, mut broker: ReturningBroker) {
+        // An unfenced broker no longer reports its crash, and not all of its logs. Those without a leader have not changed.
+        let is_deferred = image.is_active(broker.identity.node);
+        broker.has_crashed |= is_deferred;
         match self.returning.iter_mut().find(|(_, known)| known.identity.node == broker.identity.node) {
+            Some(_) if is_deferred => {}
             Some((_, known)) => *known = broker,
             None => self.returning.push((now, broker)),
         }
@@ -204,6 +246,21 @@ impl Liveness {
             reports: self.reports.clone(),
             silent: self.silent(now, image),
             wait,
+            voter_wait: self.voter_wait(now, image),
+        }
+    }
+
+    fn voter_wait(&self, now: MonoMs, image: &MetadataImage) -> VoterWait {
+        let Some(election) = &self.election else { return VoterWait::default() };
+        // A broker that has registered since the election is starting, and gets the whole wait to open its logs.
+        let is_missing = |node: &NodeId| {
+            !self.sessions.contains_key(node)
+                && image.broker(*node).is_some_and(|broker| broker.epoch.0 < election.log_end.0)
+        };
+        VoterWait {
+            present: election.present.clone(),
+            missing: election.absent.iter().copied().filter(is_missing).collect(),
+            waited_ms: now.since_ms(election.waiting_since),
         }
     }
 

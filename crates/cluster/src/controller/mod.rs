@@ -62,7 +62,7 @@ pub use names::{collision_key, is_internal};
 pub use nodes::bootstrap_records_with_users;
 pub use placement::check_assignment;
 pub use replica_defaults::{REPLICAS_DEFAULT_MAX, is_min_insync_chosen, registration_entries};
-pub use returning::{LogEnd, LogEnds, RecoveryWait, ReturningBroker, UnfenceBrokers};
+pub use returning::{LogEnd, LogEnds, RecoveryWait, ReturningBroker, UnfenceBrokers, VoterWait};
 pub use scram::SCRAM_ITERATIONS;
 
 /// Kafka's limit on the records in one metadata log batch and on the partitions in one request.

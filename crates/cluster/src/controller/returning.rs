@@ -5,7 +5,14 @@
 //! brokers therefore stay fenced for a limited time, until the others have reported their logs too. They are then unfenced in
 //! one decision.
 //!
-//! **Invariant:** a replica that is not a candidate leads only if its log shows that the best candidate lacks records.
+//! A candidate that has returned alone waits longer for a second one. That must not stop its broker's other partitions, so the
+//! broker is unfenced after the short wait, and the partition's election is *deferred*: it has no leader although a candidate
+//! is active. The metadata thus shows the wait to the next controller, without a record that Kafka does not know.
+//!
+//! If the voters have already waited for a node, that time counts (see [`VoterWait`]).
+//!
+//! **Invariants:** a replica that is not a candidate leads only if its log shows that the best candidate lacks records. Only this
+//! module ends a deferred election, unless an operator asks for an unclean one.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,10 +25,11 @@ use klamm_protocol::mirror_link::LINK_SETTING;
 use klamm_util::ordered::CollectOrdered;
 
 use super::decision::Decision;
-use super::election::{Elector, NodeEvent, partition_changes};
+use super::election::{Elector, NodeEvent, is_deferred, partition_changes};
 use super::nodes::registration_change;
 use super::{BrokerIdentity, Controller, ControllerReply, NamedPartition};
 use crate::epoch_skips::election_record;
+use crate::features::KLAMM_DEFERRED_ELECTIONS;
 use crate::image::{PartitionImage, TopicImage};
 use crate::record::MetadataRecord;
 
@@ -70,7 +78,7 @@ impl LogEnd {
 /// The logs that one broker has reported.
 pub type LogEnds = Arc<BTreeMap<(TopicId, PartitionIndex), LogEnd>>;
 
-/// A fenced broker that is ready to lead.
+/// A broker that is ready to lead, and is fenced or waits for a deferred election.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReturningBroker {
     /// The broker.
@@ -85,7 +93,7 @@ pub struct ReturningBroker {
 }
 
 /// How long crashed replicas wait for the others.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RecoveryWait {
     /// The wait for every replica.
     pub all_ms: u64,
@@ -101,10 +109,23 @@ impl RecoveryWait {
     }
 }
 
+/// The time for which the voters have waited for each other before they elected this controller.
+///
+/// It counts only between nodes that are both voters and brokers. Any other broker could not have shown that it was there.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct VoterWait {
+    /// The voters that have waited.
+    pub present: Vec<NodeId>,
+    /// The voters that have given no sign of life.
+    pub missing: Vec<NodeId>,
+    /// The time since that wait began.
+    pub waited_ms: u64,
+}
+
 /// A request to unfence the brokers that need not wait any longer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnfenceBrokers {
-    /// All brokers that want to be unfenced.
+    /// All brokers that want to be unfenced, or wait for a deferred election.
     pub brokers: Vec<ReturningBroker>,
     /// The last report of every broker. An unfenced one reports the partitions that have no leader.
     pub reports: BTreeMap<NodeId, LogEnds>,
@@ -112,6 +133,8 @@ pub struct UnfenceBrokers {
     pub silent: Vec<NodeId>,
     /// The limits of the wait.
     pub wait: RecoveryWait,
+    /// The part of it that the voters have done.
+    pub voter_wait: VoterWait,
 }
 
 impl Controller {
@@ -134,26 +157,31 @@ impl Controller {
         let is_fenced = |broker: &&ReturningBroker| {
             self.current_registration(broker.identity).is_ok_and(|known| known.is_fenced)
         };
-        let mut brokers = Vec::from_iter(command.brokers.iter().filter(is_fenced));
-        let mut contests = self.contests(&brokers, &command.silent);
+        let mut contests = self.contests(command);
 
-        let mut held = held_brokers(&contests, command.wait);
-        if contests.iter().any(|contest| {
+        let is_requested = |contest: &Contest<'_>| {
             contest.has_returned_candidate() && is_requested(&(contest.topic.name.to_string(), contest.index))
-        }) {
-            held.clear();
-        }
-        brokers.retain(|broker| !held.contains(&broker.identity.node));
-        contests.retain(|contest| !contest.involves(&held));
+        };
+        let held = if contests.iter().any(is_requested) { BTreeSet::new() } else { held_brokers(&contests) };
+        let brokers = command.brokers.iter().filter(is_fenced);
+        let brokers = Vec::from_iter(brokers.filter(|broker| !held.contains(&broker.identity.node)));
+
+        let keeps_waiting = |contest: &Contest<'_>| {
+            contest.is_waiting()
+                && contest.may_be_deferred()
+                && !contest.is_urgent()
+                && !is_requested(contest)
+        };
+        let deferred = contests.iter().filter(|contest| contest.was_deferred() || keeps_waiting(contest));
+        let deferred = deferred.map(|contest| (contest.topic.id, contest.index)).collect_ordered();
+        contests.retain(|contest| !contest.involves(&held) && !keeps_waiting(contest));
 
         let unfence = |broker: &&ReturningBroker| {
             BrokerRegistrationChangeRecord { fenced: -1, ..registration_change(broker.identity) }.into()
         };
         let mut records: Vec<MetadataRecord> = brokers.iter().map(unfence).collect();
-        records.extend(
-            contests.iter().filter_map(|contest| contest.elect(&command.reports)).map(MetadataRecord::from),
-        );
-        self.activate_other_partitions(&brokers, &mut records);
+        records.extend(contests.iter().filter_map(Contest::elect).map(MetadataRecord::from));
+        self.activate_other_partitions(&brokers, deferred, &mut records);
 
         let mut unchecked = contests.iter().filter(|contest| contest.is_unchecked()).peekable();
         if unchecked.peek().is_some() {
@@ -171,11 +199,16 @@ impl Controller {
         (records, unfenced)
     }
 
-    /// Adds the changes that unfencing each broker by itself would still make after `records`.
-    fn activate_other_partitions(&self, brokers: &[&ReturningBroker], records: &mut Vec<MetadataRecord>) {
+    /// Adds the changes that unfencing each broker by itself would still make after `records`, but elects no leader for the
+    /// partitions that are already `decided`.
+    fn activate_other_partitions(
+        &self,
+        brokers: &[&ReturningBroker],
+        mut decided: BTreeSet<(TopicId, PartitionIndex)>,
+        records: &mut Vec<MetadataRecord>,
+    ) {
         let mut after = self.clone();
         let mut applied_count = 0;
-        let mut elected = BTreeSet::new();
         let election = |record: &MetadataRecord| match record {
             MetadataRecord::PartitionChange(change) if change.leader >= 0 => {
                 Some((TopicId(change.topic_id), PartitionIndex(change.partition_id)))
@@ -186,7 +219,7 @@ impl Controller {
         for broker in brokers {
             for record in &records[applied_count..] {
                 after.apply(after.image().next_offset(), record);
-                elected.extend(election(record));
+                decided.extend(election(record));
             }
             applied_count = records.len();
 
@@ -194,49 +227,65 @@ impl Controller {
             records.extend(
                 changes
                     .into_iter()
-                    .filter(|change| election(change).is_none_or(|key| !elected.contains(&key))),
+                    .filter(|change| election(change).is_none_or(|key| !decided.contains(&key))),
             );
         }
     }
 
-    fn contests<'a>(&'a self, brokers: &[&'a ReturningBroker], silent: &'a [NodeId]) -> Vec<Contest<'a>> {
+    fn contests<'a>(&'a self, command: &'a UnfenceBrokers) -> Vec<Contest<'a>> {
         let mut contests = Vec::new();
         for topic in self.image().topics().values() {
-            let elector = Elector::new(self, topic).with_silent(silent);
+            let elector = Elector::new(self, topic).with_silent(&command.silent);
             for (index, partition) in &topic.partitions {
-                let has_live_candidate =
-                    partition.isr.iter().chain(&partition.elr).any(|node| elector.is_alive(partition, *node));
-                if has_live_candidate || partition.replicas.len() == 1 {
+                let candidates = || partition.isr.iter().chain(&partition.elr);
+                let is_deferred = is_deferred(self.image(), partition);
+                let has_live_candidate = candidates().any(|node| elector.is_alive(partition, *node));
+                if !is_deferred && (has_live_candidate || partition.replicas.len() == 1) {
                     continue;
                 }
 
+                let takes_part = |broker: &&ReturningBroker| {
+                    let is_waiting = || is_deferred && candidates().any(|node| *node == broker.identity.node);
+                    self.current_registration(broker.identity)
+                        .is_ok_and(|known| known.is_fenced || is_waiting())
+                };
                 let returned = partition
                     .replicas
                     .iter()
-                    .filter_map(|node| brokers.iter().find(|broker| broker.identity.node == *node));
+                    .filter_map(|node| command.brokers.iter().find(|broker| broker.identity.node == *node));
                 contests.push(Contest {
                     controller: self,
+                    command,
                     elector,
                     topic,
                     index: *index,
                     partition,
-                    returned: returned.copied().collect(),
+                    returned: returned.filter(takes_part).collect(),
                 });
             }
         }
         contests
     }
+
+    /// Returns whether every voter would end a deferred election if it became the active controller.
+    fn can_defer_elections(&self) -> bool {
+        self.other_voters.iter().all(|node| {
+            let voter = self.image().controllers().get(node);
+            voter.is_some_and(|voter| voter.features.contains_key(KLAMM_DEFERRED_ELECTIONS))
+        })
+    }
 }
 
 /// Returns the brokers that stay fenced.
-fn held_brokers(contests: &[Contest<'_>], wait: RecoveryWait) -> BTreeSet<NodeId> {
+fn held_brokers(contests: &[Contest<'_>]) -> BTreeSet<NodeId> {
     // A broker also waits with its rivals for other partitions, because it would otherwise win those.
     let mut held = BTreeSet::new();
     loop {
         let count = held.len();
         for contest in contests {
-            if contest.involves(&held) || contest.waited_ms() < contest.wait_ms(wait) {
-                held.extend(contest.returned.iter().map(|broker| broker.identity.node));
+            if contest.involves(&held) || contest.is_waiting() && !contest.may_be_deferred() {
+                let returned = contest.returned.iter().map(|broker| broker.identity.node);
+                held.extend(returned.filter(|node| !contest.controller.image().is_active(*node)));
             }
         }
         if held.len() == count {
@@ -245,21 +294,24 @@ fn held_brokers(contests: &[Contest<'_>], wait: RecoveryWait) -> BTreeSet<NodeId
     }
 
     // Brokers that keep arriving must not prolong the wait without limit.
-    let must_end = |contest: &Contest<'_>| contest.is_urgent() || contest.waited_ms() / 2 >= wait.second_ms;
+    let must_end = |contest: &Contest<'_>| {
+        contest.is_urgent() || contest.waited_ms() / 2 >= contest.command.wait.second_ms
+    };
     if contests.iter().any(|contest| contest.involves(&held) && must_end(contest)) {
         held.clear();
     }
     held
 }
 
-/// A partition that has no live candidate.
+/// A partition that has no live candidate, or whose election is deferred.
 struct Contest<'a> {
     controller: &'a Controller,
+    command: &'a UnfenceBrokers,
     elector: Elector<'a>,
     topic: &'a TopicImage,
     index: PartitionIndex,
     partition: &'a PartitionImage,
-    /// The replicas that want to be unfenced, the preferred one first.
+    /// The replicas that want to be unfenced or have been waiting to lead, the preferred one first.
     returned: Vec<&'a ReturningBroker>,
 }
 
@@ -272,31 +324,60 @@ impl Contest<'_> {
         self.returned.iter().map(|broker| broker.waited_ms).max().unwrap_or(0)
     }
 
-    fn wait_ms(&self, wait: RecoveryWait) -> u64 {
+    /// Returns for how long a broker has been waited for by the voters, if one of the returned replicas was among them.
+    fn missed_by_voters_ms(&self, node: NodeId) -> u64 {
+        let VoterWait { present, missing, waited_ms } = &self.command.voter_wait;
+        let has_waited = self.returned.iter().any(|broker| present.contains(&broker.identity.node));
+        if has_waited && missing.contains(&node) { *waited_ms } else { 0 }
+    }
+
+    /// Returns the replicas that may still return, and that have been waited for less than `wait_ms`.
+    fn awaited(&self, wait_ms: u64) -> impl Iterator<Item = NodeId> {
+        self.partition.replicas.iter().copied().filter(move |node| {
+            self.controller.image().broker(*node).is_some()
+                && self.elector.is_online(self.partition, *node)
+                && !self.is_present(*node)
+                && self.waited_ms().max(self.missed_by_voters_ms(*node)) < wait_ms
+        })
+    }
+
+    fn is_waiting(&self) -> bool {
         let candidates = || self.returned.iter().filter(|broker| self.is_candidate(broker.identity.node));
         if candidates().any(|broker| !broker.has_crashed)
             || self.returned.iter().all(|broker| !broker.has_crashed)
         {
-            return 0;
+            return false;
         }
 
-        let may_return = |node: &&NodeId| {
-            self.controller.image().broker(**node).is_some() && self.elector.is_online(self.partition, **node)
-        };
-        let absent =
-            self.partition.replicas.iter().filter(may_return).filter(|node| !self.is_present(**node));
-        let is_alone = candidates().count() == 1;
-        absent
-            .map(|node| if is_alone && self.is_candidate(*node) { wait.second_ms } else { wait.all_ms })
-            .max()
-            .unwrap_or(0)
+        let RecoveryWait { all_ms, second_ms } = self.command.wait;
+        self.awaited(all_ms).next().is_some()
+            || candidates().count() == 1 && self.awaited(second_ms).any(|node| self.is_candidate(node))
+    }
+
+    fn was_deferred(&self) -> bool {
+        is_deferred(self.controller.image(), self.partition)
+    }
+
+    /// Returns whether the rest of the wait can pass with the returned brokers unfenced. The absent candidates must be fenced, so
+    /// that they come back with a report of their logs.
+    fn may_be_deferred(&self) -> bool {
+        let is_unfenced = |node| self.is_candidate(node) && self.controller.image().is_active(node);
+        self.was_deferred()
+            || !self.partition.has_leader()
+                && self.awaited(self.command.wait.all_ms).next().is_none()
+                && !self.partition.replicas.iter().copied().any(is_unfenced)
+                && self.controller.can_defer_elections()
     }
 
     /// Returns whether an unclean election could overtake a candidate that is kept waiting.
     fn is_urgent(&self) -> bool {
         self.elector.is_unclean_allowed
             && self.has_returned_candidate()
-            && self.partition.replicas.iter().any(|node| self.elector.is_alive(self.partition, *node))
+            && self
+                .partition
+                .replicas
+                .iter()
+                .any(|node| !self.is_candidate(*node) && self.elector.is_alive(self.partition, *node))
     }
 
     fn has_returned_candidate(&self) -> bool {
@@ -314,22 +395,32 @@ impl Contest<'_> {
         matches!(present[..], [only] if self.has_crashed(only)) && !absent.is_empty()
     }
 
-    /// Elects the most complete log. Returns `None` if no candidate has reported one.
-    fn elect(&self, all_reports: &BTreeMap<NodeId, LogEnds>) -> Option<PartitionChangeRecord> {
+    /// Elects the most complete log. Returns `None` if no candidate has reported one, and unfencing will elect one of them.
+    fn elect(&self) -> Option<PartitionChangeRecord> {
         let reports = self.returned.iter().filter_map(|broker| {
             Some((broker.identity.node, *broker.log_ends.get(&(self.topic.id, self.index))?))
         });
         let (candidates, others): (Vec<_>, Vec<_>) = reports
             .filter(|(node, _)| self.elector.is_online(self.partition, *node))
             .partition(|(node, _)| self.is_candidate(*node));
-        let (best, best_end) = most_complete(&candidates)?;
         let appoint = |leader, equal: &[NodeId], forgetful| {
             self.elector.appoint(self.topic.id, self.index, self.partition, leader, equal, forgetful)
         };
+        let Some((best, best_end)) = most_complete(&candidates) else {
+            let mut returned = self.returned.iter().map(|broker| broker.identity.node);
+            let leader = returned.find(|node| {
+                self.was_deferred()
+                    && self.is_candidate(*node)
+                    && self.elector.is_online(self.partition, *node)
+            })?;
+            return appoint(leader, &[leader], None);
+        };
 
-        // A leader that is only silent is replaced now if its successor would otherwise be any of several crashed replicas.
+        // A leader that is only silent is replaced now if its successor would otherwise be any of several crashed replicas, or if
+        // the voters have already missed it for as long as the brokers would wait.
         let have_all_crashed = candidates.iter().all(|(node, _)| self.has_crashed(*node));
-        if self.partition.has_leader() && !(have_all_crashed && candidates.len() > 1) {
+        let is_overdue = self.missed_by_voters_ms(self.partition.leader) > self.command.wait.all_ms;
+        if self.partition.has_leader() && !(have_all_crashed && (candidates.len() > 1 || is_overdue)) {
             return None;
         }
         if let Some(unreported) =
@@ -338,10 +429,14 @@ impl Contest<'_> {
             return appoint(unreported, &[unreported], None);
         }
 
-        let running =
-            self.partition.replicas.iter().filter(|node| self.elector.is_alive(self.partition, **node));
-        let running = running
-            .filter_map(|node| Some((*node, *all_reports.get(node)?.get(&(self.topic.id, self.index))?)));
+        let running = self
+            .partition
+            .replicas
+            .iter()
+            .filter(|node| !self.is_candidate(**node) && self.elector.is_alive(self.partition, **node));
+        let running = running.filter_map(|node| {
+            Some((*node, *self.command.reports.get(node)?.get(&(self.topic.id, self.index))?))
+        });
         let longer = Vec::from_iter(
             others.into_iter().chain(running).filter(|(_, end)| self.shows_loss(*end, best, best_end)),
         );

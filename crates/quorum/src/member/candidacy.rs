@@ -1,5 +1,6 @@
 //! Elections: requesting votes as a candidate, and deciding whether to grant this node's vote.
 
+use klamm_cluster::controller::liveness::AwaitedElection;
 use klamm_cluster::epoch_skips::next_era;
 use klamm_cluster::metadata_log::control::Voter;
 use klamm_protocol::error_code::ErrorCode;
@@ -7,7 +8,7 @@ use klamm_protocol::ids::{DirectoryId, NodeId, Offset};
 use klamm_protocol::time::MonoMs;
 
 use super::messages::{Reply, Vote};
-use super::{EventContext, Member, Next, ReplicaKey, Request, RequestId, Role};
+use super::{EventContext, Member, MemberSettings, Next, ReplicaKey, Request, RequestId, Role};
 use crate::log_summary::LogSummary;
 use crate::observer::{Address, LeaderHint};
 
@@ -113,20 +114,15 @@ impl Member {
         let is_doubtful = is_pre_vote
             && (!self.is_confirmed || candidate.ballots.iter().filter(is_sound).count() < majority);
         if is_doubtful && granted_count >= majority {
-            // A node that has been following waits only for the responses that are on their way.
-            let wait_ms = if self.is_confirmed {
-                self.settings.election_timeout_ms
-            } else {
-                self.settings.recovery_wait_ms
-            };
-            self.recovery_until.get_or_insert(cx.now.plus_ms(wait_ms));
+            let since = self.recovery.as_ref().map_or(cx.now, |recovery| recovery.start);
+            self.recovery = Some(since..since.plus_ms(self.recovery_wait_ms(candidate)));
         }
 
         // A majority with empty disks may be the remains of a cluster whose last copy of the log is on a
         // voter that is down.
         let needed = if is_pre_vote && cx.log.end == Offset(0) {
             other_count
-        } else if is_doubtful && Some(cx.now) < self.recovery_until {
+        } else if is_doubtful && Some(cx.now) < self.recovery_until() {
             let is_awaited =
                 |ballot: &&Ballot| self.settings.has_crashed && !self.is_confirmed || !ballot.is_down;
             majority.max(candidate.ballots.iter().filter(is_awaited).count())
@@ -140,6 +136,7 @@ impl Member {
                 }
                 self.become_candidate(cx, Round::Vote);
             } else {
+                self.awaited_election = self.describe_wait(cx);
                 self.become_leader(cx);
             }
             return Next::Again;
@@ -156,6 +153,31 @@ impl Member {
         }
 
         self.send_vote_requests(cx)
+    }
+
+    /// Returns for how long a doubtful majority waits for the other voters.
+    fn recovery_wait_ms(&self, candidate: &CandidateState) -> u64 {
+        let MemberSettings { election_timeout_ms, recovery_wait, has_crashed, stopped_nodes, .. } =
+            &self.settings;
+        let mut lacking = candidate.ballots.iter().filter(|ballot| ballot.state != VoteState::Granted);
+        let has_stopped = |node| stopped_nodes.contains(&node) && !self.responders.contains(&node);
+        if self.is_confirmed {
+            // A node that has been following waits only for the responses that are on their way.
+            *election_timeout_ms
+        } else if *has_crashed && !lacking.all(|ballot| has_stopped(ballot.voter.node)) {
+            recovery_wait.second_ms
+        } else {
+            recovery_wait.all_ms
+        }
+    }
+
+    /// Describes the wait that ends with this node's first election, so that its controller need not repeat it.
+    fn describe_wait(&self, cx: EventContext<'_>) -> Option<AwaitedElection> {
+        let recovery = self.recovery.as_ref().filter(|_| !self.is_confirmed)?;
+        let voters = cx.log.voters.all.iter().map(|voter| voter.node);
+        let (present, absent) =
+            voters.partition(|node| *node == self.key().node || self.responders.contains(node));
+        Some(AwaitedElection { waiting_since: recovery.start, present, absent, log_end: cx.log.end })
     }
 
     fn send_vote_requests(&mut self, cx: EventContext<'_>) -> Next {
@@ -229,6 +251,7 @@ impl Member {
 
         ballot.state = if reply.is_granted { VoteState::Granted } else { VoteState::Rejected };
         ballot.is_unconfirmed = reply.is_unconfirmed;
+        self.responders.insert(ballot.voter.node);
         // The next request goes to the same address.
         self.addresses_tried.entry(ballot.voter.node).and_modify(|tried| *tried = tried.saturating_sub(1));
     }
@@ -239,6 +262,7 @@ impl Member {
         let Role::Candidate(candidate) = &mut self.role else { return };
         let in_flight = VoteState::InFlight(request_id);
         if let Some(ballot) = candidate.ballots.iter_mut().find(|ballot| ballot.state == in_flight) {
+            self.responders.insert(ballot.voter.node);
             let is_willing = candidate.is_pre_vote && cx.log.end > Offset(0);
             ballot.state = if is_willing { VoteState::Granted } else { VoteState::Rejected };
         }

@@ -1,6 +1,6 @@
 //! The inputs and outputs of a controller's state machine: settings, events and actions.
 
-use klamm_cluster::controller::ApiError;
+use klamm_cluster::controller::{ApiError, RecoveryWait};
 use klamm_cluster::metadata_log::control::{ControlRecord, Voter};
 use klamm_protocol::ids::{LeaderEpoch, NodeId, Offset};
 use klamm_protocol::messages::fetch::FetchResponse;
@@ -24,10 +24,13 @@ pub struct MemberSettings {
     pub election_timeout_ms: u64,
     /// `controller.quorum.election.backoff.max.ms`.
     pub election_backoff_ms_max: u64,
-    /// For how long after its start this node wants the consent of more than a majority, unless it finds a leader.
-    pub recovery_wait_ms: u64,
+    /// For how long after its start this node wants the consent of more than a majority, unless it finds a leader. The longer
+    /// wait applies after a crash.
+    pub recovery_wait: RecoveryWait,
     /// Whether the previous process may have crashed. That consent then includes the voters that are down.
     pub has_crashed: bool,
+    /// The nodes that have shut down cleanly according to this node's log, and have not started since.
+    pub stopped_nodes: Vec<NodeId>,
 }
 
 /// The election state that must survive a restart.

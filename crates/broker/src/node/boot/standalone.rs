@@ -177,8 +177,9 @@ async fn start_quorum(
         endpoints: voter.endpoints.clone(),
         election_timeout_ms: QUORUM_TIMEOUT_MS,
         election_backoff_ms_max: QUORUM_TIMEOUT_MS,
-        recovery_wait_ms: 0,
+        recovery_wait: Default::default(),
         has_crashed: false,
+        stopped_nodes: Vec::new(),
     };
 
     let log = MetadataLogSettings {

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use klamm_cluster::controller::NodeRegistration;
-use klamm_cluster::features::{KLAMM_CONTROLLER, KLAMM_DELAYED_DELIVERY};
+use klamm_cluster::features::{KLAMM_CONTROLLER, KLAMM_DEFERRED_ELECTIONS, KLAMM_DELAYED_DELIVERY};
 use klamm_cluster::image::{Endpoint, FeatureRange};
 use klamm_cluster::metadata_log::METADATA_DIRECTORY;
 use klamm_cluster::metadata_log::control::Voter;
@@ -110,15 +110,15 @@ pub(super) async fn start_controller(
     let own_voter = startup.own_voter(dirs.metadata_directory_id(), &own_address);
     startup.bootstrap_if_needed(&dirs, &own_voter, progress).await?;
 
-    let has_crashed = dirs.previous_epoch().is_none();
-    let wait = config.recovery_wait();
     let settings = MemberSettings {
         endpoints: own_voter.endpoints.clone(),
         observer: observer_settings(config, quorum, &startup.position.others, &dirs),
         election_timeout_ms: voter.election_timeout_ms,
         election_backoff_ms_max: voter.election_backoff_ms_max,
-        recovery_wait_ms: if has_crashed { wait.second_ms } else { wait.all_ms },
-        has_crashed,
+        recovery_wait: config.recovery_wait(),
+        has_crashed: dirs.previous_epoch().is_none(),
+        // The member finds these in its log.
+        stopped_nodes: Vec::new(),
     };
     let options = ControllerOptions {
         voters,
@@ -491,7 +491,7 @@ fn registration(host: &Host, config: &BrokerConfig, voter: &Voter) -> NodeRegist
         security_protocol: security_protocol_id(config, name),
     });
     let mut features = FeatureRange::all_supported();
-    features.extend([KLAMM_CONTROLLER, KLAMM_DELAYED_DELIVERY].map(feature_marker));
+    features.extend([KLAMM_CONTROLLER, KLAMM_DEFERRED_ELECTIONS, KLAMM_DELAYED_DELIVERY].map(feature_marker));
     NodeRegistration {
         node: voter.node,
         incarnation_id: random_uuid(host),

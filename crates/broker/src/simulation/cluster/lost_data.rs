@@ -121,7 +121,9 @@ fn a_replica_that_returns_too_late_keeps_and_reports_its_committed_records() {
         let whole = cluster.crash_and_forget(topic).await;
         [4, 1].into_iter().for_each(|node| cluster.start(node));
         let waited_ms = cluster
-            .wait_until("node 1 serves", async |cluster| cluster.describe_partition(1).await.is_some())
+            .wait_until("node 1 leads", async |cluster| {
+                cluster.describe_partition(1).await.is_some_and(|(_, partition)| partition.leader_id == 1)
+            })
             .await;
         assert!((30_000..35_000).contains(&waited_ms), "{waited_ms}");
 
