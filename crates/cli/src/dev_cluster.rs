@@ -191,7 +191,7 @@ async fn serve(nodes: &[Node], options: &Options, cluster_id: &str) -> anyhow::R
         ready = supervisor::wait_until_ready(&mut starting) => {
             ready.map_err(|EarlyExit(index)| anyhow!("node {} failed to start; see its output above", index + 1))?
         }
-        _ = signals.next() => bail!("stopped before the nodes were ready"),
+        _ = signals.next() => return Ok(stop(&mut running).await),
     }
 
     let pids = running.iter().map(Process::id);
@@ -230,16 +230,20 @@ async fn serve(nodes: &[Node], options: &Options, cluster_id: &str) -> anyhow::R
         println!("node {number} restarted as process {}", running[index].id());
     }
 
+    Ok(stop(&mut running).await)
+}
+
+async fn stop(running: &mut [Process]) -> ExitCode {
     // On Ctrl-C, the terminal has already signalled the nodes. A second signal is harmless.
-    for process in &running {
+    for process in &*running {
         process.signal(Signal::TERM);
     }
 
     let mut is_clean = true;
-    for process in &mut running {
+    for process in running {
         is_clean &= process.wait().await;
     }
-    Ok(if is_clean { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    if is_clean { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 fn start(node: &Node, nodes: &[Node], options: &Options, cluster_id: &str) -> anyhow::Result<Process> {

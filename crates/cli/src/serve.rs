@@ -89,9 +89,9 @@ struct Signals {
 }
 
 impl Signals {
-    fn install() -> anyhow::Result<Self> {
+    fn install(terminate: Signal) -> anyhow::Result<Self> {
         Ok(Self {
-            terminate: signal(SignalKind::terminate()).context("cannot listen for SIGTERM")?,
+            terminate,
             interrupt: signal(SignalKind::interrupt()).context("cannot listen for SIGINT")?,
             quit: signal(SignalKind::quit()).context("cannot listen for SIGQUIT")?,
             hangup: if klamm_broker::host::process::is_hangup_ignored() {
@@ -106,6 +106,8 @@ impl Signals {
 /// Runs the node until a signal stops it.
 pub fn run(args: ServeArgs) -> anyhow::Result<ExitCode> {
     let started = Instant::now();
+    // A SIGTERM that arrives while the configuration is loaded must not kill the process.
+    let early = args.dev_cluster.is_none().then(start_runtime).transpose()?;
     logging::init(args.log)?;
     let duties = Duties::accept()?;
     if args.dev_cluster.is_some() {
@@ -154,6 +156,18 @@ pub fn run(args: ServeArgs) -> anyhow::Result<ExitCode> {
     dev_cluster::check_not_in(&config.log_dirs)?;
 
     raise_open_files_limit();
+    let (runtime, terminate) = early.expect("only a development cluster has no runtime");
+    let outcome = runtime.block_on(async {
+        serve(config, secure, declared, duties, surroundings, Signals::install(terminate)?, started).await
+    });
+
+    // A thread that waits for a hanging disk must not keep a failed node from exiting.
+    runtime.shutdown_timeout(Duration::from_secs(5));
+    outcome.map_err(|error| if image.is_some() { with_owner_advice(error) } else { error })
+}
+
+/// Starts the worker threads, and listens for SIGTERM.
+fn start_runtime() -> anyhow::Result<(tokio::runtime::Runtime, Signal)> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .thread_name("klamm")
@@ -161,11 +175,8 @@ pub fn run(args: ServeArgs) -> anyhow::Result<ExitCode> {
         .thread_keep_alive(Duration::from_secs(1))
         .build()
         .context("cannot start the worker threads")?;
-    let outcome = runtime.block_on(serve(config, secure, declared, duties, surroundings, started));
-
-    // A thread that waits for a hanging disk must not keep a failed node from exiting.
-    runtime.shutdown_timeout(Duration::from_secs(5));
-    outcome.map_err(|error| if image.is_some() { with_owner_advice(error) } else { error })
+    let terminate = runtime.block_on(async { signal(SignalKind::terminate()) });
+    Ok((runtime, terminate.context("cannot listen for SIGTERM")?))
 }
 
 /// The other images run as other users, some as root, so their volumes often have another owner.
@@ -195,11 +206,9 @@ async fn serve(
     declared: Option<DeclarationFile>,
     duties: Duties,
     surroundings: Surroundings,
+    mut signals: Signals,
     started: Instant,
 ) -> anyhow::Result<ExitCode> {
-    // The handlers are installed first, so that signals received during startup are not lost.
-    let mut signals = Signals::install()?;
-
     if let Some(secure) = secure.clone() {
         secure.keep_renewing();
     }
@@ -240,18 +249,11 @@ async fn serve(
     };
 
     let start = BrokerServer::start(Host::real(), config, &progress);
-    let server = tokio::select! { biased;
-        server = probes.respond_during(start, || probe::starting(&progress.text())) => {
-            match surroundings.expect_kafka || Duties::has_supervisor() {
-                // The user has not typed this command line, so another one is no help.
-                true => server?,
-                false => server.map_err(|error| suggest_free_port(error, &listeners))?,
-            }
-        }
-        // Abandoning startup here is safe: it leaves the same state as a killed process.
-        () = shutdown_signal(&mut signals.terminate, &mut signals.interrupt), if may_wait_at_startup => {
-            anyhow::bail!("stopped before joining the cluster")
-        }
+    let server = match await_start(start, &progress, &probes, &mut signals).await {
+        Err(StartError::Stopped { has_failed }) => return Ok(exit_code(!has_failed)),
+        // The user has not typed this command line, so another one is no help.
+        server if surroundings.expect_kafka || Duties::has_supervisor() => server?,
+        server => server.map_err(|error| suggest_free_port(error, &listeners))?,
     };
 
     let applying = Box::pin(async {
@@ -261,7 +263,7 @@ async fn serve(
     let applied = tokio::select! { biased;
         line = probes.respond_during(applying, || probe::starting(&progress.text())) => line,
         () = shutdown_signal(&mut signals.terminate, &mut signals.interrupt) => {
-            Err(anyhow::anyhow!("stopped while {}", progress.text()))
+            return Ok(exit_code(server.stop().await));
         }
         reason = server.fatal_error() => anyhow::bail!("{reason}"),
     };
@@ -324,7 +326,26 @@ async fn serve(
 
     notify::report(notify::State::Stopping);
     console.stop().await;
-    Ok(if server.stop().await { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(exit_code(server.stop().await))
+}
+
+/// Runs `start` while responding to probes, and passes a signal on to it.
+async fn await_start<T>(
+    start: impl Future<Output = T>,
+    progress: &StartupProgress,
+    probes: &ProbeSocket,
+    signals: &mut Signals,
+) -> T {
+    let mut start = std::pin::pin!(probes.respond_during(start, || probe::starting(&progress.text())));
+    tokio::select! { biased;
+        () = shutdown_signal(&mut signals.terminate, &mut signals.interrupt) => progress.request_stop(),
+        started = &mut start => return started,
+    }
+    start.await
+}
+
+fn exit_code(is_clean: bool) -> ExitCode {
+    if is_clean { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 /// Returns the first advertised address, with the bound port in place of port 0.
@@ -375,15 +396,15 @@ async fn serve_controller(
     http_port: Option<HttpPort>,
     progress: &StartupProgress,
     surroundings: Surroundings,
-    Signals { mut terminate, mut interrupt, .. }: Signals,
+    mut signals: Signals,
     started: Instant,
 ) -> anyhow::Result<ExitCode> {
     let probes = ProbeSocket::bind_in(surroundings.image, config);
     let exporter = exporter::PreparedExporter::bind(config).await?;
     let start = ControllerServer::start(config, progress);
-    let server = tokio::select! { biased;
-        server = probes.respond_during(start, || probe::starting(&progress.text())) => server?,
-        () = shutdown_signal(&mut terminate, &mut interrupt) => anyhow::bail!("stopped before joining the cluster"),
+    let server = match await_start(start, progress, &probes, &mut signals).await {
+        Err(StartError::Stopped { has_failed }) => return Ok(exit_code(!has_failed)),
+        server => server?,
     };
 
     let http = match http_port {
@@ -408,12 +429,12 @@ async fn serve_controller(
     announce(&(text + &exporter_line + &closing_lines(config, surroundings)));
 
     tokio::select! {
-        () = shutdown_signal(&mut terminate, &mut interrupt) => {}
+        () = shutdown_signal(&mut signals.terminate, &mut signals.interrupt) => {}
         reason = probes.respond_during(server.fatal_error(), || server.health()) => anyhow::bail!("{reason}"),
     }
 
     notify::report(notify::State::Stopping);
-    Ok(if server.stop().await { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(exit_code(server.stop().await))
 }
 
 /// Returns the lines that follow the banner.

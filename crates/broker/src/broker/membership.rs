@@ -85,6 +85,7 @@ pub(crate) struct Membership {
     desired_state: watch::Sender<DesiredState>,
     status: watch::Receiver<MembershipStatus>,
     controller_wait_ms: u64,
+    has_crashed: bool,
 }
 
 impl Membership {
@@ -131,13 +132,18 @@ impl Membership {
 
         let controller_wait_ms =
             if quorum.voter.is_some() { KLAMM_CONTROLLER_WAIT_MS } else { KAFKA_CONTROLLER_WAIT_MS };
-        Self { desired_state, status, controller_wait_ms }
+        Self { desired_state, status, controller_wait_ms, has_crashed }
     }
 
     /// Requests to be unfenced, and waits until this broker may lead partitions.
     pub(crate) async fn unfence(&self) {
         self.desired_state.send_replace(DesiredState::Unfenced);
         let _ = self.status.clone().wait_for(|status| !status.is_fenced).await;
+    }
+
+    /// Returns whether this starting broker may have lost records, and the controller has not unfenced it since.
+    pub(crate) fn is_returning_from_crash(&self) -> bool {
+        self.has_crashed && self.status.borrow().is_fenced
     }
 
     /// Performs a controlled shutdown. Waits until leadership of all partitions has been handed over, or

@@ -69,6 +69,11 @@ impl FollowerHandle {
         }
     }
 
+    /// Waits until the last image has been applied, after the quorum member has stopped.
+    pub(crate) async fn wait_until_ended(&self) {
+        self.reopen_requests.closed().await;
+    }
+
     pub(crate) fn has_ended(&self) -> bool {
         self.applied_offset.has_changed().is_err()
     }

@@ -3,6 +3,8 @@
 //! Startup binds the listeners, locks the directories, replays the metadata, registers the broker and takes
 //! leadership (which raises the leader epochs), opens the partitions, and then serves. Shutdown runs in
 //! reverse and ends by writing the clean-shutdown markers, so that the next startup needs no recovery.
+//!
+//! **Invariant:** the logs are closed only after the tasks that open, flush, move, compact or delete them have ended.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -64,6 +66,10 @@ pub struct RunningBroker {
     addresses: Vec<(String, SocketAddr)>,
     identity: BrokerIdentity,
     stop: watch::Sender<bool>,
+    /// Stops the tasks that work on the logs' files. They have all ended once it has no receiver.
+    stop_storage: watch::Sender<bool>,
+    /// Has a receiver for each flusher that is running.
+    flushers: watch::Sender<()>,
     member: MemberHandle,
     fatal_error: watch::Receiver<Option<String>>,
 }
@@ -131,24 +137,31 @@ impl Broker {
             socket.listen().map_err(|error| StartError::cannot_listen(listener, error))?;
         }
 
+        let stop_storage = watch::Sender::new(false);
+        let flushers = watch::Sender::new(());
         broker.spawn_node_tasks(identity, &stopped, fatal_error_sender);
-        broker.spawn_storage_tasks(&stopped);
+        broker.spawn_storage_tasks(&stop_storage.subscribe(), &flushers);
         broker.spawn_replication_tasks(identity, &stopped);
 
-        if let Some(membership) = &broker.membership {
-            progress.set("waiting for the controller to unfence this broker; after a crash, it waits up to klamm.recovery.wait.ms for the other replicas");
-            let unfenced = async {
-                membership.unfence().await;
-                broker.wait_until_listed().await;
-            };
-            tokio::select! { biased;
-                () = progress.log_during(&broker.host, unfenced) => {}
-                reason = membership.wait_for_fatal_error() => return Err(StartError::Fatal(reason)),
+        let running = RunningBroker {
+            broker: broker.clone(),
+            addresses: bound,
+            identity,
+            stop,
+            stop_storage,
+            flushers,
+            member,
+            fatal_error,
+        };
+        match progress.unless_stopped(&broker.host, 0, broker.prepare_to_serve(progress, &stopped)).await {
+            Ok(prepared) => prepared?,
+            // Clean-shutdown markers would hide the crash from the controller, which has not compared the logs yet.
+            Err(abandoned) if broker.membership.as_ref().is_some_and(Membership::is_returning_from_crash) => {
+                return Err(abandoned);
             }
+            Err(_) => return Err(StartError::Stopped { has_failed: !Box::pin(running.stop()).await }),
         }
 
-        remote::tasks::start(&broker, &stopped).await;
-        initial_topics::create(&broker, stopped.clone()).await;
         if let Some(user) = broker.config.bootstrap_users.first_missing(&broker.image.load()) {
             tracing::warn!(
                 user,
@@ -161,7 +174,30 @@ impl Broker {
         for (name, socket, _) in sockets {
             broker.host.spawn("listener", accept_loop(broker.clone(), socket, name, stopped.clone()));
         }
-        Ok(RunningBroker { broker, addresses: bound, identity, stop, member, fatal_error })
+        Ok(running)
+    }
+
+    /// Waits until the broker is unfenced and has its initial topics.
+    async fn prepare_to_serve(
+        self: &Arc<Self>,
+        progress: &StartupProgress,
+        stopped: &watch::Receiver<bool>,
+    ) -> Result<(), StartError> {
+        if let Some(membership) = &self.membership {
+            progress.set("waiting for the controller to unfence this broker; after a crash, it waits up to klamm.recovery.wait.ms for the other replicas");
+            let unfenced = async {
+                membership.unfence().await;
+                self.wait_until_listed().await;
+            };
+            tokio::select! { biased;
+                () = progress.log_during(&self.host, unfenced) => {}
+                reason = membership.wait_for_fatal_error() => return Err(StartError::Fatal(reason)),
+            }
+        }
+
+        remote::tasks::start(self, stopped).await;
+        initial_topics::create(self, stopped.clone()).await;
+        Ok(())
     }
 
     /// Builds the broker's shared state. Also returns the quorum member, which is stopped separately.
@@ -252,7 +288,6 @@ impl Broker {
             );
         }
 
-        self.host.spawn("moves", moving::run(self.clone(), stopped.clone()));
         if self.config.log_dirs.len() > 1 {
             self.host.spawn("directory balancer", balancing::run(self.clone(), stopped.clone()));
         }
@@ -268,8 +303,8 @@ impl Broker {
         self.host.spawn("share groups", share::effects::run(self.clone(), stopped.clone()));
     }
 
-    /// Starts the tasks that flush, compact and delete the logs.
-    fn spawn_storage_tasks(&self, stopped: &watch::Receiver<bool>) {
+    /// Starts the tasks that flush, move, compact and delete the logs.
+    fn spawn_storage_tasks(self: &Arc<Self>, stopped: &watch::Receiver<bool>, flushers: &watch::Sender<()>) {
         let storage = Arc::new(Storage {
             host: self.host.clone(),
             dirs: self.dirs.clone(),
@@ -279,10 +314,16 @@ impl Broker {
             metrics: self.metrics.storage.clone(),
         });
 
+        self.host.spawn("moves", moving::run(self.clone(), stopped.clone()));
         self.host.spawn("idle files", idle_files::run(storage.clone(), stopped.clone()));
         self.host.spawn("cleaner", cleaner::run(storage.clone(), stopped.clone()));
         for dir in self.dirs.states() {
-            self.host.spawn("flusher", dir.clone().run_flusher(self.host.clone()));
+            let flusher = dir.clone().run_flusher(self.host.clone());
+            let running = flushers.subscribe();
+            self.host.spawn("flusher", async move {
+                flusher.await;
+                drop(running);
+            });
         }
         self.host.spawn("checkpoints", checkpoints::run(storage.clone(), stopped.clone()));
 
@@ -372,6 +413,7 @@ impl RunningBroker {
         // flag.
         broker.is_stopping.store(true, Ordering::SeqCst);
         let _ = self.stop.send(true);
+        self.stop_storage.send_replace(true);
         for topic in broker.topics.load().topics() {
             for partition in topic.partitions.load().iter().flatten() {
                 partition.waiters.changed();
@@ -398,10 +440,17 @@ impl RunningBroker {
         }
 
         remote::tasks::abort_uploads(&broker).await;
-        // The flushers stop only now, because producers were waiting for them.
+
+        // A move that has closed its log needs the metadata follower to open it again. That ends with the member.
+        self.stop_storage.closed().await;
+        let metadata_log = self.member.stop().await;
+        broker.follower.wait_until_ended().await;
+
+        // The flushers stop only now, because producers were waiting for them. One may be creating its journal.
         for dir in broker.dirs.states() {
             dir.stop_flusher();
         }
+        self.flushers.closed().await;
 
         let mut logs = Vec::new();
         for topic in broker.topics.load().topics() {
@@ -410,7 +459,7 @@ impl RunningBroker {
             }
         }
 
-        let Ok(metadata_log) = self.member.stop().await else { return false };
+        let Ok(metadata_log) = metadata_log else { return false };
         let dirs = broker.dirs.clone();
         let identity = self.identity;
         let closed = broker.host.offload(Pool::Flush, move || {

@@ -32,6 +32,7 @@ mod replicas;
 mod schedule_histories;
 mod schedules;
 mod share_histories;
+mod shutdown;
 mod sick_nodes;
 mod throttles;
 mod tiered;
@@ -51,7 +52,7 @@ use tokio::sync::Notify;
 use crate::StartupProgress;
 use crate::broker::Broker;
 use crate::config::{self, BrokerConfig, Sources};
-use crate::node::boot::RunningController;
+use crate::node::boot::{RunningController, StartError};
 
 const NODES: [i32; 3] = [1, 2, 3];
 /// The node that [`Cluster::use_dedicated_controller`] adds.
@@ -182,7 +183,7 @@ async fn run_node(
     if !config.is_broker {
         let running = match Box::pin(RunningController::start(host.to_host(), &config, &progress)).await {
             Ok(running) => running,
-            Err(error) => return error.to_string(),
+            Err(error) => return exit_reason(&error),
         };
         tokio::select! { biased;
             reason = running.fatal_error() => return reason,
@@ -193,7 +194,7 @@ async fn run_node(
 
     let running = match Box::pin(Broker::start_with(host.to_host(), config, &progress)).await {
         Ok(running) => running,
-        Err(error) => return error.to_string(),
+        Err(error) => return exit_reason(&error),
     };
     status.set_phase(Phase::Serving);
     status.broker.replace(Arc::downgrade(running.broker()));
@@ -205,6 +206,13 @@ async fn run_node(
     }
     status.set_phase(Phase::Stopping);
     format!("stopped cleanly: {}", running.stop().await)
+}
+
+fn exit_reason(error: &StartError) -> String {
+    match error {
+        StartError::Stopped { has_failed } => format!("stopped cleanly: {}", !has_failed),
+        error => error.to_string(),
+    }
 }
 
 /// Checks the invariants of the metadata and of the replicas. The quorum checks its own with every event.
@@ -373,7 +381,10 @@ impl Cluster {
     }
 
     fn terminate(&mut self, node: i32) {
-        self.machine(node).process.iter().for_each(|process| process.sigterm.notify_one());
+        if let Some(process) = &self.machine(node).process {
+            process.progress.request_stop();
+            process.sigterm.notify_one();
+        }
     }
 
     fn kill(&mut self, node: i32) {

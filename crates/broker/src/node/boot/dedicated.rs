@@ -49,14 +49,17 @@ impl RunningController {
         let quorum = config.controller_quorum.as_ref().expect("a controller's configuration has a quorum");
         let voter = quorum.voter.as_ref().expect("a controller's configuration has voter settings");
         let security = NodeSecurity::open(&host, config).await?;
-        progress.log_during(&host, await_own_names(&host, config, progress)).await;
+        let named = progress.log_during(&host, await_own_names(&host, config, progress));
+        progress.unless_stopped(&host, 0, named).await?;
         // Only brokers use the other log directories.
         let paths = [config.metadata_log_dir.clone()];
         let startup = progress
             .log_during(&host, start_controller(&host, config, (quorum, voter), &security, &paths, progress));
-        let StartedController { dirs, member, observed, address, .. } = startup.await?;
+        let StartedController { dirs, member, observed, address, .. } =
+            progress.unless_stopped(&host, 0, startup).await??;
         let job_dirs = dirs.clone();
-        host.offload(Pool::Flush, move || job_dirs.fill_reserves()).await;
+        let filled = host.offload(Pool::Flush, move || job_dirs.fill_reserves());
+        progress.unless_stopped(&host, 0, filled).await?;
 
         let task_config = config.clone();
         let task_observed = observed.clone();

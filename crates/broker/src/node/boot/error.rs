@@ -25,6 +25,12 @@ pub enum StartError {
         /// Advice for the operator.
         hint: &'static str,
     },
+    /// The node was asked to stop before it served.
+    #[error("stopped during startup")]
+    Stopped {
+        /// Whether the logs could not be closed. The cause has been logged.
+        has_failed: bool,
+    },
     /// TLS, authentication or authorization cannot be set up.
     #[error(transparent)]
     Security(#[from] SecurityError),

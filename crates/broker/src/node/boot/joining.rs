@@ -4,6 +4,9 @@
 //! The broker serves once it is unfenced, which it requests when its listeners are open (see
 //! [`Membership`](crate::broker::membership)). Startup waits for the controllers for up to
 //! `initial.broker.registration.timeout.ms`, and reports what it is waiting for.
+//!
+//! A request to stop ends the start at once while the directories still have their clean-shutdown markers. After that, the
+//! start continues until the broker can shut down as usual, unless the controller does not respond.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -53,8 +56,20 @@ const REGISTER_RETRY_MS: u64 = 500;
 const PROBE_TIMEOUT_MS: u64 = 2_000;
 /// How long the broker waits for its own controller to become a voter, and for the other nodes of a new cluster.
 const VOTER_WAIT_MS: u64 = 10_000;
+/// How long a start that must stop still waits for the controller. Container runtimes send SIGKILL after ten seconds.
+const STOP_GRACE_MS: u64 = 5_000;
 const NO_LEADER_ADVICE: &str = ". A new cluster needs all of its controllers to be running. If a majority of them have lost their \
      disks, see `klamm quorum recover --help`";
+
+/// A node that has the current metadata, but has not registered.
+struct CaughtUp {
+    dirs: Arc<LogDirs>,
+    member: MemberHandle,
+    observed: watch::Receiver<ObservedCluster>,
+    image: MetadataImage,
+    /// The time by which it must have registered.
+    deadline: MonoMs,
+}
 
 /// Prepares everything that the broker needs before it serves. `bound` holds the listeners' addresses.
 pub(super) async fn join(
@@ -65,6 +80,92 @@ pub(super) async fn join(
     bound: &[(String, SocketAddr)],
     progress: &StartupProgress,
 ) -> Result<BootedNode, StartError> {
+    let caught_up = catch_up(host, config, quorum, security, progress);
+    let CaughtUp { dirs, member, mut observed, image, deadline } =
+        progress.unless_stopped(host, 0, caught_up).await??;
+
+    prepare_log_dirs(host, &dirs, &image).await?;
+    dirs.update_cordons(&config_layers_from_image(config, &image));
+
+    let cluster_id = dirs.cluster_id().to_owned();
+    let controller = RemoteController::new(
+        host.clone(),
+        config.node_id,
+        &security.outbound_identity(config.controller_listener_name.as_deref()),
+        cluster_id,
+        observed.clone(),
+        quorum.peer_request_timeout_ms,
+    );
+    let controller = Arc::new(controller);
+
+    let has_crashed =
+        image.broker(config.node_id).is_some_and(|previous| dirs.previous_epoch() != Some(previous.epoch));
+    // The leaders have not asked an unregistered broker before they gave records up, and nothing else would show the difference.
+    if image.broker(config.node_id).is_none() {
+        dirs.request_replacement_of_all(klamm_protocol::ids::Uuid(host.random()));
+    }
+    let register = broker_registration(host, config, bound, &dirs);
+    let client = ControllerClient::Remote(controller.clone());
+    let registered = async {
+        let epoch =
+            register_broker(host, &client, register.clone(), &image, &dirs, deadline, progress).await?;
+        let identity = BrokerIdentity { node: config.node_id, epoch };
+
+        let lost = lost_replicas(&image, config.node_id, &dirs);
+        if !lost.is_empty() {
+            progress.set("reporting the replicas that were lost with a log directory");
+            report_lost(host, &client, identity, &lost, deadline).await?;
+        }
+
+        // Wait for an image that includes this registration. With an older image, this broker could lead
+        // partitions that other brokers have taken over (see `replication/tests/simulation.rs`).
+        let has_registration =
+            |observed: &ObservedCluster| is_registered(&observed.image, identity, &lost, &dirs);
+        let image = wait_for_image(host, quorum, &mut observed, deadline, has_registration).await?;
+        Ok::<_, StartError>((identity, image))
+    };
+    let (identity, image) = progress.unless_stopped(host, STOP_GRACE_MS, registered).await??;
+
+    if quorum.voter.is_some() && image.topics().is_empty() {
+        // A request to stop ends only this wait.
+        let others = wait_for_other_brokers(host, quorum, &mut observed, progress);
+        let _ = progress.unless_stopped(host, 0, others).await;
+    }
+
+    progress.set("opening the partitions");
+    let (published, coordinators, applier) = open_partitions(host, config, security, &dirs, &image).await;
+    let follower = spawn_follower(host, applier, &image, observed);
+
+    let reported = give_way(host, quorum, &client, identity, &dirs, &follower, &published);
+    let has_lost_records = progress.unless_stopped(host, STOP_GRACE_MS, reported).await??;
+
+    let logs = LocalLogs {
+        dirs: dirs.clone(),
+        topics: published.topics.clone(),
+        has_crashed: has_crashed || has_lost_records,
+    };
+    let membership =
+        Some(Membership::start(host, controller, follower.clone(), logs, register, identity, quorum));
+    Ok(BootedNode {
+        published,
+        member,
+        follower,
+        controller: client,
+        identity,
+        dirs,
+        coordinators,
+        membership,
+    })
+}
+
+/// Opens the directories and fetches the metadata. This changes no partition's log.
+async fn catch_up(
+    host: &Host,
+    config: &BrokerConfig,
+    quorum: &ControllerQuorum,
+    security: &Arc<NodeSecurity>,
+    progress: &StartupProgress,
+) -> Result<CaughtUp, StartError> {
     let mut deadline = host.mono().plus_ms(quorum.registration_timeout_ms);
     let caller = &security.outbound_identity(config.controller_listener_name.as_deref());
     let (dirs, member, mut observed, auto_join) = match &quorum.voter {
@@ -125,70 +226,7 @@ pub(super) async fn join(
         .await;
     }
 
-    prepare_log_dirs(host, &dirs, &image).await?;
-    dirs.update_cordons(&config_layers_from_image(config, &image));
-
-    let cluster_id = dirs.cluster_id().to_owned();
-    let controller = RemoteController::new(
-        host.clone(),
-        config.node_id,
-        caller,
-        cluster_id,
-        observed.clone(),
-        quorum.peer_request_timeout_ms,
-    );
-    let controller = Arc::new(controller);
-
-    let has_crashed =
-        image.broker(config.node_id).is_some_and(|previous| dirs.previous_epoch() != Some(previous.epoch));
-    // The leaders have not asked an unregistered broker before they gave records up, and nothing else would show the difference.
-    if image.broker(config.node_id).is_none() {
-        dirs.request_replacement_of_all(klamm_protocol::ids::Uuid(host.random()));
-    }
-    let register = broker_registration(host, config, bound, &dirs);
-    let client = ControllerClient::Remote(controller.clone());
-    let epoch = register_broker(host, &client, register.clone(), &image, &dirs, deadline, progress).await?;
-    let identity = BrokerIdentity { node: config.node_id, epoch };
-
-    let lost = lost_replicas(&image, config.node_id, &dirs);
-    if !lost.is_empty() {
-        progress.set("reporting the replicas that were lost with a log directory");
-        report_lost(host, &client, identity, &lost, deadline).await?;
-    }
-
-    // Wait for an image that includes this registration. With an older image, this broker could lead
-    // partitions that other brokers have taken over (see `replication/tests/simulation.rs`).
-    let has_registration =
-        |observed: &ObservedCluster| is_registered(&observed.image, identity, &lost, &dirs);
-    let image = wait_for_image(host, quorum, &mut observed, deadline, has_registration).await?;
-
-    if quorum.voter.is_some() && image.topics().is_empty() {
-        wait_for_other_brokers(host, quorum, &mut observed, progress).await;
-    }
-
-    progress.set("opening the partitions");
-    let (published, coordinators, applier) = open_partitions(host, config, security, &dirs, &image).await;
-    let follower = spawn_follower(host, applier, &image, observed);
-
-    let has_lost_records = give_way(host, quorum, &client, identity, &dirs, &follower, &published).await?;
-
-    let logs = LocalLogs {
-        dirs: dirs.clone(),
-        topics: published.topics.clone(),
-        has_crashed: has_crashed || has_lost_records,
-    };
-    let membership =
-        Some(Membership::start(host, controller, follower.clone(), logs, register, identity, quorum));
-    Ok(BootedNode {
-        published,
-        member,
-        follower,
-        controller: client,
-        identity,
-        dirs,
-        coordinators,
-        membership,
-    })
+    Ok(CaughtUp { dirs, member, observed, image, deadline })
 }
 
 fn broker_registration(

@@ -42,7 +42,8 @@ pub(crate) async fn boot(
     bound: &[(String, SocketAddr)],
     progress: &StartupProgress,
 ) -> Result<BootedNode, StartError> {
-    progress.log_during(host, own_address::await_own_names(host, config, progress)).await;
+    let named = progress.log_during(host, own_address::await_own_names(host, config, progress));
+    progress.unless_stopped(host, 0, named).await?;
     match &config.controller_quorum {
         None => standalone::start(host, config, security, bound).await,
         Some(quorum) => {

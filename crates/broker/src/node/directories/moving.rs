@@ -4,8 +4,8 @@
 //! reopen the partition in its new directory. Producers wait in between. If that takes too long, they receive
 //! `NOT_LEADER_OR_FOLLOWER` and retry. Every acknowledged record is in the copy.
 //!
-//! `replica.alter.log.dirs.io.max.bytes.per.second` limits the copy rate. A shutdown leaves a `-future`
-//! directory, and the next startup restarts that move from the beginning.
+//! `replica.alter.log.dirs.io.max.bytes.per.second` limits the copy rate. A shutdown waits for a move whose log is
+//! closed. Before that, it leaves a `-future` directory, and the next startup restarts the move from the beginning.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -127,7 +127,7 @@ async fn move_partition(
     match completed {
         Ok(Some(old_directory)) => {
             broker.dirs.end_move(&(partition.topic.clone(), partition.index), request);
-            let is_copy_offline = wait_until_recorded(broker, partition).await;
+            let is_copy_offline = wait_until_recorded(broker, partition, stop.clone()).await;
             let dirs = broker.dirs.clone();
             let partition = partition.clone();
             broker
@@ -163,7 +163,7 @@ async fn close_for_handover(Broker { host, .. }: &Broker, partition: &Arc<Partit
 }
 
 /// Waits a limited time for the metadata to name the directory of a reopened partition. Returns whether it is offline.
-async fn wait_until_recorded(broker: &Broker, closed: &Partition) -> bool {
+async fn wait_until_recorded(broker: &Broker, closed: &Partition, mut stop: watch::Receiver<bool>) -> bool {
     let reopened = || broker.topics.load().by_id(closed.topic_id).map(|topic| topic.replica(closed.index));
     let is_settled = || {
         let image = broker.image.load();
@@ -176,6 +176,8 @@ async fn wait_until_recorded(broker: &Broker, closed: &Partition) -> bool {
     };
     tokio::select! { biased;
         () = broker.follower.wait_for(is_settled) => {}
+        // The next start reports the directory.
+        _ = stop.wait_for(|stop| *stop) => {}
         () = broker.host.sleep_until(broker.host.mono().plus_ms(RECORDING_MS_MAX)) => {}
     }
     matches!(reopened(), Some(Err(PartitionUnavailable::Offline)))
