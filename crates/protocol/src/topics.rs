@@ -1,4 +1,9 @@
-//! The rules for topic names, and the names of topics that have a special meaning.
+//! The rules for topic names, the names of topics that have a special meaning, and lists of them in messages.
+
+use std::fmt;
+
+/// The number of topics that a [`PartitionNames`] shows.
+const TOPICS_SHOWN_MAX: usize = 10;
 
 /// The topic of the metadata log. It has only partition 0, and clients cannot create a topic with this name.
 pub const METADATA_TOPIC: &str = "__cluster_metadata";
@@ -41,6 +46,57 @@ pub enum InvalidTopicName {
     TooLong,
     /// The name has a character other than ASCII letters, digits, `.`, `_` and `-`.
     IllegalCharacter,
+}
+
+/// Names any number of partitions in a few words: `orders-3`, or `200 partitions of orders, payments`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PartitionNames(Vec<(String, Vec<i32>)>);
+
+impl PartitionNames {
+    /// Adds a partition, unless it is there already.
+    pub fn add(&mut self, topic: &str, index: i32) {
+        let position =
+            self.0.binary_search_by(|(known, _)| known.as_str().cmp(topic)).unwrap_or_else(|position| {
+                self.0.insert(position, (topic.to_owned(), Vec::new()));
+                position
+            });
+        let indexes = &mut self.0[position].1;
+        if let Err(position) = indexes.binary_search(&index) {
+            indexes.insert(position, index);
+        }
+    }
+
+    /// Returns the number of partitions.
+    #[must_use]
+    pub fn count(&self) -> usize {
+        self.0.iter().map(|(_, indexes)| indexes.len()).sum()
+    }
+
+    /// Returns the names followed by the form of a verb that agrees with them.
+    #[must_use]
+    pub fn with_verb(&self, singular: &str, plural: &str) -> String {
+        format!("{self} {}", if self.count() == 1 { singular } else { plural })
+    }
+}
+
+impl fmt::Display for PartitionNames {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let [(topic, indexes)] = &self.0[..]
+            && let [index] = indexes[..]
+        {
+            return write!(formatter, "{topic}-{index}");
+        }
+
+        write!(formatter, "{} partitions", self.count())?;
+        for (position, (topic, _)) in self.0.iter().take(TOPICS_SHOWN_MAX).enumerate() {
+            write!(formatter, "{}{topic}", if position == 0 { " of " } else { ", " })?;
+        }
+        match self.0.len().saturating_sub(TOPICS_SHOWN_MAX) {
+            0 => Ok(()),
+            1 => formatter.write_str(" and 1 more topic"),
+            more => write!(formatter, " and {more} more topics"),
+        }
+    }
 }
 
 /// Checks a topic name against Kafka's rules.

@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use klamm_e2e::node::{self, CLUSTER_ID, Node, Options, reserve_port};
-use klamm_e2e::{process, skip, wait};
+use klamm_e2e::{binary, process, skip, wait};
 
 const RULES: &str = include_str!("../../../packaging/prometheus-alerts.yml");
 const DASHBOARD: &str = include_str!("../../../packaging/grafana-dashboard.json");
@@ -95,6 +95,36 @@ fn a_dedicated_controller_reports_its_disk_and_a_fenced_broker() {
     assert!(exported_names(&controller).is_subset(&exported_names(&broker)));
     broker.kill_9();
     wait_for_lines(&["klamm_broker_fenced{broker=\"1\"} 1", "klamm_fenced_brokers 1"]);
+}
+
+#[test]
+fn the_command_the_console_and_the_metrics_agree_on_a_dedicated_controllers_lost_metadata() {
+    let folder = node::temp_dir();
+    let controller_port = reserve_port();
+    let start = |node, role, listener| start_node(folder.path(), controller_port, node, role, listener);
+    let controller = start(9, "controller", format!("CONTROLLER://127.0.0.1:{controller_port}"));
+    let broker = start(1, "broker", format!("PLAINTEXT://127.0.0.1:{}", reserve_port()));
+    let health = || {
+        let mut command = Command::new(binary::klamm());
+        process::run(command.args(["cluster", "health", "-b", &broker.bootstrap()]), b"", wait::DEADLINE)
+    };
+    let is_counted = || controller.http_get("/metrics").contains("klamm_conditions{kind=\"lost_records\"} 1");
+    wait::until("the controller to be checked", || {
+        (!health().success().contains("controller 9")).then_some(())
+    });
+
+    let stray = |number: u128| folder.path().join(format!("node-9/__cluster_metadata-0.{number:032x}-stray"));
+    (1..=3).for_each(|number| std::fs::create_dir(stray(number)).unwrap());
+    (1..=2).for_each(|number| std::fs::write(stray(number).join("klamm-committed-records"), "").unwrap());
+    let finding = "controller 9: __cluster_metadata-0 has records that the cluster lacks";
+    let failed = health();
+    assert!(!failed.status.success() && failed.stdout.contains(finding) && is_counted(), "{failed:?}");
+    wait::until("the console", || broker.http_get("/").contains(finding).then_some(()));
+
+    assert!(failed.stdout.contains("node-9/*-stray/klamm-committed-records; do rm -r"), "{failed:?}");
+    (1..=2).for_each(|number| std::fs::remove_dir_all(stray(number)).unwrap());
+    health().success();
+    assert!(!is_counted());
 }
 
 #[test]

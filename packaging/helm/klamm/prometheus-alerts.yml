@@ -127,6 +127,30 @@ groups:
         annotations:
           summary: "A disk of {{ $labels.instance }} does not respond. Check or replace it."
 
+      - alert: KlammDiskFull
+        # The other two alerts need a write that has failed, and do not cover a separate metadata directory.
+        expr: >-
+          klamm_conditions{kind="full_disk"} > 0
+          unless on (job, instance)
+          (klamm_log_directory_full > 0 or increase(klamm_log_directory_cap_rejected_batches_total[5m]) > 0)
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "A directory of {{ $labels.instance }} has no space for writes. Run `klamm cluster health`."
+
+      - alert: KlammMetadataLogFailed
+        expr: klamm_conditions{kind="failed_metadata"} > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "The metadata log of {{ $labels.instance }} has failed. Check the disk, then restart the node."
+
+      - alert: KlammCoordinatorUnavailable
+        expr: klamm_conditions{kind="unavailable_coordinator"} > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot serve some groups or transactions. Run `klamm cluster health`."
+
       - alert: KlammReplicaUnopened
         expr: klamm_conditions{kind="unopened_replica"} > 0
         for: 5m

@@ -3,16 +3,17 @@
 //! The check has a cheap part about the nodes and an expensive one about the partitions, so that the console can repeat them at
 //! different rates.
 //!
-//! **Invariant:** a request that fails becomes a finding, so a cluster is never healthy for lack of information.
+//! **Invariants:** a request that fails becomes a finding, so a cluster is never healthy for lack of information. The number of
+//! findings does not grow with the partitions.
 
 use std::fmt;
 
 use futures_util::future::BoxFuture;
 use klamm_client::{Admin, Class, Error, ErrorCode};
 
-use super::nodes::Nodes;
+use super::nodes::{Condition, FULL_DISK, Nodes};
 use super::quorum::Voters;
-use super::state::ClusterState;
+use super::state::{ClusterState, id_list};
 use super::{throttles, verdicts};
 use crate::wording::counted;
 
@@ -39,6 +40,8 @@ pub struct Finding {
     pub text: String,
     /// The failure of a request, if that is the reason.
     pub cause: Option<Error>,
+    /// The nodes whose disks it calls full or nearly full.
+    full_disks: Vec<i32>,
 }
 
 /// The results of a check, or of a part of it.
@@ -84,25 +87,50 @@ impl Findings {
             Err(error) => findings.add_failure(NO_QUORUM, "the quorum", error),
         }
 
-        for (id, node) in &nodes.brokers {
-            match &node.conditions {
-                None => findings.add(Level::Problem, verdicts::broker_is_down(*id), None),
-                Some(Err(error)) => {
-                    findings.add_failure(
-                        &format!("broker {id} does not respond"),
-                        &format!("broker {id}"),
-                        error,
-                    );
-                }
-                Some(Ok(conditions)) => {
-                    for condition in conditions {
-                        let level = if condition.is_problem { Level::Problem } else { Level::Warning };
-                        findings.add(level, format!("broker {id}: {}", condition.message), None);
-                    }
+        let down = nodes.brokers.iter().filter(|(_, node)| node.conditions.is_none());
+        findings.add_all(Level::Problem, down.map(|(id, _)| verdicts::broker_is_down(*id)).collect());
+        let brokers = nodes.brokers.iter().filter_map(|(id, node)| Some((*id, node.conditions.as_ref()?)));
+        findings.add_reports("broker", brokers.collect());
+        let controllers = nodes.controllers.iter().filter_map(|(id, report)| Some((*id, report.as_ref()?)));
+        findings.add_reports("controller", controllers.collect());
+
+        // This is no reason to fail, because a rolling upgrade waits for the check after each node.
+        let unchecked = Vec::from_iter(
+            nodes.controllers.iter().filter(|(_, report)| report.is_none()).map(|(id, _)| *id),
+        );
+        if !unchecked.is_empty() {
+            let text = format!(
+                "{} could not be checked for lost metadata and full disks; that needs a release after 0.4.0 there and on one broker",
+                name_nodes("controller", &unchecked)
+            );
+            findings.add(Level::Warning, text, None);
+        }
+        findings
+    }
+
+    /// Adds what the nodes of one role report. A message that several of them have is one finding.
+    fn add_reports(&mut self, role: &str, reports: Vec<(i32, &Result<Vec<Condition>, Error>)>) {
+        let mut shared: Vec<(&Condition, Vec<i32>)> = Vec::new();
+        for (id, report) in reports {
+            if let Err(error) = report {
+                self.add_failure(&format!("{role} {id} does not respond"), &format!("{role} {id}"), error);
+            }
+            for condition in report.iter().flatten() {
+                match shared.iter_mut().find(|(known, _)| known.message == condition.message) {
+                    Some((_, ids)) => ids.push(id),
+                    None => shared.push((condition, vec![id])),
                 }
             }
         }
-        findings
+
+        for (condition, ids) in shared {
+            self.0.push(Finding {
+                level: if condition.is_problem { Level::Problem } else { Level::Warning },
+                text: format!("{}: {}", name_nodes(role, &ids), condition.message),
+                cause: None,
+                full_disks: if condition.kind == FULL_DISK { ids } else { Vec::new() },
+            });
+        }
     }
 
     /// Checks the log directories, the partitions and the throttles.
@@ -131,6 +159,9 @@ impl Findings {
             let stale_throttles =
                 throttles::stale_topics(&lists.unwrap_or_default(), &cluster.running_moves());
             let leftover_rates = verdicts::leftover_rates(&cluster, &unrestored.unwrap_or_default());
+            for (id, text) in verdicts::filling_disks(&cluster) {
+                findings.0.push(Finding { level: Level::Warning, text, cause: None, full_disks: vec![id] });
+            }
             findings.add_all(Level::Warning, verdicts::warnings(&cluster, &stale_throttles));
             findings.add_all(Level::Warning, verdicts::single_points_of_failure(&cluster));
             findings.add_all(Level::Warning, Vec::from_iter(leftover_rates));
@@ -141,8 +172,12 @@ impl Findings {
     /// Joins the findings about the nodes with those about the partitions, and puts the most severe first.
     #[must_use]
     pub fn and(self, other: &Self) -> Self {
-        // Both parts notice a broker that is down.
-        let is_new = |finding: &&Finding| self.0.iter().all(|known| known.text != finding.text);
+        // Both parts notice a broker that is down, and a disk that is full.
+        let is_new = |finding: &&Finding| {
+            let has_same_disk =
+                |known: &Finding| finding.full_disks.iter().any(|id| known.full_disks.contains(id));
+            self.0.iter().all(|known| known.text != finding.text && !has_same_disk(known))
+        };
         let mut joined = Vec::new();
         for level in [Level::Problem, Level::Unknown, Level::Warning] {
             let all = self.0.iter().chain(other.0.iter().filter(is_new));
@@ -165,7 +200,7 @@ impl Findings {
 
     /// Adds a finding.
     pub fn add(&mut self, level: Level, text: String, cause: Option<&Error>) {
-        self.0.push(Finding { level, text, cause: cause.cloned() });
+        self.0.push(Finding { level, text, cause: cause.cloned(), full_disks: Vec::new() });
     }
 
     /// Adds several findings of one level.
@@ -206,6 +241,10 @@ impl Findings {
     }
 }
 
+fn name_nodes(role: &str, ids: &[i32]) -> String {
+    format!("{role}{} {}", if ids.len() == 1 { "" } else { "s" }, id_list(ids.iter().copied()))
+}
+
 impl Level {
     /// Returns the name in tables and in JSON.
     #[must_use]
@@ -218,5 +257,33 @@ impl fmt::Display for Finding {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(&self.text)?;
         self.cause.as_ref().map_or(Ok(()), |cause| write!(formatter, ": {cause}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_condition_of_several_brokers_is_one_finding_and_replaces_the_warning_about_their_disks() {
+        let full = || {
+            Ok(vec![Condition {
+                kind: FULL_DISK.to_owned(),
+                is_problem: true,
+                message: "/a is full".to_owned(),
+            }])
+        };
+        let mut nodes = Findings::default();
+        nodes.add_reports("broker", vec![(1, &full()), (2, &full()), (3, &Ok(Vec::new()))]);
+
+        let filling = |id: i32| Finding {
+            level: Level::Warning,
+            text: format!("disk {id}"),
+            cause: None,
+            full_disks: vec![id],
+        };
+        let joined = nodes.and(&Findings(vec![filling(2), filling(3)]));
+        let texts = Vec::from_iter(joined.all().iter().map(|finding| &finding.text));
+        assert_eq!(texts, ["brokers 1, 2: /a is full", "disk 3"]);
     }
 }

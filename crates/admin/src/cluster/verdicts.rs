@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use klamm_protocol::topics::{
-    OFFSETS_TOPIC, REMOTE_LOG_METADATA_TOPIC, SCHEMAS_TOPIC, SHARE_STATE_TOPIC, TRANSACTION_TOPIC,
+    OFFSETS_TOPIC, PartitionNames, REMOTE_LOG_METADATA_TOPIC, SCHEMAS_TOPIC, SHARE_STATE_TOPIC,
+    TRANSACTION_TOPIC,
 };
 use klamm_util::ordered::CollectOrdered;
 
@@ -34,14 +35,29 @@ pub fn problems(cluster: &ClusterState, voters: &Voters) -> Vec<String> {
         }
         problems.extend(broker.offline_dirs.iter().map(|path| format!("{path} on broker {id} is offline")));
     }
+
+    let mut leaderless = PartitionNames::default();
+    let mut awaited = BTreeSet::new();
+    let mut lagging: BTreeMap<i32, PartitionNames> = BTreeMap::new();
     for (name, partition) in &cluster.partitions {
-        let lagging: Vec<_> =
-            partition.original().into_iter().filter(|id| !partition.isr.contains(id)).collect();
         if partition.leader.is_none() {
-            problems.push(format!("{name} has no leader"));
-        } else if !lagging.is_empty() {
-            problems.push(format!("{name} is out of sync on broker {}", id_list(lagging)));
+            leaderless.add(&name.topic, name.partition);
+            awaited.extend(partition.original().into_iter().filter(|id| !cluster.is_alive(*id)));
+            continue;
         }
+        for id in partition.original().into_iter().filter(|id| !partition.isr.contains(id)) {
+            lagging.entry(id).or_default().add(&name.topic, name.partition);
+        }
+    }
+
+    if leaderless.count() > 0 {
+        let advice =
+            if awaited.is_empty() { String::new() } else { format!("; start broker {}", id_list(awaited)) };
+        problems.push(format!("{} no leader{advice}", leaderless.with_verb("has", "have")));
+    }
+    for (id, names) in lagging {
+        let advice = if cluster.is_alive(id) { "" } else { "; start that broker, or decommission it" };
+        problems.push(format!("{} out of sync on broker {id}{advice}", names.with_verb("is", "are")));
     }
     problems
 }
@@ -60,18 +76,21 @@ pub(super) fn fragile_quorum(voters: &Voters) -> Option<&'static str> {
         .then_some("the quorum has two voters and stops if either fails; add a third controller")
 }
 
-/// Returns what deserves attention in a cluster that may otherwise be healthy.
-pub(super) fn warnings(cluster: &ClusterState, stale_throttles: &[String]) -> Vec<String> {
+/// Returns the brokers whose disks are nearly full, each with its warning.
+pub(super) fn filling_disks(cluster: &ClusterState) -> Vec<(i32, String)> {
     let percent_max = u128::from(klamm_balance::Options::default().disk_percent_max);
+    let filling = cluster.brokers.iter().filter_map(|(id, broker)| {
+        let disk = broker.disk?;
+        let percent = u128::from(disk.used_bytes) * 100 / u128::from(disk.capacity_bytes.max(1));
+        (percent >= percent_max).then(|| (*id, format!("the disk of broker {id} is {percent}% full")))
+    });
+    filling.collect()
+}
+
+/// Returns what else deserves attention in a cluster that may otherwise be healthy.
+pub(super) fn warnings(cluster: &ClusterState, stale_throttles: &[String]) -> Vec<String> {
     let mut warnings = Vec::new();
     for (id, broker) in &cluster.brokers {
-        let percent = broker
-            .disk
-            .map_or(0, |disk| u128::from(disk.used_bytes) * 100 / u128::from(disk.capacity_bytes.max(1)));
-        if percent >= percent_max {
-            warnings.push(format!("the disk of broker {id} is {percent}% full"));
-        }
-
         if broker.is_cordoned {
             warnings
                 .push(format!("broker {id} is cordoned; `klamm cluster drain {id} --undo` reverses that"));
@@ -311,6 +330,27 @@ mod tests {
         assert_eq!(found(&[1], &[2]), [""; 0]);
         assert_eq!(found(&[1], &[]), ["t-0 is out of sync on broker 2"]);
         assert_eq!(found(&[], &[]), ["t-0 has no leader"]);
+    }
+
+    #[test]
+    fn the_partitions_that_a_broker_affects_are_one_problem_for_each_effect() {
+        let mut state = cluster("lone", &[3], &[], &[]);
+        state.brokers.get_mut(&3).unwrap().is_alive = false;
+        let lagging = cluster("t", &[1, 2, 3], &[1, 2], &[]).partitions.pop_first().unwrap().1;
+        for number in 0..240 {
+            state
+                .partitions
+                .insert(TopicPartition::new(&format!("t{:x}", number % 12), number), lagging.clone());
+        }
+        assert_eq!(
+            problems(&state, &Voters::new()),
+            [
+                "broker 3 is down or fenced",
+                "lone-0 has no leader; start broker 3",
+                "240 partitions of t0, t1, t2, t3, t4, t5, t6, t7, t8, t9 and 2 more topics are out of sync on broker 3; \
+                 start that broker, or decommission it"
+            ]
+        );
     }
 
     #[test]

@@ -1,16 +1,24 @@
 //! What is wrong with this broker, beyond what the cluster's metadata shows.
 //!
-//! This one list feeds `klamm cluster health`, the console and the metrics. Collecting it never touches a disk.
+//! This one list feeds `klamm cluster health`, the console and the metrics. Collecting it queries the free space of the disks
+//! that respond, and does no other I/O.
+//!
+//! **Invariant:** a cause is one condition, however many partitions it affects.
+
+use std::collections::BTreeMap;
 
 use klamm_cluster::config::validate_cordons;
 use klamm_cluster::config::{ConfigLayers, broker_synonyms};
 use klamm_config::BrokerConfig;
 use klamm_host::JumpProbation;
 use klamm_protocol::ids::PartitionIndex;
+use klamm_protocol::topics::PartitionNames;
 use klamm_storage::log_dirs::{DiskState, LogDirs};
-use klamm_storage::partition::registry::LocalReplica;
+use klamm_storage::partition::registry::{LocalReplica, TopicIndex};
+use klamm_util::sync::Poison;
 
 use super::Broker;
+use super::write_conditions::full_disk_conditions;
 use crate::observability::exposition::Exposition;
 
 /// The file in which a standalone node keeps the time that it trusts. Deleting it confirms a jump of the clock.
@@ -25,9 +33,12 @@ const ZOOKEEPER_IGNORED: &str = "zookeeper.connect has no effect, so any other b
     configure KRaft with process.roles, or remove it if this is the only broker and no tool uses --zookeeper";
 
 /// The kinds of condition. Their names are labels of a metric, so they must not change.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ConditionKind {
     StalledDisk,
+    FullDisk,
+    FailedMetadata,
+    UnavailableCoordinator,
     UnopenedReplica,
     CorruptReplica,
     LostRecords,
@@ -43,8 +54,11 @@ pub(crate) enum ConditionKind {
 }
 
 impl ConditionKind {
-    pub(crate) const ALL: [Self; 13] = [
+    pub(crate) const ALL: [Self; 16] = [
         Self::StalledDisk,
+        Self::FullDisk,
+        Self::FailedMetadata,
+        Self::UnavailableCoordinator,
         Self::UnopenedReplica,
         Self::CorruptReplica,
         Self::LostRecords,
@@ -62,6 +76,9 @@ impl ConditionKind {
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::StalledDisk => "stalled_disk",
+            Self::FullDisk => "full_disk",
+            Self::FailedMetadata => "failed_metadata",
+            Self::UnavailableCoordinator => "unavailable_coordinator",
             Self::UnopenedReplica => "unopened_replica",
             Self::CorruptReplica => "corrupt_replica",
             Self::LostRecords => "lost_records",
@@ -82,6 +99,9 @@ impl ConditionKind {
         matches!(
             self,
             Self::StalledDisk
+                | Self::FullDisk
+                | Self::FailedMetadata
+                | Self::UnavailableCoordinator
                 | Self::UnopenedReplica
                 | Self::CorruptReplica
                 | Self::LostRecords
@@ -103,6 +123,39 @@ pub(crate) struct Condition {
     pub(crate) message: String,
 }
 
+/// Combines what is wrong with single partitions into one condition for each cause.
+#[derive(Default)]
+pub(super) struct ByCause(BTreeMap<(ConditionKind, String), (PartitionNames, String)>);
+
+impl ByCause {
+    /// Adds a partition. `cause` continues a sentence about several partitions. `message` describes this one alone, and is
+    /// called only for the first.
+    pub(super) fn add(
+        &mut self,
+        kind: ConditionKind,
+        cause: &str,
+        topic: &str,
+        index: PartitionIndex,
+        message: impl FnOnce() -> String,
+    ) {
+        let (names, _) =
+            self.0.entry((kind, cause.to_owned())).or_insert_with(|| (PartitionNames::default(), message()));
+        names.add(topic, index.0);
+    }
+
+    pub(super) fn into_conditions(self) -> Vec<Condition> {
+        let condition =
+            |((kind, cause), (names, first)): ((ConditionKind, String), (PartitionNames, String))| {
+                kind.with(if names.count() == 1 {
+                    first
+                } else {
+                    format!("{names} {cause}; for example, {first}")
+                })
+            };
+        self.0.into_iter().map(condition).collect()
+    }
+}
+
 /// Something that clients can use up.
 struct Limit {
     resource: &'static str,
@@ -116,6 +169,7 @@ impl Broker {
     pub(crate) fn conditions(&self) -> Vec<Condition> {
         let mut conditions = self.replica_conditions();
         conditions.extend(disk_conditions(&self.dirs));
+        conditions.extend(self.write_conditions());
         conditions.extend(self.limit_conditions());
         conditions.extend(self.clock_condition());
         conditions.extend(self.remote_conditions());
@@ -134,10 +188,15 @@ impl Broker {
     fn remote_conditions(&self) -> Vec<Condition> {
         let is_in_use = self.image.load().first_tiered_topic().is_some();
         let Some(storage) = self.remote_storage.as_ref().filter(|_| is_in_use) else { return Vec::new() };
-        let mut problems = storage.problems();
-        for dir in self.dirs.states().filter(|dir| dir.cap.rejects_tiered_producers()) {
+        let mut problems = Vec::from_iter(storage.store_problem());
+        // A directory that rejects all producers is reported as full.
+        for dir in self
+            .dirs
+            .states()
+            .filter(|dir| dir.cap.rejects_tiered_producers() && !dir.cap.rejects_producers())
+        {
             problems.push(format!(
-                "{} is at its cap and rejects producers; tiered segments stay there while the store is slow, down or \
+                "{} is at its cap and rejects producers of tiered topics; their segments stay there while the store is slow, down or \
                  read-only, a transaction is open, or their topic has remote.log.copy.disable",
                 dir.path.display()
             ));
@@ -145,9 +204,16 @@ impl Broker {
 
         let mut conditions =
             Vec::from_iter(problems.into_iter().map(|message| ConditionKind::RemoteStorage.with(message)));
-        for topic in
-            self.topics.load().topics().filter(|topic| topic.config.load().remote_restore_from.is_some())
-        {
+        let topics = self.topics.load();
+        let mut failing = ByCause::default();
+        for (((id, index), part), message) in storage.failures.lock().unpoisoned().iter() {
+            let Some(topic) = topics.by_id(*id) else { continue };
+            let cause = if *part == "recovery" { "are unavailable" } else { "cannot use remote storage" };
+            failing.add(ConditionKind::RemoteStorage, cause, &topic.name, *index, || message.clone());
+        }
+        conditions.extend(failing.into_conditions());
+
+        for topic in topics.topics().filter(|topic| topic.config.load().remote_restore_from.is_some()) {
             let message = format!(
                 "the restore of {} has not finished; if `klamm remote restore` was interrupted, run it again",
                 topic.name
@@ -159,43 +225,47 @@ impl Broker {
 
     fn replica_conditions(&self) -> Vec<Condition> {
         let now = self.host.mono();
-        let mut conditions = Vec::new();
+        let mut found = ByCause::default();
         for topic in self.topics.load().topics() {
             for (index, replica) in (0..).map(PartitionIndex).zip(topic.partitions.load().iter()) {
                 let name = &topic.name;
                 if let LocalReplica::Unopened = replica {
-                    let cause = self
-                        .dirs
-                        .open_failure((topic.id, index))
-                        .map_or("a log directory is offline".to_owned(), |failure| failure.message);
-                    conditions.push(
-                        ConditionKind::UnopenedReplica
-                            .with(format!("{name}-{index} cannot be opened: {cause}")),
-                    );
+                    let (cause, detail) = match self.dirs.open_failure((topic.id, index)) {
+                        None => ("are in an offline log directory", "a log directory is offline".to_owned()),
+                        Some(failure) if failure.is_damaged => {
+                            ("are too damaged to be opened", failure.message)
+                        }
+                        Some(failure) => ("cannot be opened", failure.message),
+                    };
+                    let message = || format!("{name}-{index} cannot be opened: {detail}");
+                    found.add(ConditionKind::UnopenedReplica, cause, name, index, message);
                 }
 
                 let Some(partition) = replica.open() else { continue };
                 if let Some(damage) = partition.known_damage() {
-                    let advice = if partition.expects_repair() {
-                        "it is being repaired"
+                    let (cause, advice) = if partition.expects_repair() {
+                        ("are damaged, and being repaired", "it is being repaired")
                     } else {
-                        "no other replica could repair it"
+                        (
+                            "are damaged, and no other replica could repair them",
+                            "no other replica could repair it",
+                        )
                     };
-                    let cause =
-                        partition.repair_failure().map_or_else(String::new, |cause| format!("; {cause}"));
-                    conditions.push(
-                        ConditionKind::CorruptReplica
-                            .with(format!("{name}-{index} is damaged, and {advice}: {damage}{cause}")),
-                    );
+                    found.add(ConditionKind::CorruptReplica, cause, name, index, || {
+                        let failure = partition
+                            .repair_failure()
+                            .map_or_else(String::new, |failure| format!("; {failure}"));
+                        format!("{name}-{index} is damaged, and {advice}: {damage}{failure}")
+                    });
                 }
                 if partition.held_back_since().is_some_and(|since| now.since_ms(since) >= HELD_BACK_MS_MIN) {
-                    conditions.push(ConditionKind::CompactionHeldBack.with(format!(
+                    found.add(ConditionKind::CompactionHeldBack, "wait for a replica before they are compacted", name, index, || format!(
                         "compaction of {name}-{index} keeps tombstones or markers for a replica that is not in sync; start that replica, or reassign it"
-                    )));
+                    ));
                 }
             }
         }
-        conditions
+        found.into_conditions()
     }
 
     pub(crate) fn limit_conditions(&self) -> impl Iterator<Item = Condition> {
@@ -217,6 +287,12 @@ impl Broker {
             Limit { resource, used, max, setting }
         };
 
+        let mut connections = configured("connections", self.connection_limits.count(), "max.connections");
+        if self.connections_max() < connections.max {
+            connections =
+                Limit { max: self.connections_max(), setting: "the hard limit on open files", ..connections };
+        }
+
         let groups = self.coordinators.groups.stored();
         [
             configured("groups", groups.ids, "klamm.groups.max"),
@@ -232,12 +308,7 @@ impl Broker {
                 self.fetch_sessions.count(),
                 "max.incremental.fetch.session.cache.slots",
             ),
-            Limit {
-                resource: "connections",
-                used: self.connection_limits.count(),
-                max: self.connections_max(),
-                setting: "the hard limit on open files",
-            },
+            connections,
         ]
     }
 
@@ -270,14 +341,15 @@ impl Broker {
     }
 
     fn queue_conditions(&self) -> Vec<Condition> {
-        let blocked = self.share_partitions.all().into_iter().filter_map(|live| {
-            let cause = live.obstacle()?;
-            Some(format!(
-                "group {:.200} is held up in {}-{}: {cause}",
-                live.key.group, live.log.topic, live.log.index
-            ))
-        });
-        blocked.map(|message| ConditionKind::QueueBlocked.with(message)).collect()
+        let mut blocked = ByCause::default();
+        for live in self.share_partitions.all() {
+            let Some(obstacle) = live.obstacle() else { continue };
+            let (topic, index) = (&live.log.topic, live.log.index);
+            let group = format!("group {:.200}", live.key.group);
+            let message = || format!("{group} is held up in {topic}-{index}: {obstacle}");
+            blocked.add(ConditionKind::QueueBlocked, &format!("hold up {group}"), topic, index, message);
+        }
+        blocked.into_conditions()
     }
 
     /// A voter that lists only itself cannot tell a lost disk from a new cluster.
@@ -331,9 +403,18 @@ impl Broker {
     }
 }
 
-pub(crate) fn disk_conditions(dirs: &LogDirs) -> Vec<Condition> {
-    let mut conditions =
-        Vec::from_iter(dirs.losses().into_values().map(|message| ConditionKind::LostRecords.with(message)));
+/// Returns the conditions of a dedicated controller. This blocks, unless its disk is stalled.
+pub(crate) fn controller_conditions(dirs: &LogDirs) -> Vec<Condition> {
+    if !dirs.node.is_stalled() {
+        dirs.scan_metadata_losses();
+    }
+    [disk_conditions(dirs), full_disk_conditions(dirs, &TopicIndex::default())].concat()
+}
+
+fn disk_conditions(dirs: &LogDirs) -> Vec<Condition> {
+    let mut conditions = Vec::from_iter(
+        dirs.describe_losses().into_iter().map(|message| ConditionKind::LostRecords.with(message)),
+    );
     let unconfirmed = dirs.unconfirmed();
     if let Some(example) = unconfirmed.keys().next() {
         conditions.push(ConditionKind::UnconfirmedRecords.with(format!(

@@ -14,7 +14,9 @@ mod schedule_conditions;
 pub(crate) mod schedules;
 pub(crate) mod share_partitions;
 pub(crate) mod throttles;
+mod write_conditions;
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -126,6 +128,8 @@ pub struct Broker {
     pub(crate) coordinators: Arc<BrokerCoordinators>,
     /// Rate-limits log messages about topics that clients request but that cannot be created.
     pub(crate) creation_log_throttle: ErrorThrottle,
+    /// The internal topics that this broker has tried to create, each with its replication factor.
+    pub(crate) needed_topics: Mutex<BTreeMap<String, i16>>,
     /// Rate-limits log messages about long IDs that are omitted from list responses.
     pub(crate) listing_log_throttle: ErrorThrottle,
     pub(crate) is_stopping: AtomicBool,

@@ -39,6 +39,7 @@ impl Broker {
         if self.image.load().topic_by_name(&topic.name).is_some() {
             return;
         }
+        self.record_needed(&topic);
         let request = requests::create_topics(CreateTopics { topics: vec![topic], validate_only: false });
         for (topic, result) in self.controller.call(request).await.unwrap_or_default() {
             if let Err(ApiError { code, message }) = result

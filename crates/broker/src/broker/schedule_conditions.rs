@@ -5,7 +5,7 @@ use klamm_protocol::schedule::target_of;
 use klamm_protocol::time::MonoMs;
 
 use super::Broker;
-use super::conditions::{Condition, ConditionKind};
+use super::conditions::{ByCause, Condition, ConditionKind};
 use super::schedules::LiveSchedule;
 
 /// A change of leader also holds up the records, but for less than this.
@@ -16,8 +16,14 @@ const OPEN_TRANSACTION_MS_MIN: u64 = 90_000;
 impl Broker {
     pub(crate) fn schedule_conditions(&self) -> Vec<Condition> {
         let now = self.host.mono();
-        let mut conditions =
-            Vec::from_iter(self.schedules.partitions().values().filter_map(|live| of_partition(live, now)));
+        let mut blocked = ByCause::default();
+        for live in self.schedules.partitions().values() {
+            if let Some(Condition { kind, message }) = of_partition(live, now) {
+                blocked
+                    .add(kind, "do not deliver their records", &live.log.topic, live.log.index, || message);
+            }
+        }
+        let mut conditions = blocked.into_conditions();
         conditions.extend(self.schedules.crowded_dirs.load().iter().map(|dir| {
             ConditionKind::LimitReached.with(format!(
                 "schedule topics take half of the cap of {}, and reject producers; raise the cap, or lower their \

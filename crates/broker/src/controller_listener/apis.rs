@@ -2,18 +2,23 @@
 
 use std::sync::{Arc, LazyLock};
 
+use klamm_cluster::acl::Operation;
 use klamm_cluster::features::KLAMM_CONTROLLER;
+use klamm_host::Pool;
 use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::api_versions::{
     ApiVersion, ApiVersionsRequest, ApiVersionsResponse, SupportedFeatureKey,
 };
 use klamm_protocol::messages::describe_configs::{DescribeConfigsRequest, DescribeConfigsResponse};
+use klamm_protocol::messages::describe_log_dirs::{DescribeLogDirsRequest, DescribeLogDirsResponse};
 use klamm_security::acl::ClientIdentity;
 
 use super::{ControllerNode, envelope, node_requests, quorum, voters};
+use crate::broker::conditions::controller_conditions;
 use crate::handlers::api_versions::features;
 use crate::handlers::describe_configs::configs_response;
+use crate::handlers::describe_log_dirs::summarize;
 use crate::handlers::{ADMIN_APIS, run_handler, sasl};
 use crate::request::{CloseReason, Frame, HandlerOutcome};
 use crate::security::Access;
@@ -22,7 +27,7 @@ use crate::security::Access;
 /// group respond with addresses, so they also take the name of the listener on which the request arrived.
 macro_rules! serve {
     ({ $($api:ident => $handler:path;)* } { $($listener_api:ident => $listener_handler:path;)* }) => {
-        const CONTROLLER_APIS: &[ApiKey] = &[ApiKey::ApiVersions, ApiKey::Envelope, ApiKey::DescribeQuorum, $(ApiKey::$api,)* $(ApiKey::$listener_api),*];
+        const CONTROLLER_APIS: &[ApiKey] = &[ApiKey::ApiVersions, ApiKey::Envelope, ApiKey::DescribeQuorum, ApiKey::DescribeLogDirs, $(ApiKey::$api,)* $(ApiKey::$listener_api),*];
 
         pub(super) fn handle(node: &Arc<ControllerNode>, listener: &Arc<str>, client: &Arc<ClientIdentity>, access: Option<Access>, frame: Frame) -> HandlerOutcome {
             match frame.api {
@@ -31,6 +36,11 @@ macro_rules! serve {
                 ApiKey::DescribeQuorum => {
                     let version = frame.header.api_version;
                     run_handler(node.clone(), access, frame, move |node, request| quorum::describe(node, request, version))
+                }
+                ApiKey::DescribeLogDirs => {
+                    // A broker relays this for a client that it has authorized, and may have no other permission itself.
+                    let access = access.filter(|access| !access.allows_on_cluster(Operation::ClusterAction));
+                    run_handler(node.clone(), access, frame, describe_conditions)
                 }
                 $(ApiKey::$api => run_handler(node.clone(), access, frame, $handler),)*
                 $(ApiKey::$listener_api => {
@@ -80,6 +90,19 @@ async fn describe_configs(
 ) -> DescribeConfigsResponse {
     let image = node.observed.borrow().image.clone();
     configs_response(&node.config, &node.config_layers(&image), &image, &request)
+}
+
+/// Handles DescribeLogDirs, of which a controller serves only the conditions.
+async fn describe_conditions(
+    node: Arc<ControllerNode>,
+    _: DescribeLogDirsRequest,
+) -> DescribeLogDirsResponse {
+    // A node that is also a broker reports them as one.
+    let conditions = match node.dirs.upgrade().filter(|_| !node.config.is_broker) {
+        Some(dirs) => node.host.offload(Pool::Flush, move || summarize(&controller_conditions(&dirs))).await,
+        None => Vec::new(),
+    };
+    DescribeLogDirsResponse { conditions, conditions_of: node.config.node_id.0, ..Default::default() }
 }
 
 /// Returns every API that a controller serves.

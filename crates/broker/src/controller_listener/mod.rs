@@ -18,7 +18,7 @@ mod registration;
 mod voters;
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 
 use klamm_cluster::config::ConfigLayers;
 use klamm_cluster::controller::liveness::Liveness;
@@ -29,6 +29,7 @@ use klamm_config::BrokerConfig;
 use klamm_protocol::ids::{LeaderEpoch, NodeId};
 use klamm_security::acl::ClientIdentity;
 use klamm_security::quota::Quotas;
+use klamm_storage::log_dirs::LogDirs;
 use klamm_util::sync::Poison;
 use tokio::sync::{Notify, mpsc, watch};
 
@@ -68,6 +69,8 @@ pub(crate) struct ControllerNode {
     /// This node's identity and endpoints as a voter.
     voter: Voter,
     config: Arc<BrokerConfig>,
+    /// A weak reference, so that a connection does not keep the directories locked after the node stops.
+    dirs: Weak<LogDirs>,
     security: Arc<NodeSecurity>,
     authorizer: Option<AuthorizerCache>,
     /// The quotas. The controller enforces the partition mutation quota for the whole cluster.
@@ -92,6 +95,7 @@ impl ControllerNode {
     pub(crate) fn start(
         host: &Host,
         config: Arc<BrokerConfig>,
+        dirs: &Arc<LogDirs>,
         quorum: QuorumIdentity,
         member: &MemberHandle,
         observed: watch::Receiver<ObservedCluster>,
@@ -102,6 +106,7 @@ impl ControllerNode {
             host: host.clone(),
             cluster_id,
             voter,
+            dirs: Arc::downgrade(dirs),
             security,
             authorizer: AuthorizerCache::from_config(&config),
             quotas: Quotas::new(&config.layers),

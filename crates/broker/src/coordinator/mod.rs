@@ -87,6 +87,11 @@ impl BrokerCoordinators {
         self.shares.apply_metadata(topics, layers, delta);
     }
 
+    /// Returns the partitions that cannot be loaded, each with the reason.
+    pub(crate) fn load_failures(&self) -> Vec<(Arc<Partition>, Arc<String>)> {
+        [self.groups.load_failures(), self.transactions.load_failures(), self.shares.load_failures()].concat()
+    }
+
     /// Fails the responses that have waited `timeout_ms` for the other replicas.
     pub(crate) fn time_out(&self, now: MonoMs, timeout_ms: u64) {
         self.groups.time_out(now, timeout_ms);
@@ -341,6 +346,12 @@ where
     /// Returns the current settings.
     pub(crate) fn settings(&self) -> Arc<C::Settings> {
         self.shared.settings.load_full()
+    }
+
+    fn load_failures(&self) -> Vec<(Arc<Partition>, Arc<String>)> {
+        let failure =
+            |shard: &Arc<Shard<C>>| Some((shard.partition.clone(), shard.load_failure.load_full()?));
+        self.shards.load().iter().flatten().filter_map(failure).collect()
     }
 
     fn time_out(&self, now: MonoMs, timeout_ms: u64) {

@@ -26,6 +26,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use arc_swap::ArcSwapOption;
 use klamm_cluster::image::MetadataDelta;
 use klamm_coordinator::contract::{Coordinator, CoordinatorRequest, Ctx, Outcome, ReplyKey};
 use klamm_protocol::ids::Offset;
@@ -61,6 +62,8 @@ pub(crate) struct Shard<C: Coordinator> {
     timer_at_ms: AtomicU64,
     /// True once the shard has shut down and will not load again.
     is_closed: AtomicBool,
+    /// Why the last load failed and what to do, unless it only had to wait for other replicas.
+    pub(super) load_failure: ArcSwapOption<String>,
 }
 
 /// The result of submitting a command.
@@ -154,6 +157,7 @@ impl<C: Coordinator + Default> Shard<C> {
             changed,
             timer_at_ms: AtomicU64::new(u64::MAX),
             is_closed: AtomicBool::new(false),
+            load_failure: ArcSwapOption::empty(),
             shared,
         });
         let task = shard.clone();

@@ -67,6 +67,7 @@ pub(super) struct AutoCreated {
 
 /// Auto-creates topics that a client has referred to. The response cannot carry the cause of a failure, so it is logged.
 pub(super) async fn auto_create(broker: &Arc<Broker>, topics: Vec<NewTopic>) -> AutoCreated {
+    topics.iter().for_each(|topic| broker.record_needed(topic));
     let mut created = AutoCreated::default();
     for (topic, result) in create(&broker.controller, CreateTopics { topics, validate_only: false }).await {
         created.partition_count += result.as_ref().map_or(0, |topic| topic.partition_count.max(0) as u64);

@@ -9,15 +9,17 @@
 //! - Another such field requests the broker's [conditions](crate::broker::conditions), and what `klamm remote take-over` needs.
 //! - A third requests the end offset and last leader epoch of each log, which decide an unclean election.
 //! - A fourth requests the byte rates of the clients.
+//! - A fifth names a dedicated controller. The response then has only that controller's conditions.
 //! - As in Kafka, the metadata log is not listed.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
+use klamm_cluster::features::KLAMM_CONTROLLER;
 use klamm_log::LogLimits;
 use klamm_protocol::error_code::ErrorCode;
-use klamm_protocol::ids::Offset;
+use klamm_protocol::ids::{NodeId, Offset};
 use klamm_protocol::messages::describe_log_dirs::{
     DescribeLogDirsPartition, DescribeLogDirsRequest, DescribeLogDirsResponse, DescribeLogDirsResult,
     DescribeLogDirsTopic, NodeCondition,
@@ -25,16 +27,27 @@ use klamm_protocol::messages::describe_log_dirs::{
 
 use super::context::RequestContext;
 use super::distinct::distinct_partitions;
+use crate::broker::Broker;
 use crate::broker::conditions::{Condition, ConditionKind};
+use crate::peers::connection::{PeerError, with_timeout};
 use klamm_host::Pool;
 use klamm_storage::log_dirs::{LogDirDescription, LogDirs};
 use klamm_storage::partition::registry::Topic;
 
+/// How long a controller may take to report its conditions. The client's later requests on the connection wait meanwhile.
+const RELAY_TIMEOUT_MS: u64 = 2_000;
+
 pub(super) async fn handle(cx: RequestContext, request: DescribeLogDirsRequest) -> DescribeLogDirsResponse {
-    let dirs = cx.broker.dirs.clone();
+    if request.controller_id >= 0 {
+        return Box::pin(relay(&cx.broker, NodeId(request.controller_id))).await;
+    }
+
+    let broker = cx.broker.clone();
     // The threads for cold reads may all be waiting for a hanging disk, which this response must report.
-    let pool = if dirs.node.is_stalled() { Pool::Flush } else { Pool::ColdRead };
-    let descriptions = cx.broker.host.offload(pool, move || dirs.describe()).await;
+    let pool = if broker.dirs.node.is_stalled() { Pool::Flush } else { Pool::ColdRead };
+    let include_conditions = request.include_conditions;
+    let describe = move || (broker.dirs.describe(), include_conditions.then(|| broker.conditions()));
+    let (descriptions, conditions) = cx.broker.host.offload(pool, describe).await;
     let mut results: Vec<DescribeLogDirsResult> = descriptions.into_iter().map(to_result).collect();
 
     let topics = cx.broker.topics.load_full();
@@ -61,8 +74,9 @@ pub(super) async fn handle(cx: RequestContext, request: DescribeLogDirsRequest) 
 
     let mut response = DescribeLogDirsResponse { results, ..Default::default() };
     response.clients = request.include_clients.then(|| cx.broker.activity.rates(cx.broker.host.mono()));
-    if request.include_conditions {
-        response.conditions = summarize(&cx.broker.conditions());
+    if let Some(conditions) = conditions {
+        response.conditions = summarize(&conditions);
+        response.conditions_of = cx.broker.config.node_id.0;
         if let Some(storage) = &cx.broker.remote_storage
             && let Some(registration) = cx.broker.image.load().broker(cx.broker.config.node_id)
         {
@@ -73,8 +87,44 @@ pub(super) async fn handle(cx: RequestContext, request: DescribeLogDirsRequest) 
     response
 }
 
+/// Requests the conditions of a dedicated controller, which clients cannot usually reach.
+async fn relay(broker: &Broker, id: NodeId) -> DescribeLogDirsResponse {
+    let failure =
+        |error: ErrorCode| DescribeLogDirsResponse { error_code: error.code(), ..Default::default() };
+    let image = broker.image.load_full();
+    let Some((controller, registration)) = broker.controller.remote().zip(image.controllers().get(&id))
+    else {
+        return failure(ErrorCode::UnsupportedVersion);
+    };
+    if !registration.features.contains_key(KLAMM_CONTROLLER) {
+        // Kafka's controllers have no conditions, like its brokers.
+        return DescribeLogDirsResponse { conditions_of: id.0, ..Default::default() };
+    }
+    let listener = broker.config.controller_listener_name.as_deref();
+    let Some(endpoint) = registration.endpoints.iter().find(|endpoint| Some(&*endpoint.name) == listener)
+    else {
+        return failure(ErrorCode::UnsupportedVersion);
+    };
+
+    let request = DescribeLogDirsRequest { include_conditions: true, ..Default::default() };
+    match with_timeout(
+        &broker.host,
+        RELAY_TIMEOUT_MS,
+        controller.send_to_voter(&endpoint.host, endpoint.port, &request),
+    )
+    .await
+    {
+        Ok(response) => response,
+        Err(PeerError::NoCommonVersion { .. }) => failure(ErrorCode::UnsupportedVersion),
+        Err(error) => {
+            tracing::debug!(%error, controller = %id, "cannot request a controller's conditions");
+            failure(ErrorCode::RequestTimedOut)
+        }
+    }
+}
+
 /// Lists the first conditions of each kind, and counts the rest.
-fn summarize(conditions: &[Condition]) -> Vec<NodeCondition> {
+pub(crate) fn summarize(conditions: &[Condition]) -> Vec<NodeCondition> {
     const LISTED_MAX: usize = 20;
     let mut listed = Vec::new();
     for kind in ConditionKind::ALL {

@@ -32,7 +32,7 @@ mod describe_client_quotas;
 mod describe_cluster;
 pub(crate) mod describe_configs;
 mod describe_groups;
-mod describe_log_dirs;
+pub(crate) mod describe_log_dirs;
 mod describe_producers;
 mod describe_quorum;
 mod describe_share_group_offsets;

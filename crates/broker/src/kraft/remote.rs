@@ -4,7 +4,7 @@
 //! A request is retried until its deadline if there is no leader, the leader changes or a connection fails.
 //! As with Kafka's brokers, a retried request may already have taken effect.
 //!
-//! **Invariant:** every response comes from a node that was the leader when it responded.
+//! **Invariant:** every response of [`RemoteController::send`] comes from a node that was the leader when it responded.
 
 use std::sync::Arc;
 
@@ -87,6 +87,8 @@ pub(crate) struct RemoteController {
     request_timeout_ms: u64,
     observed: watch::Receiver<ObservedCluster>,
     idle: IdlePeers,
+    /// These never carry heartbeats, because a controller suspects a broker whose connection for those is closed.
+    idle_to_voters: IdlePeers,
     supported_versions: ArcSwap<ServedVersions>,
     /// Notified when the state of a log directory changes, so that the next heartbeat reports it.
     pub(crate) directories_changed: Notify,
@@ -108,6 +110,7 @@ impl RemoteController {
             request_timeout_ms,
             observed,
             idle: IdlePeers::default(),
+            idle_to_voters: IdlePeers::default(),
             supported_versions: ArcSwap::default(),
             directories_changed: Notify::new(),
         }
@@ -142,6 +145,26 @@ impl RemoteController {
     ) -> Result<R::Response, ControllerCallError> {
         let error_code = |response: &mut AnyResponse| R::error_code(response.typed::<R>());
         self.send_until(deadline, request, error_code).await.map(AnyResponse::into_typed::<R>)
+    }
+
+    /// Sends `request` to one controller, whether or not it leads. The request must be safe to repeat.
+    pub(crate) async fn send_to_voter<R: Request>(
+        &self,
+        host: &str,
+        port: u16,
+        request: &R,
+    ) -> Result<R::Response, PeerError> {
+        let endpoint = (host.to_owned(), port);
+        let reused = match self.idle_to_voters.take(&endpoint) {
+            Some(peer) => peer.send(request, 0).await.ok(),
+            None => None,
+        };
+        let (peer, response) = match reused {
+            Some(exchanged) => exchanged,
+            None => Peer::connect(&self.host, host, port, &self.caller).await?.send(request, 0).await?,
+        };
+        self.idle_to_voters.put(endpoint, peer, self.host.mono());
+        Ok(response)
     }
 
     async fn send_until(

@@ -147,7 +147,7 @@ async fn controller_metrics(sources: Arc<Mutex<ControllerMetrics>>) -> String {
         sources.quorum.render(&mut out);
         if let Some(dirs) = sources.dirs.upgrade() {
             disks::render_volumes(&mut out, &dirs);
-            conditions::render_counts(&mut out, &conditions::disk_conditions(&dirs));
+            conditions::render_counts(&mut out, &conditions::controller_conditions(&dirs));
         }
         observed.position(sources.node).render(&mut out, &observed.image);
         process::metrics() + &out.finish() + "# EOF\n"

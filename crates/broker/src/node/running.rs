@@ -264,6 +264,7 @@ impl Broker {
             isr_changes: IsrChanges::default(),
             coordinators,
             creation_log_throttle: ErrorThrottle::default(),
+            needed_topics: Mutex::default(),
             listing_log_throttle: ErrorThrottle::default(),
             is_stopping: AtomicBool::new(false),
             config,

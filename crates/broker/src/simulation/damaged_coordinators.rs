@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use klamm_protocol::messages::sync_group::SyncGroupRequest;
 
 use super::codes::BROKER_RESOURCE;
+use super::conditions::problems;
 use super::groups::{commit, offset_request, prepare};
 use super::transactional_client::{TransactionVersion, TransactionalClient};
 use super::transactions::read_committed;
@@ -140,8 +141,10 @@ fn corruption_blocks_loading_only_if_not_superseded_and_the_operator_can_skip_it
 
     corrupt(&disk, &log, &batches[1], b"why");
     sim::run_on(2, disk, |host| async move {
-        let (_running, mut client) = start_and_load(&host, &one_partition_each()).await;
+        let (running, mut client) = start_and_load(&host, &one_partition_each()).await;
         assert_eq!(committed_offset(&mut client, "g").await, Err(LOADING));
+        let is_reported = || problems(&running).concat().contains("__consumer_offsets-0 cannot be loaded");
+        assert!(is_reported());
 
         let skip_corrupt = AlterConfigsResource {
             resource_type: BROKER_RESOURCE,
@@ -159,6 +162,7 @@ fn corruption_blocks_loading_only_if_not_superseded_and_the_operator_can_skip_it
         assert_eq!(committed_offset(&mut client, "g").await, Ok(7));
         assert_eq!(committed_offset(&mut client, "other").await, Ok(-1), "the corrupt commit should be lost");
         assert_eq!(commit(&mut client, "other", 4).await, 0);
+        assert!(!is_reported());
     });
 }
 

@@ -11,6 +11,7 @@ mod codes;
 mod cold_reads;
 mod commit_journal;
 mod compaction;
+mod conditions;
 mod configs;
 mod corruption;
 mod crashes;

@@ -41,6 +41,21 @@ impl Admin {
         }))
     }
 
+    /// Returns the conditions of a dedicated controller, which `broker` requests from it. This is not covered by semver.
+    #[cfg(feature = "wire")]
+    pub fn controller_report(
+        &self,
+        broker: i32,
+        controller_id: i32,
+    ) -> Call<'_, klamm_protocol::messages::describe_log_dirs::DescribeLogDirsResponse> {
+        let request =
+            DescribeLogDirsRequest { topics: Some(Vec::new()), controller_id, ..Default::default() };
+        Box::pin(self.call_one(super::scatter::Route::Broker(broker), request, move |response| {
+            Error::check(response.error_code, format_args!("controller {controller_id}"), None)
+                .map(|()| response)
+        }))
+    }
+
     fn broker_conditions_boxed(&self) -> Call<'_, AdminResults<i32, Vec<BrokerCondition>>> {
         let request = DescribeLogDirsRequest {
             topics: Some(Vec::new()),

@@ -35,7 +35,7 @@ impl Risk {
             Self::DeletedUnread => ("group", "with records that were deleted before being read"),
             Self::BeyondEnd => ("group", "with an offset beyond the end of the log"),
             Self::Expiring => ("group", "with unread records that will be deleted within a day"),
-            Self::DiskFull => ("broker", "with a disk that will be full within a week"),
+            Self::DiskFull => ("broker", "with a disk that is full or will be within a week"),
             Self::SingleCopy => ("topic", "with a single replica"),
             Self::UncleanElection => ("topic", "with unclean leader election enabled"),
             Self::HungTransaction => ("partition", "blocked by an open transaction for over an hour"),

@@ -122,6 +122,11 @@ impl CapState {
         self.rejected_batches.load(Relaxed)
     }
 
+    /// Returns whether all producers are being rejected.
+    pub fn rejects_producers(&self) -> bool {
+        self.is_exhausted.load(Relaxed) || self.is_above_percent(REJECT_PERCENT)
+    }
+
     /// Returns whether at least the producers of tiered topics are being rejected.
     pub fn rejects_tiered_producers(&self) -> bool {
         self.is_exhausted.load(Relaxed) || self.is_above_percent(TIERED_REJECT_PERCENT)

@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use klamm_host::Host;
-use klamm_log::TailBudget;
+use klamm_log::{LogError, TailBudget};
 use klamm_protocol::ids::{PartitionIndex, TopicId};
-use klamm_protocol::time::WallMs;
+use klamm_protocol::time::{MonoMs, WallMs};
 use klamm_util::sync::Poison;
 use tokio::sync::Notify;
 
@@ -44,6 +44,7 @@ pub struct NodeState {
     interrupted_logs: Mutex<BTreeSet<(TopicId, PartitionIndex)>>,
     pending_aborts: Mutex<PendingAborts>,
     tails: OnceLock<Arc<TailBudget>>,
+    last_shortage: Mutex<Option<(MonoMs, String)>>,
 }
 
 impl NodeState {
@@ -60,6 +61,15 @@ impl NodeState {
     /// Returns the partitions whose earlier transactions must not commit.
     pub fn pending_aborts(&self) -> MutexGuard<'_, PendingAborts> {
         self.pending_aborts.lock().unpoisoned()
+    }
+
+    /// Returns the time and the error of the last write or flush that lacked a file descriptor.
+    pub fn last_shortage(&self) -> Option<(MonoMs, String)> {
+        self.last_shortage.lock().unpoisoned().clone()
+    }
+
+    pub(crate) fn record_shortage(&self, now: MonoMs, error: &LogError) {
+        *self.last_shortage.lock().unpoisoned() = Some((now, error.to_string()));
     }
 
     /// Returns true while a call to one of the node's disks hangs.

@@ -15,7 +15,7 @@ use klamm_log::directory::{DirectoryKind, PartitionDirectory};
 use klamm_log::disk::{Disk, OpenMode};
 use klamm_log::{Log, LogError};
 use klamm_protocol::ids::{Offset, PartitionIndex, TopicId, Uuid};
-use klamm_protocol::topics::TRANSACTION_TOPIC;
+use klamm_protocol::topics::{PartitionNames, TRANSACTION_TOPIC};
 
 use super::{LogDirs, io_error};
 use crate::log_dir::DirState;
@@ -47,6 +47,20 @@ impl LogDirs {
         self.faulty_logs().losses.clone()
     }
 
+    /// Describes the losses in at most two messages, each with the one step that accepts all of its losses: one for the
+    /// records that no directory keeps, and one for the stray directories.
+    pub fn describe_losses(&self) -> Vec<String> {
+        let (files, strays): (Vec<_>, Vec<_>) =
+            self.losses().into_iter().partition(|(path, _)| reported_topic(path).is_some());
+        describe_files(&files).into_iter().chain(describe_strays(&strays)).collect()
+    }
+
+    /// Finds and forgets the reports of a dedicated controller, which has no partitions to do that for. This blocks.
+    pub fn scan_metadata_losses(&self) {
+        self.load_losses(&self.metadata.path);
+        self.losses().into_keys().for_each(|path| self.forget_if_accepted(&path));
+    }
+
     /// Returns whether any loss is reported.
     pub fn has_losses(&self) -> bool {
         !self.faulty_logs().losses.is_empty()
@@ -59,10 +73,14 @@ impl LogDirs {
             if topic.is_some_and(|topic| image.topic(topic).is_none()) {
                 let _ = self.disk.remove_file(&path);
             }
-            let report = if topic.is_some() { path.clone() } else { path.join(MARKER) };
-            if self.disk.exists(&report).is_ok_and(|exists| !exists) {
-                self.faulty_logs().losses.remove(&path);
-            }
+            self.forget_if_accepted(&path);
+        }
+    }
+
+    fn forget_if_accepted(&self, path: &Path) {
+        let report = if reported_topic(path).is_some() { path.to_owned() } else { path.join(MARKER) };
+        if self.disk.exists(&report).is_ok_and(|exists| !exists) {
+            self.faulty_logs().losses.remove(path);
         }
     }
 
@@ -192,6 +210,64 @@ impl LogDirs {
         self.load_stray(path);
         moved
     }
+}
+
+fn describe_files(reports: &[(PathBuf, String)]) -> Option<String> {
+    let (_, first) = reports.first()?;
+    if reports.len() == 1 {
+        return Some(first.clone());
+    }
+
+    // Each message begins with its partition, unless its file was unreadable.
+    let mut names = PartitionNames::default();
+    for (path, message) in reports {
+        match message.split(' ').next().and_then(PartitionDirectory::parse) {
+            Some(named) => names.add(&named.topic, named.partition.0),
+            None => names.add(file_name(path), 0),
+        }
+    }
+    let has_hanging = reports.iter().any(|(_, message)| message.contains(HANGING_ADVICE));
+    Some(format!(
+        "{} lost records{}; `rm {}` accepts that, and deletes the files that list the offsets",
+        names.with_verb("has", "have"),
+        if has_hanging { HANGING_ADVICE } else { "" },
+        patterns(reports, &format!("{FILE_PREFIX}*")),
+    ))
+}
+
+fn describe_strays(reports: &[(PathBuf, String)]) -> Option<String> {
+    let (_, first) = reports.first()?;
+    if reports.len() == 1 {
+        return Some(first.clone());
+    }
+
+    let mut names = PartitionNames::default();
+    for named in reports.iter().filter_map(|(path, _)| PartitionDirectory::parse(file_name(path))) {
+        names.add(&named.topic, named.partition.0);
+    }
+    // The command goes by the markers, because other stray directories may hold records that are still being copied.
+    Some(format!(
+        "{} records that the cluster lacks, in {} directories that end in -stray; read them with `klamm debug dump`, and then \
+         delete them all with `for marker in {}; do rm -r \"${{marker%/*}}\"; done`",
+        names.with_verb("has", "have"),
+        reports.len(),
+        patterns(reports, &format!("*-stray/{MARKER}")),
+    ))
+}
+
+/// Returns `pattern` in each log directory that has one of the reports, as arguments for a shell.
+fn patterns(reports: &[(PathBuf, String)], pattern: &str) -> String {
+    let mut dirs = Vec::from_iter(reports.iter().filter_map(|(path, _)| path.parent()));
+    dirs.dedup();
+    let argument = |dir: &Path| {
+        let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned()).display().to_string();
+        if dir.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/._-".contains(&byte)) {
+            format!("{dir}/{pattern}")
+        } else {
+            format!("'{}'/{pattern}", dir.replace('\'', r"'\''"))
+        }
+    };
+    Vec::from_iter(dirs.into_iter().map(argument)).join(" ")
 }
 
 fn report_path(dir: &DirState, (topic, index): (TopicId, PartitionIndex)) -> PathBuf {

@@ -299,6 +299,9 @@ impl Partition {
         } else {
             self.dir.record_error(error);
         }
+        if error.lacks_descriptors() {
+            self.dir.node.record_shortage(host.mono(), error);
+        }
         if !self.error_throttle.should_log_error(host.mono()) {
             return;
         }

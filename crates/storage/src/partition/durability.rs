@@ -276,6 +276,7 @@ impl Flushable for Partition {
 
     fn flush_postponed(&self, now: MonoMs, bytes: u64, error: &LogError) {
         self.flush_abandoned(bytes);
+        self.dir.node.record_shortage(now, error);
         if self.error_throttle.should_log_error(now) {
             tracing::error!(
                 topic = %self.topic, partition = %self.index, %error,

@@ -96,7 +96,7 @@ is_healthy()
 ActionChains(browser).send_keys("j").perform()
 third.kill()
 is_reported(third)
-wait_until("the partitions follow", lambda: "orders-0 is out of sync on broker 3" in text())
+wait_until("the partitions follow", lambda: "out of sync on broker 3; start that broker" in text())
 assert browser.execute_script("return document.activeElement.textContent") == "orders"
 
 second.kill()

@@ -266,6 +266,47 @@ tests:
             exp_annotations:
               summary: "A disk of a does not respond. Check or replace it."
 
+  - name: KlammDiskFull fires unless another alert covers the directory
+    interval: 1m
+    input_series:
+      - {series: 'klamm_conditions{job="k",instance="a",kind="full_disk"}', values: 0 0 1x20}
+      - {series: 'klamm_conditions{job="k",instance="b",kind="full_disk"}', values: 0 0 1x20}
+      - {series: 'klamm_log_directory_full{job="k",instance="b",directory="/data"}', values: 0 0 1x20}
+    alert_rule_test:
+      - {alertname: KlammDiskFull, eval_time: 2m}
+      - alertname: KlammDiskFull
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: k, instance: a, kind: full_disk}
+            exp_annotations:
+              summary: "A directory of a has no space for writes. Run `klamm cluster health`."
+
+  - name: KlammMetadataLogFailed fires at once
+    interval: 1m
+    input_series:
+      - {series: 'klamm_conditions{job="k",instance="a",kind="failed_metadata"}', values: 0 0 1x20}
+    alert_rule_test:
+      - {alertname: KlammMetadataLogFailed, eval_time: 1m}
+      - alertname: KlammMetadataLogFailed
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: k, instance: a, kind: failed_metadata}
+            exp_annotations:
+              summary: "The metadata log of a has failed. Check the disk, then restart the node."
+
+  - name: KlammCoordinatorUnavailable fires once the condition lasts
+    interval: 1m
+    input_series:
+      - {series: 'klamm_conditions{job="k",instance="a",kind="unavailable_coordinator"}', values: 0 0 1x20}
+    alert_rule_test:
+      - {alertname: KlammCoordinatorUnavailable, eval_time: 2m}
+      - alertname: KlammCoordinatorUnavailable
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: k, instance: a, kind: unavailable_coordinator}
+            exp_annotations:
+              summary: "a cannot serve some groups or transactions. Run `klamm cluster health`."
+
   - name: KlammReplicaUnopened fires once the condition lasts
     interval: 1m
     input_series:

@@ -175,12 +175,6 @@ impl RemoteStorage {
         }
     }
 
-    /// Describes what keeps tiered partitions from working.
-    pub(crate) fn problems(&self) -> Vec<String> {
-        let failures = self.failures.lock().unpoisoned().clone();
-        self.store_problem().into_iter().chain(failures.into_values()).collect()
-    }
-
     /// Renders the metrics. Sizes cover the partitions that this broker leads, so that they add up across a cluster.
     pub(crate) fn render(&self, out: &mut Exposition, topics: &TopicIndex) {
         let check = self.status.latest.borrow().clone();

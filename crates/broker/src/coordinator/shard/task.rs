@@ -109,6 +109,9 @@ impl<C: Coordinator + Default> Shard<C> {
         let ReplayedPartition { mut machine, end, record_count, missing } = match loaded {
             Ok(loaded) => loaded,
             Err(error) => {
+                self.set_load_failure(format!(
+                    "{error}; check the disk, or restore the partition's files from a backup"
+                ));
                 if should_log {
                     tracing::error!(
                         topic = %self.partition.topic, partition = %self.partition.index, %error,
@@ -126,8 +129,12 @@ impl<C: Coordinator + Default> Shard<C> {
             return false;
         }
         if !missing.is_empty() && !self.skip_missing_if_allowed(&mut machine, &missing, should_log) {
+            self.set_load_failure(format!(
+                "it has unreadable records; restore its files from a backup, or add it to {SKIP_CORRUPT} to load the others"
+            ));
             return false;
         }
+        self.load_failure.store(None);
         tracing::debug!(
             topic = %self.partition.topic, partition = %self.partition.index, record_count,
             "loaded a coordinator partition"
@@ -154,6 +161,10 @@ impl<C: Coordinator + Default> Shard<C> {
             dir.request_round();
         }
         true
+    }
+
+    fn set_load_failure(&self, failure: String) {
+        self.load_failure.store(Some(Arc::new(failure)));
     }
 
     /// Logs the unreadable records, and returns true if the operator has allowed the state machine to

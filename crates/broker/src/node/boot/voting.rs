@@ -145,7 +145,15 @@ pub(super) async fn start_controller(
         auto_join: auto_joins,
         security: security.clone(),
     };
-    ControllerNode::start(host, Arc::new(config.clone()), identity, &member, observed.clone(), listeners);
+    ControllerNode::start(
+        host,
+        Arc::new(config.clone()),
+        &dirs,
+        identity,
+        &member,
+        observed.clone(),
+        listeners,
+    );
 
     // This check runs after the listener is open, so that if two nodes start together, at least one finds the
     // other.

@@ -39,6 +39,8 @@ use crate::remote::objects::SegmentObjects;
 const STORE_WAIT_MS: u64 = 2_000;
 const METADATA_WAIT_MS: u64 = 1_000;
 const RETRY_MS_MAX: u64 = 2_000;
+/// A comparison that takes longer is reported, because its partition rejects clients meanwhile.
+const SLOW_MS: u64 = 10_000;
 
 /// The origin of the segments that a log may lack.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -62,7 +64,16 @@ impl Replica<'_> {
                 continue;
             }
 
-            let Err(error) = Box::pin(self.recover()).await else {
+            let mut recovery = Box::pin(self.recover());
+            let recovered = tokio::select! { biased;
+                recovered = &mut recovery => recovered,
+                () = self.remote.sleep(SLOW_MS), if failure_count < LASTING_FAILURE_COUNT => {
+                    let failure = "is unavailable while its log is being compared with remote storage, which is slow";
+                    self.set_failure("recovery", Some(failure.to_owned()));
+                    recovery.await
+                }
+            };
+            let Err(error) = recovered else {
                 if self.partition.has_lost_end() {
                     self.remote.broker.dirs.settle_end(&self.remote.broker.host, &self.partition).await;
                 }

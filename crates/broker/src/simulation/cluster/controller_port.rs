@@ -1,11 +1,13 @@
 //! Tests that a client on a controller's listener cannot hold on to the controller's memory or connection
-//! slots.
+//! slots, and that a dedicated controller reports its conditions there.
 
 use bytes::BytesMut;
 use klamm_host::Socket;
 use klamm_host::{OutPart, OutQueue, Transport};
+use klamm_log::disk::Disk;
+use klamm_protocol::messages::describe_log_dirs::DescribeLogDirsRequest;
 
-use super::{Cluster, NODES, STATIC_QUORUM, host_name, run};
+use super::{CONTROLLER, Cluster, NODES, STATIC_QUORUM, host_name, run};
 use crate::request::framing::send_all;
 
 fn is_open(transport: &mut Socket) -> bool {
@@ -69,5 +71,35 @@ fn node_can_connect_when_another_address_holds_all_connection_slots() {
         let took_ms =
             cluster.wait_until("the quorum is restored", async |cluster| cluster.is_synced(2)).await;
         assert!(took_ms < 60_000, "{took_ms}");
+    });
+}
+
+#[test]
+fn a_broker_relays_the_conditions_of_a_dedicated_controller() {
+    run(1, &[], async |cluster| {
+        cluster.use_dedicated_controller();
+        cluster.start_and_sync().await;
+        let request = DescribeLogDirsRequest { controller_id: CONTROLLER, ..Default::default() };
+        let kinds = async |cluster: &mut Cluster| {
+            let response = cluster.send_request(1, &request).await.unwrap();
+            assert_eq!((response.error_code, response.conditions_of), (0, CONTROLLER));
+            Vec::from_iter(response.conditions.iter().map(|condition| condition.kind.to_string()))
+        };
+        assert_eq!(kinds(cluster).await, [""; 0]);
+
+        let disk = cluster.machine(CONTROLLER).disk.clone();
+        let stray = std::path::PathBuf::from(format!("/data/__cluster_metadata-0.{:032x}-stray", 1));
+        disk.create_dir_all(&stray).unwrap();
+        klamm_storage::log_dirs::mark_as_lost(&*disk, &stray).unwrap();
+        assert_eq!(kinds(cluster).await, ["lost_records"]);
+
+        cluster.kill(CONTROLLER);
+        assert_ne!(cluster.send_request(1, &request).await.unwrap().error_code, 0);
+        cluster.start_and_sync().await;
+        assert_eq!(kinds(cluster).await, ["lost_records"]);
+
+        disk.remove_dir_all(&stray).unwrap();
+        disk.set_capacity_bytes(Some(disk.used_bytes()));
+        assert_eq!(kinds(cluster).await, ["full_disk"]);
     });
 }

@@ -357,16 +357,10 @@ async fn history(cluster: &mut Cluster) {
         run.check_records(node).await;
     }
     let orphans = run.check_objects().await;
-    assert!(
-        NODES.into_iter().all(|node| run
-            .cluster
-            .broker(node)
-            .remote_storage
-            .as_ref()
-            .unwrap()
-            .problems()
-            .is_empty())
-    );
+    for node in NODES {
+        let storage = run.cluster.broker(node).remote_storage.clone().unwrap();
+        assert!(storage.store_problem().is_none() && storage.failures.lock().unwrap().is_empty());
+    }
 
     run.store.set_faults(10, 200);
     run.produce(10).await;

@@ -356,3 +356,21 @@ fn the_disk_cap_does_not_rely_on_a_copy_that_was_lost_long_before() {
         assert_eq!(node.read(0).await, (14, ErrorCode::None));
     });
 }
+
+#[test]
+fn a_leader_that_is_held_by_a_slow_store_is_a_problem() {
+    run(&MemoryDisk::default(), async |node| {
+        node.produce(0..20).await;
+        node.sleep(5_000).await;
+        node.store.set_faults(0, 9_000);
+        let topics = node.running.broker().topics.load_full();
+        let partition = topics.by_name("t").unwrap().replica(PartitionIndex(0)).unwrap();
+        partition.tiered.raise_doubt(klamm_storage::partition::tiered::Doubt::StoreTakenOver);
+        node.sleep(11_000).await;
+        assert!(partition.is_held() && node.problems().contains("t-0 is unavailable"), "{}", node.problems());
+
+        node.store.set_faults(0, 0);
+        node.sleep(60_000).await;
+        assert_eq!(node.problems(), "");
+    });
+}

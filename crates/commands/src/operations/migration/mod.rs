@@ -23,9 +23,6 @@ pub use self::target::{NodeChecks, Target};
 use crate::support::report::{counted, row};
 use crate::support::session::{Options, Session};
 
-/// The health problems that are listed one by one. A single broker that is down causes one for each of its partitions.
-const HEALTH_PROBLEMS_MAX: usize = 5;
-
 const EXAMPLES: &str = "\
 Examples:
   klamm migrate check -b kafka-1:9092                          check the cluster and print the next step
@@ -115,12 +112,7 @@ async fn check_cluster(
 
     let cluster = ClusterState::fetch(&admin).await.map_err(name_missing_permission)?;
     let quorum = QuorumState::fetch(&admin, &cluster).await?;
-    let mut problems = verdicts::problems(&cluster, &quorum.voters());
-    let omitted = problems.split_off(problems.len().min(HEALTH_PROBLEMS_MAX)).len();
-    if omitted > 0 {
-        problems.push(format!("`klamm cluster health` lists {}", counted(omitted, "more problem")));
-    }
-    for problem in problems {
+    for problem in verdicts::problems(&cluster, &quorum.voters()) {
         findings.add(Level::Blocker, None, problem);
     }
 

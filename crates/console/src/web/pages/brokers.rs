@@ -87,7 +87,7 @@ fn level(is_problem: bool) -> Level {
     if is_problem { Level::Problem } else { Level::Warning }
 }
 
-/// Shows the conditions of one broker, or of all.
+/// Shows the conditions of one broker, or of all nodes.
 fn show_conditions(page: &mut Page, nodes: &Nodes, only: Option<i32>) {
     let mut rows = Vec::new();
     for (id, node) in nodes.brokers.iter().filter(|(id, _)| only.is_none_or(|only| only == **id)) {
@@ -95,9 +95,18 @@ fn show_conditions(page: &mut Page, nodes: &Nodes, only: Option<i32>) {
             rows.push(cells![format!("Broker {id}"), level(condition.is_problem), &condition.message]);
         }
     }
+    for (id, report) in nodes.controllers.iter().filter(|_| only.is_none()) {
+        for condition in report.iter().flatten().flatten() {
+            rows.push(cells![format!("Controller {id}"), level(condition.is_problem), &condition.message]);
+        }
+    }
     if !rows.is_empty() {
         page.heading("Conditions");
-        page.table(Table::new("conditions", &labels!["Broker", "Level", "Condition"], rows.into_iter()));
+        page.table(Table::new(
+            "conditions",
+            &labels!["Node" => "broker", "Level", "Condition"],
+            rows.into_iter(),
+        ));
     }
 }
 
