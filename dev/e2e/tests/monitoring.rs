@@ -121,7 +121,7 @@ fn the_command_the_console_and_the_metrics_agree_on_a_dedicated_controllers_lost
     assert!(!failed.status.success() && failed.stdout.contains(finding) && is_counted(), "{failed:?}");
     wait::until("the console", || broker.http_get("/").contains(finding).then_some(()));
 
-    assert!(failed.stdout.contains("node-9/*-stray/klamm-committed-records; do rm -r"), "{failed:?}");
+    assert!(failed.stdout.contains("node-9/*-stray/klamm-stray-record | while read"), "{failed:?}");
     (1..=2).for_each(|number| std::fs::remove_dir_all(stray(number)).unwrap());
     health().success();
     assert!(!is_counted());

@@ -44,7 +44,7 @@ pub(crate) async fn run(broker: Arc<Broker>, mut stop: watch::Receiver<bool>) {
                 swept.extend(partition);
             }
         }
-        let has_work = broker.dirs.has_losses() || broker.dirs.has_replaced() || broker.dirs.has_unconfirmed();
+        let has_work = broker.dirs.has_losses() || broker.dirs.has_passing_strays();
         if broker.dirs.node.is_stalled() || swept.is_empty() && !has_work {
             continue;
         }

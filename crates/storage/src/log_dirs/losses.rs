@@ -1,7 +1,7 @@
 //! Reports that acknowledged records are gone, until an operator has seen that.
 //!
 //! Each report is a file, so it survives restarts, and deleting the file ends it. Records that this node still has are in a
-//! `-stray` directory, which neither Klamm nor Kafka deletes, and a marker in it is the report. Offsets that no replica has are
+//! `-stray` directory, which neither Klamm nor Kafka deletes, and its [record](super::stray_record) is the report. Offsets that no replica has are
 //! described by a file in the log directory.
 //!
 //! **Invariant:** a report is durable before the log forgets what it is about.
@@ -12,20 +12,18 @@ use std::path::{Path, PathBuf};
 use klamm_cluster::image::MetadataImage;
 use klamm_cluster::metadata_log::METADATA_DIRECTORY;
 use klamm_log::directory::{DirectoryKind, PartitionDirectory};
-use klamm_log::disk::{Disk, OpenMode};
+use klamm_log::disk::Disk;
 use klamm_log::{Log, LogError};
 use klamm_protocol::ids::{Offset, PartitionIndex, TopicId, Uuid};
 use klamm_protocol::topics::{PartitionNames, TRANSACTION_TOPIC};
 
+use super::stray_record::{self, StrayRecord};
 use super::{LogDirs, io_error};
 use crate::log_dir::DirState;
 use crate::partition::Partition;
+use crate::partition::record::{key_name, parse_key_name};
 
-/// Marks a stray directory whose records the cluster has lost.
-const MARKER: &str = "klamm-committed-records";
-/// The marker's content if a disk has forgotten writes, but this replica does not know whether its records were committed.
-const IN_DOUBT: &[u8] = b"in doubt\n";
-/// The name of a file about lost offsets continues with the topic ID in hexadecimal, a hyphen and the partition.
+/// The name of a file about lost offsets continues with a [`key_name`].
 const FILE_PREFIX: &str = "klamm-lost-records-";
 /// Further losses of one partition are only logged.
 const FILE_BYTES_MAX: u64 = 2_048;
@@ -37,8 +35,7 @@ const HANGING_ADVICE: &str =
 /// # Errors
 /// Fails if the disk does.
 pub fn mark_as_lost(disk: &dyn Disk, path: &Path) -> Result<(), LogError> {
-    let created = disk.open(&path.join(MARKER), OpenMode::Create).and_then(|_| disk.sync_dir(path));
-    created.map_err(io_error("create a marker in", path))
+    StrayRecord::Lost.write(disk, path)
 }
 
 impl LogDirs {
@@ -78,8 +75,7 @@ impl LogDirs {
     }
 
     fn forget_if_accepted(&self, path: &Path) {
-        let report = if reported_topic(path).is_some() { path.to_owned() } else { path.join(MARKER) };
-        if self.disk.exists(&report).is_ok_and(|exists| !exists) {
+        if self.disk.exists(path).is_ok_and(|exists| !exists) {
             self.faulty_logs().losses.remove(path);
         }
     }
@@ -134,22 +130,27 @@ impl LogDirs {
         self.faulty_logs().losses.insert(path, message);
     }
 
-    /// Returns whether it is unknown if the records in a reported directory were ever committed. This blocks.
-    fn is_in_doubt(&self, stray: &Path) -> bool {
-        self.disk.read_file(&stray.join(MARKER), FILE_BYTES_MAX).is_ok_and(|content| content == IN_DOUBT)
+    pub(super) fn load_stray(&self, path: PathBuf) {
+        if let Some(record) = StrayRecord::read(&*self.disk, &path) {
+            self.remember_stray(path, record);
+        }
     }
 
-    pub(super) fn load_stray(&self, path: PathBuf) {
-        if !self.disk.exists(&path.join(MARKER)).unwrap_or(false) {
-            self.load_unconfirmed(&path);
-            return self.load_replaced(path);
-        }
-        let advice = if is_metadata(&path) {
-            "has metadata that the controllers lack after a crash; find the changes with `klamm debug dump`, repeat those that you need"
-        } else if self.is_in_doubt(&path) {
-            "has records that the cluster lacks, and that may have been acknowledged before a crash; read them with `klamm debug dump`"
-        } else {
-            "has committed records that the cluster has lost; read them with `klamm debug dump`"
+    pub(super) fn remember_stray(&self, path: PathBuf, record: StrayRecord) {
+        let advice = match record {
+            StrayRecord::Unconfirmed { .. } | StrayRecord::Replaced { .. } => {
+                self.faulty_logs().passing_strays.insert(path, record);
+                return;
+            }
+            _ if is_metadata(&path) => {
+                "has metadata that the controllers lack after a crash; find the changes with `klamm debug dump`, repeat those that you need"
+            }
+            StrayRecord::InDoubt => {
+                "has records that the cluster lacks, and that may have been acknowledged before a crash; read them with `klamm debug dump`"
+            }
+            StrayRecord::Lost => {
+                "has committed records that the cluster has lost; read them with `klamm debug dump`"
+            }
         };
         let message = format!("{} {advice}, and then delete the directory", path.display());
         self.faulty_logs().losses.insert(path, message);
@@ -164,8 +165,8 @@ impl LogDirs {
         unique_id: Uuid,
     ) -> Result<(), LogError> {
         let committed_end = partition.view.limits().high_watermark.offset;
-        let marker = (MARKER, if offset < committed_end { &[] } else { IN_DOUBT });
-        self.move_to_stray(partition, log, offset, unique_id, marker, &|path| {
+        let record = if offset < committed_end { StrayRecord::Lost } else { StrayRecord::InDoubt };
+        self.move_to_stray(partition, log, offset, unique_id, record, &|path| {
             tracing::error!(
                 topic = %partition.topic, partition = %partition.index, from = %offset,
                 %committed_end, kept = %path.display(),
@@ -174,15 +175,15 @@ impl LogDirs {
         })
     }
 
-    /// Moves the records from `offset` on to a new directory with a marker of this name and content. Calls `announce` with the
-    /// directory if it stays.
+    /// Moves the records from `offset` on to a new directory with this record. Calls `announce` with the directory if
+    /// it stays.
     pub(super) fn move_to_stray(
         &self,
         partition: &Partition,
         log: &mut Log,
         offset: Offset,
         unique_id: Uuid,
-        (marker, content): (&str, &[u8]),
+        record: StrayRecord,
         announce: &dyn Fn(&Path),
     ) -> Result<(), LogError> {
         let dir = partition.dir();
@@ -195,11 +196,11 @@ impl LogDirs {
         let path = dir.path.join(name);
 
         let create = || {
-            self.disk.create_dir_all(&path)?;
-            self.disk.write_file_atomically(&path.join(marker), content)?;
-            self.disk.sync_dir(&dir.path)
+            self.disk.create_dir_all(&path).map_err(io_error("create", &path))?;
+            record.write(&*self.disk, &path)?;
+            self.disk.sync_dir(&dir.path).map_err(io_error("create", &path))
         };
-        let moved = create().map_err(io_error("create", &path)).and_then(|()| log.move_tail(offset, &path));
+        let moved = create().and_then(|()| log.move_tail(offset, &path));
         if moved.is_err() && !log.is_poisoned() {
             // The log still has everything, and each retry would leave another directory.
             let _ = self.disk.remove_dir_all(&path);
@@ -207,7 +208,7 @@ impl LogDirs {
         }
 
         announce(&path);
-        self.load_stray(path);
+        self.remember_stray(path, record);
         moved
     }
 }
@@ -245,13 +246,14 @@ fn describe_strays(reports: &[(PathBuf, String)]) -> Option<String> {
     for named in reports.iter().filter_map(|(path, _)| PartitionDirectory::parse(file_name(path))) {
         names.add(&named.topic, named.partition.0);
     }
-    // The command goes by the markers, because other stray directories may hold records that are still being copied.
+    // The command goes by the records, because other stray directories may hold records that are still being copied.
     Some(format!(
         "{} records that the cluster lacks, in {} directories that end in -stray; read them with `klamm debug dump`, and then \
-         delete them all with `for marker in {}; do rm -r \"${{marker%/*}}\"; done`",
+         delete them all with `grep -LE '{}' {} | while read -r file; do rm -r \"${{file%/*}}\"; done`",
         names.with_verb("has", "have"),
         reports.len(),
-        patterns(reports, &format!("*-stray/{MARKER}")),
+        stray_record::NOT_LOST_PATTERN,
+        patterns(reports, &format!("*-stray/{}", stray_record::FILE_NAME)),
     ))
 }
 
@@ -270,8 +272,8 @@ fn patterns(reports: &[(PathBuf, String)], pattern: &str) -> String {
     Vec::from_iter(dirs.into_iter().map(argument)).join(" ")
 }
 
-fn report_path(dir: &DirState, (topic, index): (TopicId, PartitionIndex)) -> PathBuf {
-    dir.path.join(format!("{FILE_PREFIX}{:x}-{index}", topic.0.0))
+fn report_path(dir: &DirState, key: (TopicId, PartitionIndex)) -> PathBuf {
+    dir.path.join(format!("{FILE_PREFIX}{}", key_name(key)))
 }
 
 fn file_name(path: &Path) -> &str {
@@ -280,8 +282,7 @@ fn file_name(path: &Path) -> &str {
 
 /// Returns the topic, if `path` is a report about offsets.
 fn reported_topic(path: &Path) -> Option<TopicId> {
-    let (id, index) = file_name(path).strip_prefix(FILE_PREFIX)?.split_once('-')?;
-    index.parse::<u32>().ok().and(u128::from_str_radix(id, 16).ok()).map(|id| TopicId(Uuid(id)))
+    parse_key_name(file_name(path).strip_prefix(FILE_PREFIX)?).map(|(topic, _)| topic)
 }
 
 fn is_metadata(path: &Path) -> bool {

@@ -31,6 +31,7 @@ mod replacement;
 mod reserves;
 mod stalls;
 mod start;
+mod stray_record;
 mod strays;
 mod truncation;
 mod unconfirmed;

@@ -1,6 +1,6 @@
 //! Logs that are unusable, and their replacement with an empty log that copies the leader's.
 //!
-//! The old log becomes a stray directory with a marker, which shrinks as the new log catches up.
+//! The old log becomes a stray directory with a [record](super::stray_record), and shrinks as the new log catches up.
 //!
 //! **Invariants:** a log is replaced only while it is being opened, and only if its replica is outside the ISR. A rename makes
 //! that atomic, so a crash never leaves a log without its first segments. The old log keeps every committed record that the new
@@ -11,16 +11,13 @@ use std::path::{Path, PathBuf};
 use std::sync::MutexGuard;
 
 use klamm_log::LogError;
-use klamm_log::Marker;
 use klamm_log::directory::{DirectoryKind, PartitionDirectory, partition_metadata};
 use klamm_protocol::ids::{Offset, PartitionIndex, TopicId, Uuid};
 use klamm_util::sync::Poison;
 
+use super::stray_record::StrayRecord;
 use super::{LogDirs, PartitionSpec, io_error, mark_as_lost};
 use crate::partition::registry::{LocalReplica, TopicIndex};
-
-/// Marks a replaced log. It holds the topic ID in hexadecimal, the partition and the high watermark.
-const MARKER: &str = "klamm-replaced-log";
 
 pub(super) type Key = (TopicId, PartitionIndex);
 
@@ -37,19 +34,12 @@ pub struct OpenFailure {
 pub(super) struct FaultyLogs {
     pub(super) failures: BTreeMap<Key, OpenFailure>,
     pub(super) losses: BTreeMap<PathBuf, String>,
-    pub(super) unconfirmed: BTreeMap<PathBuf, klamm_protocol::time::WallMs>,
+    /// The stray directories that go without an operator.
+    pub(super) passing_strays: BTreeMap<PathBuf, StrayRecord>,
     /// The ID that names the old directory, and the old log's high watermark.
     to_replace: BTreeMap<Key, (Uuid, Offset)>,
     /// The ID that names the old directories, if all followers' logs are replaced at this start.
     all_to_replace: Option<Uuid>,
-    replaced: BTreeMap<PathBuf, ReplacedLog>,
-}
-
-/// What the marker of a replaced log says.
-#[derive(Clone, Copy)]
-struct ReplacedLog {
-    key: Key,
-    committed_end: Offset,
 }
 
 impl LogDirs {
@@ -73,19 +63,22 @@ impl LogDirs {
     pub fn end_replacement(&self, key: Key) -> bool {
         let mut logs = self.faulty_logs();
         logs.to_replace.remove(&key);
-        logs.replaced.values().any(|replaced| replaced.key == key)
+        logs.passing_strays
+            .values()
+            .any(|record| matches!(record, StrayRecord::Replaced { key: old, .. } if *old == key))
     }
 
-    /// Returns whether any old log awaits its copy.
-    pub fn has_replaced(&self) -> bool {
-        !self.faulty_logs().replaced.is_empty()
+    /// Returns whether any old log awaits its copy, or any unconfirmed records their expiry.
+    pub fn has_passing_strays(&self) -> bool {
+        !self.faulty_logs().passing_strays.is_empty()
     }
 
     /// Deletes what the old logs are no longer needed for. This blocks.
     pub fn release_replaced(&self, topics: &TopicIndex) {
-        let replaced = self.faulty_logs().replaced.clone();
-        for (path, log) in replaced {
-            let has_ended = match self.release(&path, log, topics) {
+        let strays = self.faulty_logs().passing_strays.clone();
+        for (path, record) in strays {
+            let StrayRecord::Replaced { key, committed_end } = record else { continue };
+            let has_ended = match self.release(&path, key, committed_end, topics) {
                 Ok(has_ended) => has_ended,
                 Err(_) if self.disk.exists(&path).is_ok_and(|exists| !exists) => true,
                 Err(error) => {
@@ -94,7 +87,7 @@ impl LogDirs {
                 }
             };
             if has_ended {
-                self.faulty_logs().replaced.remove(&path);
+                self.faulty_logs().passing_strays.remove(&path);
             }
         }
     }
@@ -103,7 +96,8 @@ impl LogDirs {
     fn release(
         &self,
         path: &Path,
-        ReplacedLog { key, committed_end }: ReplacedLog,
+        key: Key,
+        committed_end: Offset,
         topics: &TopicIndex,
     ) -> Result<bool, LogError> {
         let topic = topics.by_id(key.0);
@@ -122,7 +116,7 @@ impl LogDirs {
                     if !config.unclean_leader_election_enable && config.mirror_link.is_none() {
                         tracing::error!(kept = %path.display(), "the leader lacks committed records of a replaced log, so the partition has lost them");
                         mark_as_lost(&*self.disk, path)?;
-                        self.load_stray(path.to_owned());
+                        self.remember_stray(path.to_owned(), StrayRecord::Lost);
                         return Ok(true);
                     }
                 }
@@ -130,19 +124,6 @@ impl LogDirs {
             _ => {}
         }
         self.disk.remove_dir_all(path).map(|()| true).map_err(io_error("remove", path))
-    }
-
-    /// Remembers a stray directory if it is a replaced log.
-    pub(super) fn load_replaced(&self, path: PathBuf) {
-        let parse = |text: &str| {
-            let mut fields = text.split_whitespace();
-            let topic = TopicId(Uuid(u128::from_str_radix(fields.next()?, 16).ok()?));
-            let index = PartitionIndex(fields.next()?.parse().ok()?);
-            Some(ReplacedLog { key: (topic, index), committed_end: Offset(fields.next()?.parse().ok()?) })
-        };
-        if let Some(replaced) = parse(&Marker::new(&*self.disk, &path, MARKER).text()) {
-            self.faulty_logs().replaced.insert(path, replaced);
-        }
     }
 
     pub(super) fn replace_if_requested(
@@ -174,13 +155,13 @@ impl LogDirs {
         dir.rename(&PartitionDirectory::live_name(&spec.topic, spec.index), &name)?;
         dir.remove_offsets(&spec.topic, spec.index);
 
-        // Without its marker, the directory is an ordinary stray after a restart, which keeps everything.
+        // Without its record, the directory is an ordinary stray after a restart, which keeps everything.
         let path = dir.state.path.join(name);
-        let text = format!("{:x} {} {committed_end}\n", spec.topic_id.0.0, spec.index);
-        if let Err(error) = Marker::new(&*self.disk, &path, MARKER).write(&text) {
+        let record = StrayRecord::Replaced { key, committed_end };
+        if let Err(error) = record.write(&*self.disk, &path) {
             self.record_error(&error);
         }
-        self.faulty_logs().replaced.insert(path, ReplacedLog { key, committed_end });
+        self.remember_stray(path, record);
         Ok(())
     }
 

@@ -4,35 +4,31 @@
 //! replica returns later with records beyond its own stored high watermark, they were almost certainly never acknowledged. Every
 //! power cut under load leaves such records, so they are no [loss](super::losses) and need no operator. They are the only evidence
 //! of a bad disk, though, so they move to a `-stray` directory that the node warns about, and deletes when it expires.
-//!
-//! **Invariant:** a directory whose marker is missing or damaged never expires.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use klamm_log::{Log, LogError};
 use klamm_protocol::ids::{Offset, Uuid};
 use klamm_protocol::time::WallMs;
+use klamm_util::ordered::CollectOrdered;
 
+use super::stray_record::StrayRecord;
 use super::{LogDirs, io_error};
 use crate::partition::Partition;
 
-/// Marks the directory, and holds the time at which it expires.
-const MARKER: &str = "klamm-unconfirmed-records";
-/// Enough for any time and a line break.
-const MARKER_BYTES_MAX: u64 = 32;
 /// Kafka's default retention, after which most topics would have deleted the records anyway.
 const KEEP_MS: u64 = 7 * 24 * 3_600_000;
 
 impl LogDirs {
     /// Returns the directories with unconfirmed records, and when each expires.
     pub fn unconfirmed(&self) -> BTreeMap<PathBuf, WallMs> {
-        self.faulty_logs().unconfirmed.clone()
-    }
-
-    /// Returns whether there are any.
-    pub fn has_unconfirmed(&self) -> bool {
-        !self.faulty_logs().unconfirmed.is_empty()
+        let logs = self.faulty_logs();
+        let unconfirmed = logs.passing_strays.iter().filter_map(|(path, record)| match record {
+            StrayRecord::Unconfirmed { expires_at } => Some((path.clone(), *expires_at)),
+            _ => None,
+        });
+        unconfirmed.collect_ordered()
     }
 
     /// Deletes the directories that have expired, and forgets those that an operator has deleted. This blocks.
@@ -49,7 +45,7 @@ impl LogDirs {
                     tracing::info!(path = %path.display(), "deleted unconfirmed records that have expired");
                 }
             }
-            self.faulty_logs().unconfirmed.remove(&path);
+            self.faulty_logs().passing_strays.remove(&path);
         }
     }
 
@@ -62,22 +58,13 @@ impl LogDirs {
         unique_id: Uuid,
         now: WallMs,
     ) -> Result<(), LogError> {
-        let expiry = format!("{}\n", now.plus_ms(KEEP_MS).0);
-        self.move_to_stray(partition, log, offset, unique_id, (MARKER, expiry.as_bytes()), &|path| {
+        let record = StrayRecord::Unconfirmed { expires_at: now.plus_ms(KEEP_MS) };
+        self.move_to_stray(partition, log, offset, unique_id, record, &|path| {
             tracing::warn!(
                 topic = %partition.topic, partition = %partition.index, from = %offset, kept = %path.display(),
                 "a leader that was elected alone lacks this replica's last records, which are not known to be committed; \
                  keeping them for a week"
             );
         })
-    }
-
-    /// Remembers a stray directory if it has unconfirmed records.
-    pub(super) fn load_unconfirmed(&self, path: &Path) {
-        let bytes = self.disk.read_file(&path.join(MARKER), MARKER_BYTES_MAX).unwrap_or_default();
-        let expiry = str::from_utf8(&bytes).ok().and_then(|text| text.strip_suffix('\n')?.parse().ok());
-        if let Some(expiry) = expiry {
-            self.faulty_logs().unconfirmed.insert(path.to_owned(), WallMs(expiry));
-        }
     }
 }
