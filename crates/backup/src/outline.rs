@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use klamm_protocol::ids::Uuid;
-use klamm_protocol::schedule::MARKER_SETTING;
+use klamm_protocol::schedule::IS_SCHEDULE_SETTING;
 use klamm_util::ordered::CollectOrdered;
 
 use crate::keys::BackupId;
@@ -109,7 +109,7 @@ impl TopicOutline {
             id: topic.uuid(),
             offsets: topic.partitions.iter().map(|partition| partition.start..partition.end).collect(),
             retention: ["retention.bytes", "retention.ms"].map(limit),
-            is_schedule: topic.has_flag(MARKER_SETTING),
+            is_schedule: topic.has_flag(IS_SCHEDULE_SETTING),
         }
     }
 

@@ -32,10 +32,10 @@ pub const MECHANISM: &str = "SCRAM-SHA-512";
 const SERVER_FILE: &str = "server.pem";
 const COMMON_NAME: &str = "Klamm";
 const CA_KEY_FILE: &str = "ca-key.pem";
-/// A marker file that exists from when a password is generated until the cluster metadata contains it.
+/// A flag file that exists from when a password is generated until the cluster metadata contains it.
 const PASSWORD_PENDING_FILE: &str = "password-is-new";
 /// A file in the data directory with the path of the generated files.
-const MARKER_FILE: &str = ".klamm-secure";
+const FLAG_FILE: &str = ".klamm-secure";
 /// How long before its expiry a certificate is renewed.
 const RENEWAL_MS: i64 = 30 * 86_400_000;
 
@@ -63,10 +63,10 @@ fn keep_new_data_private(config: &BrokerConfig) {
 impl SecureSetup {
     /// Returns the directory with which `--secure` has protected this data, unless the settings protect it themselves.
     pub fn remembered(config: &BrokerConfig) -> anyhow::Result<Option<PathBuf>> {
-        let marker = config.metadata_log_dir.join(MARKER_FILE);
-        let dir = match fs::read_to_string(&marker) {
+        let flag = config.metadata_log_dir.join(FLAG_FILE);
+        let dir = match fs::read_to_string(&flag) {
             Ok(text) if !config.has_authorizer => PathBuf::from(text.trim_end_matches('\n')),
-            Err(error) if marker.exists() => return Err(error).context(marker.display().to_string()),
+            Err(error) if flag.exists() => return Err(error).context(flag.display().to_string()),
             _ => return Ok(None),
         };
 
@@ -78,15 +78,15 @@ impl SecureSetup {
             "this data was protected by --secure={}; start with that option and SASL_SSL listeners, or delete {} to \
              serve it without a login",
             dir.display(),
-            marker.display()
+            flag.display()
         );
         Ok(Some(dir))
     }
 
-    /// The marker comes before any data, so that no crash can leave data without it.
+    /// The flag comes before any data, so that no crash can leave data without it.
     fn remember(&self, data_dir: &Path) -> anyhow::Result<()> {
         fs::create_dir_all(data_dir).with_context(|| format!("cannot create {}", data_dir.display()))?;
-        write_private(data_dir, MARKER_FILE, &format!("{}\n", self.dir.display()))
+        write_private(data_dir, FLAG_FILE, &format!("{}\n", self.dir.display()))
     }
 
     /// Adds the secure defaults for all keys that `sources` does not set. Writes no files.

@@ -1,6 +1,6 @@
 //! `kafka-server-start.sh` and `kafka-server-stop.sh`, which run when the binary is invoked under those names.
 //!
-//! The start script becomes `klamm serve` with [`MARKER`]. The stop script signals only processes that have that argument.
+//! The start script becomes `klamm serve` with [`IN_PLACE_ARGUMENT`]. The stop script signals only processes that have that argument.
 #![allow(clippy::disallowed_methods, reason = "this code is never simulated and manages real processes")]
 
 use std::ffi::OsString;
@@ -19,7 +19,7 @@ use crate::banner::STARTED_LINE;
 use crate::configuration;
 
 /// It has the name of Kafka's main class, because init scripts look for that with `pgrep -f`.
-const MARKER: &str = "--in-place-of=kafka.Kafka";
+const IN_PLACE_ARGUMENT: &str = "--in-place-of=kafka.Kafka";
 /// How long `-daemon` watches for a failed start. A node that waits for other nodes takes longer, and must not block the script.
 const DAEMON_WATCH: Duration = Duration::from_secs(2);
 const DAEMON_POLL: Duration = Duration::from_millis(20);
@@ -61,7 +61,7 @@ pub fn start(arguments: &[OsString]) -> Result<ExitCode> {
     if executable.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"kafka-")) {
         node.arg0("klamm");
     }
-    node.args(["serve", MARKER, "--config"]).arg(std::path::absolute(&start.file)?);
+    node.args(["serve", IN_PLACE_ARGUMENT, "--config"]).arg(std::path::absolute(&start.file)?);
     node.args(start.overrides.iter().flat_map(|pair| ["--set", pair]));
     node.args(start.serve_options.iter().map(|option| match option.strip_prefix("--override") {
         Some(rest) => format!("--set{rest}"),
@@ -162,7 +162,7 @@ impl Node {
     fn parse(pid: &str, command_line: &str, separator: char) -> Option<Self> {
         let arguments: Vec<String> = command_line.split(separator).map(str::to_owned).collect();
         let pid = Pid::from_raw(pid.parse().ok()?)?;
-        (arguments.get(1..3)? == ["serve", MARKER]).then_some(Self { pid, arguments })
+        (arguments.get(1..3)? == ["serve", IN_PLACE_ARGUMENT]).then_some(Self { pid, arguments })
     }
 
     fn setting(&self, key: &str) -> Option<String> {

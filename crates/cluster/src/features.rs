@@ -19,21 +19,21 @@ pub const STREAMS_VERSION: &str = "streams.version";
 pub const TRANSACTION_VERSION: &str = "transaction.version";
 /// The quorum's feature. Its level is stored in control records, never in a `FeatureLevelRecord`.
 pub const KRAFT_VERSION: &str = "kraft.version";
-/// A marker that is never finalized. A controller that advertises it is a Klamm controller.
+/// A flag that is never finalized. A controller that advertises it is a Klamm controller.
 pub const KLAMM_CONTROLLER: &str = "klamm.controller";
-/// A marker that is never finalized. A controller that advertises it ends the elections that its predecessor has deferred.
+/// A flag that is never finalized. A controller that advertises it ends the elections that its predecessor has deferred.
 pub const KLAMM_DEFERRED_ELECTIONS: &str = "klamm.deferred.elections";
-/// A marker that is never finalized. A broker that advertises it is a Klamm broker that can throttle replication.
+/// A flag that is never finalized. A broker that advertises it is a Klamm broker that can throttle replication.
 pub const KLAMM_BROKER: &str = "klamm.broker";
-/// A marker that is never finalized. A broker that advertises it was started with `klamm.durability=flushed`.
+/// A flag that is never finalized. A broker that advertises it was started with `klamm.durability=flushed`.
 pub const KLAMM_FLUSHED: &str = "klamm.flushed";
-/// A marker that is never finalized. A broker that advertises it has a log directory that ignores the case of names.
+/// A flag that is never finalized. A broker that advertises it has a log directory that ignores the case of names.
 pub const KLAMM_IGNORES_CASE: &str = "klamm.ignores.case";
-/// A marker that is never finalized. A broker that advertises it has a remote store, and checks who owns it.
+/// A flag that is never finalized. A broker that advertises it has a remote store, and checks who owns it.
 pub const KLAMM_STORE_OWNERSHIP: &str = "klamm.store.ownership";
-/// A marker that is never finalized. A broker that advertises it keeps mirrored topics read-only.
+/// A flag that is never finalized. A broker that advertises it keeps mirrored topics read-only.
 pub const KLAMM_MIRROR_LINKS: &str = "klamm.mirror.links";
-/// A marker that is never finalized. A node that advertises it supports retry backoff and scheduled records.
+/// A flag that is never finalized. A node that advertises it supports retry backoff and scheduled records.
 pub const KLAMM_DELAYED_DELIVERY: &str = "klamm.delayed.delivery";
 
 /// The finalized level of [`METADATA_VERSION`].

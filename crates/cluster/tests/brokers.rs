@@ -114,8 +114,8 @@ fn only_a_broker_that_flushed_stays_eligible_after_a_power_failure() {
     let leader = |has_flushed: bool, durability| {
         let mut world = cluster();
         configure(&mut world, &[MIN_ISR_2, ("klamm.durability", durability)]);
-        let marker = (KLAMM_FLUSHED.to_owned(), FeatureRange { level_min: 0, level_max: 1 });
-        start(&mut world, 2, |request| request.node.features.extend(has_flushed.then_some(marker)));
+        let flag = (KLAMM_FLUSHED.to_owned(), FeatureRange { level_min: 0, level_max: 1 });
+        start(&mut world, 2, |request| request.node.features.extend(has_flushed.then_some(flag)));
         alter_isr(&mut world, &[1, 2, 3]).expect("the ISR change is valid");
         fence(&mut world, &[1, 2, 3]);
         start(&mut world, 2, |_| {});

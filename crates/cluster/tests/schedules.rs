@@ -15,7 +15,7 @@ const ENABLE: &str = "klamm.schedule.enable=true";
 
 fn cluster() -> World {
     let mut world = World::running();
-    world.broker_markers = vec![KLAMM_DELAYED_DELIVERY, KLAMM_MIRROR_LINKS];
+    world.broker_flags = vec![KLAMM_DELAYED_DELIVERY, KLAMM_MIRROR_LINKS];
     world.start(NodeId(1), None);
     world.create_topic("jobs", 2);
     world

@@ -9,7 +9,7 @@ use anyhow::{Result, bail};
 use clap::Args;
 use klamm_client::admin::{AdminResults, ConfigKind, ConfigResource, ScheduledRecords, TopicDescription};
 use klamm_client::{Admin, ErrorCode, Record, TopicPartition};
-use klamm_protocol::schedule::{ENABLE_SETTING, MARKER_SETTING, schedule_topic_of, target_of};
+use klamm_protocol::schedule::{ENABLE_SETTING, IS_SCHEDULE_SETTING, schedule_topic_of, target_of};
 
 pub(crate) use self::pending::ListPending;
 use crate::support::report::{counted, row};
@@ -120,8 +120,8 @@ async fn pending_count(
     let mut count = reported.map_or(0, |pending| pending.count);
     if reported.is_none() {
         let resource = ConfigResource::new(ConfigKind::Topic, &name.topic);
-        let entries = admin.describe_config_keys(vec![resource], &[MARKER_SETTING]).await?.one()?;
-        if entries.get(MARKER_SETTING).and_then(|entry| entry.value.as_deref()) != Some("true") {
+        let entries = admin.describe_config_keys(vec![resource], &[IS_SCHEDULE_SETTING]).await?.one()?;
+        if entries.get(IS_SCHEDULE_SETTING).and_then(|entry| entry.value.as_deref()) != Some("true") {
             return Ok(0);
         }
         pending::for_each_pending(admin, name, i64::MAX, &mut |_, _| count += 1).await?;

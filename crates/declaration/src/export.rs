@@ -12,7 +12,7 @@ use klamm_client::admin::{
 };
 use klamm_client::{Admin, Class, Error};
 use klamm_protocol::error_code::ErrorCode;
-use klamm_protocol::schedule::MARKER_SETTING;
+use klamm_protocol::schedule::IS_SCHEDULE_SETTING;
 use klamm_util::ordered::CollectOrdered;
 
 use crate::model::{
@@ -86,7 +86,7 @@ impl Export {
             // The controller stores Kafka's default by itself. In a file, it could only weaken another cluster.
             settings
                 .retain(|key, value| resource != all_brokers() || key != REQUIRED_BROKER_KEY || value != "1");
-            if settings.contains_key(MARKER_SETTING) {
+            if settings.contains_key(IS_SCHEDULE_SETTING) {
                 // The brokers create a schedule topic together with its target.
                 self.declaration.topics.remove(&resource.name);
             } else if resource.kind == ConfigKind::Topic || !settings.is_empty() {

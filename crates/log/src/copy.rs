@@ -3,7 +3,7 @@
 //! [`LogCopy::step`] follows the published view. It copies segments byte for byte, and copies the indexes of
 //! a segment once the segment is closed. When the copy has nearly caught up, the caller closes the log and
 //! [`LogCopy::finish`] copies the rest. The bytes are not validated, because reads check them in the new
-//! location just as in the old one. Corrupt tails that recovery saved are copied too.
+//! location just as in the old one. Corrupt remnants that recovery saved are copied too.
 //!
 //! The caller chooses the directory names (a copy in progress is in a `-future` directory), throttles the
 //! copy and decides when to stop.
@@ -53,9 +53,9 @@ impl LogCopy {
         disk.create_dir_all(to).map_err(LogError::io("create", to))?;
         partition_metadata::create(&*disk, to, topic)?;
         let copy = Self { disk, from: from.to_owned(), to: to.to_owned(), segments: BTreeMap::new() };
-        // Corrupt tails are only saved at startup, so it is enough to copy them once.
+        // Corrupt remnants are only saved at startup, so it is enough to copy them once.
         for entry in copy.disk.list_dir(from).map_err(LogError::io("list", from))? {
-            if !entry.is_dir && files::is_saved_tail(&entry.name) {
+            if !entry.is_dir && files::is_saved_remnant(&entry.name) {
                 copy.copy_file(&entry.name)?;
             }
         }

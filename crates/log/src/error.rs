@@ -112,7 +112,7 @@ pub enum LogError {
     },
     /// Committed records cannot be saved before a truncation.
     #[error("{} has committed records that its leader lacks; free {needed_bytes} bytes so that they can be kept", path.display())]
-    NoSpaceForTail {
+    NoSpaceForEnd {
         /// The log's directory.
         path: PathBuf,
         /// The size of the records that must be copied.
@@ -145,7 +145,7 @@ impl LogError {
             | Self::ZooKeeperMode { .. }
             | Self::TopicIdMismatch { .. }
             | Self::CaseCollision { .. }
-            | Self::NoSpaceForTail { .. }
+            | Self::NoSpaceForEnd { .. }
             | Self::Interrupted { .. }
             | Self::Locked { .. }
             | Self::OffsetOutOfRange { .. } => false,

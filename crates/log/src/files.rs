@@ -33,8 +33,8 @@ pub(crate) const CLEANED: &str = ".cleaned";
 pub(crate) const SWAP: &str = ".swap";
 /// The suffix of a segment that is being copied from another replica. A startup deletes every file that ends in `.tmp`.
 pub(crate) const COPIED: &str = ".copy.tmp";
-/// Marks a corrupt tail that was saved. It is followed by the tail's start position in its segment.
-const SAVED_TAIL: &str = ".corrupt-";
+/// Marks a corrupt remnant that was saved. It is followed by the remnant's start position in its segment.
+const SAVED_REMNANT: &str = ".corrupt-";
 /// The file that records the start offset of each leader epoch.
 pub(crate) const LEADER_EPOCH_CHECKPOINT: &str = "leader-epoch-checkpoint";
 /// The list of the closed segments. Kafka and earlier releases do not keep it up to date, and its suffix makes them delete it.
@@ -54,26 +54,26 @@ pub(crate) fn parse_base_offset(name: &str, suffix: &str) -> Option<Offset> {
     digits.parse().ok().map(Offset).filter(|base| *base <= OFFSET_MAX)
 }
 
-/// Returns an unused path for saving a corrupt tail of a segment, so that tails saved earlier are not
+/// Returns an unused path for saving a corrupt remnant of a segment, so that remnants saved earlier are not
 /// overwritten.
-pub(crate) fn saved_tail_path(
+pub(crate) fn saved_remnant_path(
     disk: &dyn Disk,
     dir: &Path,
     base: Offset,
     position: u64,
 ) -> Result<PathBuf, LogError> {
-    let mut path = segment_file(dir, base, &format!("{LOG}{SAVED_TAIL}{position}"));
+    let mut path = segment_file(dir, base, &format!("{LOG}{SAVED_REMNANT}{position}"));
     let mut attempt = 1;
     while disk.exists(&path).map_err(LogError::io("stat", &path))? {
-        path = segment_file(dir, base, &format!("{LOG}{SAVED_TAIL}{position}.{attempt}"));
+        path = segment_file(dir, base, &format!("{LOG}{SAVED_REMNANT}{position}.{attempt}"));
         attempt += 1;
     }
     Ok(path)
 }
 
-/// Returns whether `name` is the name of a saved corrupt tail.
-pub(crate) fn is_saved_tail(name: &str) -> bool {
-    name.contains(SAVED_TAIL)
+/// Returns whether `name` is the name of a saved corrupt remnant.
+pub(crate) fn is_saved_remnant(name: &str) -> bool {
+    name.contains(SAVED_REMNANT)
 }
 
 /// Flushes those index files of a segment that exist.

@@ -26,13 +26,13 @@ mod limits;
 mod start;
 
 mod copy;
+mod flag_file;
 mod flush;
 mod flush_state;
 mod holes;
 mod journal;
 mod log;
 mod loss_markers;
-mod marker;
 mod plan;
 mod refill;
 mod removal;
@@ -52,15 +52,16 @@ mod active;
 mod files;
 mod leader_epochs;
 mod quarantine;
+mod remnant;
 mod segment;
 mod segment_list;
-mod tail;
 
 mod producer;
 
 pub use config::LogConfig;
 pub use copy::LogCopy;
 pub use error::{AppendError, LogError, ReadError};
+pub use flag_file::FlagFile;
 pub use flush::FlushJob;
 pub use journal::{
     CommitJournal, FullHalf, JOURNAL, JournalContents, JournalRound, JournaledBatches, JournaledLogs,
@@ -69,7 +70,6 @@ pub use journal::{
 pub use leader_epochs::{EpochEnd, EpochStart, LeaderEpochs};
 pub use limits::{LogLimits, LogPosition};
 pub use log::Log;
-pub use marker::Marker;
 pub use plan::{AppendContext, AppendPlan, BatchAppendInfo, trusted_batch};
 pub use producer::{
     AppendOrigin, BatchMetadata, EndMarker, ProducerEntry, ProducerState, TransactionClaim,
@@ -78,9 +78,9 @@ pub use producer::{
 pub use quarantine::QuarantinedRange;
 pub use read::{CheckedRead, Corruption, PartitionView, ReadBuffer, Segments, TimestampOffset};
 pub use refill::Refill;
+pub use remnant::{Kind as RemnantKind, examine as examine_remnant};
 pub use removal::Removal;
 pub use reserve::Reserve;
 pub use retention::{HeadTruncation, RetentionLimits};
 pub use segment::{AbortedTransaction, FileRegion, Segment, SegmentFile, TailBudget};
-pub use start::{CorruptLocation, OpenLogOptions, RecoveryReport, Tail, Truncation};
-pub use tail::{Kind as TailKind, examine as examine_tail};
+pub use start::{CorruptLocation, OpenLogOptions, RecoveryReport, Remnant, Truncation};

@@ -1,10 +1,10 @@
-//! Truncates a log at its tail (when a follower has diverged) or at its head (for retention and
+//! Truncates a log at its end (when a follower has diverged) or at its head (for retention and
 //! `DeleteRecords`).
 //!
 //! The limits move before segments leave the view, and segments leave the view before their files change.
 //! When the head is removed, only the view changes here, and a [`Removal`] deletes the files.
 //!
-//! Truncating the tail shortens files in place and increments the view's generation. Only bytes above the
+//! Truncating the end shortens files in place and increments the view's generation. Only bytes above the
 //! high watermark may be removed this way, because they have never been sent to a client.
 
 use std::ops::Range;
@@ -23,18 +23,18 @@ use crate::limits::{LogLimits, LogPosition};
 use crate::log::Log;
 use crate::producer::{list_snapshots, snapshot_path};
 use crate::read::Segments;
+use crate::remnant;
 use crate::removal::Removal;
 use crate::retention::HeadTruncation;
 use crate::segment::Segment;
 use crate::start::{OpenLogOptions, Recovered, Recovery, RecoveryReport, rebuild_producers};
-use crate::tail;
 
 /// The minimum size at which `DeleteRecords` also deletes the active segment. Kafka Streams deletes the
 /// records that it has read every 30 seconds, and rolling a new segment each time would cost more than
 /// keeping a few records.
 const DELETED_ACTIVE_BYTES_MIN: u32 = 1 << 20;
 
-/// What a truncation of the tail leaves.
+/// What a truncation of the end leaves.
 enum Cut {
     /// An empty log at this offset.
     RestartAt(Offset),
@@ -85,7 +85,7 @@ impl Log {
         self.lower_limits(end, limits.log_start);
         self.view
             .publish_holes(self.view.holes().into_iter().filter(|hole| hole.end <= end.offset).collect());
-        let result = self.truncate_tail(&segments, end, now);
+        let result = self.truncate_end(&segments, end, now);
         result.inspect_err(|error| self.interrupt(error))
     }
 
@@ -140,7 +140,7 @@ impl Log {
 
     /// Saves the batches from `offset` on as segments in the directory `to`. Whole segments are moved, so the caller must then
     /// truncate the log to `offset`, or [interrupt](Log::interrupt) it.
-    pub fn move_tail(&mut self, offset: Offset, to: &Path) -> Result<(), LogError> {
+    pub fn move_end(&mut self, offset: Offset, to: &Path) -> Result<(), LogError> {
         self.flush()?;
         let first = self.view.position_of(offset.max(self.view.local_start()));
         let first = first.map_err(|error| error.into_log_error(&self.dir))?;
@@ -152,10 +152,10 @@ impl Log {
         let needed_bytes = u64::from(size_bytes - first.position);
         if self.disk.available_bytes(to).is_ok_and(|free| free < needed_bytes) {
             // Each attempt would fill the disk for the other partitions.
-            return Err(LogError::NoSpaceForTail { path: self.dir.clone(), needed_bytes });
+            return Err(LogError::NoSpaceForEnd { path: self.dir.clone(), needed_bytes });
         }
         let copy = || {
-            tail::copy(
+            remnant::copy(
                 &*self.disk,
                 &*segments[index].file().get()?,
                 first.position.into(),
@@ -323,7 +323,7 @@ impl Log {
         });
     }
 
-    fn truncate_tail(
+    fn truncate_end(
         &mut self,
         segments: &[Arc<Segment>],
         end: LogPosition,

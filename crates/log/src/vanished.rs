@@ -14,8 +14,8 @@ use crate::error::LogError;
 use crate::files::{self, INDEX, LOG, TIME_INDEX, remove_if_exists};
 use crate::log::Log;
 use crate::read::{PartitionView, Segments};
+use crate::remnant;
 use crate::segment::{Segment, SegmentFile};
-use crate::tail;
 
 impl PartitionView {
     /// Returns the base offsets of the segments whose files are not in the directory. This blocks. Without the log's lock, a
@@ -92,7 +92,7 @@ impl Log {
         self.roll(self.view.limits().end.offset, now)?;
         let Ok(open) = open else { return Ok(()) };
         let path = old.file().path();
-        if tail::copy(&*self.disk, &*open, 0, old.size_bytes().into(), path).is_err() {
+        if remnant::copy(&*self.disk, &*open, 0, old.size_bytes().into(), path).is_err() {
             return remove_if_exists(&*self.disk, path);
         }
 

@@ -1,4 +1,4 @@
-//! Tests of recovery from crashes and disk faults: torn tails, zeros, flipped bits and failed writes.
+//! Tests of recovery from crashes and disk faults: torn writes, zeros, flipped bits and failed writes.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use crate::support::*;
 use klamm_log::disk::{Disk, DiskOperation, Fault, MemoryDisk};
 use klamm_log::{
-    AppendError, AppendOrigin, BatchAppendInfo, Log, LogConfig, LogLimits, OpenLogOptions, Tail,
+    AppendError, AppendOrigin, BatchAppendInfo, Log, LogConfig, LogLimits, OpenLogOptions, Remnant,
     trusted_batch,
 };
 use klamm_protocol::ids::{Offset, ProducerEpoch, ProducerId};
@@ -31,7 +31,7 @@ fn config() -> LogConfig {
 }
 
 #[test]
-fn kill_at_any_byte_of_the_tail_keeps_every_complete_batch() {
+fn kill_at_any_byte_of_the_remnant_keeps_every_complete_batch() {
     let disk = MemoryDisk::new();
     let (log, model) = populated_log(&disk, 12);
     let size = log.view().limits().end.position;
@@ -71,20 +71,20 @@ fn flipped_bit_after_the_recovery_point_is_never_served() {
         check_reads(&log, &expected, 1);
 
         let [truncation] = &report.truncations[..] else { panic!("bit {bit}: {report:?}") };
-        match (&truncation.tail, bad) {
-            (Tail::Corrupt { saved_path: kept, .. }, 4) => {
+        match (&truncation.remnant, bad) {
+            (Remnant::Corrupt { saved_path: kept, .. }, 4) => {
                 let bytes = disk.read_file(kept, 1 << 20).unwrap();
                 assert_eq!(bytes.len() as u64, truncation.removed_bytes);
                 assert!(check_crc(&bytes[batch_bytes..]), "the valid batch should be saved");
             }
-            (Tail::Torn(_), 5) => {}
+            (Remnant::Torn(_), 5) => {}
             other => panic!("bit {bit}: {other:?}"),
         }
     }
 }
 
 #[test]
-fn zero_tail_is_truncated_and_not_reported_as_corruption() {
+fn zero_remnant_is_truncated_and_not_reported_as_corruption() {
     let disk = MemoryDisk::new();
     let (log, model) = populated_log(&disk, 5);
     drop(log);
@@ -97,7 +97,7 @@ fn zero_tail_is_truncated_and_not_reported_as_corruption() {
     }
     let (log, report) = reopen_unclean(&disk, config(), Offset(0));
     check_reads(&log, &model, 1);
-    assert_eq!(report.truncations[0].tail, Tail::Zeros);
+    assert_eq!(report.truncations[0].remnant, Remnant::Zeros);
     assert_eq!(report.truncations[0].removed_bytes, 100_000);
 }
 
@@ -116,7 +116,7 @@ fn corruption_in_a_middle_segment_sets_the_later_ones_aside() {
     assert_eq!(log.view().limits().end.offset.0, bases[1]);
     assert_eq!(report.truncations.len(), bases.len() - 1);
     for (truncation, base) in report.truncations.iter().zip(&bases[1..]) {
-        let Tail::Corrupt { saved_path: kept, .. } = &truncation.tail else { panic!("{truncation:?}") };
+        let Remnant::Corrupt { saved_path: kept, .. } = &truncation.remnant else { panic!("{truncation:?}") };
         assert_eq!(*kept, segment_path(*base, ".log.corrupt-0"));
         assert_eq!(disk.metadata(kept).unwrap().len_bytes, truncation.removed_bytes);
     }

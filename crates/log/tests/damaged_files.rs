@@ -10,11 +10,11 @@
 //! | `.txnindex` | no entries | no entries | used up to the truncation | used up to the garbage | rebuilt after the snapshot |
 //!
 //! The broker's tests cover the files of the log directory itself: recovery points, log start offsets and the
-//! clean shutdown marker.
+//! clean shutdown file.
 
 use crate::support::*;
 use klamm_log::disk::{Disk, MemoryDisk};
-use klamm_log::{Log, LogConfig, OpenLogOptions, ReadError, RecoveryReport, Tail};
+use klamm_log::{Log, LogConfig, OpenLogOptions, ReadError, RecoveryReport, Remnant};
 use klamm_protocol::ids::Offset;
 
 const DAMAGES: [&str; 5] = ["missing", "empty", "truncated", "garbage", "stale"];
@@ -305,7 +305,10 @@ fn loss_of_flushed_records_is_reported() {
         assert_eq!(log.view().limits().end.offset.0, stored.model.end - 2);
         let [location] = &report.corruptions[..] else { panic!("{report:?}") };
         assert!(location.reason.contains("had been flushed"), "{location:?}");
-        assert!(report.truncations.iter().all(|truncation| truncation.tail == Tail::Zeros), "{report:?}");
+        assert!(
+            report.truncations.iter().all(|truncation| truncation.remnant == Remnant::Zeros),
+            "{report:?}"
+        );
     }
 }
 

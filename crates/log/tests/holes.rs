@@ -206,7 +206,7 @@ fn a_transaction_is_aborted_if_and_only_if_it_may_have_ended_in_the_lost_offsets
 }
 
 #[test]
-fn a_skipped_tail_is_no_lost_write_and_fences_an_open_transaction() {
+fn a_skipped_end_is_no_lost_write_and_fences_an_open_transaction() {
     for end in [10, 1 << 40] {
         let disk = MemoryDisk::new();
         let mut log = create(&disk, LogConfig { verifies_transactions: false, ..config() });

@@ -445,9 +445,9 @@ fn recovery_completes_a_torn_epoch_checkpoint() {
     let disk = MemoryDisk::new();
     let (mut log, _) = log_with_journal(&disk);
     append_in_epoch(&mut log, 40);
-    for (count, tail) in [(2, ""), (2, "40"), (1, "40 1\n"), (1, "\0\0\0\0\0"), (2, "\x000 1\n")] {
+    for (count, rest) in [(2, ""), (2, "40"), (1, "40 1\n"), (1, "\0\0\0\0\0"), (2, "\x000 1\n")] {
         let crashed = disk.fork();
-        let torn = format!("0\n{count}\n{EPOCH} 0\n{tail}").into_bytes();
+        let torn = format!("0\n{count}\n{EPOCH} 0\n{rest}").into_bytes();
         crashed.tamper(&log.dir().join("leader-epoch-checkpoint"), |bytes| *bytes = torn).unwrap();
         assert_eq!(recover(&crashed, Offset(1)).0, 2);
         assert_eq!(LeaderEpochs::load(&crashed, log.dir()).unwrap(), *log.view().leader_epochs());

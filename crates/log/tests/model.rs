@@ -1,5 +1,5 @@
 //! Tests that the log matches a simple model after any sequence of operations, including clean shutdowns,
-//! kills, torn tails and lost index files.
+//! kills, torn writes and lost index files.
 
 use crate::support::*;
 use klamm_log::disk::{Disk, MemoryDisk};
@@ -116,9 +116,9 @@ impl Fixture {
         };
         let (mut log, report) = Log::open(open).unwrap();
         log.assign_leader_epoch(EPOCH).unwrap();
-        // No tail may be saved as corrupt, except when lost data leaves the log start offset past the end.
+        // No remnant may be saved as corrupt, except when lost data leaves the log start offset past the end.
         // Those segments are always set aside.
-        let is_corrupt = |t: &klamm_log::Truncation| matches!(&t.tail, klamm_log::Tail::Corrupt { reason, .. } if !reason.starts_with("the log start"));
+        let is_corrupt = |t: &klamm_log::Truncation| matches!(&t.remnant, klamm_log::Remnant::Corrupt { reason, .. } if !reason.starts_with("the log start"));
         assert!(!report.truncations.iter().any(is_corrupt), "{report:?}");
         assert!(!was_clean || report.truncations.is_empty(), "{report:?}");
         self.log = Some(log);

@@ -2,7 +2,7 @@
 
 use crate::support::*;
 use klamm_log::disk::MemoryDisk;
-use klamm_log::{Log, LogConfig, Tail};
+use klamm_log::{Log, LogConfig, Remnant};
 use klamm_protocol::ids::Offset;
 
 fn log_config(segment_bytes: u32) -> LogConfig {
@@ -35,8 +35,8 @@ fn prefill_left_by_a_kill_is_not_reported_as_corruption() {
     drop(log);
     let (mut log, report) = reopen_unclean(&disk, log_config(1 << 20), Offset(20));
     assert_eq!(
-        report.truncations.iter().map(|truncation| &truncation.tail).collect::<Vec<_>>(),
-        [&Tail::Zeros]
+        report.truncations.iter().map(|truncation| &truncation.remnant).collect::<Vec<_>>(),
+        [&Remnant::Zeros]
     );
     assert!(report.corruptions.is_empty(), "{report:?}");
     (20..40).for_each(|n| append_flushed(&mut log, &mut model, n));
@@ -56,7 +56,10 @@ fn prefill_in_a_rolled_segment_does_not_end_the_log_but_lost_batches_do() {
         disk.tamper(&segment_path(bases[1], ".log"), |bytes| bytes.resize(1500, 0)).unwrap();
         let with_loss = disk.fork();
         let (log, report) = reopen_unclean(&disk, config.clone(), Offset(0));
-        assert!(report.truncations.iter().all(|truncation| truncation.tail == Tail::Zeros), "{report:?}");
+        assert!(
+            report.truncations.iter().all(|truncation| truncation.remnant == Remnant::Zeros),
+            "{report:?}"
+        );
         check_reads(&log, &model, 1);
 
         with_loss.tamper(&segment_path(bases[1], ".log"), |bytes| bytes[400..].fill(0)).unwrap();
@@ -64,7 +67,7 @@ fn prefill_in_a_rolled_segment_does_not_end_the_log_but_lost_batches_do() {
         let end = log.view().limits().end.offset.0;
         assert!((bases[1]..bases[2]).contains(&end), "the log should end at the hole, but ends at {end}");
         let is_set_aside =
-            |truncation: &&klamm_log::Truncation| matches!(truncation.tail, Tail::Corrupt { .. });
+            |truncation: &&klamm_log::Truncation| matches!(truncation.remnant, Remnant::Corrupt { .. });
         // The rest of the segment with the hole and all later segments are set aside.
         assert_eq!(report.truncations.iter().filter(is_set_aside).count(), bases.len() - 1);
     }

@@ -3,7 +3,7 @@
 
 use crate::support::*;
 use klamm_log::disk::{Disk, MemoryDisk};
-use klamm_log::{Log, LogConfig, LogCopy, OpenLogOptions, ReadError, RecoveryReport, Tail};
+use klamm_log::{Log, LogConfig, LogCopy, OpenLogOptions, ReadError, RecoveryReport, Remnant};
 use klamm_protocol::ids::{Offset, TopicId, Uuid};
 
 /// Byte positions that corrupt each part of a batch: offset, length, epoch, magic, CRC and records.
@@ -163,10 +163,10 @@ fn startup_succeeds_with_many_corrupt_batches() {
     }
 }
 
-fn saved_tail_path(report: &RecoveryReport) -> std::path::PathBuf {
+fn saved_remnant_path(report: &RecoveryReport) -> std::path::PathBuf {
     match &report.truncations[..] {
-        [truncation] => match &truncation.tail {
-            Tail::Corrupt { saved_path: kept, .. } => kept.clone(),
+        [truncation] => match &truncation.remnant {
+            Remnant::Corrupt { saved_path: kept, .. } => kept.clone(),
             other => panic!("{other:?}"),
         },
         other => panic!("{other:?}"),
@@ -181,28 +181,30 @@ fn corrupt_last_batch_is_not_a_torn_write_if_another_segment_follows() {
     assert!(disk.exists(&segment_path(12, ".log")).unwrap());
     let at = position(&model, bad, segment);
     disk.tamper(&segment_path(segment, ".log"), |bytes| bytes[at + 80] ^= 4).unwrap();
-    let tail = disk.read_file(&segment_path(segment, ".log"), 1 << 20).unwrap().split_off(at);
+    let remnant = disk.read_file(&segment_path(segment, ".log"), 1 << 20).unwrap().split_off(at);
     let (log, report) = reopen_unclean(&disk, small_config(), Offset(0));
     assert_eq!(log.view().limits().end.offset, Offset(9), "{report:?}");
-    let Tail::Corrupt { saved_path: kept, .. } = &report.truncations[0].tail else { panic!("{report:?}") };
-    assert_eq!(disk.read_file(kept, 1 << 20).unwrap(), tail);
+    let Remnant::Corrupt { saved_path: kept, .. } = &report.truncations[0].remnant else {
+        panic!("{report:?}")
+    };
+    assert_eq!(disk.read_file(kept, 1 << 20).unwrap(), remnant);
 }
 
 #[test]
-fn saved_tail_is_not_overwritten_by_a_later_one() {
+fn saved_remnant_is_not_overwritten_by_a_later_one() {
     let config = LogConfig { segment_bytes: 1 << 20, ..small_config() };
     let (disk, model) = closed_log(6, &config);
     let at = position(&model, 2, 0);
 
-    let mut tails = Vec::new();
+    let mut remnants = Vec::new();
     for n in 0..3 {
         let batch = idempotent_batch(7, 0, 6, &[2; 3]);
         disk.tamper(&segment_path(0, ".log"), |bytes| bytes[at + 80] ^= 1 << n).unwrap();
-        let tail = disk.read_file(&segment_path(0, ".log"), 1 << 20).unwrap().split_off(at);
+        let remnant = disk.read_file(&segment_path(0, ".log"), 1 << 20).unwrap().split_off(at);
         let (mut log, report) = reopen_unclean(&disk, config.clone(), Offset(0));
-        tails.push((saved_tail_path(&report), tail));
-        for (path, tail) in &tails {
-            assert_eq!(disk.read_file(path, 1 << 20).unwrap(), *tail, "{}", path.display());
+        remnants.push((saved_remnant_path(&report), remnant));
+        for (path, remnant) in &remnants {
+            assert_eq!(disk.read_file(path, 1 << 20).unwrap(), *remnant, "{}", path.display());
         }
 
         for _ in 0..2 {
@@ -211,15 +213,15 @@ fn saved_tail_is_not_overwritten_by_a_later_one() {
         drop((log, batch));
     }
 
-    // Saved tails are copied along with the log.
+    // Saved remnants are copied along with the log.
     let (log, _) = reopen_unclean(&disk, config, Offset(0));
     let to = std::path::Path::new("/logs/t-0.future");
     let copy = LogCopy::begin(std::sync::Arc::new(disk.clone()), &dir(), to, TopicId(Uuid(5000))).unwrap();
     let view = log.view();
     log.close().unwrap();
     copy.finish(&view).unwrap();
-    for (path, tail) in tails {
-        assert_eq!(disk.read_file(&to.join(path.file_name().unwrap()), 1 << 20).unwrap(), tail);
+    for (path, remnant) in remnants {
+        assert_eq!(disk.read_file(&to.join(path.file_name().unwrap()), 1 << 20).unwrap(), remnant);
     }
 }
 
@@ -235,7 +237,7 @@ fn saved_segment_is_not_overwritten_by_a_later_one() {
         let (log, report) = Log::open(open).unwrap();
         drop(log);
         disk.remove_file(&segment_path(1 << 40, ".log")).unwrap();
-        let Tail::Corrupt { saved_path: path, .. } = &report.truncations[0].tail else {
+        let Remnant::Corrupt { saved_path: path, .. } = &report.truncations[0].remnant else {
             panic!("{report:?}")
         };
         saved.push((path.clone(), segment));

@@ -144,7 +144,7 @@ fn a_record_that_holds_batches_is_not_taken_for_corruption_when_a_kill_tears_it(
     kill(&disk, log);
 
     let (_, report) = reopen_unclean(&disk, config(), Offset(0));
-    assert!(matches!(report.truncations[0].tail, klamm_log::Tail::Torn(_)), "{report:?}");
+    assert!(matches!(report.truncations[0].remnant, klamm_log::Remnant::Torn(_)), "{report:?}");
 }
 
 #[test]

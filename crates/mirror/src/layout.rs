@@ -8,7 +8,7 @@ use klamm_client::{Admin, Error, TopicPartition};
 use klamm_protocol::ids::Uuid;
 use klamm_protocol::mirror_link::{LinkState, MIRROR_SETTINGS, MirrorLink, NOTES_SETTING};
 use klamm_protocol::predecessor::{Lineage, Provenance, SchemaOrigin};
-use klamm_protocol::schedule::{ENABLE_SETTING, MARKER_SETTING, schedule_topic_of};
+use klamm_protocol::schedule::{ENABLE_SETTING, IS_SCHEDULE_SETTING, schedule_topic_of};
 use klamm_protocol::topics::SCHEMAS_TOPIC;
 use klamm_util::ordered::CollectOrdered;
 
@@ -152,7 +152,7 @@ impl Topic {
 
     /// Returns whether old records can matter as much as new ones.
     pub(crate) fn needs_old_records(&self) -> bool {
-        self.has_policy("compact") || self.setting(MARKER_SETTING) == Some("true")
+        self.has_policy("compact") || self.setting(IS_SCHEDULE_SETTING) == Some("true")
     }
 
     pub(crate) fn has_policy(&self, policy: &str) -> bool {

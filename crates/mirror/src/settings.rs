@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use klamm_client::admin::{ConfigChange, ConfigEntry, ConfigSource};
-use klamm_protocol::schedule::{DELAY_MAX_SETTING, ENABLE_SETTING, FIXED_SETTINGS, MARKER_SETTING};
+use klamm_protocol::schedule::{DELAY_MAX_SETTING, ENABLE_SETTING, FIXED_SETTINGS, IS_SCHEDULE_SETTING};
 
 use crate::notes::{Note, RETENTION_KEYS};
 
@@ -108,7 +108,7 @@ pub(crate) fn missing_schedule_settings(
     let is_set =
         |configs: &Configs, key: &str| configs.get(key).is_some_and(|entry| has_value(entry, "true"));
     let is_missing = |key| is_set(source, key) && !is_set(target, key);
-    let fixed = is_missing(MARKER_SETTING).then_some(FIXED_SETTINGS);
+    let fixed = is_missing(IS_SCHEDULE_SETTING).then_some(FIXED_SETTINGS);
     fixed.into_iter().flatten().chain(is_missing(ENABLE_SETTING).then_some((ENABLE_SETTING, "true")))
 }
 

@@ -8,7 +8,7 @@ use klamm_client::wire::all;
 use klamm_client::{Admin, Error, NewTopic, TopicPartition};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::mirror_link::{LINK_SETTING, NOTES_SETTING};
-use klamm_protocol::schedule::{ENABLE_SETTING, MARKER_SETTING, is_fixed};
+use klamm_protocol::schedule::{ENABLE_SETTING, IS_SCHEDULE_SETTING, is_fixed};
 use klamm_util::ordered::{CollectOrdered, singleton};
 
 use crate::clusters::{CONCURRENT_ITEMS_MAX, Clusters, has_code};
@@ -234,7 +234,7 @@ async fn follow(target: &Admin, pair: &Pair, options: &Options, update: &mut Upd
 
 /// Returns whether the notes have changed.
 async fn apply_overrides(target: &Admin, pair: &Pair, options: &Options) -> Result<bool, Error> {
-    let is_schedule = pair.source.setting(MARKER_SETTING).is_some_and(|value| value == "true");
+    let is_schedule = pair.source.setting(IS_SCHEDULE_SETTING).is_some_and(|value| value == "true");
     let matching = options.overrides.iter().filter(|entry| entry.topics.is_match(&pair.source.name));
     let values: BTreeMap<&String, &OverrideValue> = matching
         .filter(|entry| !is_schedule || !is_fixed(&entry.key))
@@ -279,7 +279,7 @@ pub(crate) async fn copy_settings(target: &Admin, pair: &Pair) -> Result<Vec<Fin
         Err(error) if is_rejection(&error) => {
             for (key, change) in plan.changes {
                 match alter(target, copy, singleton((key.clone(), change))).await {
-                    Err(_) if key == MARKER_SETTING => {
+                    Err(_) if key == IS_SCHEDULE_SETTING => {
                         return Err(Error::Invalid(format!(
                             "the target would not deliver its records: {}",
                             explain(error)

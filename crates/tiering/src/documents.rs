@@ -21,7 +21,7 @@ const VERSION: u32 = 1;
 
 /// Says which copy of a cluster owns that cluster's objects. See [`crate::ownership`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Marker {
+pub struct Claim {
     /// A random value that stays the same for as long as any of the owner's brokers runs.
     pub generation: String,
     /// The generation that this one has succeeded without an operator's help.
@@ -30,11 +30,11 @@ pub struct Marker {
     pub taken_over_ms: i64,
     /// A random value that changes regularly.
     pub token: String,
-    /// When the marker was written. This is only for people.
+    /// When the claim was written. This is only for people.
     pub written_ms: i64,
     /// The owner's broker processes.
     pub brokers: Vec<Member>,
-    /// How often the owner renews the marker. Releases up to 0.3.0 do not say.
+    /// How often the owner renews the claim. Releases up to 0.3.0 do not say.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub interval_ms: Option<u64>,
 }
@@ -111,8 +111,8 @@ struct Versioned<T> {
     document: T,
 }
 
-impl Marker {
-    /// Returns the key of a cluster's marker.
+impl Claim {
+    /// Returns the key of a cluster's claim.
     #[must_use]
     pub fn key(cluster_id: &str) -> String {
         // Kafka accepts any text as a cluster ID.
@@ -185,7 +185,7 @@ mod tests {
             assert!(decode::<T>(sample.replacen(":1,", ":2,", 1).as_bytes()).is_err());
         }
 
-        check::<Marker>(
+        check::<Claim>(
             r#"{"version":1,"generation":"b","previous":{"generation":"a","by":"i"},"taken_over_ms":3,"token":"t","written_ms":5,"brokers":[{"node":1,"epoch":7,"incarnation":"i"}]}"#,
         );
         check::<TopicNote>(

@@ -1,8 +1,8 @@
 //! Decides whether a broker belongs to the copy of its cluster that owns the store.
 //!
 //! A restored backup has the same cluster ID, node IDs and metadata as its original. Only the random IDs of their processes differ.
-//! The [`Marker`] therefore lists the owner's processes, and they add every broker that joins their cluster. After all of them have
-//! stopped, a broker whose disk has the marker's current token starts the next generation. The token changes regularly, so a backup
+//! The [`Claim`] therefore lists the owner's processes, and they add every broker that joins their cluster. After all of them have
+//! stopped, a broker whose disk has the claim's current token starts the next generation. The token changes regularly, so a backup
 //! has an old one.
 //!
 //! A copy can still have the current token if it starts seconds after a snapshot. The original then finds that its generation was
@@ -11,17 +11,17 @@
 use klamm_util::sort::SharedSort;
 use serde::{Deserialize, Serialize};
 
-use crate::documents::{Marker, Member, Succession};
+use crate::documents::{Claim, Member, Succession};
 
 /// A delayed write can bring back an earlier token, so a few are kept.
 const TOKENS_MAX: usize = 4;
 
-/// What a node's disk knows about the marker.
+/// What a node's disk knows about the claim.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proof {
     /// The latest tokens that the node has read as an owner, or was about to write.
     pub tokens: Vec<String>,
-    /// Whether the marker is known to have existed. A store without it is then the wrong one.
+    /// Whether the claim is known to have existed. A store without it is then the wrong one.
     pub has_seen_marker: bool,
     /// The last take-over that the node has seen as an owner.
     pub taken_over_ms: i64,
@@ -50,15 +50,15 @@ impl Proof {
 }
 
 impl Claimant {
-    /// Returns the marker as it should be, apart from its token, or `None` if this broker is no owner. `brokers` are the unfenced
+    /// Returns the claim as it should be, apart from its token, or `None` if this broker is no owner. `brokers` are the unfenced
     /// brokers of its cluster.
     #[must_use]
-    pub fn review(&self, found: &Marker, brokers: &[Member]) -> Option<Marker> {
+    pub fn review(&self, found: &Claim, brokers: &[Member]) -> Option<Claim> {
         let lists = |members: &[Member], incarnation: &str| {
             members.iter().any(|member| member.incarnation == incarnation)
         };
         let is_own = |generation: &String| self.generation.as_ref() == Some(generation);
-        let with_generation = |generation: &String, previous: Option<Succession>| Marker {
+        let with_generation = |generation: &String, previous: Option<Succession>| Claim {
             generation: generation.clone(),
             previous,
             brokers: brokers.to_vec(),
@@ -74,11 +74,11 @@ impl Claimant {
 
         if is_own(&found.generation) || lists(&found.brokers, &self.incarnation) {
             // This broker's view of the cluster may be older than the last writer's.
-            let mut marker = found.clone();
-            marker.brokers.extend_from_slice(brokers);
-            marker.brokers.shared_sort_by_key(|member| (member.node, std::cmp::Reverse(member.epoch)));
-            marker.brokers.dedup_by_key(|member| member.node);
-            return Some(marker);
+            let mut claim = found.clone();
+            claim.brokers.extend_from_slice(brokers);
+            claim.brokers.shared_sort_by_key(|member| (member.node, std::cmp::Reverse(member.epoch)));
+            claim.brokers.dedup_by_key(|member| member.node);
+            return Some(claim);
         }
 
         let previous = Succession { generation: found.generation.clone(), by: self.incarnation.clone() };
@@ -99,12 +99,12 @@ mod tests {
         Claimant { incarnation: incarnation.to_owned(), generation: generation.map(str::to_owned), proof }
     }
 
-    fn marker() -> Marker {
-        Marker {
+    fn claim() -> Claim {
+        Claim {
             generation: "g".to_owned(),
             token: "new".to_owned(),
             brokers: vec![member(1, 1, "a"), member(2, 2, "b")],
-            ..Marker::default()
+            ..Claim::default()
         }
     }
 
@@ -112,24 +112,24 @@ mod tests {
     fn a_broker_with_an_old_token_is_an_owner_only_once_an_owner_lists_it() {
         let brokers = [member(1, 1, "a"), member(2, 9, "restarted")];
         let restarted = claimant("restarted", None, "old");
-        assert_eq!(restarted.review(&marker(), &brokers), None);
+        assert_eq!(restarted.review(&claim(), &brokers), None);
 
         let owner = claimant("a", Some("g"), "new");
-        let listed = owner.review(&marker(), &brokers).unwrap();
+        let listed = owner.review(&claim(), &brokers).unwrap();
         assert_eq!(restarted.review(&listed, &brokers), Some(listed.clone()));
-        assert_eq!(owner.review(&listed, &marker().brokers), Some(listed));
+        assert_eq!(owner.review(&listed, &claim().brokers), Some(listed));
     }
 
     #[test]
     fn an_owner_yields_to_its_own_cluster_and_to_an_operator_but_not_to_a_snapshot() {
         let owner = claimant("a", Some("g"), "new");
         let brokers = [member(1, 1, "a"), member(2, 9, "next")];
-        let succeeded = claimant("next", None, "new").review(&marker(), &brokers).unwrap();
+        let succeeded = claimant("next", None, "new").review(&claim(), &brokers).unwrap();
         assert_eq!(owner.review(&succeeded, &brokers).unwrap().generation, "next");
-        assert_eq!(owner.review(&succeeded, &marker().brokers), Some(marker()));
+        assert_eq!(owner.review(&succeeded, &claim().brokers), Some(claim()));
 
-        let taken_over = Marker { generation: "other".to_owned(), ..Marker::default() };
-        assert_eq!(owner.review(&taken_over, &marker().brokers), None);
+        let taken_over = Claim { generation: "other".to_owned(), ..Claim::default() };
+        assert_eq!(owner.review(&taken_over, &claim().brokers), None);
     }
 
     #[test]

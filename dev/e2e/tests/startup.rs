@@ -15,7 +15,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
-const CLEAN_MARKER: &str = ".kafka_cleanshutdown";
+const CLEAN_SHUTDOWN_FILE: &str = ".kafka_cleanshutdown";
 
 /// Runs a command that cannot start, and asserts that it exits quickly with one error line that contains all
 /// `words`.
@@ -289,15 +289,18 @@ fn termination_signals_cause_a_clean_shutdown() {
         let data = folder.path().join("data");
         let options = Options::new(&data);
         let broker = options.start();
-        assert!(!data.join(CLEAN_MARKER).exists(), "a running broker should have no clean shutdown marker");
+        assert!(
+            !data.join(CLEAN_SHUTDOWN_FILE).exists(),
+            "a running broker should have no clean shutdown file"
+        );
         produce(&broker, "kept");
         // SIGQUIT, which makes a JVM dump its threads, must not stop the broker.
         broker.signal(Signal::QUIT);
         let status = broker.signal_and_wait(signal);
         assert_eq!(status.code(), Some(0), "{signal:?}");
-        assert!(data.join(CLEAN_MARKER).exists(), "{signal:?}: no {CLEAN_MARKER}");
+        assert!(data.join(CLEAN_SHUTDOWN_FILE).exists(), "{signal:?}: no {CLEAN_SHUTDOWN_FILE}");
         let broker = options.start();
-        assert!(!data.join(CLEAN_MARKER).exists(), "the next start should remove the marker");
+        assert!(!data.join(CLEAN_SHUTDOWN_FILE).exists(), "the next start should remove the file");
         let offset = rdkafka::topic_partition_list::Offset::Beginning;
         assert_eq!(clients::read_partition(&broker.bootstrap(), "kept", 0, offset).len(), 10);
     }

@@ -31,7 +31,7 @@ pub enum Mutation {
     SecondCompaction,
     Move,
     Quarantine,
-    SaveCorruptTail,
+    SaveCorruptRemnant,
 }
 
 /// All mutations.
@@ -52,7 +52,7 @@ pub const MUTATIONS: [Mutation; 17] = [
     Mutation::SecondCompaction,
     Mutation::Move,
     Mutation::Quarantine,
-    Mutation::SaveCorruptTail,
+    Mutation::SaveCorruptRemnant,
 ];
 
 /// How exhaustively to test.
@@ -172,10 +172,10 @@ fn scenarios(mutation: Mutation) -> Vec<Scenario> {
             scenarios
         }
         // Recovery finds a corrupt batch after the recovery point, at several positions.
-        Mutation::SaveCorruptTail => {
+        Mutation::SaveCorruptRemnant => {
             let with_corruption = |seed| build(&[Step::Kill], &[Step::Flush, corrupt(seed, false)], &[PLAIN]);
             let mut scenarios: Vec<Scenario> = (1..=4).flat_map(with_corruption).collect();
-            // A saved tail must move with its log.
+            // A saved remnant must move with its log.
             let before = [Step::Flush, corrupt(1, false), Step::Kill];
             scenarios.extend(build(&[Step::Move { seed: 1 }], &before, &[PLAIN]));
             scenarios

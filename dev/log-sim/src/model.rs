@@ -1,6 +1,6 @@
 //! The test oracle, which models a log as a list of batches, a log start offset and a durable offset.
 //!
-//! After a power cut, recovery may find one of a few branches: the current log, or a version with a tail that
+//! After a power cut, recovery may find one of a few branches: the current log, or a version with an end that
 //! was truncated or failed to write and has not been superseded by a flush. Recovery must find one branch or
 //! a prefix of it. It must never find less than what was reported as durable, nor a mixture of branches. A
 //! compacted log may also have a hole after the durable offset ([`compacted`]).
@@ -194,7 +194,7 @@ pub struct LogModel {
     pub live: Contents,
     /// The offset up to which records were reported as durable.
     pub durable_end: i64,
-    /// Versions of the log with tails that were truncated or failed, but may still be on the device.
+    /// Versions of the log with ends that were truncated or failed, but may still be on the device.
     branches: Vec<Contents>,
     /// The log start offset that is durably checkpointed.
     pub log_start_durable: i64,

@@ -1,7 +1,7 @@
 //! One simulation run, which executes the steps of a case on both the real log and the model.
 //!
 //! The run provides what a broker provides around a log: the log directory with its lock, checkpoints and
-//! clean-shutdown marker, and a new leader epoch at every startup. An error is acceptable if the power was
+//! clean-shutdown file, and a new leader epoch at every startup. An error is acceptable if the power was
 //! cut or a fault was armed. Any other error, and any result that differs from the model, fails the run.
 //!
 //! This file has the main loop. The steps are implemented in `appends`, `truncation`, `compaction`,

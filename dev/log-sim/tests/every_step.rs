@@ -105,6 +105,6 @@ fn log_with_quarantined_batches_is_crash_safe() {
 
 #[test]
 #[ignore = "slow"]
-fn saving_a_corrupt_tail_is_crash_safe() {
-    check(Mutation::SaveCorruptTail, 10);
+fn saving_a_corrupt_remnant_is_crash_safe() {
+    check(Mutation::SaveCorruptRemnant, 10);
 }

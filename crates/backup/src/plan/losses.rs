@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use klamm_protocol::schedule::MARKER_SETTING;
+use klamm_protocol::schedule::IS_SCHEDULE_SETTING;
 
 use super::{ArchivedTopic, Hole, Obstacle, SelectedTopic, Selection, Stage};
 use crate::manifest::{Manifest, TopicBackup, Wholeness};
@@ -142,7 +142,7 @@ fn before_time(manifest: &Manifest, topic: &SelectedTopic<'_>, until_ms: i64) ->
 
     let kept_ms = backup.setting("delete.retention.ms").and_then(|text| text.parse().ok()).unwrap_or(0);
     let is_trimmed =
-        backup.has_flag(MARKER_SETTING) && backup.partitions.iter().any(|partition| partition.start > 0);
+        backup.has_flag(IS_SCHEDULE_SETTING) && backup.partitions.iter().any(|partition| partition.start > 0);
     if is_trimmed && until_ms < manifest.summary.began_at_ms.saturating_sub(kept_ms) {
         let text = format!(
             "{name} may lack records that were pending at the time in --until, because they had been delivered and deleted"

@@ -67,7 +67,7 @@ impl TopicRestore<'_> {
     }
 
     fn is_fixed(&self, key: &str) -> bool {
-        self.backup.has_flag(schedule::MARKER_SETTING) && schedule::is_fixed(key)
+        self.backup.has_flag(schedule::IS_SCHEDULE_SETTING) && schedule::is_fixed(key)
     }
 
     fn expires(&self, overrides: &Settings) -> bool {

@@ -12,7 +12,7 @@ use klamm_mirror::parts::{Topic, in_state, set_link};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::mirror_link::{LINK_SETTING, LinkState, MirrorLink, NOTES_SETTING};
 use klamm_protocol::predecessor::{Lineage, Predecessor, SchemaOrigin};
-use klamm_protocol::schedule::{MARKER_SETTING, schedule_topic_of, target_of};
+use klamm_protocol::schedule::{IS_SCHEDULE_SETTING, schedule_topic_of, target_of};
 use klamm_util::ordered::singleton;
 
 use super::options::RestoreOptions;
@@ -336,7 +336,7 @@ impl<'a> TopicRestore<'a> {
 
 /// Returns the topic that `name` delivers to, if it is a schedule topic.
 fn delivery_target<'a>(manifest: &Manifest, name: &'a str) -> Option<&'a str> {
-    target_of(name).filter(|_| manifest.topics[name].has_flag(MARKER_SETTING))
+    target_of(name).filter(|_| manifest.topics[name].has_flag(IS_SCHEDULE_SETTING))
 }
 
 /// A schedule topic is restored together with the topic that it delivers to.

@@ -194,7 +194,7 @@ fn an_unknown_record_is_rejected_in_the_log_and_in_a_snapshot() {
 }
 
 #[test]
-fn a_torn_tail_is_truncated_but_corruption_in_the_middle_is_rejected() {
+fn a_torn_write_is_truncated_but_corruption_in_the_middle_is_rejected() {
     let disk = stopped_broker_disk();
     let original = read(&disk, LOG);
     let torn = encode_records(
@@ -208,7 +208,7 @@ fn a_torn_tail_is_truncated_but_corruption_in_the_middle_is_rejected() {
     append_bytes(&disk, &torn[0].bytes[..40]);
     assert_eq!(start_and_fetch(&disk), ["a"]);
     let after = read(&disk, LOG);
-    assert_eq!(after[..original.len()], original[..], "the data before the torn tail is kept");
+    assert_eq!(after[..original.len()], original[..], "the data before the torn write is kept");
     assert!(decode_batches(&Bytes::from(after)).all(|batch| batch.is_ok()));
 
     let disk = stopped_broker_disk();
@@ -227,7 +227,7 @@ fn a_torn_tail_is_truncated_but_corruption_in_the_middle_is_rejected() {
 
 /// The checksum does not cover a batch's base offset, so those bytes of the last batch may be unwritten.
 #[test]
-fn a_zeroed_last_offset_is_a_torn_tail_but_a_higher_one_is_a_gap() {
+fn a_zeroed_last_offset_is_a_torn_write_but_a_higher_one_is_a_gap() {
     let last = |disk: &MemoryDisk| {
         let bytes = Bytes::from(read(disk, LOG));
         bytes.len() - decode_batches(&bytes).last().unwrap().unwrap().size_bytes
@@ -244,7 +244,7 @@ fn a_zeroed_last_offset_is_a_torn_tail_but_a_higher_one_is_a_gap() {
 }
 
 #[test]
-fn a_corrupt_last_batch_is_a_torn_tail_even_after_a_clean_shutdown() {
+fn a_corrupt_last_batch_is_a_torn_write_even_after_a_clean_shutdown() {
     let disk = stopped_broker_disk();
     disk.tamper(Path::new(LOG), |log| *log.last_mut().unwrap() ^= 1).unwrap();
     assert_eq!(start_and_fetch(&disk), ["a"]);

@@ -11,7 +11,7 @@
 //! **Invariants:**
 //!
 //! - This module writes nothing.
-//! - A torn tail, as left by an interrupted write, marks the end of the log.
+//! - A torn write, as left by an interrupted write, marks the end of the log.
 //! - Startup fails on an invalid batch that is followed by a valid one, on a gap in the offsets, and on an
 //!   unknown record.
 
@@ -30,7 +30,7 @@ use klamm_cluster::record::MetadataRecord;
 use klamm_cluster::replay::Replay;
 use klamm_cluster::snapshot;
 use klamm_log::disk::{Disk, OpenMode, ReadAt, read_full_at};
-use klamm_log::{LeaderEpochs, TailKind, examine_tail};
+use klamm_log::{LeaderEpochs, RemnantKind, examine_remnant};
 use klamm_protocol::ids::{LeaderEpoch, Offset};
 use klamm_protocol::records::ScanError;
 use klamm_util::sort::SharedSort;
@@ -58,7 +58,7 @@ pub(crate) struct InspectedLog {
     pub(crate) end: Offset,
     /// The highest epoch in the snapshot, the log or `quorum-state`.
     pub(super) epoch: LeaderEpoch,
-    pub(crate) has_torn_tail: bool,
+    pub(crate) has_torn_write: bool,
     /// The contents of `leader-epoch-checkpoint`.
     epochs: LeaderEpochs,
     /// The first batch that contradicts them. The checksum does not cover a batch's epoch.
@@ -80,7 +80,7 @@ impl InspectedLog {
     ) -> Result<Self, MetadataError> {
         let mut inspected = Self::read_unchecked(disk, dir)?;
         // Recovery would cut the log at that batch, and the next start would not miss anything.
-        if let Some(error) = inspected.wrong_epoch.take().filter(|_| !was_clean || inspected.has_torn_tail) {
+        if let Some(error) = inspected.wrong_epoch.take().filter(|_| !was_clean || inspected.has_torn_write) {
             return Err(error);
         }
         if !inspected.is_new {
@@ -110,7 +110,7 @@ impl InspectedLog {
             end: id.end_offset,
             epoch: quorum_state.as_ref().map_or(id.epoch, |state| id.epoch.max(state.epoch)),
             quorum_state,
-            has_torn_tail: false,
+            has_torn_write: false,
             epochs: LeaderEpochs::load(disk, &dir).unwrap_or_default(),
             wrong_epoch: None,
             is_new: false,
@@ -203,12 +203,12 @@ impl InspectedLog {
             let is_last = segments[index + 1..]
                 .iter()
                 .all(|(_, later)| disk.metadata(later).is_ok_and(|metadata| metadata.len_bytes == 0));
-            let tail = examine_tail(&*file, invalid.position, len, next_offset)
+            let remnant = examine_remnant(&*file, invalid.position, len, next_offset)
                 .map_err(|source| io_error("read", path, source))?;
-            if !is_last || tail == TailKind::ValidBatchFollows {
+            if !is_last || remnant == RemnantKind::ValidBatchFollows {
                 return Err(corrupt(invalid.position, invalid.reason));
             }
-            self.has_torn_tail = true;
+            self.has_torn_write = true;
             break;
         }
 

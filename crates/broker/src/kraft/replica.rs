@@ -78,7 +78,7 @@ pub(crate) struct MetadataReplica {
 /// may be discarded.
 #[derive(Clone, Copy)]
 pub(crate) struct SoleCopy {
-    /// Whether the log was closed cleanly and has no torn tail, so that it can be opened without recovery.
+    /// Whether the log was closed cleanly and has no torn write, so that it can be opened without recovery.
     pub(crate) was_clean: bool,
     /// The offset after the last valid batch.
     pub(crate) end: Offset,

@@ -2,7 +2,7 @@
 //!
 //! Startup binds the listeners, locks the directories, replays the metadata, registers the broker and takes
 //! leadership (which raises the leader epochs), opens the partitions, and then serves. Shutdown runs in
-//! reverse and ends by writing the clean-shutdown markers, so that the next startup needs no recovery.
+//! reverse and ends by writing the clean-shutdown files, so that the next startup needs no recovery.
 //!
 //! **Invariant:** the logs are closed only after the tasks that open, flush, move, compact or delete them have ended.
 
@@ -155,7 +155,7 @@ impl Broker {
         };
         match progress.unless_stopped(&broker.host, 0, broker.prepare_to_serve(progress, &stopped)).await {
             Ok(prepared) => prepared?,
-            // Clean-shutdown markers would hide the crash from the controller, which has not compared the logs yet.
+            // Clean-shutdown files would hide the crash from the controller, which has not compared the logs yet.
             Err(abandoned) if broker.membership.as_ref().is_some_and(Membership::is_returning_from_crash) => {
                 return Err(abandoned);
             }

@@ -1,6 +1,6 @@
-//! Decides whether a store without the cluster's marker may get one.
+//! Decides whether a store without the cluster's claim may get one.
 //!
-//! Kafka and earlier releases write no marker. Their store is recognised by its segments, whose IDs are random.
+//! Kafka and earlier releases write no claim. Their store is recognised by its segments, whose IDs are random.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -14,7 +14,7 @@ use super::error::RemoteError;
 /// How many partitions are compared with the store.
 const PARTITIONS_MAX: usize = 16;
 
-/// What a store without a marker is.
+/// What a store without a claim is.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Unmarked {
     /// The cluster has no segment yet, so any store fits.

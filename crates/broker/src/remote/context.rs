@@ -10,7 +10,7 @@ use klamm_protocol::ids::Uuid;
 use klamm_protocol::time::MonoMs;
 use klamm_storage::partition::Partition;
 use klamm_storage::throttle::Throttle;
-use klamm_tiering::documents::Marker;
+use klamm_tiering::documents::Claim;
 use klamm_tiering::{ObjectKeys, PartitionId, RemoteSegment};
 use klamm_util::backoff::Backoff;
 use klamm_util::sync::Poison;
@@ -20,7 +20,7 @@ use crate::broker::Broker;
 use crate::broker::remote_storage::RemoteStorage;
 use crate::broker::remote_storage::status::Access;
 
-/// How old a check of the marker may be when a change to the store or the disk begins.
+/// How old a check of the claim may be when a change to the store or the disk begins.
 const CHECK_AGE_MS_MAX: u64 = 1_000;
 
 /// A broker that has remote storage.
@@ -95,7 +95,7 @@ impl Remote {
         }
     }
 
-    /// Checks the marker now. After a change, this shows that it has not gone to a bare mount point.
+    /// Checks the claim now. After a change, this shows that it has not gone to a bare mount point.
     pub(super) async fn recheck_ownership(&self) -> Result<MonoMs, RemoteError> {
         match self.storage.status.check_now().await {
             Access::Owner(since) => Ok(since),
@@ -108,22 +108,22 @@ impl Remote {
         let loaded = self.storage.store.get(key, range).await;
         if loaded == Err(StoreError::Missing)
             && self.storage.status.access() != Access::ReadOnly
-            && self.read_marker().await?.is_none()
+            && self.read_claim().await?.is_none()
         {
-            return Err(self.missing_marker());
+            return Err(self.missing_claim());
         }
         loaded
     }
 
-    pub(super) async fn read_marker(&self) -> Result<Option<Marker>, StoreError> {
-        self.storage.archive.read(&Marker::key(&self.broker.cluster_id)).await
+    pub(super) async fn read_claim(&self) -> Result<Option<Claim>, StoreError> {
+        self.storage.archive.read(&Claim::key(&self.broker.cluster_id)).await
     }
 
-    pub(super) fn missing_marker(&self) -> StoreError {
+    pub(super) fn missing_claim(&self) -> StoreError {
         StoreError::Failed(format!(
-            "the store lacks this cluster's marker {}; check klamm.remote.storage.url, and that a directory is mounted and \
+            "the store lacks this cluster's claim {}; check klamm.remote.storage.url, and that a directory is mounted and \
              shared. If it is the right store, run `klamm remote take-over`",
-            Marker::key(&self.broker.cluster_id)
+            Claim::key(&self.broker.cluster_id)
         ))
     }
 

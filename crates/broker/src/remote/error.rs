@@ -20,10 +20,10 @@ pub(crate) enum RemoteError {
     )]
     Hole(Offset),
     #[error(
-        "the broker with the lowest ID has not written the cluster's marker there yet. If this lasts, check that all \
+        "the broker with the lowest ID has not written the cluster's claim there yet. If this lasts, check that all \
          brokers have the same klamm.remote.storage.url, and that a directory is mounted and shared"
     )]
-    NoMarkerYet,
+    NoClaimYet,
     #[error("cannot use the topic __remote_log_metadata: {0}")]
     Metadata(ErrorCode),
     #[error(
@@ -48,7 +48,7 @@ pub(crate) enum RemoteError {
         "a restore has taken over the topic's objects, and may delete them; `klamm remote take-over` takes them back"
     )]
     HandedOver,
-    /// The task that checks the marker reports the cause.
+    /// The task that checks the claim reports the cause.
     #[error("the store is unavailable, or this cluster may only read it")]
     NoAccess,
     #[error(transparent)]

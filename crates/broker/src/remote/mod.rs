@@ -1,14 +1,14 @@
 //! The I/O of tiered storage (KIP-405). `klamm_tiering` makes the decisions, and ADR 0039 explains the design.
 //!
 //! ```text
-//! tasks ──> ownership (the marker), notes (topics' settings) ───────> store
+//! tasks ──> ownership (the claim), notes (topics' settings) ───────> store
 //!       ├─> replica (one for each tiered log) ──> copy, deletion ──> metadata topic, store
 //!       └─> sweeper (deleted topics) ───────────> deletion
 //! Fetch, ShareFetch, ListOffsets ──> read ──> batches ──> objects ──> cache ──> store
 //! ```
 //!
 //! **Invariants** (checked by `crate::simulation::cluster::tiered`):
-//! - Segments are copied, evicted and deleted only just after the store's marker has shown this broker to be an owner.
+//! - Segments are copied, evicted and deleted only just after the store's claim has shown this broker to be an owner.
 //! - No segment is written before the metadata topic has committed a record that names it.
 //! - Local retention and the disk cap delete a segment only after the metadata lists a finished copy, and this broker has found that
 //!   copy in its own store.

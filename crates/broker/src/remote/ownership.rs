@@ -1,4 +1,4 @@
-//! The task that reads and renews the cluster's marker in the store. [`klamm_tiering::ownership`] explains the rules.
+//! The task that reads and renews the cluster's claim in the store. [`klamm_tiering::ownership`] explains the rules.
 //!
 //! **Invariant:** a token is on this node's disk before it is in the store. A crash could otherwise leave no broker that has it.
 
@@ -11,7 +11,7 @@ use klamm_log::disk::{Disk, OpenMode, write_all_at};
 use klamm_protocol::ids::Uuid;
 use klamm_protocol::time::MonoMs;
 use klamm_storage::partition::tiered::Doubt;
-use klamm_tiering::documents::{self, Marker, Member};
+use klamm_tiering::documents::{self, Claim, Member};
 use klamm_tiering::ownership::{Claimant, Proof};
 
 use super::adoption::Unmarked;
@@ -23,10 +23,10 @@ use crate::broker::remote_storage::status::{Access, Check};
 const PROOF_FILE: &str = ".klamm-store-proof";
 /// The file has one sector, and is overwritten in place. It thereby keeps its creation time, and needs no free space.
 const PROOF_BYTES: usize = 512;
-/// How long a broker that the marker does not list waits for another one to add it.
+/// How long a broker that the claim does not list waits for another one to add it.
 const JOINING_MS_MAX: u64 = 5_000;
-/// How long the wait for a store's first marker is not an error. The metadata topic needs its leaders first, and the broker
-/// that should write the marker may have to be fenced. [`JOINING_MS_MAX`] cannot be as long, because it delays clients.
+/// How long the wait for a store's first claim is not an error. The metadata topic needs its leaders first, and the broker
+/// that should write the claim may have to be fenced. [`JOINING_MS_MAX`] cannot be as long, because it delays clients.
 const FIRST_MARKER_MS_MAX: u64 = 60_000;
 const JOINING_POLL_MS: u64 = 200;
 /// The longest time between two checks while this broker is no owner.
@@ -45,7 +45,7 @@ struct Ownership {
     /// The token that was last seen in the store, and since when.
     token: Option<(String, MonoMs)>,
     write_error: Option<String>,
-    /// The last reason not to adopt a store without a marker, and when it was found.
+    /// The last reason not to adopt a store without a claim, and when it was found.
     refusal: Option<(Unmarked, MonoMs)>,
 }
 
@@ -59,7 +59,7 @@ pub(super) async fn run(remote: Remote) {
         let request_count = storage.status.request_count.load(Ordering::Acquire);
         let brokers = task.brokers();
         let checked = Box::pin(task.check(&brokers)).await;
-        let awaits_first_marker = matches!(checked, Err(RemoteError::NoMarkerYet | RemoteError::Metadata(_)))
+        let awaits_first_claim = matches!(checked, Err(RemoteError::NoClaimYet | RemoteError::Metadata(_)))
             && task.unlisted_ms() < FIRST_MARKER_MS_MAX;
         let access = checked.unwrap_or_else(|error| Access::Unavailable(error.to_string()));
         task.publish(Check {
@@ -70,9 +70,9 @@ pub(super) async fn run(remote: Remote) {
         });
 
         let problem = storage.store_problem();
-        let subject = if access == Access::ReadOnly { "read-only store" } else { "marker" };
+        let subject = if access == Access::ReadOnly { "read-only store" } else { "claim" };
         if let Some(problem) = &problem
-            && !awaits_first_marker
+            && !awaits_first_claim
             && storage.record_error(subject, remote.now())
         {
             tracing::error!("{problem}");
@@ -140,11 +140,11 @@ impl Ownership {
     }
 
     async fn check(&mut self, brokers: &[Member]) -> Result<Access, RemoteError> {
-        let found = self.remote.read_marker().await?;
+        let found = self.remote.read_claim().await?;
         if self.remote.storage.is_read_only {
             let is_wrong_store = found.is_none() && self.claimant.proof.has_seen_marker;
             return if is_wrong_store {
-                Err(self.remote.missing_marker().into())
+                Err(self.remote.missing_claim().into())
             } else {
                 Ok(Access::ReadOnly)
             };
@@ -179,14 +179,14 @@ impl Ownership {
         Ok(Access::Owner(*self.owner_since.get_or_insert(now)))
     }
 
-    /// Writes the first marker, if the store is the right one.
+    /// Writes the first claim, if the store is the right one.
     async fn adopt(&mut self, brokers: &[Member]) -> Result<Access, RemoteError> {
         if !self.is_store_in_use() {
             self.claimant.proof.has_seen_marker = false;
             return Ok(Access::Unused);
         }
         if self.claimant.proof.has_seen_marker {
-            return Err(self.remote.missing_marker().into());
+            return Err(self.remote.missing_claim().into());
         }
 
         let now = self.remote.now();
@@ -209,15 +209,15 @@ impl Ownership {
                 let (unmarked, _) = *self.refusal.get_or_insert((refused?, now));
                 return match unmarked {
                     Unmarked::Ahead => Ok(Access::ReadOnly),
-                    Unmarked::New => Err(RemoteError::NoMarkerYet),
-                    Unmarked::Matching | Unmarked::Wrong => Err(self.remote.missing_marker().into()),
+                    Unmarked::New => Err(RemoteError::NoClaimYet),
+                    Unmarked::Matching | Unmarked::Wrong => Err(self.remote.missing_claim().into()),
                 };
             }
         }
 
         let generation = self.claimant.incarnation.clone();
         self.claimant.generation = Some(generation.clone());
-        self.write(Marker { generation, brokers: brokers.to_vec(), ..Marker::default() }).await?;
+        self.write(Claim { generation, brokers: brokers.to_vec(), ..Claim::default() }).await?;
         self.claimant.proof.has_seen_marker = true;
         self.save_proof().await;
         Ok(Access::Owner(*self.owner_since.get_or_insert(now)))
@@ -228,25 +228,25 @@ impl Ownership {
         has_peers && self.unlisted_ms() < JOINING_MS_MAX
     }
 
-    /// Returns how long this broker has waited for a marker that lists it.
+    /// Returns how long this broker has waited for a claim that lists it.
     fn unlisted_ms(&mut self) -> u64 {
         let now = self.remote.now();
         now.since_ms(*self.unlisted_since.get_or_insert(now))
     }
 
-    async fn write(&mut self, mut marker: Marker) -> Result<(), RemoteError> {
+    async fn write(&mut self, mut claim: Claim) -> Result<(), RemoteError> {
         let Remote { broker, storage } = self.remote.clone();
         // The token of a failed write is not used again, because a backup may have it by now.
         let token = Uuid::from_random(broker.host.random()).to_string();
         self.claimant.proof.remember(&token);
-        if self.save_proof().await || marker.token.is_empty() {
-            marker.token = token;
+        if self.save_proof().await || claim.token.is_empty() {
+            claim.token = token;
         }
 
-        marker.written_ms = broker.host.wall().0;
-        marker.interval_ms = Some(self.remote.interval_ms());
-        storage.archive.write(&Marker::key(&broker.cluster_id), &marker).await?;
-        self.token = Some((marker.token, self.remote.now()));
+        claim.written_ms = broker.host.wall().0;
+        claim.interval_ms = Some(self.remote.interval_ms());
+        storage.archive.write(&Claim::key(&broker.cluster_id), &claim).await?;
+        self.token = Some((claim.token, self.remote.now()));
         Ok(())
     }
 

@@ -117,7 +117,7 @@ fn acknowledged_records_survive_damage_to_any_metadata_file() {
         }
     }
 
-    // The producer snapshot and the clean shutdown marker exist only after a clean shutdown.
+    // The producer snapshot and the clean shutdown file exist only after a clean shutdown.
     assert!(case_count >= 6 * FILES.len(), "{case_count}");
 }
 

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use klamm_objects::{Directory, ObjectInfo, ObjectStore, StoreError, StoreFuture, Upload};
 
 use super::*;
-use klamm_tiering::documents::{self, Marker, Member};
+use klamm_tiering::documents::{self, Claim, Member};
 
 use crate::broker::Broker;
 
@@ -44,14 +44,14 @@ impl FaultyStore {
             broker.image.load().broker(broker.config.node_id).unwrap().incarnation_id.to_string();
         let brokers =
             vec![Member { node: broker.config.node_id.0, epoch: -1, incarnation: incarnation.clone() }];
-        let marker = Marker {
+        let claim = Claim {
             generation: incarnation.clone(),
             token: incarnation,
             taken_over_ms: self.host.wall().0,
             brokers,
-            ..Marker::default()
+            ..Claim::default()
         };
-        self.directory.put(&Marker::key(&broker.cluster_id), documents::encode(&marker)).await.unwrap();
+        self.directory.put(&Claim::key(&broker.cluster_id), documents::encode(&claim)).await.unwrap();
     }
 
     fn disturb<'a, T: Send + 'a>(&'a self, operation: StoreFuture<'a, T>) -> StoreFuture<'a, T> {

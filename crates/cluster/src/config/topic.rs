@@ -273,7 +273,7 @@ impl TopicConfig {
                 .unwrap_or_default(),
             schedule_enable: lookup.flag(schedule::ENABLE_SETTING),
             schedule_delay_ms_max: lookup.long(schedule::DELAY_MAX_SETTING),
-            is_schedule_topic: lookup.flag(schedule::MARKER_SETTING),
+            is_schedule_topic: lookup.flag(schedule::IS_SCHEDULE_SETTING),
         }
     }
 }

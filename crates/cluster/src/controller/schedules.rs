@@ -13,7 +13,7 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::NodeId;
 use klamm_protocol::mirror_link::{LINK_SETTING, LinkState, MirrorLink};
 use klamm_protocol::schedule::{
-    DELIVERY_LIMIT_SETTING, ENABLE_SETTING, FIXED_SETTINGS, MARKER_SETTING, RETRY_BACKOFF_SETTING,
+    DELIVERY_LIMIT_SETTING, ENABLE_SETTING, FIXED_SETTINGS, IS_SCHEDULE_SETTING, RETRY_BACKOFF_SETTING,
     TOPIC_SUFFIX, schedule_topic_of, target_of,
 };
 
@@ -44,7 +44,7 @@ impl Controller {
                 && !image.config_value(resource, name).is_some_and(|value| is_on(value))
         };
         let Some(setting) =
-            [ENABLE_SETTING, MARKER_SETTING, RETRY_BACKOFF_SETTING].into_iter().find(is_turned_on)
+            [ENABLE_SETTING, IS_SCHEDULE_SETTING, RETRY_BACKOFF_SETTING].into_iter().find(is_turned_on)
         else {
             return Ok(());
         };
@@ -89,8 +89,8 @@ impl Controller {
 
     /// Checks the settings that a topic would have after a change.
     pub(super) fn check_schedule_settings(&self, name: &str, values: &Values) -> Result<(), ApiError> {
-        let is_schedule = self.has_flag(name, MARKER_SETTING);
-        if !is_schedule && !is_true(values, MARKER_SETTING) {
+        let is_schedule = self.has_flag(name, IS_SCHEDULE_SETTING);
+        if !is_schedule && !is_true(values, IS_SCHEDULE_SETTING) {
             if is_true(values, ENABLE_SETTING) && (name.starts_with("__") || name.ends_with(TOPIC_SUFFIX)) {
                 return invalid(format!("{name} cannot have scheduled records, because of its name."));
             }
@@ -99,7 +99,9 @@ impl Controller {
 
         let has_records = !is_schedule && self.image().topic_by_name(name).is_some() && !is_copy(values);
         if has_records || target_of(name).is_none() {
-            return invalid(format!("The broker sets {MARKER_SETTING}. Set {ENABLE_SETTING}=true instead."));
+            return invalid(format!(
+                "The broker sets {IS_SCHEDULE_SETTING}. Set {ENABLE_SETTING}=true instead."
+            ));
         }
 
         let differs =
@@ -218,7 +220,7 @@ impl Controller {
     /// Rejects partitions for a schedule topic that would have no counterpart in its target.
     pub(super) fn check_schedule_growth(&self, request: &PartitionIncrease) -> Result<(), ApiError> {
         let name = &request.name;
-        match target_of(name).filter(|_| self.has_flag(name, MARKER_SETTING) && !self.is_copy(name)) {
+        match target_of(name).filter(|_| self.has_flag(name, IS_SCHEDULE_SETTING) && !self.is_copy(name)) {
             Some(target) => Err(ApiError::new(
                 ErrorCode::InvalidPartitions,
                 format!(
@@ -233,12 +235,12 @@ impl Controller {
     pub(super) fn active_target_of(&self, name: &str) -> Option<&TopicImage> {
         let target = self.image().topic_by_name(target_of(name)?)?;
         let is_active = self.has_flag(&target.name, ENABLE_SETTING) && !self.is_copy(&target.name);
-        (is_active && self.has_flag(name, MARKER_SETTING)).then_some(target)
+        (is_active && self.has_flag(name, IS_SCHEDULE_SETTING)).then_some(target)
     }
 
     pub(super) fn schedule_topic(&self, target: &str) -> Option<&Arc<TopicImage>> {
         let name = schedule_topic_of(target);
-        self.image().topic_by_name(&name).filter(|_| self.has_flag(&name, MARKER_SETTING))
+        self.image().topic_by_name(&name).filter(|_| self.has_flag(&name, IS_SCHEDULE_SETTING))
     }
 
     fn has_flag(&self, topic: &str, key: &str) -> bool {

@@ -22,8 +22,8 @@ pub const NODE: NodeId = NodeId(1);
 
 /// A controller, its log, and a transcript of commands and replies.
 pub struct World {
-    /// The markers that a broker advertises when it registers.
-    pub broker_markers: Vec<&'static str>,
+    /// The flags that a broker advertises when it registers.
+    pub broker_flags: Vec<&'static str>,
     pub controller: Controller,
     pub log: Vec<(Offset, MetadataRecord)>,
     pub bytes: Vec<u8>,
@@ -41,7 +41,7 @@ impl World {
             transcript: String::new(),
             random: 7,
             incarnations: 0,
-            broker_markers: Vec::new(),
+            broker_flags: Vec::new(),
         }
     }
 
@@ -104,7 +104,7 @@ impl World {
         self.incarnations += 1;
         let mut registration = registration(node, self.incarnations);
         let levels = FeatureRange { level_min: 0, level_max: 1 };
-        registration.features.extend(self.broker_markers.iter().map(|name| ((*name).to_owned(), levels)));
+        registration.features.extend(self.broker_flags.iter().map(|name| ((*name).to_owned(), levels)));
         let command = RegisterBroker {
             node: registration,
             rack: None,

@@ -228,7 +228,7 @@ impl Recovery {
         let jobs = &self.jobs;
         self.replaced.confirm(&self.archive).await?;
         if self.args.take_over && self.standing.is_copy() {
-            take_over::claim(&self.admin, &self.archive).await?;
+            take_over::claim_store(&self.admin, &self.archive).await?;
         }
         // The brokers may be about to delete a deleted topic's objects.
         let endangered = Vec::from_iter(jobs.iter().filter(|job| job.hands_over && job.created.is_none()));

@@ -11,7 +11,7 @@ use klamm_client::Admin;
 use klamm_client::admin::{ConfigEntry, ConfigKind, ConfigResource, ConfigSource};
 use klamm_objects::{ObjectStore, StoreConfig};
 use klamm_protocol::ids::Uuid;
-use klamm_tiering::documents::{Marker, Member};
+use klamm_tiering::documents::{Claim, Member};
 
 use crate::support::session::Session;
 
@@ -28,8 +28,8 @@ pub(super) struct StoreArgs {
 /// A cluster's relation to its store.
 pub(super) struct Standing {
     pub(super) cluster_id: String,
-    pub(super) marker: Option<Marker>,
-    /// The live brokers that check the marker.
+    pub(super) claim: Option<Claim>,
+    /// The live brokers that check the claim.
     pub(super) members: Vec<Member>,
     /// Those among them that may not write to the store.
     pub(super) readers: Vec<i32>,
@@ -65,11 +65,10 @@ pub(super) async fn find_store(
 impl Standing {
     pub(super) async fn read(admin: &Admin, archive: &Archive) -> Result<Self> {
         let cluster_id = admin.describe_cluster().await?.cluster_id;
-        let marker =
-            archive.read(&Marker::key(&cluster_id)).await.context("cannot read the store's marker")?;
+        let claim = archive.read(&Claim::key(&cluster_id)).await.context("cannot read the store's claim")?;
         let mut standing = Self {
             cluster_id,
-            marker,
+            claim,
             members: Vec::new(),
             readers: Vec::new(),
             unaware: Vec::new(),
@@ -95,22 +94,22 @@ impl Standing {
         Ok(standing)
     }
 
-    /// Returns whether the marker lists a broker of this cluster that is allowed to write.
+    /// Returns whether the claim lists a broker of this cluster that is allowed to write.
     pub(super) fn is_owner(&self) -> bool {
-        let listed = || self.marker.iter().flat_map(|marker| &marker.brokers);
+        let listed = || self.claim.iter().flat_map(|claim| &claim.brokers);
         let mut writers = self.members.iter().filter(|member| !self.readers.contains(&member.node));
         writers.any(|member| listed().any(|other| other.incarnation == member.incarnation))
     }
 
-    /// Returns whether the store has a marker for this cluster ID that belongs to another copy of the cluster.
+    /// Returns whether the store has a claim for this cluster ID that belongs to another copy of the cluster.
     pub(super) fn is_copy(&self) -> bool {
-        self.marker.is_some() && !self.members.is_empty() && !self.is_owner()
+        self.claim.is_some() && !self.members.is_empty() && !self.is_owner()
     }
 }
 
-/// Says how long ago the owner has renewed its marker.
-pub(super) fn last_seen(marker: &Marker) -> String {
-    let age_ms = jiff::Timestamp::now().as_millisecond().saturating_sub(marker.written_ms).max(0);
+/// Says how long ago the owner has renewed its claim.
+pub(super) fn last_seen(claim: &Claim) -> String {
+    let age_ms = jiff::Timestamp::now().as_millisecond().saturating_sub(claim.written_ms).max(0);
     format!("{:#} ago", jiff::SignedDuration::from_secs(age_ms / 1_000))
 }
 

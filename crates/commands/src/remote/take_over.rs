@@ -1,4 +1,4 @@
-//! `klamm remote take-over`: writes a marker that lists this cluster's brokers, which makes every other copy of the cluster a reader.
+//! `klamm remote take-over`: writes a claim that lists this cluster's brokers, which makes every other copy of the cluster a reader.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use clap::Args;
 use klamm_archive::Archive;
 use klamm_client::Admin;
 use klamm_tiering::PartitionId;
-use klamm_tiering::documents::{Handover, Marker, TopicNote};
+use klamm_tiering::documents::{Claim, Handover, TopicNote};
 use klamm_util::ordered::CollectOrdered;
 
 use super::catalog::tiered_partitions;
@@ -18,7 +18,7 @@ use super::store::{Standing, StoreArgs, StoreOpener, ensure_writable, last_seen}
 use crate::support::report::{counted, row};
 use crate::support::session::{Consent, Session};
 
-/// Brokers that do not own the store read its marker every five seconds.
+/// Brokers that do not own the store read its claim every five seconds.
 const POLLS_MAX: u32 = 120;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -34,7 +34,7 @@ deleted topics delete objects there. The command refuses while the owner is runn
 pub(super) struct TakeOver {
     #[command(flatten)]
     store: StoreArgs,
-    /// Accept a store that has neither this cluster's marker nor all of its segments.
+    /// Accept a store that has neither this cluster's claim nor all of its segments.
     #[arg(long)]
     accept_missing: bool,
     #[command(flatten)]
@@ -51,7 +51,7 @@ pub(super) async fn run(args: TakeOver, open: StoreOpener, session: &mut Session
     );
     ensure_writable(&admin, &standing).await?;
 
-    let owner = match &standing.marker {
+    let owner = match &standing.claim {
         None => "nobody",
         Some(_) if standing.is_owner() => "this cluster",
         Some(_) => "another copy of this cluster",
@@ -59,7 +59,7 @@ pub(super) async fn run(args: TakeOver, open: StoreOpener, session: &mut Session
     session.report.table(
         "store",
         "url owner last_seen",
-        [row![config.to_string(), owner, standing.marker.as_ref().map(last_seen)]],
+        [row![config.to_string(), owner, standing.claim.as_ref().map(last_seen)]],
     );
 
     let (reclaimed, mut owners) = lost_folders(&admin, &archive).await?;
@@ -72,7 +72,7 @@ pub(super) async fn run(args: TakeOver, open: StoreOpener, session: &mut Session
         return wait_for_brokers(&admin, &archive, None).await;
     }
 
-    if standing.marker.is_none() && !args.accept_missing {
+    if standing.claim.is_none() && !args.accept_missing {
         let comparison = compare(&admin, &archive)
             .await
             .context("cannot check the store's objects; --accept-missing skips that")?;
@@ -90,7 +90,7 @@ pub(super) async fn run(args: TakeOver, open: StoreOpener, session: &mut Session
         .confirm(args.consent, "let this cluster, and no other copy of it, write and delete in the store")?
     {
         abandoned.confirm(&archive).await?;
-        claim(&admin, &archive).await?;
+        claim_store(&admin, &archive).await?;
         for handover in &reclaimed {
             archive.hand_over(handover).await.context("cannot write to the store")?;
         }
@@ -125,12 +125,12 @@ async fn lost_folders(admin: &Admin, archive: &Archive) -> Result<(Vec<Handover>
     Ok((reclaimed, owners))
 }
 
-/// Writes the marker, and waits until all brokers have read it.
-pub(super) async fn claim(admin: &Admin, archive: &Archive) -> Result<()> {
+/// Writes the claim, and waits until all brokers have read it.
+pub(super) async fn claim_store(admin: &Admin, archive: &Archive) -> Result<()> {
     let brokers = Standing::read(admin, archive).await?.members;
     let written_ms = jiff::Timestamp::now().as_millisecond();
     let generation = format!("{}-{written_ms}", brokers.first().context("no broker is running")?.incarnation);
-    let marker = Marker {
+    let claim = Claim {
         token: generation.clone(),
         generation,
         previous: None,
@@ -139,10 +139,10 @@ pub(super) async fn claim(admin: &Admin, archive: &Archive) -> Result<()> {
         brokers,
         interval_ms: None,
     };
-    wait_for_brokers(admin, archive, Some(&marker)).await
+    wait_for_brokers(admin, archive, Some(&claim)).await
 }
 
-async fn wait_for_brokers(admin: &Admin, archive: &Archive, wanted: Option<&Marker>) -> Result<()> {
+async fn wait_for_brokers(admin: &Admin, archive: &Archive, wanted: Option<&Claim>) -> Result<()> {
     let mut problems = Vec::new();
     for _ in 0..POLLS_MAX {
         let standing = Standing::read(admin, archive).await?;
@@ -150,17 +150,17 @@ async fn wait_for_brokers(admin: &Admin, archive: &Archive, wanted: Option<&Mark
             return Ok(());
         }
 
-        // The old owner can overwrite the marker if it has read its own just before.
+        // The old owner can overwrite the claim if it has read its own just before.
         if let Some(wanted) = wanted
-            && standing.marker.is_none_or(|found| found.generation != wanted.generation)
+            && standing.claim.is_none_or(|found| found.generation != wanted.generation)
         {
             archive
-                .write(&Marker::key(&standing.cluster_id), wanted)
+                .write(&Claim::key(&standing.cluster_id), wanted)
                 .await
-                .context("cannot write the store's marker")?;
+                .context("cannot write the store's claim")?;
         }
         problems = standing.problems;
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    bail!("not all brokers have found the marker; check that they use this store. {}", problems.join("; "))
+    bail!("not all brokers have found the claim; check that they use this store. {}", problems.join("; "))
 }

@@ -33,11 +33,11 @@ use crate::error::ReadError;
 use crate::leader_epochs::LeaderEpochs;
 use crate::limits::LogPosition;
 use crate::quarantine::QuarantinedRange;
+use crate::remnant;
 use crate::segment::{
     Entry, FileRegion, LOOKUP_BUFFER_BYTES, Segment, SegmentFile, UNIT_BYTES, Walk, WalkError,
     overlapping_units,
 };
-use crate::tail;
 
 /// The buffer holds two units, so that verifying one unit usually takes one read.
 const BUFFER_BYTES: usize = 128 << 10;
@@ -535,13 +535,13 @@ fn find_corrupt_range(
     let next = match end {
         Some(end) if end == limit => None,
         Some(end) if end < limit => {
-            tail::valid_at(&file, u64::from(end), u64::from(limit), expected)?.filter(follows)
+            remnant::valid_at(&file, u64::from(end), u64::from(limit), expected)?.filter(follows)
         }
         _ => None,
     };
     let next = match next {
         None if end != Some(limit) => {
-            tail::next_valid(&file, u64::from(position), u64::from(limit), expected)?.filter(follows)
+            remnant::next_valid(&file, u64::from(position), u64::from(limit), expected)?.filter(follows)
         }
         next => next,
     };

@@ -9,7 +9,7 @@
 //!
 //! **Invariants:** an index entry is only a hint, and the scan over the batches determines the result (see
 //! `log/tests/damaged_files.rs`). Entries in both indexes are strictly increasing, so an index ends at the
-//! first entry that does not increase. An example is the zero-filled tail that Kafka leaves when it is
+//! first entry that does not increase. An example is the zero-filled end that Kafka leaves when it is
 //! killed.
 
 use std::io;
@@ -289,7 +289,7 @@ impl IndexFile {
     }
 
     /// Returns the last entry that satisfies `is_before`, which must hold for a prefix of the entries. A
-    /// zero-filled tail sorts after all entries.
+    /// zero-filled end sorts after all entries.
     fn last_before<E: IndexEntry>(
         &self,
         is_before: impl Fn(&E) -> bool,
@@ -425,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn time_index_finds_floor_entry_and_ignores_zero_tail() {
+    fn time_index_finds_floor_entry_and_ignores_zero_end() {
         let entries = [(0i64, 0u32), (5, 3), (9, 7)]
             .map(|(timestamp, relative_offset)| TimeEntry { timestamp, relative_offset });
         let index = TimeIndex::in_memory(&entries);

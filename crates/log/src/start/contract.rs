@@ -45,7 +45,7 @@ pub struct RecoveryReport {
     pub checked_bytes: u64,
     /// The number of batches that were missing from the segments and restored from the commit journal.
     pub restored_batches: u64,
-    /// The tails that were truncated, in order.
+    /// The remnants that were truncated, in order.
     pub truncations: Vec<Truncation>,
     /// Index files that were missing or wrong, and a leader epoch checkpoint that a power cut had torn.
     pub rebuilt_indexes: Vec<PathBuf>,
@@ -82,7 +82,7 @@ impl CorruptLocation {
     }
 }
 
-/// A tail that was truncated from a segment.
+/// A remnant that was truncated from a segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Truncation {
     /// The segment file.
@@ -91,13 +91,13 @@ pub struct Truncation {
     pub position: u64,
     /// The number of bytes removed.
     pub removed_bytes: u64,
-    /// The contents of the removed tail.
-    pub tail: Tail,
+    /// The contents of the removed remnant.
+    pub remnant: Remnant,
 }
 
-/// The contents of a truncated tail.
+/// The contents of a truncated remnant.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Tail {
+pub enum Remnant {
     /// Space that was prefilled with zeros.
     Zeros,
     /// An incomplete write with no valid batch after it.
@@ -107,7 +107,7 @@ pub enum Tail {
     Corrupt {
         /// A description of the corruption.
         reason: String,
-        /// The file to which the tail was saved.
+        /// The file to which the remnant was saved.
         saved_path: PathBuf,
     },
 }

@@ -18,6 +18,6 @@ mod producers;
 mod recovery;
 mod renew;
 
-pub use contract::{CorruptLocation, OpenLogOptions, RecoveryReport, Tail, Truncation};
+pub use contract::{CorruptLocation, OpenLogOptions, RecoveryReport, Remnant, Truncation};
 pub(crate) use producers::rebuild_producers;
 pub(crate) use recovery::{Recovered, Recovery};

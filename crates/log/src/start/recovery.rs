@@ -5,7 +5,7 @@
 //! increase, that leader epochs match the checkpoint, and the CRCs. Closed segments below the recovery point
 //! are not opened.
 //!
-//! A truncated tail is classified by [`crate::tail`]. Zeros and torn writes are discarded, while a tail with
+//! A truncated remnant is classified by [`crate::remnant`]. Zeros and torn writes are discarded, while a remnant with
 //! valid batches after an invalid one is saved to a separate file. Index files are trusted up to the recovery
 //! point if a batch header confirms their last entry, and are rebuilt after that point.
 //!
@@ -25,7 +25,7 @@ use std::sync::Arc;
 
 use klamm_protocol::ids::Offset;
 
-use super::contract::{CorruptLocation, OpenLogOptions, RecoveryReport, Tail, Truncation};
+use super::contract::{CorruptLocation, OpenLogOptions, RecoveryReport, Remnant, Truncation};
 use crate::active::ActiveSegment;
 use crate::disk::Disk;
 use crate::error::LogError;
@@ -34,8 +34,8 @@ use crate::files::{
 };
 use crate::leader_epochs::LeaderEpochs;
 use crate::limits::LogPosition;
+use crate::remnant;
 use crate::segment::{PIECE_BYTES, Segment, SegmentFile, WalkError};
-use crate::tail;
 use scan::{ScanDepth, SegmentScan};
 
 pub(crate) struct Recovery<'a> {
@@ -163,7 +163,7 @@ impl<'a> Recovery<'a> {
             let mut is_torn = false;
             if let Some(error) = scan.error.take() {
                 let has_later_data = later.iter().any(|(_, size)| *size > 0);
-                let was_prefill = self.truncate_invalid_tail(&scan, &error, has_later_data)?;
+                let was_prefill = self.truncate_invalid_remnant(&scan, &error, has_later_data)?;
                 // A roll trims the prefilled space, but the next segment can become durable before the trim
                 // does.
                 is_torn = !(was_prefill && is_continued);
@@ -198,7 +198,7 @@ impl<'a> Recovery<'a> {
         let point = self.options.recovery_point;
         let ends_at_recovery_point = point.0 == 0 || scan.next_offset == point;
         if next.is_none() && (scan.error.is_some() || !ends_at_recovery_point) {
-            // The clean shutdown marker was wrong, so verify the entire segment.
+            // The clean shutdown file was wrong, so verify the entire segment.
             return self.scan_segment(base, ScanDepth::Verify, next, expected);
         }
         Ok(scan)
@@ -206,7 +206,7 @@ impl<'a> Recovery<'a> {
 
     /// Returns whether the segment at `next` fails to continue the one that ends at `end`.
     ///
-    /// Segments are written back in any order. One may have lost its tail, or the next one may have lost its
+    /// Segments are written back in any order. One may have lost its end, or the next one may have lost its
     /// directory entry, while later ones survived. A failed roll may also have left its file while the previous
     /// segment kept growing.
     fn is_gap(&self, end: Offset, next: Offset) -> bool {
@@ -262,11 +262,11 @@ impl<'a> Recovery<'a> {
         Ok(())
     }
 
-    /// Truncates a segment at its first invalid byte. Returns `true` if the tail was only prefilled space.
+    /// Truncates a segment at its first invalid byte. Returns `true` if the remnant was only prefilled space.
     ///
-    /// `has_later_data` means that later segments contain data. The tail then cannot be a torn write, because
+    /// `has_later_data` means that later segments contain data. The remnant then cannot be a torn write, because
     /// nothing follows a torn write.
-    fn truncate_invalid_tail(
+    fn truncate_invalid_remnant(
         &mut self,
         scan: &SegmentScan,
         error: &WalkError,
@@ -282,42 +282,43 @@ impl<'a> Recovery<'a> {
         };
 
         // A kill ends the file with its last piece. Batches within the incomplete one are only the contents of its records.
-        let tail = if matches!(error, WalkError::Torn { .. }) && scan.len.is_multiple_of(PIECE_BYTES.into()) {
-            tail::Kind::NothingValid
-        } else {
-            tail::examine(&*handle, position, scan.len, scan.next_offset)
-                .map_err(LogError::io("read", file.path()))?
-        };
+        let remnant =
+            if matches!(error, WalkError::Torn { .. }) && scan.len.is_multiple_of(PIECE_BYTES.into()) {
+                remnant::Kind::NothingValid
+            } else {
+                remnant::examine(&*handle, position, scan.len, scan.next_offset)
+                    .map_err(LogError::io("read", file.path()))?
+            };
         let base = scan.active.shape.base_offset;
-        let tail = match tail {
-            tail::Kind::Zeros => Tail::Zeros,
-            tail::Kind::NothingValid
+        let remnant = match remnant {
+            remnant::Kind::Zeros => Remnant::Zeros,
+            remnant::Kind::NothingValid
                 if !self.options.was_clean
                     && !has_later_data
                     && scan.next_offset >= self.options.recovery_point =>
             {
-                Tail::Torn(reason)
+                Remnant::Torn(reason)
             }
             // A clean shutdown leaves no torn writes.
-            tail::Kind::NothingValid | tail::Kind::ValidBatchFollows => {
-                let saved_path = files::saved_tail_path(&**disk, dir, base, position)?;
-                if let Err(error) = tail::copy(&**disk, &*handle, position, scan.len, &saved_path) {
+            remnant::Kind::NothingValid | remnant::Kind::ValidBatchFollows => {
+                let saved_path = files::saved_remnant_path(&**disk, dir, base, position)?;
+                if let Err(error) = remnant::copy(&**disk, &*handle, position, scan.len, &saved_path) {
                     // A partial copy is useless, and each retry would leave another one.
                     let _ = disk.remove_file(&saved_path);
-                    return Err(LogError::io("save the corrupt tail to", &saved_path)(error));
+                    return Err(LogError::io("save the corrupt remnant to", &saved_path)(error));
                 }
                 disk.sync_dir(dir).map_err(LogError::io("sync", dir))?;
-                Tail::Corrupt { reason, saved_path }
+                Remnant::Corrupt { reason, saved_path }
             }
         };
 
         handle.set_len(position).map_err(LogError::io("truncate", file.path()))?;
-        let was_prefill = tail == Tail::Zeros;
+        let was_prefill = remnant == Remnant::Zeros;
         self.report.truncations.push(Truncation {
             path: file.path().to_owned(),
             position,
             removed_bytes: scan.len - position,
-            tail,
+            remnant,
         });
         Ok(was_prefill)
     }
@@ -371,7 +372,7 @@ pub(crate) fn set_segment_aside(
 ) -> Result<(), LogError> {
     let OpenLogOptions { disk, dir, .. } = options;
     let path = files::segment_file(dir, base, LOG);
-    let saved_path = files::saved_tail_path(&**disk, dir, base, 0)?;
+    let saved_path = files::saved_remnant_path(&**disk, dir, base, 0)?;
     let removed_bytes = disk.metadata(&path).map_err(LogError::io("stat", &path))?.len_bytes;
     disk.rename(&path, &saved_path).map_err(LogError::io("rename", &path))?;
     for suffix in [INDEX, TIME_INDEX, TXN_INDEX] {
@@ -379,8 +380,8 @@ pub(crate) fn set_segment_aside(
     }
 
     if removed_bytes > 0 {
-        let tail = Tail::Corrupt { reason, saved_path };
-        report.truncations.push(Truncation { path, position: 0, removed_bytes, tail });
+        let remnant = Remnant::Corrupt { reason, saved_path };
+        report.truncations.push(Truncation { path, position: 0, removed_bytes, remnant });
     } else {
         remove_if_exists(&**disk, &saved_path)?;
     }

@@ -18,7 +18,7 @@
 use std::io;
 
 use crate::disk::{DiskFile, read_full_at, write_all_at};
-use crate::tail::is_blank;
+use crate::remnant::is_blank;
 
 /// Each window that is read, evicted and written ends at a multiple of this size. The kernel evicts whole
 /// folios, which are at most half this size and are aligned to their own size.

@@ -24,10 +24,10 @@ pub const RETRY_BACKOFF_SETTING: &str = "klamm.share.retry.backoff.ms";
 /// The setting of a share group that limits its delivery attempts.
 pub const DELIVERY_LIMIT_SETTING: &str = "share.delivery.count.limit";
 /// The setting that marks a schedule topic.
-pub const MARKER_SETTING: &str = "klamm.schedule.topic";
+pub const IS_SCHEDULE_SETTING: &str = "klamm.schedule.topic";
 /// The settings that every schedule topic has. They are stored, so that Kafka would keep the records too.
 pub const FIXED_SETTINGS: [(&str, &str); 6] = [
-    (MARKER_SETTING, "true"),
+    (IS_SCHEDULE_SETTING, "true"),
     ("cleanup.policy", "delete"),
     // One record can then be read without its batch.
     ("compression.type", "uncompressed"),

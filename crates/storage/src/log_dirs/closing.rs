@@ -1,4 +1,4 @@
-//! Clean shutdown: closes every log, writes the checkpoints, and then writes the clean-shutdown marker.
+//! Clean shutdown: closes every log, writes the checkpoints, and then writes the clean-shutdown file.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ const CLOSE_INDIVIDUALLY_MAX: usize = 16;
 type CloseResult = (Arc<Partition>, Option<Result<(), LogError>>);
 
 impl LogDirs {
-    /// Closes every log, and writes the clean-shutdown marker in each directory that had no failure.
+    /// Closes every log, and writes the clean-shutdown file in each directory that had no failure.
     pub fn close(
         &self,
         logs: Vec<(Arc<Partition>, Option<Box<Log>>)>,

@@ -200,7 +200,7 @@ impl LogDirs {
             record.write(&*self.disk, &path)?;
             self.disk.sync_dir(&dir.path).map_err(io_error("create", &path))
         };
-        let moved = create().and_then(|()| log.move_tail(offset, &path));
+        let moved = create().and_then(|()| log.move_end(offset, &path));
         if moved.is_err() && !log.is_poisoned() {
             // The log still has everything, and each retry would leave another directory.
             let _ = self.disk.remove_dir_all(&path);

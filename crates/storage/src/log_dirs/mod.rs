@@ -9,7 +9,7 @@
 //! `broker/src/node/directories/watching.rs`.
 //!
 //! **Invariants:** every directory is locked for the lifetime of [`LogDirs`], and has this cluster's ID and
-//! this node's ID. The clean shutdown marker is durably removed before the first write. It is written last,
+//! this node's ID. The clean shutdown file is durably removed before the first write. It is written last,
 //! and not at all in a directory where a log could not be opened or closed. An offset checkpoint never refers
 //! to an earlier topic with the same name.
 

@@ -2,7 +2,7 @@
 //!
 //! The log is copied into a `-future` directory while the partition keeps accepting writes. When the copy has
 //! nearly caught up, the log is closed, the remainder is copied, and the copy is renamed to the partition's
-//! name. The source is then renamed for deletion. While both have the partition's name, a marker file in the
+//! name. The source is then renamed for deletion. While both have the partition's name, a flag file in the
 //! copy makes the source authoritative, even across a restart. If the copy then fails to open, the source takes
 //! its name back.
 //!
@@ -17,7 +17,7 @@ use std::sync::{Arc, MutexGuard};
 
 use klamm_host::Host;
 use klamm_log::directory::{DirectoryKind, PartitionDirectory};
-use klamm_log::{Log, LogCopy, LogError, Marker};
+use klamm_log::{FlagFile, Log, LogCopy, LogError};
 use klamm_protocol::ids::{PartitionIndex, TopicId, Uuid};
 use klamm_util::sync::Poison;
 
@@ -26,11 +26,11 @@ use super::{LogDirs, PendingDeletion, io_error};
 use crate::log_dir::DirState;
 use crate::partition::Partition;
 
-/// A marker file in a partition directory that is a copy. The source is authoritative as long as it exists.
-const COPY_MARKER: &str = "klamm-copy";
-/// A marker file in a partition directory that is authoritative even though its source or an earlier copy may still exist
+/// A flag file in a partition directory that is a copy. The source is authoritative as long as it exists.
+const COPY_FLAG: &str = "klamm-copy";
+/// A flag file in a partition directory that is authoritative even though its source or an earlier copy may still exist
 /// on a failed disk. The file contains the number of times this has happened; an empty file means once.
-const MOVED_MARKER: &str = "klamm-moved-here";
+const MOVED_FLAG: &str = "klamm-moved-here";
 
 /// A topic name and a partition index.
 pub type PartitionKey = (Arc<str>, PartitionIndex);
@@ -236,7 +236,7 @@ impl LogDirs {
         }
 
         target.checkpoint_moved_partition(partition)?;
-        self.remove_copy_marker(&old)?;
+        self.remove_copy_flag(&old)?;
         let stale_source_count = self.outrank_leftovers(from, &live)?;
         self.mark_copy(&target.directory.path().join(&future.name), stale_source_count)?;
 
@@ -269,14 +269,14 @@ impl LogDirs {
             // The source's name is unknown until its disk is readable again, so the copy is authoritative
             // from here on.
             source.state.fail(error);
-            self.write_marker(&new, MOVED_MARKER, &(stale_source_count + 1).to_string())?;
+            self.write_flag(&new, MOVED_FLAG, &(stale_source_count + 1).to_string())?;
         }
 
         self.set_location(partition, future.dir_index);
         target.partition_count.fetch_add(1, Ordering::Relaxed);
         source.partition_count.fetch_sub(1, Ordering::Relaxed);
         source.remove_offsets(&partition.topic, partition.index);
-        if let Err(error) = self.remove_copy_marker(&new) {
+        if let Err(error) = self.remove_copy_flag(&new) {
             target.state.record_error(&error);
         }
         if source_renamed.is_err() {
@@ -290,14 +290,14 @@ impl LogDirs {
     }
 
     /// Makes the partition `live` in the directory `from` take precedence over any copy that a failed move has left behind,
-    /// and returns the count in its marker. After a crash, that copy and the next would otherwise look the same.
+    /// and returns the count in its flag. After a crash, that copy and the next would otherwise look the same.
     fn outrank_leftovers(&self, from: usize, live: &str) -> Result<u32, LogError> {
         let path = |dir_index: usize| self.dirs[dir_index].directory.path().join(live);
         let mut others = (0..self.dirs.len()).filter(|dir_index| *dir_index != from);
         let mut count = self.precedence(&path(from))?.stale_source_count;
         if self.may_hide_partitions() || others.any(|other| self.disk.exists(&path(other)).unwrap_or(true)) {
             count += 1;
-            self.write_marker(&path(from), MOVED_MARKER, &count.to_string())?;
+            self.write_flag(&path(from), MOVED_FLAG, &count.to_string())?;
         }
         Ok(count)
     }
@@ -320,9 +320,9 @@ impl LogDirs {
         let source = &self.dirs[marked.dir_index];
 
         // The copy keeps the partition's name until the next startup, so the source needs a higher precedence.
-        self.write_marker(
+        self.write_flag(
             &source.directory.path().join(&marked.name),
-            MOVED_MARKER,
+            MOVED_FLAG,
             &(stale_source_count + 1).to_string(),
         )?;
         source.checkpoint_moved_partition(partition)?;
@@ -384,28 +384,28 @@ impl LogDirs {
         std::mem::take(&mut self.to_reopen.lock().unpoisoned())
     }
 
-    /// Reads the precedence from the marker files in a partition's directory.
+    /// Reads the precedence from the flag files in a partition's directory.
     pub(super) fn precedence(&self, dir: &Path) -> Result<Precedence, LogError> {
-        let is_original = Marker::new(&*self.disk, dir, COPY_MARKER).read()?.is_none();
-        let moved = Marker::new(&*self.disk, dir, MOVED_MARKER).read()?;
+        let is_original = FlagFile::new(&*self.disk, dir, COPY_FLAG).read()?.is_none();
+        let moved = FlagFile::new(&*self.disk, dir, MOVED_FLAG).read()?;
         let stale_source_count = moved.map_or(0, |text| text.parse().unwrap_or(1));
         Ok(Precedence { stale_source_count, is_original })
     }
 
     fn mark_copy(&self, dir: &Path, stale_source_count: u32) -> Result<(), LogError> {
         if stale_source_count > 0 {
-            self.write_marker(dir, MOVED_MARKER, &stale_source_count.to_string())?;
+            self.write_flag(dir, MOVED_FLAG, &stale_source_count.to_string())?;
         }
-        self.write_marker(dir, COPY_MARKER, "")
+        self.write_flag(dir, COPY_FLAG, "")
     }
 
-    fn write_marker(&self, dir: &Path, marker: &str, text: &str) -> Result<(), LogError> {
-        Marker::new(&*self.disk, dir, marker).write(text)
+    fn write_flag(&self, dir: &Path, flag: &str, text: &str) -> Result<(), LogError> {
+        FlagFile::new(&*self.disk, dir, flag).write(text)
     }
 
-    /// Removes the copy marker once the source is gone.
-    pub(super) fn remove_copy_marker(&self, dir: &Path) -> Result<(), LogError> {
-        Marker::new(&*self.disk, dir, COPY_MARKER).remove()
+    /// Removes the copy flag once the source is gone.
+    pub(super) fn remove_copy_flag(&self, dir: &Path) -> Result<(), LogError> {
+        FlagFile::new(&*self.disk, dir, COPY_FLAG).remove()
     }
 
     /// Returns true if the error concerns the files of a deleted partition. Such an error is not a disk

@@ -6,7 +6,7 @@ use std::sync::{Arc, MutexGuard};
 
 use klamm_host::Host;
 use klamm_log::directory::partition_metadata;
-use klamm_log::{Log, LogConfig, LogError, OpenLogOptions, RecoveryReport, Tail};
+use klamm_log::{Log, LogConfig, LogError, OpenLogOptions, RecoveryReport, Remnant};
 use klamm_protocol::ids::{DirectoryId, PartitionIndex, TopicId};
 use klamm_protocol::time::WallMs;
 use klamm_replication::replica::{Files, JournalState, ReplicaRecord, Standing};
@@ -331,17 +331,17 @@ pub fn log_report(report: &RecoveryReport) {
 
     for truncation in &report.truncations {
         let path = truncation.path.display();
-        match &truncation.tail {
-            Tail::Zeros => {}
-            Tail::Torn(reason) => {
+        match &truncation.remnant {
+            Remnant::Zeros => {}
+            Remnant::Torn(reason) => {
                 tracing::warn!(%path, position = truncation.position, removed_bytes = truncation.removed_bytes, reason, "truncated a torn write at the end of the log");
             }
-            Tail::Corrupt { reason, saved_path } => {
+            Remnant::Corrupt { reason, saved_path } => {
                 tracing::error!(
                     %path, position = truncation.position, removed_bytes = truncation.removed_bytes, reason,
                     kept = %saved_path.display(),
                     "found a corrupt batch followed by valid batches; the log was truncated and its \
-                     tail saved to a separate file"
+                     remnant saved to a separate file"
                 );
             }
         }

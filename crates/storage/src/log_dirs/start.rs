@@ -4,7 +4,7 @@
 //! - `meta.properties` is the only auxiliary file that is needed to recover acknowledged records (see
 //!   `broker/src/simulation/damaged_files.rs`).
 //! - [`LogDirs::open`] writes nothing except the lock files.
-//! - [`LogDirs::begin`] is called after the metadata log has been read. It removes the clean-shutdown markers
+//! - [`LogDirs::begin`] is called after the metadata log has been read. It removes the clean-shutdown files
 //!   before any partition is modified.
 
 use std::cmp::Ordering;
@@ -98,7 +98,7 @@ impl LogDirs {
             }
         };
 
-        // The previous shutdown counts as clean only if every directory has a clean-shutdown marker.
+        // The previous shutdown counts as clean only if every directory has a clean-shutdown file.
         let mut previous_epochs = Vec::new();
         let mut dirs = Vec::with_capacity(opened.len());
         let change_notify = Arc::<Notify>::default();
@@ -124,7 +124,7 @@ impl LogDirs {
 
             let reserve = Arc::new(Reserve::load(disk.clone(), &path));
             if is_metadata_separate && path == metadata_path {
-                // Kafka writes no clean-shutdown marker here, so the whole log is always checked.
+                // Kafka writes no clean-shutdown file here, so the whole log is always checked.
                 metadata =
                     Some(MetadataDir { path, id, was_clean: false, reserve, separate: Some(directory) });
                 continue;
@@ -190,7 +190,7 @@ impl LogDirs {
         Ok(self.unwritten.iter().try_for_each(write)?)
     }
 
-    /// Starts using the directories: writes `meta.properties` in new ones, removes the clean-shutdown markers
+    /// Starts using the directories: writes `meta.properties` in new ones, removes the clean-shutdown files
     /// and finds the partitions. `topic_id_for` returns the topic ID that the metadata has for a topic name.
     pub fn begin(&self, topic_id_for: impl Fn(&str) -> Option<TopicId>) -> Result<(), LogDirsError> {
         self.write_properties()?;

@@ -146,7 +146,7 @@ impl LogDirs {
         let _truncating;
         let result = match truncation {
             Truncation::To(offset) => {
-                _truncating = self.forget_tail(host, partition, log.end_after_truncation(offset)?)?;
+                _truncating = self.forget_end(host, partition, log.end_after_truncation(offset)?)?;
                 log.truncate_to(offset, now).inspect(|()| partition.lower_tombstone_end(log))
             }
             Truncation::Rescue(offset) => {
@@ -160,7 +160,7 @@ impl LogDirs {
                     .inspect_err(|error| log.interrupt(error))
             }
             Truncation::RestartAfter { log_start, state } => {
-                _truncating = self.forget_tail(host, partition, log_start)?;
+                _truncating = self.forget_end(host, partition, log_start)?;
                 log.restart_after(log_start, state, now)
             }
             // The leader may have deleted records since the decision.
@@ -175,7 +175,7 @@ impl LogDirs {
                 partition.update_record(log, |record| record.start = StartOrigin::Shared)
             }
             Truncation::Reset(offset) => {
-                _truncating = self.forget_tail(host, partition, offset)?;
+                _truncating = self.forget_end(host, partition, offset)?;
                 log.truncate_fully_and_start_at(offset, now)
             }
         };
@@ -189,7 +189,7 @@ impl LogDirs {
 
     /// Removes what the disk knows about a log beyond `end`, apart from the log's own files. Nothing records that again
     /// until the result is dropped.
-    fn forget_tail(
+    fn forget_end(
         &self,
         host: &Host,
         partition: &Arc<Partition>,

@@ -107,7 +107,7 @@ impl Simulation {
         let directory = LogDirectory::open(Arc::clone(&disk), Path::new(DIRECTORY)).map_err(error_text)?;
         let was_clean = directory.clean_shutdown().map_err(error_text)?.is_some();
         if shutdown == ShutdownKind::PowerCut && was_clean && self.model.durable_end < self.model.live.end {
-            return Err("found a clean-shutdown marker, but the log was not shut down cleanly".to_owned());
+            return Err("found a clean-shutdown file, but the log was not shut down cleanly".to_owned());
         }
 
         let key = ("t".to_owned(), PartitionIndex(0));

@@ -1,4 +1,4 @@
-//! Steps that remove the log's head, its tail or all of it.
+//! Steps that remove the log's head, its end or all of it.
 
 use klamm_log::{Removal, RetentionLimits};
 use klamm_protocol::ids::{LeaderEpoch, Offset};

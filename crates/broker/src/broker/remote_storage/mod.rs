@@ -183,7 +183,7 @@ impl RemoteStorage {
         out.family(
             "remote_available",
             "gauge",
-            "1 while the remote store responds, has the cluster's marker and accepts writes",
+            "1 while the remote store responds, has the cluster's claim and accepts writes",
         );
         out.sample("", &[], u8::from(is_available));
         out.family(

@@ -5,13 +5,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use klamm_protocol::time::MonoMs;
 use tokio::sync::{Notify, watch};
 
-/// The result of reading the cluster's marker in the store.
+/// The result of reading the cluster's claim in the store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Access {
     /// The store has not responded yet.
     #[default]
     Unknown,
-    /// The cluster has never tiered a topic, and so has no marker.
+    /// The cluster has never tiered a topic, and so has no claim.
     Unused,
     /// Another broker is expected to list this one within seconds.
     Joining,
@@ -23,11 +23,11 @@ pub(crate) enum Access {
     Owner(MonoMs),
 }
 
-/// One check of the marker.
+/// One check of the claim.
 #[derive(Clone, Default)]
 pub(crate) struct Check {
     pub(crate) access: Access,
-    /// Why an owner cannot write the marker or a part of a segment. It may still delete objects, which a full store needs.
+    /// Why an owner cannot write the claim or a part of a segment. It may still delete objects, which a full store needs.
     pub(crate) write_error: Option<String>,
     pub(crate) started_at: MonoMs,
     /// The number of requests for a check that were made before this one started.

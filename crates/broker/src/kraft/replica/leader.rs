@@ -70,7 +70,7 @@ impl MetadataReplica {
     }
 
     /// Returns `false` from the first start on an empty disk until [`Self::mark_joined`] is called. If
-    /// `is_new` is set, this creates the marker file.
+    /// `is_new` is set, this creates the flag file.
     pub(crate) fn has_joined(&self, is_new: bool) -> Result<bool, MetadataError> {
         let path = self.dir.join(NOT_JOINED);
         if is_new {

@@ -5,7 +5,7 @@
 //! [`Membership`](crate::broker::membership)). Startup waits for the controllers for up to
 //! `initial.broker.registration.timeout.ms`, and reports what it is waiting for.
 //!
-//! A request to stop ends the start at once while the directories still have their clean-shutdown markers. After that, the
+//! A request to stop ends the start at once while the directories still have their clean-shutdown files. After that, the
 //! start continues until the broker can shut down as usual, unless the controller does not respond.
 
 use std::collections::BTreeMap;
@@ -32,7 +32,7 @@ use super::cluster::{
 use super::error::StartError;
 use super::known_controllers;
 use super::progress::StartupProgress;
-use super::registration::{feature_marker, registration};
+use super::registration::{feature_flag, registration};
 use super::serving::{BootedNode, config_layers_from_image, open_partitions};
 use super::unsupported::unsupported_reason;
 use super::voting::start_controller;
@@ -237,9 +237,9 @@ fn broker_registration(
 ) -> RegisterBroker {
     let mut node = registration(host, config, bound, dirs);
     // A Kafka controller logs a warning about these features, but keeps them for a Klamm controller that succeeds it.
-    node.features.extend([feature_marker(KLAMM_BROKER)]);
+    node.features.extend([feature_flag(KLAMM_BROKER)]);
     if TopicConfig::effective(&BTreeMap::new(), &config.layers).durability == Durability::Flushed {
-        node.features.extend([feature_marker(KLAMM_FLUSHED)]);
+        node.features.extend([feature_flag(KLAMM_FLUSHED)]);
     }
 
     RegisterBroker {

@@ -71,9 +71,9 @@ pub(super) fn registration(
         .collect();
 
     let mut features = FeatureRange::all_supported();
-    features.extend([KLAMM_DELAYED_DELIVERY, KLAMM_MIRROR_LINKS].map(feature_marker));
-    features.extend(dirs.ignores_case().then(|| feature_marker(KLAMM_IGNORES_CASE)));
-    features.extend(config.remote.is_some().then(|| feature_marker(KLAMM_STORE_OWNERSHIP)));
+    features.extend([KLAMM_DELAYED_DELIVERY, KLAMM_MIRROR_LINKS].map(feature_flag));
+    features.extend(dirs.ignores_case().then(|| feature_flag(KLAMM_IGNORES_CASE)));
+    features.extend(config.remote.is_some().then(|| feature_flag(KLAMM_STORE_OWNERSHIP)));
     features.extend(klamm_cluster::controller::registration_entries(&config.layers.static_config));
     NodeRegistration { node: config.node_id, incarnation_id: random_uuid(host), endpoints, features }
 }
@@ -88,7 +88,7 @@ pub(super) fn controller_settings(config: &BrokerConfig) -> ControllerSettings {
 }
 
 /// Returns the registration entry that advertises support for a Klamm-specific feature.
-pub(super) fn feature_marker(feature: &str) -> (String, FeatureRange) {
+pub(super) fn feature_flag(feature: &str) -> (String, FeatureRange) {
     (feature.to_owned(), FeatureRange { level_min: 0, level_max: 1 })
 }
 

@@ -149,7 +149,7 @@ async fn open(host: &Host, config: &BrokerConfig) -> Result<(StandaloneOptions, 
                 .unwrap_or(Voter { directory: DirectoryId::UNASSIGNED, ..voter })
         };
 
-        let log = SoleCopy { was_clean: was_clean && !inspected.has_torn_tail, end: inspected.end };
+        let log = SoleCopy { was_clean: was_clean && !inspected.has_torn_write, end: inspected.end };
         let standalone = StandaloneOptions { log, dirs: Arc::new(dirs) };
         Ok::<_, StartError>((standalone, voter))
     });

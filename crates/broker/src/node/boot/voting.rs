@@ -32,7 +32,7 @@ use super::error::StartError;
 use super::own_address::{QuorumPosition, Resolution, resolve};
 use super::progress::StartupProgress;
 use super::registration::{
-    controller_settings, feature_marker, new_cluster_id, random_uuid, security_protocol_id,
+    controller_settings, feature_flag, new_cluster_id, random_uuid, security_protocol_id,
 };
 use super::unsupported::unsupported_reason;
 use crate::controller_listener::{ControllerNode, QuorumIdentity};
@@ -499,7 +499,7 @@ fn registration(host: &Host, config: &BrokerConfig, voter: &Voter) -> NodeRegist
         security_protocol: security_protocol_id(config, name),
     });
     let mut features = FeatureRange::all_supported();
-    features.extend([KLAMM_CONTROLLER, KLAMM_DEFERRED_ELECTIONS, KLAMM_DELAYED_DELIVERY].map(feature_marker));
+    features.extend([KLAMM_CONTROLLER, KLAMM_DEFERRED_ELECTIONS, KLAMM_DELAYED_DELIVERY].map(feature_flag));
     NodeRegistration {
         node: voter.node,
         incarnation_id: random_uuid(host),

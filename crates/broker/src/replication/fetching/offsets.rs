@@ -14,7 +14,7 @@ use klamm_storage::partition::Partition;
 use klamm_storage::partition::follower::LeaderData;
 use klamm_storage::shared::{Key, Partitions};
 
-use super::rescue::tail_truncation;
+use super::rescue::end_truncation;
 use super::response::{ReplicationError, copy};
 use super::{FetchState, Fetcher, Round};
 use crate::peers::connection::PeerError;
@@ -39,11 +39,11 @@ impl Fetcher {
         let end = self.leader_offsets(&requested, LATEST).await?[0].map_err(to_peer_error)?;
         let truncation =
             match follower::out_of_range(fetch_state.log_start..fetch_state.position.offset, start..end) {
-                OutOfRange::Truncate(to) => Box::pin(tail_truncation(&self.broker, partition, to, end))
-                    .await
-                    .map_err(to_peer_error)?,
+                OutOfRange::Truncate(to) => {
+                    Box::pin(end_truncation(&self.broker, partition, to, end)).await.map_err(to_peer_error)?
+                }
                 OutOfRange::Reset(offset) if offset < fetch_state.log_start => {
-                    Box::pin(tail_truncation(&self.broker, partition, offset, end))
+                    Box::pin(end_truncation(&self.broker, partition, offset, end))
                         .await
                         .map_err(to_peer_error)?
                 }

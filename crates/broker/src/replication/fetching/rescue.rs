@@ -11,7 +11,7 @@ use crate::broker::Broker;
 use crate::replication::replica_reads;
 
 /// Returns how to truncate a log to `offset`. `leader_end` is where the leader's log, or its last common epoch, ends.
-pub(super) async fn tail_truncation(
+pub(super) async fn end_truncation(
     broker: &Broker,
     partition: &Partition,
     offset: Offset,

@@ -15,7 +15,7 @@ use klamm_storage::partition::{AppendFailure, Partition};
 use klamm_storage::retention::delete_delay_ms;
 use klamm_storage::shared::{Key, Partitions};
 
-use super::rescue::{may_have_committed_from, tail_truncation};
+use super::rescue::{end_truncation, may_have_committed_from};
 use super::{FetchState, Fetcher, Round};
 use crate::broker::Broker;
 use crate::broker::throttles::Side;
@@ -269,7 +269,7 @@ async fn apply_response(
                 tracing::info!(topic = %partition.topic, partition = %partition.index, %to, "the log has diverged from the leader's; truncating it");
             }
             let leader_end = response.diverging.map_or(to, |(_, end)| end);
-            match Box::pin(tail_truncation(broker, partition, to, leader_end)).await {
+            match Box::pin(end_truncation(broker, partition, to, leader_end)).await {
                 Ok(truncation) => truncate(truncation).await,
                 Err(error) => Err(ReplicationError::Leader(error)),
             }

@@ -100,7 +100,7 @@ fn the_most_complete_log_leads_after_all_nodes_have_crashed() {
 }
 
 #[test]
-fn a_last_in_sync_replica_that_has_lost_its_tail_gives_way_to_a_running_one() {
+fn a_last_in_sync_replica_that_has_lost_its_end_gives_way_to_a_running_one() {
     with_segments(&[1, 2], &[], async |cluster, _| {
         cluster.set_config(Some(TOPIC), "min.insync.replicas", Some("1")).await;
         let whole = cluster.read_replica(1, TOPIC, 0).await.unwrap();
@@ -268,11 +268,11 @@ fn a_segment_that_no_replica_has_is_skipped_and_reported_until_an_operator_acts(
 #[test]
 #[ignore = "slow"]
 fn an_only_replica_uses_no_offset_again_after_a_loss() {
-    for damage in ["tail", "directory", "disk"] {
+    for damage in ["end", "directory", "disk"] {
         with_segments(&[1], &[], async |cluster, topic| {
             cluster.stop_and_wait(1).await;
             match damage {
-                "tail" => cluster.delete_segments(1, 3..5),
+                "end" => cluster.delete_segments(1, 3..5),
                 "directory" => cluster.machine(1).disk.remove_dir_all(Path::new("/data/t-0")).unwrap(),
                 _ => cluster.lose_disk(1),
             }
@@ -299,7 +299,7 @@ fn an_only_replica_uses_no_offset_again_after_a_loss() {
 }
 
 #[test]
-fn a_last_in_sync_replica_that_has_lost_its_tail_reports_that_and_uses_no_offset_again() {
+fn a_last_in_sync_replica_that_has_lost_its_end_reports_that_and_uses_no_offset_again() {
     with_segments(&[1, 2], &[], async |cluster, topic| {
         cluster.set_config(Some(TOPIC), "min.insync.replicas", Some("1")).await;
         cluster.stop_and_wait(2).await;

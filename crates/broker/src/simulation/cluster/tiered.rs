@@ -431,7 +431,7 @@ fn a_directory_that_is_not_shared_keeps_the_followers_segments() {
 
         // This records an error itself, so it works only once for each node.
         let has_logged_error = |broker: &crate::broker::Broker| {
-            !broker.remote_storage.as_ref().unwrap().record_error("marker", broker.host.mono())
+            !broker.remote_storage.as_ref().unwrap().record_error("claim", broker.host.mono())
         };
         assert!(!has_logged_error(&run.cluster.broker(2)));
         run.cluster.sleep(50_000).await;

@@ -78,7 +78,7 @@ impl Cluster {
 }
 
 #[test]
-fn a_clean_restart_does_not_commit_the_uncommitted_tail() {
+fn a_clean_restart_does_not_commit_the_uncommitted_end() {
     run(1, &[], async |cluster| {
         let topic = cluster.start_two_brokers().await;
         cluster.leave_uncommitted_record(topic).await;
@@ -304,7 +304,7 @@ fn pending_produce_completes_when_a_reassignment_removes_the_follower_it_waits_f
 }
 
 #[test]
-fn replaced_leader_does_not_treat_its_tail_as_committed() {
+fn replaced_leader_does_not_treat_its_end_as_committed() {
     run(1, &[], async |cluster| {
         let topic = cluster.start_two_brokers().await;
         cluster.leave_uncommitted_record(topic).await;

@@ -324,7 +324,7 @@ fn nothing_is_copied_while_the_directory_is_not_mounted() {
     run(&disk, async |node| {
         node.produce(14..22).await;
         node.sleep(5_000).await;
-        assert!(node.problems().contains("lacks this cluster's marker"));
+        assert!(node.problems().contains("lacks this cluster's claim"));
         assert_eq!(node.read(0).await, (0, ErrorCode::KafkaStorageError));
         assert!(!disk.exists("/remote".as_ref()).unwrap());
         disk.rename("/unmounted".as_ref(), "/remote".as_ref()).unwrap();

@@ -37,17 +37,17 @@ fn disk_with_backup(start: i64) -> MemoryDisk {
 }
 
 /// Leaves what Kafka or an earlier release would have written.
-fn remove_marker(disk: &MemoryDisk, data: &str) {
+fn remove_claim(disk: &MemoryDisk, data: &str) {
     disk.remove_dir_all("/remote/klamm".as_ref()).unwrap();
     disk.remove_file(&Path::new(data).join(".klamm-store-proof")).unwrap();
 }
 
 #[test]
 fn a_drill_reads_the_later_records_and_changes_nothing_in_the_store() {
-    for has_marker in [true, false] {
+    for has_claim in [true, false] {
         let disk = disk_with_backup(0);
-        if !has_marker {
-            remove_marker(&disk, "/backup");
+        if !has_claim {
+            remove_claim(&disk, "/backup");
         }
         run_with(&disk, &BACKUP, async |node| {
             let keys = node.store.keys().await;
@@ -92,9 +92,9 @@ fn a_backup_keeps_the_local_records_that_the_original_has_deleted() {
 }
 
 #[test]
-fn a_store_without_a_marker_is_adopted_only_if_it_has_the_segments() {
+fn a_store_without_a_claim_is_adopted_only_if_it_has_the_segments() {
     let disk = tiered_disk();
-    remove_marker(&disk, "/data");
+    remove_claim(&disk, "/data");
     disk.rename("/remote".as_ref(), "/elsewhere".as_ref()).unwrap();
     run(&disk, async |node| {
         node.produce(14..22).await;

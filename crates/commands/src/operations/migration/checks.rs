@@ -7,7 +7,7 @@ use klamm_admin::cluster::state::{ClusterState, MIN_ISR, number};
 use klamm_client::Admin;
 use klamm_client::admin::{ConfigEntry, ConfigKind, ConfigResource, ConfigSource, Quorum};
 use klamm_protocol::api_key::ApiKey;
-use klamm_protocol::schedule::MARKER_SETTING;
+use klamm_protocol::schedule::IS_SCHEDULE_SETTING;
 
 use super::findings::{Findings, Level};
 use super::nodes::{Node, NodeSettings};
@@ -143,7 +143,7 @@ fn topic(
                     "Kafka needs Aiven's storage plugin, configured for the same store".to_owned(),
                 ));
             }
-            Target::Kafka if key == MARKER_SETTING => {
+            Target::Kafka if key == IS_SCHEDULE_SETTING => {
                 let text = "Kafka would never deliver scheduled records; wait until `klamm topic describe` shows none, \
                             unset klamm.schedule.enable, and delete the schedule topic";
                 found.push((Level::Blocker, text.to_owned()));

@@ -1,5 +1,5 @@
 //! Scans one segment during recovery: validates its batches, rebuilds its indexes in memory, and restores lost
-//! batches from the commit journal. The parent module decides what happens to an invalid tail.
+//! batches from the commit journal. The parent module decides what happens to an invalid remnant.
 
 use std::io;
 use std::path::Path;
@@ -13,13 +13,13 @@ use crate::disk::{DiskFile, OpenMode, ReadAt};
 use crate::error::LogError;
 use crate::files::{self, INDEX, LOG, TIME_INDEX};
 use crate::quarantine::QuarantinedRange;
+use crate::remnant;
 use crate::segment::{
     Entry, LOOKUP_BUFFER_BYTES, OffsetEntry, OffsetIndex, Segment, SegmentFile, TimeEntry, TimeIndex, Walk,
     WalkError, decode_valid_prefix, is_intact, scan_buffer,
 };
 use crate::start::contract::{CorruptLocation, OpenLogOptions};
 use crate::start::renew::rewrite_unflushed;
-use crate::tail;
 
 /// The maximum size of an index file, which is enough for an entry for every batch in a segment.
 const INDEX_BYTES_MAX: u64 = 1 << 30;
@@ -209,7 +209,7 @@ impl Recovery<'_> {
     }
 
     /// Moves past corrupt bytes below the recovery point and reports them. A log that `is_cut_off` within a batch has lost its
-    /// tail instead.
+    /// remnant instead.
     fn skip_corruption(
         &mut self,
         scan: &mut SegmentScan,
@@ -219,7 +219,7 @@ impl Recovery<'_> {
         is_cut_off: bool,
     ) -> Result<Skipped, LogError> {
         let CorruptLocation { path, position, .. } = &location;
-        let next_valid = tail::next_valid(batches.file(), *position, scan.len, scan.next_offset);
+        let next_valid = remnant::next_valid(batches.file(), *position, scan.len, scan.next_offset);
 
         let skipped = if let Some(next_valid) = next_valid.map_err(LogError::io("read", path))? {
             self.quarantine_wrong_offset(batches, &scan.active.segment, &location, context, &next_valid)?;
@@ -229,7 +229,7 @@ impl Recovery<'_> {
             Skipped::ToNextBatch
         } else if is_cut_off
             || self.may_be_prefilled
-                && tail::is_prefill(batches.file(), *position, scan.len)
+                && remnant::is_prefill(batches.file(), *position, scan.len)
                     .map_err(LogError::io("read", path))?
         {
             return Ok(Skipped::Nothing);

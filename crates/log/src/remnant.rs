@@ -1,11 +1,11 @@
-//! Classifies the bytes that follow the last valid batch in a segment.
+//! Classifies the bytes that follow the last valid batch in a segment, which are its *remnant*.
 //!
 //! A torn write leaves a prefix of its batches. Klamm up to 0.2.0, and Kafka with `preallocate`, prefill segments with
-//! zeros. Both tails can be truncated safely. A valid batch after an invalid one indicates corruption instead, and an
+//! zeros. Both remnants can be truncated safely. A valid batch after an invalid one indicates corruption instead, and an
 //! operator may need those bytes.
 //!
 //! The search tries every byte position, because a corrupt length field hides the start of the next batch. A
-//! false positive only saves a tail that could have been discarded.
+//! false positive only saves a remnant that could have been discarded.
 
 use std::io;
 use std::path::Path;
