@@ -77,12 +77,6 @@ pub(crate) async fn elect_unclean(
     }
 
     let emptied_count = elections.values().filter(|election| election.has_empty_winner()).count();
-    if emptied_count > 0 {
-        tracing::warn!(
-            "groups keep their offsets in a partition that starts again, and would skip new records; use `klamm group reset`"
-        );
-    }
-
     let action = match emptied_count {
         0 => "elect out-of-sync replicas and lose records".to_owned(),
         count => format!("elect these replicas, and lose all records of {}", counted(count, "partition")),

@@ -73,12 +73,7 @@ impl LogDirs {
         }
 
         let now = host.wall();
-        partition.update_record(log, |record| {
-            record.lost_end = Some(LostEnd { is_given_up: true, ..lost });
-            record.aborts_before = Some(now);
-        })?;
-        self.node.has_new_fault.set();
-        self.node.abort_due.notify_one();
+        partition.abort_transactions_before(log, now)?;
 
         let what = match lost.cause {
             _ if end < lost.flushed_end => format!("has lost its records from offset {end} on"),

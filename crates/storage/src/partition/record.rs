@@ -12,7 +12,9 @@ use klamm_log::disk::Disk;
 use klamm_log::{Log, LogError};
 use klamm_protocol::ids::{PartitionIndex, TopicId, Uuid};
 use klamm_protocol::time::WallMs;
-use klamm_replication::replica::{DecodeError, Health, Membership, Replica, ReplicaRecord, Standing};
+use klamm_replication::replica::{
+    DecodeError, Health, LostEnd, Membership, Replica, ReplicaRecord, Standing,
+};
 use klamm_util::sync::Poison;
 
 use super::Partition;
@@ -126,6 +128,21 @@ impl Partition {
                 .write(&record)?;
             self.publish_record(record);
         }
+        Ok(())
+    }
+
+    /// Durably requires that the open transactions that have written to this partition are aborted. Call this before offsets are
+    /// given up. This blocks.
+    ///
+    /// # Errors
+    /// Fails if the disk does.
+    pub fn abort_transactions_before(&self, log: &Log, now: WallMs) -> Result<(), LogError> {
+        self.update_record(log, |record| {
+            record.aborts_before = Some(now);
+            record.lost_end = record.lost_end.map(|lost| LostEnd { is_given_up: true, ..lost });
+        })?;
+        self.dir.node.has_new_fault.set();
+        self.dir.node.abort_due.notify_one();
         Ok(())
     }
 

@@ -1,5 +1,5 @@
 //! Detects when a log directory is full, and when it has space again (docs/adr/0010-full-disk.md). Its replicas
-//! [resign](crate::replication::resignation) in between.
+//! [resign](crate::replication::steps) in between.
 
 use std::sync::Arc;
 

@@ -114,6 +114,13 @@ impl Repair {
             Verdict::GiveUp(end)
                 if self.state().is_some_and(|now| now.leader_epoch == state.leader_epoch) =>
             {
+                let replica = partition.clone();
+                let now = self.broker.host.wall();
+                let abort_cut = move |log: &mut Log| {
+                    let is_cut = log.first_open_transaction().is_some_and(|first| first < end);
+                    if is_cut { replica.abort_transactions_before(log, now) } else { Ok(()) }
+                };
+                self.on_log(partition, abort_cut).await?;
                 self.refill(partition, hole.start..end, Source::Lost).await?;
                 return Ok(Outcome::LookAgain);
             }

@@ -102,11 +102,7 @@ fn show_conditions(page: &mut Page, nodes: &Nodes, only: Option<i32>) {
     }
     if !rows.is_empty() {
         page.heading("Conditions");
-        page.table(Table::new(
-            "conditions",
-            &labels!["Node" => "broker", "Level", "Condition"],
-            rows.into_iter(),
-        ));
+        page.table(Table::new("conditions", &labels!["Node", "Level", "Condition"], rows.into_iter()));
     }
 }
 
