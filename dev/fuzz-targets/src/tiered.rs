@@ -3,7 +3,7 @@
 use klamm_log::tiered::{RemoteState, StoredBatch, decode_aborted, offset_before_timestamp, position_before};
 use klamm_protocol::ids::{LeaderEpoch, NodeId, Offset, PartitionIndex, TopicId, Uuid};
 use klamm_protocol::time::WallMs;
-use klamm_tiering::documents::{self, Marker, PartitionNote, TopicNote};
+use klamm_tiering::documents::{self, Claim, PartitionNote, TopicNote};
 use klamm_tiering::{
     CHUNK_BYTES_MAX, Catalog, Change, EpochEntry, Event, Lineage, Manifest, ObjectKeys, PartitionId,
     RemoteSegment, Retention, SegmentState, parse_key,
@@ -33,7 +33,7 @@ pub fn run(data: &[u8]) {
     if let Ok(note) = documents::decode::<PartitionNote>(data) {
         assert_eq!(documents::decode(&documents::encode(&note)).ok(), Some(note));
     }
-    let _ = documents::decode::<Marker>(data);
+    let _ = documents::decode::<Claim>(data);
     let _ = documents::decode::<TopicNote>(data);
 
     if let Ok(event) = Event::decode(data) {
@@ -119,7 +119,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let key = ObjectKeys::new("", &partition, &segment).log;
     let mut seeds = vec![manifest.into(), compressed.into(), key.into(), b"0\n2\n0 0\n2 50\n".into()];
     let note = PartitionNote { inherited: [partition.folder()].into(), ..PartitionNote::default() };
-    seeds.extend([documents::encode(&note).into(), documents::encode(&Marker::default()).into()]);
+    seeds.extend([documents::encode(&note).into(), documents::encode(&Claim::default()).into()]);
     for change in [finish(&segment), Change::Add(segment)] {
         seeds.push(Event { partition: partition.clone(), change }.encode(NodeId(1), NOW));
     }
