@@ -150,6 +150,13 @@ fn nothing_but_a_second_replica_or_the_end_of_the_wait_ends_a_deferred_election(
 }
 
 #[test]
+fn a_deferred_election_skips_epochs_before_its_candidate_can_forget_the_crash() {
+    let crashed = partition(&crashed_cluster(flushed_cluster())).leader_epoch;
+    let deferred = partition(&deferred_cluster()).leader_epoch;
+    assert!(klamm_cluster::epoch_skips::SkippedEpochs::between(crashed, deferred).for_election);
+}
+
+#[test]
 fn a_replica_outside_the_isr_leads_only_if_it_knows_of_more_committed_records() {
     for (outsider, leader) in [((1, 9, 5), 1), ((2, 9, 5), 1), ((0, 9, 9), 1), ((1, 9, 6), 3)] {
         let mut world = flushed_cluster();

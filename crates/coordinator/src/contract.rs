@@ -83,7 +83,8 @@ pub trait Coordinator: Sized + Send + 'static {
         Vec::new()
     }
 
-    /// Called during a replay where the partition has given offsets up. Their records are gone, and may have changed anything.
+    /// Called during a replay where the partition has given offsets up, and at its end after an unclean election. Records may be
+    /// gone that could have changed anything.
     fn handle_lost_records(&mut self) {}
 
     /// Called once the partition has been replayed to its end. Sets the timers that a live partition would

@@ -11,7 +11,7 @@
 //! | Candidate | It could still be elected, and so could another replica. | [`Step::GiveWay`] | Waiting |
 //! | Waiting | It is not a candidate, or it is the last one. | None; it fetches if there is a leader. | Rejoined or Leading |
 //! | Rejoined | A leader has admitted it to the ISR since the loss. | [`Step::Heal`] | Whole |
-//! | Leading | It leads, or is the only replica, and has not rejoined. | [`Step::GiveUp`] | Aborting |
+//! | Leading | It is the only replica, or leads as the only one in sync, and has not rejoined. | [`Step::GiveUp`] | Aborting |
 //! | Aborting | Transactions from before the loss may still be open. | [`Step::AbortTransactions`] | Whole |
 //!
 //! Its [`Health`] is independent of that:
@@ -47,6 +47,8 @@ pub struct Membership {
     pub is_sole: bool,
     /// Whether the leader was elected uncleanly, and has not confirmed its recovery (KIP-704).
     pub is_recovering: bool,
+    /// Whether another replica is in the ISR.
+    pub has_other_in_sync: bool,
     /// Whether another replica is in the ISR or the ELR.
     pub has_other_candidate: bool,
     /// Whether any replica has been reported as lost. It may still have more records than this one.
@@ -167,6 +169,7 @@ impl Membership {
         candidacy: Candidacy::InSync,
         is_sole: true,
         is_recovering: false,
+        has_other_in_sync: false,
         has_other_candidate: false,
         has_lost_replica: false,
     };
@@ -220,7 +223,9 @@ impl Replica {
         let Self { standing, membership, .. } = *self;
         let lost = self.record.lost_end.filter(|_| matches!(self.health, Health::Open { .. }))?;
 
-        let must_lead = membership.leader == Leader::This || membership.is_sole;
+        // A log that is opened late may find its loss while it leads.
+        let has_successor = membership.has_other_in_sync && !lost.is_given_up;
+        let must_lead = membership.leader == Leader::This && !has_successor || membership.is_sole;
         if standing == Standing::Rejoined || must_lead {
             return Some(match standing {
                 _ if self.is_copy => Step::Forget,

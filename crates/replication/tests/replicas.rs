@@ -43,8 +43,15 @@ const FAULTS: [Fault; 8] = [
 ];
 
 fn place(leader: Leader, candidacy: Candidacy) -> Membership {
-    let has_other_candidate = leader == Leader::Other;
-    Membership { leader, candidacy, is_sole: false, has_other_candidate, ..Membership::SOLE_LEADER }
+    let has_other = leader == Leader::Other;
+    Membership {
+        leader,
+        candidacy,
+        is_sole: false,
+        has_other_in_sync: has_other,
+        has_other_candidate: has_other,
+        ..Membership::SOLE_LEADER
+    }
 }
 
 fn unclean_leader() -> Membership {
@@ -173,7 +180,7 @@ fn a_replica_that_must_lead_uses_no_offset_again_and_a_whole_one_skips_none() {
 #[test]
 fn a_replica_with_a_rival_gives_way_and_heals_however_soon_it_leads() {
     let following = place(Leader::Other, Candidacy::InSync);
-    let leading = Membership { has_other_candidate: true, ..place(Leader::This, Candidacy::InSync) };
+    let leading = Membership { leader: Leader::This, ..following };
     for candidacy in [Candidacy::InSync, Candidacy::Eligible] {
         for leader in [Leader::Nobody, Leader::Other] {
             let start = Membership { has_other_candidate: true, ..place(leader, candidacy) };
@@ -192,6 +199,25 @@ fn a_replica_with_a_rival_gives_way_and_heals_however_soon_it_leads() {
             }
         }
     }
+}
+
+#[test]
+fn a_leader_that_finds_a_loss_gives_way_to_an_in_sync_replica() {
+    let leading = Membership { leader: Leader::This, ..place(Leader::Other, Candidacy::InSync) };
+    for (history, mut node, is_whole) in histories(leading) {
+        assert_eq!(node.observe(leading), (!is_whole).then_some(Step::GiveWay), "{history}");
+        let alone = Membership { has_other_in_sync: false, ..leading };
+        assert_eq!(node.observe(alone), (!is_whole).then_some(Step::GiveUp), "{history}");
+    }
+}
+
+#[test]
+fn a_replica_that_was_elected_uncleanly_in_the_middle_of_its_copy_has_not_rejoined() {
+    let mut node = Node::new(false);
+    node.suffer(Fault::LostDisk, place(Leader::Other, Candidacy::Outside));
+    node.end += 1;
+    node.suffer(Fault::Crash, unclean_leader());
+    assert_eq!(node.observe(unclean_leader()), Some(Step::GiveUp));
 }
 
 #[test]

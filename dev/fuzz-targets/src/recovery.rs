@@ -22,6 +22,7 @@ use klamm_protocol::time::WallMs;
 
 const DIR: &str = "/logs/t-0";
 const NOW: WallMs = WallMs(1_000);
+const PAGE_BYTES: usize = 4096;
 const EDITS_MAX: usize = 16;
 /// The limit on reads, which is more than the number of batches in any input.
 const READS_MAX: usize = 100_000;
@@ -43,8 +44,15 @@ const NAMES: [&str; 3] = ["leader-epoch-checkpoint", "partition.metadata", "lead
 
 /// Seeds for the open options: the flags, the recovery point and the log start offset, followed by the high
 /// watermark or the journal if the flags call for one.
-const OPEN_OPTION_SEEDS: [&[u8]; 6] =
-    [&[0, 0, 0], &[1, 0, 0], &[2, 11, 3, 20], &[4, 37, 0], &[8, 22, 11], &[16, 11, 0, 2, 0, 0, 4, 0, 0]];
+const OPEN_OPTION_SEEDS: [&[u8]; 7] = [
+    &[0, 0, 0],
+    &[1, 0, 0],
+    &[2, 11, 3, 20],
+    &[4, 37, 0],
+    &[8, 22, 11],
+    &[16, 11, 0, 2, 0, 0, 4, 0, 0],
+    &[48, 11, 0, 2, 0, 0, 4, 0, 0, 0],
+];
 /// Seeds for edits: the kind of edit, the file (a suffix and a base offset, or one byte for a name), and the
 /// arguments.
 const EDIT_SEEDS: [&[u8]; 8] = [
@@ -121,7 +129,7 @@ pub fn run(data: &[u8]) {
     };
 
     if flags & 16 != 0 {
-        write_journal(&disk, &mut input);
+        write_journal(&disk, &mut input, flags & 32 != 0);
     }
     for _ in 0..EDITS_MAX {
         if input.0.is_empty() {
@@ -239,7 +247,7 @@ fn intact_disk() -> &'static MemoryDisk {
 
 /// Writes a journal with one complete round. It holds part of a segment, with a few bytes changed by the
 /// fuzzer.
-fn write_journal(disk: &MemoryDisk, input: &mut Input<'_>) {
+fn write_journal(disk: &MemoryDisk, input: &mut Input<'_>, is_version_2: bool) {
     let segment = SEGMENTS[usize::from(input.byte()) % SEGMENTS.len()];
     let mut batches = disk.read_file(&Path::new(DIR).join(segment), 1 << 20).unwrap_or_default();
     batches.drain(..input.number().min(batches.len()));
@@ -259,21 +267,41 @@ fn write_journal(disk: &MemoryDisk, input: &mut Input<'_>) {
     );
     entry.extend(batches);
 
-    let mut checksummed = 1u64.to_be_bytes().to_vec();
-    checksummed.extend(0u32.to_be_bytes());
-    checksummed.extend(
-        u32::try_from(entry.len()).expect("the length is limited by a 16-bit input value").to_be_bytes(),
-    );
-    checksummed.extend(entry);
-    let crc = crc_fast::checksum(crc_fast::CrcAlgorithm::Crc32Iscsi, &checksummed) as u32;
-    let half = [&b"KCJ1"[..], &crc.to_be_bytes(), &checksummed].concat();
+    let mut half = journal_round(0, is_version_2.then_some(0), &entry);
+    let mut trailer = Vec::new();
+    if is_version_2 {
+        // A second round proves that the first one was flushed.
+        half.resize(half.len().next_multiple_of(PAGE_BYTES), 0);
+        half.extend(journal_round(1, Some(1), &[]));
+        half.resize(half.len().next_multiple_of(PAGE_BYTES), 0);
+        trailer = journal_round(0, Some(0), &[]);
+        trailer.resize(PAGE_BYTES, 0);
+    }
+    let empty_half = vec![0; half.len()];
+    let mut journal = [&half[..], &trailer, &empty_half, &trailer].concat();
+    for _ in 0..if is_version_2 { input.byte() % 4 } else { 0 } {
+        let at = input.number() % journal.len();
+        journal[at] = input.byte();
+    }
 
     let file = disk
         .open(Path::new("/logs/klamm-commit-journal"), OpenMode::Create)
         .expect("failed to create the journal");
-    write_all_at(&*file, &half, 0)
-        .and_then(|()| file.set_len(2 * half.len() as u64))
-        .expect("failed to write the journal");
+    write_all_at(&*file, &journal, 0).expect("failed to write the journal");
+}
+
+/// Returns a round of generation 1. Only version 2 has a count of flushed rounds.
+fn journal_round(number: u32, flushed_count: Option<u32>, entries: &[u8]) -> Vec<u8> {
+    let mut checksummed = 1u64.to_be_bytes().to_vec();
+    checksummed.extend(number.to_be_bytes());
+    checksummed.extend(
+        u32::try_from(entries.len()).expect("the length is limited by a 16-bit input value").to_be_bytes(),
+    );
+    checksummed.extend(flushed_count.into_iter().flat_map(|count| [count, 0]).flat_map(u32::to_be_bytes));
+    checksummed.extend(entries);
+    let crc = crc_fast::checksum(crc_fast::CrcAlgorithm::Crc32Iscsi, &checksummed) as u32;
+    let magic = if flushed_count.is_some() { b"KCJ2" } else { b"KCJ1" };
+    [&magic[..], &crc.to_be_bytes(), &checksummed].concat()
 }
 
 fn append(log: &mut Log, leader_epoch: LeaderEpoch, bytes: bytes::Bytes) -> Result<(), String> {

@@ -18,8 +18,13 @@ pub fn seeds() -> Vec<Vec<u8>> {
 
     let task = [count(1), count(2)].concat();
     let commit_metadata = b"AgAAAAAABvNMAAAAAQAAAARob3BzAAAAAAAG5aA=".to_vec();
-    let subscription =
-        [vec![1], text("process"), number(7), number(6), count(1), task.clone(), count(1), task, number(9)];
+    let tasks = [count(1), task].concat();
+    let sums = [tasks.clone(), number(9)].concat();
+    let subscription = [
+        [vec![3], text("process"), number(7), number(6), tasks.clone(), sums.clone()].concat(),
+        [tasks.clone(), count(0), text("host:80"), count(1), text("zone"), text("a")].concat(),
+        [sums, count(0), number(5), count(1), count(1), number(1_000), tasks].concat(),
+    ];
     let store = [text("counts"), text("id"), number(5), vec![1], number(0), count(0), number(0), number(0)];
     let checkpoint = [vec![1], number(1_000), count(1), store.concat()];
     let context = [number(1_500), number(3), text("in"), count(0), count(1), text("name"), count(-1)];
@@ -29,17 +34,6 @@ pub fn seeds() -> Vec<Vec<u8>> {
 
     let seeds = vec![
         commit_metadata,
-        [
-            vec![2],
-            subscription[1..].concat(),
-            count(0),
-            count(0),
-            text("host:80"),
-            count(1),
-            text("zone"),
-            text("a"),
-        ]
-        .concat(),
         subscription.concat(),
         checkpoint.concat(),
         buffered.concat(),

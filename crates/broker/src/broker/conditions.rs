@@ -419,7 +419,7 @@ fn disk_conditions(dirs: &LogDirs) -> Vec<Condition> {
     if let Some(example) = unconfirmed.keys().next() {
         conditions.push(ConditionKind::UnconfirmedRecords.with(format!(
             "after a crash, this broker has set aside the last records of {} partition(s), for example in {}; they were never \
-             acknowledged unless another broker's disk has forgotten flushed writes, and are deleted after a week",
+             acknowledged with acks=all unless another broker's disk has forgotten flushed writes, and are deleted after a week",
             unconfirmed.len(),
             example.display()
         )));

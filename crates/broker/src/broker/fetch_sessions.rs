@@ -42,9 +42,9 @@ const PARTITIONS_MAX: usize = 500_000;
 pub(crate) const UNKNOWN_PARTITIONS_MAX: usize = 1_000;
 
 /// The epoch that opens a session.
-const INITIAL_EPOCH: i32 = 0;
+pub(crate) const INITIAL_EPOCH: i32 = 0;
 /// The epoch that closes a session, or requests a fetch without one.
-const FINAL_EPOCH: i32 = -1;
+pub(crate) const FINAL_EPOCH: i32 = -1;
 
 /// The offsets of a partition that were last sent to the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

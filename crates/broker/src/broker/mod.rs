@@ -128,8 +128,8 @@ pub struct Broker {
     pub(crate) coordinators: Arc<BrokerCoordinators>,
     /// Rate-limits log messages about topics that clients request but that cannot be created.
     pub(crate) creation_log_throttle: ErrorThrottle,
-    /// The internal topics that this broker has tried to create, each with its replication factor.
-    pub(crate) needed_topics: Mutex<BTreeMap<String, i16>>,
+    /// The internal topics that this broker has tried to create, each with its replication factor and the last attempt's time.
+    pub(crate) needed_topics: Mutex<BTreeMap<String, (i16, MonoMs)>>,
     /// Rate-limits log messages about long IDs that are omitted from list responses.
     pub(crate) listing_log_throttle: ErrorThrottle,
     pub(crate) is_stopping: AtomicBool,

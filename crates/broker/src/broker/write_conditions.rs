@@ -15,12 +15,17 @@ use super::conditions::{ByCause, Condition, ConditionKind};
 const FREE_BYTES_MIN: u64 = 64 << 10;
 /// How long a write that lacked a file descriptor is reported. Producers retry much sooner.
 const SHORTAGE_MS: u64 = 10_000;
+/// How long a request that lacked a coordinator's topic is reported. Clients retry much sooner.
+const NEED_MS: u64 = 60_000;
 
 impl Broker {
     /// Remembers an attempt to create one of the coordinators' topics.
     pub(crate) fn record_needed(&self, topic: &NewTopic) {
         if is_internal(&topic.name) {
-            self.needed_topics.lock().unpoisoned().insert(topic.name.clone(), topic.replication_factor);
+            self.needed_topics
+                .lock()
+                .unpoisoned()
+                .insert(topic.name.clone(), (topic.replication_factor, self.host.mono()));
         }
     }
 
@@ -54,8 +59,9 @@ impl Broker {
         // A topic that nobody has needed may well be impossible to create.
         let image = self.image.load();
         let broker_count = image.brokers().values().filter(|broker| !broker.is_fenced).count();
-        for (topic, factor) in self.needed_topics.lock().unpoisoned().iter() {
-            if image.topic_by_name(topic).is_none()
+        for (topic, (factor, needed_at)) in self.needed_topics.lock().unpoisoned().iter() {
+            if self.host.mono().since_ms(*needed_at) < NEED_MS
+                && image.topic_by_name(topic).is_none()
                 && usize::try_from(*factor).is_ok_and(|factor| factor > broker_count)
             {
                 let setting = match topic.as_str() {

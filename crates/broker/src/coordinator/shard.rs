@@ -31,6 +31,7 @@ use klamm_cluster::image::MetadataDelta;
 use klamm_coordinator::contract::{Coordinator, CoordinatorRequest, Ctx, Outcome, ReplyKey};
 use klamm_protocol::ids::Offset;
 use klamm_protocol::time::MonoMs;
+use klamm_replication::replica::Health;
 use klamm_storage::log_dir::flusher::Urgency;
 use tokio::sync::{Notify, oneshot, watch};
 
@@ -160,8 +161,11 @@ impl<C: Coordinator + Default> Shard<C> {
             load_failure: ArcSwapOption::empty(),
             shared,
         });
+        // The metadata shows an unclean election only until the leader has confirmed it.
+        let membership = shard.partition.describe(Health::SOUND).membership;
+        let may_lack_records = membership.is_recovering && !membership.is_sole;
         let task = shard.clone();
-        shard.shared.host.spawn("coordinator", async move { task.run(stop).await });
+        shard.shared.host.spawn("coordinator", async move { task.run(may_lack_records, stop).await });
         shard
     }
 

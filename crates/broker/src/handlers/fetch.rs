@@ -50,8 +50,8 @@ use super::{leader_hints, read_replicas};
 use crate::broker::Broker;
 use crate::broker::account::FetchPayment;
 use crate::broker::fetch_sessions::{
-    FetchContext, FollowerId, PartitionFetchSummary, SessionError, SessionRequest, UNKNOWN_PARTITIONS_MAX,
-    dedup_partitions,
+    FINAL_EPOCH, FetchContext, FollowerId, INITIAL_EPOCH, PartitionFetchSummary, SessionError,
+    SessionRequest, UNKNOWN_PARTITIONS_MAX, dedup_partitions,
 };
 use crate::remote;
 use crate::request::limits::UNCHARGED_BYTES_MAX;
@@ -194,20 +194,26 @@ impl PendingFetch {
         // An incremental request names only what has changed. Its session supplies the other partitions.
         let follower = (NodeId(replica_id), BrokerEpoch(request.replica_state.replica_epoch));
         let is_current = may_replicate && !replica_fetch::is_stale(&broker.image.load(), follower);
-        let session = session_request(broker, request, cx.version, is_current.then_some(follower));
-        let random_id = || (broker.host.random() & 0x7fff_ffff) as i32;
-        let (mut context, mut partitions) =
-            broker.fetch_sessions.resolve(broker.host.mono(), session, random_id)?;
-
-        let denied = match &cx.access {
+        let mut session = session_request(broker, request, cx.version, is_current.then_some(follower));
+        let authorize = |partitions: &mut [(FetchKey, FetchParams)]| match &cx.access {
             Some(access) => {
                 // A broker that repairs a replica has only the permission to replicate.
                 let is_node =
                     is_replica || is_debugging && access.allows_on_cluster(Operation::ClusterAction);
-                authorization::denied_fetch_partitions(access, is_node, &mut partitions)
+                authorization::denied_fetch_partitions(access, is_node, partitions)
             }
             None => BTreeMap::new(),
         };
+        // A new session may evict others, so it is authorized first.
+        let denied_at_opening = (session.epoch == INITIAL_EPOCH).then(|| authorize(&mut session.partitions));
+        if denied_at_opening.as_ref().is_some_and(|denied| !denied.is_empty()) {
+            session.epoch = FINAL_EPOCH;
+        }
+        let random_id = || (broker.host.random() & 0x7fff_ffff) as i32;
+        let (mut context, mut partitions) =
+            broker.fetch_sessions.resolve(broker.host.mono(), session, random_id)?;
+
+        let denied = denied_at_opening.unwrap_or_else(|| authorize(&mut partitions));
         // Otherwise, a client without any permission could occupy the sessions that other clients need.
         if !denied.is_empty() && !may_replicate {
             broker

@@ -135,7 +135,10 @@ async fn abort_transactions(broker: Arc<Broker>) {
 
     let broker = &broker;
     let confirmations = pending.into_iter().map(async |(key, (_, time))| {
-        let partition = open_replica(broker, key)?;
+        let Some(partition) = open_replica(broker, key) else {
+            // The stored record asks again when the log is opened.
+            return broker.dirs.node.pending_aborts().remove(&key).map(drop);
+        };
         let replica = partition.clone();
         let confirm = move |log: &mut Log| {
             replica.update_record(log, |record| _ = record.aborts_before.take_if(|before| *before == time))

@@ -15,6 +15,8 @@ use super::transactions::committed_values;
 use super::*;
 use klamm_config::StoreClient;
 
+/// What [`contents`] shows for a control record.
+pub(super) const MARKER_VALUE: &str = "\0\0\0\0\0\0";
 pub(super) const BROKER_SETTINGS: [&str; 5] = [
     URL,
     "remote.log.manager.task.interval.ms=500",
@@ -86,7 +88,7 @@ impl Node {
     async fn produce(&mut self, offsets: std::ops::Range<i64>) {
         for offset in offsets {
             let mut builder = BatchBuilder::new();
-            let timestamp = sim::WALL_START_MS + if offset == 9 { 999 } else { offset };
+            let timestamp = sim::WALL_START_MS + if offset == 9 { 999 } else { offset % 1_000 };
             builder.push(timestamp, None, Some(offset.to_string().as_bytes()), &[]);
             assert_eq!(
                 base_offset(&self.client.call(&produce_request("t", 0, builder.build()), 9).await),
@@ -102,7 +104,7 @@ impl Node {
         found.offset
     }
 
-    /// Reads and checks the records from `offset` on. Returns where that ends, and with which error.
+    /// Reads and checks the records from `offset` on. Returns where they end or jump, and with which error.
     async fn read(&mut self, mut offset: i64) -> (i64, ErrorCode) {
         loop {
             let data = self
@@ -118,10 +120,26 @@ impl Node {
                 return (offset, ErrorCode::of(data.error_code));
             }
             for record in records {
+                if record.1 == [MARKER_VALUE] {
+                    return (offset, ErrorCode::None);
+                }
                 assert_eq!(record, (offset, vec![offset.to_string()]));
                 offset += 1;
             }
         }
+    }
+
+    /// Checks that the log has the archive's 12 records, reports the others as lost, and uses none of their offsets again.
+    async fn assert_continues_after_archive(&mut self) {
+        let next = 1_000_000_014;
+        self.produce(next..next + 1).await;
+        assert_eq!(self.read(0).await, (12, ErrorCode::None));
+        assert_eq!(self.read(next).await, (next + 1, ErrorCode::None));
+        assert!(
+            self.problems().contains("t-0 has lost its records from offset 12 on"),
+            "{}",
+            self.problems()
+        );
     }
 
     /// Returns what the health check reports.

@@ -75,6 +75,8 @@ pub(crate) async fn abort_everywhere(broker: &Broker, pending: &PendingAborts) -
     let request = ListTransactionsRequest {
         lost_topics: lost_topics.collect(),
         lost_age_ms: loss.age_ms,
+        // A coordinator that ignores the tagged fields would otherwise list all its transactions.
+        producer_id_filters: vec![-1],
         ..Default::default()
     };
     let mut by_leader: BTreeMap<NodeId, BTreeSet<i32>> = BTreeMap::new();

@@ -174,7 +174,13 @@ impl Controller {
         };
         let deferred = contests.iter().filter(|contest| contest.was_deferred() || keeps_waiting(contest));
         let deferred = deferred.map(|contest| (contest.topic.id, contest.index)).collect_ordered();
-        contests.retain(|contest| !contest.involves(&held) && !keeps_waiting(contest));
+        contests.retain(|contest| !contest.involves(&held));
+        // A broker forgets its crash once it is unfenced, so the epochs are skipped as soon as an election is deferred.
+        let unchecked = contests
+            .iter()
+            .filter(|contest| contest.is_unchecked() && !(keeps_waiting(contest) && contest.was_deferred()));
+        let unchecked = Vec::from_iter(unchecked.map(|contest| (contest.topic.id, contest.index)));
+        contests.retain(|contest| !keeps_waiting(contest));
 
         let unfence = |broker: &&ReturningBroker| {
             BrokerRegistrationChangeRecord { fenced: -1, ..registration_change(broker.identity) }.into()
@@ -183,11 +189,10 @@ impl Controller {
         records.extend(contests.iter().filter_map(Contest::elect).map(MetadataRecord::from));
         self.activate_other_partitions(&brokers, deferred, &mut records);
 
-        let mut unchecked = contests.iter().filter(|contest| contest.is_unchecked()).peekable();
-        if unchecked.peek().is_some() {
+        if !unchecked.is_empty() {
             let after = self.after(&records);
-            records.extend(unchecked.filter_map(|Contest { topic, index, .. }| {
-                Some(election_record(topic.id, *index, after.image().partition(topic.id, *index)?))
+            records.extend(unchecked.into_iter().filter_map(|(topic, index)| {
+                Some(election_record(topic, index, after.image().partition(topic, index)?))
             }));
         }
 

@@ -83,10 +83,12 @@ pub fn on_open(stored: ReplicaRecord, found: &Found) -> (ReplicaRecord, Standing
     };
 
     let later = find_loss(found);
-    // An earlier process copied from a leader only after it had been excluded, so a candidate has rejoined since.
+    // An earlier process copied from a leader only after it had been excluded, so a candidate has rejoined since, unless it was
+    // elected uncleanly.
     let has_rejoined = |lost: LostEnd| {
         let has_copied = matches!(found.files, Files::Log { end, .. } if end > lost.kept_end);
-        has_copied && !lost.is_given_up && later.is_none() && found.membership.is_candidate()
+        let is_admitted = found.membership.is_candidate() && !found.membership.is_recovering;
+        has_copied && is_admitted && !lost.is_given_up && later.is_none()
     };
     let standing =
         if record.lost_end.is_some_and(has_rejoined) { Standing::Rejoined } else { Standing::Unproven };

@@ -32,7 +32,7 @@ pub struct ReplicaRecord {
 pub struct LostEnd {
     /// What showed the loss.
     pub cause: Cause,
-    /// The partition's leader epoch when the loss was found.
+    /// The partition's leader epoch when the latest loss was found.
     pub epoch: LeaderEpoch,
     /// Where the log ended after the loss. A log that reaches further has copied from a leader since.
     pub kept_end: Offset,
@@ -108,6 +108,7 @@ impl LostEnd {
     #[must_use]
     pub(super) fn and(self, later: Self) -> Self {
         Self {
+            epoch: self.epoch.max(later.epoch),
             kept_end: later.kept_end,
             committed_end: self.committed_end.max(later.committed_end),
             flushed_end: self.flushed_end.max(later.flushed_end),

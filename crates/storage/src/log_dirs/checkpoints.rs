@@ -249,6 +249,16 @@ impl Checkpoints {
 }
 
 impl LogDirs {
+    /// Writes the checkpoints that the startup did not find, so that a directory in use never lacks them unless they are lost.
+    pub fn write_missing_checkpoints(&self) {
+        for dir in self.dirs.iter().filter(|dir| dir.has_lost_checkpoints() && !dir.state.is_offline()) {
+            let written = dir.checkpoints().write(&dir.directory);
+            if let Err(error) = written {
+                dir.state.record_error(&error);
+            }
+        }
+    }
+
     /// Checkpoints the log start offsets of these partitions, in the directories where they have changed.
     /// Returns for each partition whether its log start offset is now durable, which it is not during a truncation. Failures
     /// are logged.

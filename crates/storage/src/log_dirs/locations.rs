@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use klamm_cluster::controller::DirectoryAssignment;
 use klamm_protocol::ids::{PartitionIndex, TopicId};
 use klamm_util::sync::Poison;
 
@@ -47,8 +46,8 @@ impl LogDirs {
 
     /// Chooses a partition's directory: the one that already holds it, else the one assigned in the metadata, else
     /// the preferred one, else the one with the fewest partitions. Returns `None` if the partition may be in an
-    /// offline directory, or if its name collides with another partition's.
-    pub(super) fn choose_dir(&self, spec: &PartitionSpec) -> Option<usize> {
+    /// offline directory, or if its name collides with another partition's. The flag says whether the controller must be told.
+    pub(super) fn choose_dir(&self, spec: &PartitionSpec) -> Option<(usize, bool)> {
         let mut locations = self.locations.lock().unpoisoned();
         let key = (spec.topic.clone(), spec.index);
         let existing = locations.get(&key).copied();
@@ -96,14 +95,10 @@ impl LogDirs {
             self.dirs[dir].partition_count.fetch_add(1, Ordering::Relaxed);
         }
 
-        let directory = self.dirs[dir].state.id;
         // After a move back, the metadata may look correct while the report of the first move is still in
         // flight.
         let is_reopened = existing.is_some_and(|location| location.topic_id.is_some());
-        if (directory != spec.directory || is_reopened) && !self.dirs[dir].state.is_offline() {
-            self.record_later(DirectoryAssignment { topic: spec.topic_id, partition: spec.index, directory });
-        }
-        Some(dir)
+        Some((dir, self.dirs[dir].state.id != spec.directory || is_reopened))
     }
 
     /// Returns true for the copy from a failed move whose original may be in an unreadable directory and may

@@ -92,7 +92,6 @@ impl LogDirs {
     ) -> Result<(), LogError> {
         let advice = if topic == TRANSACTION_TOPIC { HANGING_ADVICE } else { "" };
         let description = format!("{topic}-{} {what}{advice}", key.1);
-        tracing::error!("{description}");
         let path = report_path(dir, key);
         let mut text =
             String::from_utf8_lossy(&self.disk.read_file(&path, u64::MAX).unwrap_or_default()).into_owned();
@@ -102,6 +101,7 @@ impl LogDirs {
                 || self.disk.write_file_atomically(&path, text.as_bytes()).map_err(io_error("write", &path));
             dir.reserve.with_space(LogError::is_full, write)?;
         }
+        tracing::error!("{description}");
         self.load_offset_report(path);
         Ok(())
     }

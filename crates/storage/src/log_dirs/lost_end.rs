@@ -46,8 +46,7 @@ impl LogDirs {
                 // Remote storage may have the records, so the log first continues after what is there.
                 if log.config().is_tiered && !lost.is_given_up {
                     partition.tiered.raise_doubt(Doubt::Opened);
-                    let given_up = LostEnd { is_given_up: true, ..lost };
-                    return partition.update_record(log, |record| record.lost_end = Some(given_up));
+                    return partition.abort_transactions_before(log, host.wall());
                 }
                 if log.config().is_tiered && partition.tiered.doubt().is_some() {
                     return Ok(());

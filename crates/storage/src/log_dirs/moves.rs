@@ -325,6 +325,8 @@ impl LogDirs {
             MOVED_FLAG,
             &(stale_source_count + 1).to_string(),
         )?;
+        // The attempt to open the copy has removed the source's record.
+        self.record_file(source, (partition.topic_id, partition.index)).write(&partition.record())?;
         source.checkpoint_moved_partition(partition)?;
         let renamed =
             source.rename(&marked.name, &PartitionDirectory::live_name(&partition.topic, partition.index));

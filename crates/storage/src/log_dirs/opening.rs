@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard};
 
+use klamm_cluster::controller::DirectoryAssignment;
 use klamm_host::Host;
 use klamm_log::directory::partition_metadata;
 use klamm_log::{Log, LogConfig, LogError, OpenLogOptions, RecoveryReport, Remnant};
@@ -109,7 +110,7 @@ impl LogDirs {
 
     fn open_in_place(&self, host: &Host, spec: &PartitionSpec, now: WallMs) -> Option<Arc<Partition>> {
         self.faulty_logs().failures.remove(&(spec.topic_id, spec.index));
-        let dir_index = self.choose_dir(spec)?;
+        let (dir_index, is_unreported) = self.choose_dir(spec)?;
         let dir = &self.dirs[dir_index];
         if dir.state.is_offline() {
             return None;
@@ -125,6 +126,11 @@ impl LogDirs {
             .and_then(|()| self.open_log(dir, spec, now));
         if opened.is_err() {
             self.keep_journal_damage(dir, spec, now);
+        }
+        // Until a loss is in the replica's record, the lost directory in the metadata is its only evidence.
+        if is_unreported && (opened.is_ok() || self.missing_files(dir, spec) == Files::Missing) {
+            let directory = dir.state.id;
+            self.record_later(DirectoryAssignment { topic: spec.topic_id, partition: spec.index, directory });
         }
         for dir in &self.dirs {
             dir.record_open_attempt(&*self.disk, spec.topic_id, spec.index, opened.is_ok());

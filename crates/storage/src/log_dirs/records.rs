@@ -107,7 +107,8 @@ impl LogDirs {
     pub(super) fn missing_files(&self, dir: &Dir, spec: &PartitionSpec) -> Files {
         let has_disk = [DirectoryId::UNASSIGNED, DirectoryId::MIGRATING].contains(&spec.directory)
             || self.dirs.iter().any(|dir| dir.state.id == spec.directory);
-        let has_lost_checkpoints = spec.is_starting && dir.was_clean && dir.has_lost_checkpoints();
+        let was_in_use = dir.was_clean || spec.directory == dir.state.id;
+        let has_lost_checkpoints = spec.is_starting && was_in_use && dir.has_lost_checkpoints();
         let may_have_records = spec.is_starting || !spec.is_new;
         if may_have_records && !has_disk || has_lost_checkpoints {
             Files::MissingWithoutTrace

@@ -61,6 +61,7 @@ pub fn membership(node: NodeId, state: &PartitionImage) -> Membership {
         candidacy: listed.map_or(Candidacy::Outside, |(_, candidacy)| candidacy),
         is_sole: state.replicas.len() <= 1,
         is_recovering: state.recovery_state == RecoveryState::Recovering,
+        has_other_in_sync: state.isr.iter().any(|other| *other != node),
         has_other_candidate: state.isr.iter().chain(&state.elr).any(|other| *other != node),
         has_lost_replica: state.directories.contains(&DirectoryId::LOST),
     }

@@ -29,16 +29,19 @@ const RELOAD_BACKOFF: Backoff = Backoff::from_ms(RELOAD_DELAY_MS, 8_000);
 const FAILED_LOADS_PER_LOG_LINE: u32 = 120;
 
 impl<C: Coordinator + Default> Shard<C> {
-    pub(super) async fn run(self: Arc<Self>, mut stop: watch::Receiver<bool>) {
+    /// `may_lack_records` is true if another replica may have had later records.
+    pub(super) async fn run(self: Arc<Self>, mut may_lack_records: bool, mut stop: watch::Receiver<bool>) {
         let host = self.shared.host.clone();
         let mut failed_count = 0;
         let mut loads_without_append = 0;
 
         while !*stop.borrow() && !self.is_closed() {
-            let pause_ms = if self.load(failed_count % FAILED_LOADS_PER_LOG_LINE == 0).await {
+            let pause_ms = if self.load(may_lack_records, failed_count % FAILED_LOADS_PER_LOG_LINE == 0).await
+            {
                 failed_count = 0;
                 self.serve(&mut stop).await;
                 if self.commits.has_appended() {
+                    may_lack_records = false;
                     loads_without_append = 0;
                     continue;
                 }
@@ -83,9 +86,13 @@ impl<C: Coordinator + Default> Shard<C> {
 
     /// Replays the partition. Returns false if it cannot be loaded at present, and logs the reason if
     /// `should_log` is set.
-    async fn load(self: &Arc<Self>, should_log: bool) -> bool {
+    async fn load(self: &Arc<Self>, may_lack_records: bool, should_log: bool) -> bool {
         // Fail all deferred responses.
         self.commits.fail();
+        // The markers that give the lost offsets up must be part of the replay.
+        if self.partition.has_lost_end() {
+            return false;
+        }
         // Wait for all in-flight appends.
         if self.partition.with_log(&self.shared.host, |_| ()).await.is_none() {
             return false;
@@ -133,6 +140,9 @@ impl<C: Coordinator + Default> Shard<C> {
                 "it has unreadable records; restore its files from a backup, or add it to {SKIP_CORRUPT} to load the others"
             ));
             return false;
+        }
+        if may_lack_records {
+            machine.handle_lost_records();
         }
         self.load_failure.store(None);
         tracing::debug!(

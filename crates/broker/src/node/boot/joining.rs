@@ -133,7 +133,10 @@ pub(super) async fn join(
     }
 
     progress.set("opening the partitions");
-    let (published, coordinators, applier) = open_partitions(host, config, security, &dirs, &image).await;
+    let opened = Box::pin(open_partitions(host, config, security, &dirs, &image));
+    // Only a start after a clean stop can end in one, so a recovery need not be finished first.
+    let (published, coordinators, applier) =
+        if has_crashed { progress.unless_stopped(host, 0, opened).await? } else { opened.await };
     let follower = spawn_follower(host, applier, &image, observed);
 
     let reported = give_way(host, quorum, &client, identity, &dirs, &follower, &published);
@@ -351,7 +354,7 @@ fn lost_replicas(image: &MetadataImage, node: NodeId, dirs: &LogDirs) -> Vec<Dir
     lost
 }
 
-/// Reports lost replicas before their logs are recreated. Once a log exists, nothing shows that it was lost.
+/// Reports lost replicas, so that they are not elected.
 async fn report_lost(
     host: &Host,
     controller: &ControllerClient,

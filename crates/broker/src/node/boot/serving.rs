@@ -116,6 +116,7 @@ pub(super) async fn open_partitions(
         job_dirs.set_strays_aside();
         job_dirs.settle_journals();
         job_dirs.remove_unowned_records();
+        job_dirs.write_missing_checkpoints();
         // Fill the reserve files before appends begin, because appends could use up the remaining disk space.
         job_dirs.fill_reserves();
     };

@@ -177,7 +177,7 @@ impl Replica<'_> {
     async fn compare_with_own_archive(&self, leader_epoch: &mut LeaderEpoch) -> Result<(), RemoteError> {
         let limits = self.partition.view.limits();
         let is_empty = limits.log_start == limits.end.offset;
-        let is_suspect = is_empty || self.is_unclean()?;
+        let is_suspect = is_empty || self.partition.has_lost_end() || self.is_unclean()?;
         let is_behind = self.is_behind_metadata().await;
         if is_behind != Some(true) && !is_suspect {
             return Ok(());

@@ -104,7 +104,7 @@ impl Run<'_> {
         offset
     }
 
-    async fn begin_transaction(&mut self) {
+    async fn init_producer(&mut self) {
         let find = message!(find_coordinator::FindCoordinatorRequest { key_type = 1, coordinator_keys = vec![ID.into()] });
         self.at_leader(OTHER, async |cluster, node| {
             cluster
@@ -122,7 +122,9 @@ impl Run<'_> {
                 (response.error_code == 0).then_some((response.producer_id, response.producer_epoch))
             })
             .await;
+    }
 
+    async fn write_transaction(&mut self) {
         for topic in [OTHER, TOPIC] {
             let (id, epoch) = self.producer;
             let mut batch =
@@ -304,7 +306,8 @@ fn a_lost_end_is_never_silent_and_never_invented() {
                 Box::pin(run.strike(cause, victims)).await;
                 Box::pin(run.recreate_topic(replicas)).await;
             }
-            Box::pin(run.begin_transaction()).await;
+            Box::pin(run.init_producer()).await;
+            Box::pin(run.write_transaction()).await;
             let pause_ms = pick(&mut run.rng, &[0, 2_500]);
             run.cluster.sleep(pause_ms).await;
             for _ in 0..run.rng.below(12) {
@@ -336,4 +339,33 @@ fn a_lost_end_is_never_silent_and_never_invented() {
             }
         });
     }
+}
+
+#[test]
+fn a_coordinator_that_was_elected_uncleanly_takes_no_transaction_for_empty() {
+    run(0, &["transaction.state.log.num.partitions=1"], async |cluster| {
+        cluster.use_dedicated_controller();
+        cluster.start_all();
+        let topic = cluster.start_with_topic(&NODES).await;
+        cluster.send_request(1, &create_topic_request(OTHER, &NODES)).await;
+        let mut run =
+            Run { cluster, rng: Rng::new(0), topic, acknowledged: BTreeMap::new(), producer: (-1, -1) };
+        Box::pin(run.init_producer()).await;
+        run.cluster.sleep(2_500).await;
+        run.cluster.cut_power(1);
+        run.cluster.sleep(12_000).await;
+        Box::pin(run.write_transaction()).await;
+
+        run.cluster.cut_power(2);
+        run.cluster.cut_power(3);
+        run.cluster.sleep(12_000).await;
+        run.cluster.start(1);
+        let elect = message!(elect_leaders::ElectLeadersRequest { election_type = 1, topic_partitions = None, timeout_ms = 1_000 });
+        while run.leader_of("__transaction_state") != Some(1) {
+            run.cluster.sleep(1_000).await;
+            run.cluster.send_request(1, &elect).await;
+        }
+        Box::pin(run.recover(1)).await;
+        assert!(!run.commit().await);
+    });
 }

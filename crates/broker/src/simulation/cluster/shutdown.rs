@@ -2,8 +2,11 @@
 
 use std::path::Path;
 
+use klamm_cluster::epoch_skips::SkippedEpochs;
 use klamm_log::disk::Disk;
+use klamm_protocol::ids::LeaderEpoch;
 
+use super::client::TOPIC;
 use super::{Cluster, DYNAMIC_QUORUM, NODES, Phase, run};
 
 impl Cluster {
@@ -67,14 +70,23 @@ fn a_stop_does_not_wait_for_absent_controllers() {
 
 #[test]
 fn a_stop_before_the_logs_are_compared_does_not_hide_a_crash() {
-    run(1, &[], async |cluster| {
-        cluster.use_dedicated_controller();
-        cluster.start_and_sync().await;
-        cluster.start_with_topic(&NODES).await;
-        cluster.nodes.clone().into_iter().for_each(|node| cluster.cut_power(node));
+    // The broker is unfenced after the short wait, while its partition still waits.
+    for (delay_ms, is_fenced) in [(8_000, true), (20_000, false)] {
+        run(1, &[], async |cluster| {
+            cluster.use_dedicated_controller();
+            cluster.start_and_sync().await;
+            cluster.start_with_topic(&NODES).await;
+            cluster.nodes.clone().into_iter().for_each(|node| cluster.cut_power(node));
 
-        cluster.start(4);
-        assert!(cluster.terminate_after(1, 15_000).await);
-        assert!(!cluster.has_clean_marker(1));
-    });
+            cluster.start(4);
+            assert_eq!(cluster.terminate_after(1, delay_ms).await, is_fenced);
+            assert_eq!(cluster.has_clean_marker(1), !is_fenced);
+
+            cluster.start(1);
+            cluster.sleep(45_000).await;
+            let state = cluster.partition_states(1, TOPIC).remove(0);
+            assert_eq!(state.leader.0, 1);
+            assert!(SkippedEpochs::between(LeaderEpoch(0), state.leader_epoch).for_election);
+        });
+    }
 }

@@ -22,7 +22,7 @@ use crate::simulation::codes::TOPIC_RESOURCE;
 use crate::simulation::disk_cap::{CAP, CAP_BYTES};
 use crate::simulation::faulty_store::FaultyStore;
 use crate::simulation::share::{contents, message, set_config_request};
-use crate::simulation::tiered::{BROKER_SETTINGS, TOPIC_SETTINGS, TWO_HOURS_MS};
+use crate::simulation::tiered::{BROKER_SETTINGS, MARKER_VALUE, TOPIC_SETTINGS, TWO_HOURS_MS};
 
 struct Run<'a> {
     cluster: &'a mut Cluster,
@@ -186,7 +186,9 @@ impl<'a> Run<'a> {
             {
                 let end = replica.view.limits().end.offset.0;
                 assert!(end >= archived_end, "the log ends at {end}, but the archive at {archived_end}");
-                self.acknowledged.split_off(&end);
+                // After a jump, the end does not show how much is left.
+                let has_jumped = self.acknowledged.keys().last().is_some_and(|last| end - last > 1_000_000);
+                self.acknowledged.split_off(if has_jumped { &archived_end } else { &end });
                 self.deleted_end = self.deleted_end.min(end);
                 return;
             }
@@ -299,6 +301,11 @@ impl<'a> Run<'a> {
             let records = contents(&data.records);
             assert!(!records.is_empty(), "node {node}, offset {next}: {}", ErrorCode::of(data.error_code));
             for (offset, values) in records {
+                if values == [MARKER_VALUE] {
+                    assert_eq!(self.acknowledged.range(next..=offset).next(), None, "a record is in a gap");
+                    next = offset + 1;
+                    continue;
+                }
                 assert_eq!(offset, next);
                 assert_eq!(
                     *self.acknowledged.entry(offset).or_insert(values[0].clone()),

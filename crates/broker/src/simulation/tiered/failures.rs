@@ -249,8 +249,7 @@ fn neither_a_lost_log_nor_an_operator_destroys_the_archive() {
         );
         node.sleep(10_000).await;
         assert_eq!(node.store.keys().await.len(), 9);
-        node.produce(12..13).await;
-        assert_eq!(node.read(0).await, (13, ErrorCode::None));
+        node.assert_continues_after_archive().await;
     });
 }
 

@@ -135,10 +135,8 @@ fn a_lost_log_and_lost_metadata_come_back_from_the_store_after_a_power_cut_at_an
             node.sleep(2_100).await;
         });
 
-        run(&disk.after_power_cut(steps), async |node| {
-            node.produce(12..13).await;
-            assert_eq!(node.read(0).await, (13, ErrorCode::None), "step {steps}");
-        });
+        println!("step {steps}");
+        run(&disk.after_power_cut(steps), async |node| node.assert_continues_after_archive().await);
         if !disk.is_off() {
             break;
         }
