@@ -340,7 +340,7 @@ mod tests {
         for number in 0..240 {
             state
                 .partitions
-                .insert(TopicPartition::new(&format!("t{:x}", number % 12), number), lagging.clone());
+                .insert(TopicPartition::new(format!("t{:x}", number % 12), number), lagging.clone());
         }
         assert_eq!(
             problems(&state, &Voters::new()),

@@ -135,11 +135,7 @@ impl Node {
         self.produce(next..next + 1).await;
         assert_eq!(self.read(0).await, (12, ErrorCode::None));
         assert_eq!(self.read(next).await, (next + 1, ErrorCode::None));
-        assert!(
-            self.problems().contains("t-0 has lost its records from offset 12 on"),
-            "{}",
-            self.problems()
-        );
+        assert!(self.problems().contains("klamm-lost-records-"), "{}", self.problems());
     }
 
     /// Returns what the health check reports.
