@@ -6,6 +6,7 @@
 //!
 //! A partition skips a smaller number if one crashed replica is elected without the others. The distance between two of its epochs
 //! thus tells a returning replica that its last records may have been committed, and needs no record that Kafka does not know.
+//! The same skip tells a leader from outside the ISR that the replica it replaces has lost records.
 
 use klamm_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, TopicId};
 use klamm_protocol::messages::metadata_records::ProducerIdsRecord;

@@ -3,7 +3,8 @@
 //! [`on_open`] compares the stored [`ReplicaRecord`] with the files, and [`Replica::next_steps`] decides what to do.
 //!
 //! A replica has a *lost end* if it may lack records that it has confirmed. The cause makes no difference: a shortened log, a
-//! missing directory or disk, a damaged commit journal and a damaged record all lead to these states.
+//! missing directory or disk, a damaged commit journal and a damaged record all lead to these states. A replica that is elected
+//! uncleanly in place of such a one inherits the loss ([`Replica::on_election`]).
 //!
 //! | State | Condition | Step | Next state |
 //! |---|---|---|---|
@@ -31,6 +32,9 @@
 mod format;
 mod opening;
 mod record;
+
+use klamm_protocol::ids::{LeaderEpoch, Offset};
+use klamm_protocol::time::WallMs;
 
 pub use format::{DecodeError, RECORD_BYTES};
 pub use opening::{Files, Found, JournalState, on_open};
@@ -200,6 +204,35 @@ impl Standing {
 }
 
 impl Replica {
+    /// Returns the record and the standing with which this replica begins to lead, if it inherits a loss. Its log ends at `end`.
+    ///
+    /// `is_marked` is true if the controller has skipped epochs, which it does if no log has all that a replica had committed. Any
+    /// other unclean election leaves the records on a replica that can return and report them.
+    #[must_use]
+    pub fn on_election(
+        &self,
+        elected: Membership,
+        is_marked: bool,
+        (epoch, end): (LeaderEpoch, Offset),
+        now: WallMs,
+    ) -> Option<(ReplicaRecord, Standing)> {
+        // The lost replica takes its report back as soon as there is a leader.
+        let follows_loss = is_marked || elected.has_lost_replica || self.membership.has_lost_replica;
+        let is_unclean = elected.leader == Leader::This && elected.is_recovering && !elected.is_sole;
+        if !(is_unclean && follows_loss) {
+            return None;
+        }
+
+        let inherited = LostEnd { epoch, kept_end: end, ..LostEnd::unbounded(Cause::Election, now) };
+        // Its own loss tells how far the offsets have got only if it was the last leader.
+        let lost = match self.record.lost_end {
+            Some(own) if self.membership.is_candidate() || own.is_given_up => own,
+            Some(own) => own.and(inherited),
+            None => inherited,
+        };
+        Some((ReplicaRecord { lost_end: Some(lost), ..self.record }, Standing::Unproven))
+    }
+
     /// Returns the steps that are due. They do not depend on each other.
     pub fn next_steps(&self) -> impl Iterator<Item = Step> + use<> {
         let (resignation, is_damaged) = match self.health {

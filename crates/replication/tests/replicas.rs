@@ -221,6 +221,24 @@ fn a_replica_that_was_elected_uncleanly_in_the_middle_of_its_copy_has_not_rejoin
 }
 
 #[test]
+fn a_stale_replica_inherits_a_loss_only_from_one_that_is_known_to_have_it() {
+    for (was_lost, is_lost, is_marked) in (0..8).map(|bits| (bits & 1 != 0, bits & 2 != 0, bits & 4 != 0)) {
+        let before = Membership { has_lost_replica: was_lost, ..place(Leader::Nobody, Candidacy::Outside) };
+        let elected = Membership { has_lost_replica: is_lost, ..unclean_leader() };
+        let mut node = Node::new(true);
+        node.suffer(Fault::Crash, before);
+        let stale = Replica { standing: Standing::Rejoined, ..node.replica.unwrap() };
+
+        let elect = |elected| stale.on_election(elected, is_marked, (LeaderEpoch(5), Offset(END)), NOW);
+        let step = elect(elected).and_then(|(record, standing)| {
+            Replica { record, standing, membership: elected, ..stale }.end_step()
+        });
+        assert_eq!(step, (was_lost || is_lost || is_marked).then_some(Step::GiveUp));
+        assert_eq!(elect(Membership { is_recovering: false, ..elected }), None);
+    }
+}
+
+#[test]
 fn a_log_that_grew_while_it_led_has_not_rejoined() {
     let mut node = Node::new(false);
     node.suffer(Fault::LostJournal, Membership::SOLE_LEADER);
@@ -279,7 +297,7 @@ fn a_replica_that_cannot_serve_resigns_only_in_favour_of_another() {
 }
 
 fn any_record() -> impl Strategy<Value = ReplicaRecord> {
-    let cause = prop::sample::select(&[Cause::Files, Cause::Journal, Cause::Record][..]);
+    let cause = prop::sample::select(&[Cause::Files, Cause::Journal, Cause::Record, Cause::Election][..]);
     let lost_end =
         (cause, any::<(i32, [i64; 4], bool)>()).prop_map(|(cause, (epoch, offsets, is_given_up))| {
             let [kept_end, committed_end, flushed_end, unused_start] = offsets.map(Offset);

@@ -80,11 +80,13 @@ impl Nodes {
         let relay = reports.iter().find(|(id, report)| report.conditions_of == **id).map(|(id, _)| *id);
 
         let voters = quorum.as_ref().map(QuorumState::voters).unwrap_or_default().into_iter();
-        let dedicated =
-            voters.filter(|(id, has_caught_up)| has_klamm && *has_caught_up && !brokers.contains_key(id));
-        let fetches =
-            dedicated.map(|(id, _)| async move { (id, controller_conditions(admin, relay, id).await) });
-        let controllers = join_all(fetches).await.into_iter().collect_ordered();
+        let dedicated = voters.filter(|(id, _)| has_klamm && !brokers.contains_key(id));
+        let fetches = dedicated.map(|(id, has_caught_up)| async move {
+            // A voter that lags is a finding already, but it may be able to name the cause.
+            let report = controller_conditions(admin, relay, id).await;
+            (has_caught_up || matches!(report, Some(Ok(_)))).then_some((id, report))
+        });
+        let controllers = join_all(fetches).await.into_iter().flatten().collect_ordered();
         Ok(Self { brokers, quorum, controllers })
     }
 }

@@ -51,8 +51,11 @@ pub fn problems(cluster: &ClusterState, voters: &Voters) -> Vec<String> {
     }
 
     if leaderless.count() > 0 {
-        let advice =
-            if awaited.is_empty() { String::new() } else { format!("; start broker {}", id_list(awaited)) };
+        let advice = if awaited.is_empty() {
+            UNCLEAN_ADVICE.to_owned()
+        } else {
+            format!("; start broker {}", id_list(awaited))
+        };
         problems.push(format!("{} no leader{advice}", leaderless.with_verb("has", "have")));
     }
     for (id, names) in lagging {
@@ -61,6 +64,9 @@ pub fn problems(cluster: &ClusterState, voters: &Voters) -> Vec<String> {
     }
     problems
 }
+
+/// All replicas are running, so only a lost or unopened log keeps them from being elected for long.
+const UNCLEAN_ADVICE: &str = ", although all replicas' brokers run; if this lasts, `klamm cluster elect --unclean --dry-run` shows their logs";
 
 pub(super) fn lagging_voters(voters: &Voters) -> Vec<String> {
     let lagging = voters.iter().filter(|(_, has_caught_up)| !**has_caught_up);
@@ -329,7 +335,7 @@ mod tests {
         let found = |isr, adding| problems(&cluster("t", &[1, 2], isr, adding), &voters(&[true]));
         assert_eq!(found(&[1], &[2]), [""; 0]);
         assert_eq!(found(&[1], &[]), ["t-0 is out of sync on broker 2"]);
-        assert_eq!(found(&[], &[]), ["t-0 has no leader"]);
+        assert_eq!(found(&[], &[]), [format!("t-0 has no leader{UNCLEAN_ADVICE}")]);
     }
 
     #[test]

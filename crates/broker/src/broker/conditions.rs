@@ -5,6 +5,7 @@
 //!
 //! **Invariant:** a cause is one condition, however many partitions it affects.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use klamm_cluster::config::validate_cordons;
@@ -19,6 +20,7 @@ use klamm_util::sync::Poison;
 
 use super::Broker;
 use super::write_conditions::full_disk_conditions;
+use crate::net::listener::listener_setting;
 use crate::observability::exposition::Exposition;
 
 /// The file in which a standalone node keeps the time that it trusts. Deleting it confirms a jump of the clock.
@@ -162,7 +164,7 @@ struct Limit {
     used: usize,
     max: usize,
     /// The setting that raises the limit.
-    setting: &'static str,
+    setting: Cow<'static, str>,
 }
 
 impl Broker {
@@ -269,10 +271,16 @@ impl Broker {
     }
 
     pub(crate) fn limit_conditions(&self) -> impl Iterator<Item = Condition> {
-        let near = self
-            .limits()
-            .into_iter()
-            .filter(|limit| limit.used > 0 && limit.used * 100 / NEAR_LIMIT_PERCENT >= limit.max);
+        let listeners =
+            self.listener_limits.lock().unpoisoned().clone().into_iter().map(|(name, limits)| Limit {
+                resource: "connections",
+                used: limits.count(),
+                max: listener_setting(self, &name, "max.connections"),
+                setting: format!("listener.name.{}.max.connections", name.to_lowercase()).into(),
+            });
+        let limits = self.limits().into_iter().chain(listeners);
+        let near =
+            limits.filter(|limit| limit.used > 0 && limit.used * 100 / NEAR_LIMIT_PERCENT >= limit.max);
         near.map(|Limit { resource, used, max, setting }| {
             // A consumer without a fetch session is only less efficient.
             let kind = if used >= max && resource != "fetch_sessions" { ConditionKind::LimitReached } else { ConditionKind::LimitNear };
@@ -284,13 +292,16 @@ impl Broker {
         let layers = self.config_layers.load();
         let configured = |resource, used, setting| {
             let max = layers.integer(setting).and_then(|max| usize::try_from(max).ok()).unwrap_or(usize::MAX);
-            Limit { resource, used, max, setting }
+            Limit { resource, used, max, setting: Cow::Borrowed(setting) }
         };
 
         let mut connections = configured("connections", self.connection_limits.count(), "max.connections");
         if self.connections_max() < connections.max {
-            connections =
-                Limit { max: self.connections_max(), setting: "the hard limit on open files", ..connections };
+            connections = Limit {
+                max: self.connections_max(),
+                setting: "the hard limit on open files".into(),
+                ..connections
+            };
         }
 
         let groups = self.coordinators.groups.stored();

@@ -26,6 +26,7 @@ use crate::kraft::follower::FollowerHandle;
 use crate::kraft::observed::ObservedCluster;
 use crate::kraft::remote::RemoteController;
 use klamm_host::Host;
+use klamm_replication::replica::Health;
 use klamm_storage::log_dirs::LogDirs;
 
 /// The heartbeat interval during controlled shutdown. It is short because the handover may finish at any
@@ -351,10 +352,13 @@ impl HeartbeatTask {
                 let limits = partition.view.limits();
                 let last_epoch =
                     partition.view.epoch_for_offset(limits.end.offset.plus(-1).max(limits.log_start));
+                // The last candidate may have committed everything that it has lost.
+                let replica = partition.describe(Health::SOUND);
+                let lost = replica.record.lost_end.filter(|_| replica.membership.is_candidate());
                 let end = LogEnd {
                     last_epoch: last_epoch.unwrap_or(LeaderEpoch(-1)),
                     offset: limits.end.offset,
-                    high_watermark: limits.high_watermark.offset,
+                    high_watermark: lost.map_or(limits.high_watermark.offset, |lost| lost.unused_start),
                 };
                 end.encode(topic.id, partition.index, &mut ends);
             }

@@ -107,6 +107,8 @@ pub struct Broker {
     /// Limits how many expensive requests each owner may run at once.
     pub(crate) turns: OwnerPermits,
     pub(crate) connection_limits: Arc<ConnectionLimits>,
+    /// The connections of each listener, by its name.
+    pub(crate) listener_limits: Mutex<BTreeMap<Arc<str>, Arc<ConnectionLimits>>>,
     pub(crate) unfinished_requests: Arc<UnfinishedRequests>,
     pub(crate) ip_overrides: IpOverrides,
     /// Enforces the broker-wide `max.connection.creation.rate`.

@@ -58,7 +58,9 @@ impl Broker {
 
         // A topic that nobody has needed may well be impossible to create.
         let image = self.image.load();
-        let broker_count = image.brokers().values().filter(|broker| !broker.is_fenced).count();
+        let usable =
+            image.brokers().iter().filter(|(id, broker)| !broker.is_fenced && !image.is_cordoned(**id));
+        let broker_count = usable.count();
         for (topic, (factor, needed_at)) in self.needed_topics.lock().unpoisoned().iter() {
             if self.host.mono().since_ms(*needed_at) < NEED_MS
                 && image.topic_by_name(topic).is_none()
@@ -70,7 +72,7 @@ impl Broker {
                     _ => "share.coordinator.state.topic.replication.factor",
                 };
                 conditions.push(kind.with(format!(
-                    "clients need {topic}, which cannot be created with {factor} replicas; start more brokers, or lower {setting}"
+                    "clients need {topic}, which cannot be created with {factor} replicas; start more brokers, undo a drain, or lower {setting}"
                 )));
             }
         }

@@ -17,6 +17,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use klamm_protocol::time::MonoMs;
 use klamm_storage::partition::ErrorThrottle;
+use klamm_util::sync::Poison;
 use tokio::sync::watch;
 
 use super::connection;
@@ -41,7 +42,8 @@ pub(crate) async fn accept_loop(
     listener_name: Arc<str>,
     mut stop: watch::Receiver<bool>,
 ) {
-    let listener_limits = Arc::default();
+    let listener_limits =
+        broker.listener_limits.lock().unpoisoned().entry(listener_name.clone()).or_default().clone();
     let mut listener_throttle = Throttle::default();
     let mut probations = Probations::default();
     let log_throttle = ErrorThrottle::default();
@@ -161,7 +163,7 @@ fn throttled_until(broker: &Broker, ip: IpAddr) -> Option<MonoMs> {
 }
 
 /// Returns the limit `listener.name.<listener>.<key>`, which applies in addition to the broker-wide `<key>`.
-fn listener_setting(broker: &Broker, listener: &str, key: &str) -> usize {
+pub(crate) fn listener_setting(broker: &Broker, listener: &str, key: &str) -> usize {
     let key = format!("listener.name.{}.{key}", listener.to_lowercase());
     broker.config_layers.load().text(&key).and_then(|text| text.trim().parse().ok()).unwrap_or(usize::MAX)
 }

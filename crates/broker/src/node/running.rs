@@ -242,6 +242,7 @@ impl Broker {
             response_memory: FairBudget::new(config.response_memory_bytes()),
             turns: Default::default(),
             connection_limits: Arc::default(),
+            listener_limits: Mutex::default(),
             unfinished_requests: Arc::default(),
             ip_overrides: IpOverrides::default(),
             connection_rate: Mutex::default(),

@@ -136,7 +136,7 @@ async fn abort_transactions(broker: Arc<Broker>) {
     let broker = &broker;
     let confirmations = pending.into_iter().map(async |(key, (_, time))| {
         let Some(partition) = open_replica(broker, key) else {
-            // The stored record asks again when the log is opened.
+            // If the replica is still on this node, its record asks again when the log is opened.
             return broker.dirs.node.pending_aborts().remove(&key).map(drop);
         };
         let replica = partition.clone();
@@ -165,6 +165,12 @@ impl DueSteps {
                     due.add(key, &replica);
                 }
             }
+        }
+
+        // A replica may have been reassigned before all coordinators have responded.
+        if !broker.dirs.node.pending_aborts().is_empty() {
+            due.jobs.entry(Job::AbortTransactions).or_default();
+            due.may_grow = true;
         }
         due
     }

@@ -110,6 +110,15 @@ fn the_configured_limit_on_connections_is_a_problem_once_it_is_reached() {
 }
 
 #[test]
+fn the_limit_of_one_listener_is_a_problem_too() {
+    sim::run(1, |host| async move {
+        let (running, _client) =
+            start_with_topic(&host, &["listener.name.plaintext.max.connections=1"], 1).await;
+        assert_problem(&running, "limit_reached: 1 of at most 1 connections");
+    });
+}
+
+#[test]
 fn a_failed_metadata_log_is_a_problem() {
     let disk = Arc::new(MemoryDisk::default());
     sim::run_on(1, disk.clone(), |host| async move {
@@ -134,6 +143,8 @@ fn an_internal_topic_that_cannot_be_created_is_a_problem_once_a_client_needs_it(
         assert_eq!(problems(&running), [""; 0]);
         assert_ne!(find_coordinator(&mut client, "g").await.0, 0);
         assert_problem(&running, "unavailable_coordinator: clients need __consumer_offsets");
+        sleep_ms(&host, 61_000).await;
+        assert_eq!(problems(&running), [""; 0], "the client has gone");
     });
 }
 

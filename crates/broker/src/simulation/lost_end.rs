@@ -189,3 +189,11 @@ fn a_transaction_whose_records_are_gone_cannot_commit_and_others_can() {
         assert!(!names.iter().any(|entry| entry.name.starts_with(".klamm-replica-")), "{names:?}");
     }
 }
+
+#[test]
+fn the_directory_of_a_deleted_topic_does_not_hide_the_loss_of_its_successor() {
+    let disk = disk_with_records(true);
+    disk.create_dir_all(Path::new("/data/t-0.0123456789abcdef0123456789abcdef-delete")).unwrap();
+    remove_durably(&disk, "/data/t-0");
+    assert_eq!(next_offset_and_reports(disk.fork()), (RECORD_COUNT, 1));
+}

@@ -40,7 +40,7 @@ pub struct LogEnd {
     pub last_epoch: LeaderEpoch,
     /// Its log end offset.
     pub offset: Offset,
-    /// The offset below which it knows the records to be committed.
+    /// The offset below which it knows the records to be committed. If it has lost its end, they may have been.
     pub high_watermark: Offset,
 }
 
@@ -176,9 +176,10 @@ impl Controller {
         let deferred = deferred.map(|contest| (contest.topic.id, contest.index)).collect_ordered();
         contests.retain(|contest| !contest.involves(&held));
         // A broker forgets its crash once it is unfenced, so the epochs are skipped as soon as an election is deferred.
-        let unchecked = contests
-            .iter()
-            .filter(|contest| contest.is_unchecked() && !(keeps_waiting(contest) && contest.was_deferred()));
+        let unchecked = contests.iter().filter(|contest| {
+            (contest.is_unchecked() || contest.has_loss())
+                && !(keeps_waiting(contest) && contest.was_deferred())
+        });
         let unchecked = Vec::from_iter(unchecked.map(|contest| (contest.topic.id, contest.index)));
         contests.retain(|contest| !keeps_waiting(contest));
 
@@ -398,6 +399,16 @@ impl Contest<'_> {
             .filter(|node| self.is_candidate(**node))
             .partition(|node| self.is_present(**node));
         matches!(present[..], [only] if self.has_crashed(only)) && !absent.is_empty()
+    }
+
+    /// Returns whether a candidate has lost records that no other log has. A leader from outside the ISR must not reuse their offsets.
+    fn has_loss(&self) -> bool {
+        let key = (self.topic.id, self.index);
+        let returned = || self.returned.iter().filter_map(|broker| broker.log_ends.get(&key));
+        let present = self.partition.replicas.iter().filter(|node| self.is_present(**node));
+        let running = present.filter_map(|node| self.command.reports.get(node)?.get(&key));
+        let committed = returned().map(|end| end.high_watermark).max();
+        committed > returned().chain(running).map(|end| end.offset).max()
     }
 
     /// Elects the most complete log. Returns `None` if no candidate has reported one, and unfencing will elect one of them.

@@ -6,7 +6,7 @@
 //! | magic `KRR`, and the version `1` | 4 |
 //! | topic ID | 16 |
 //! | partition | 4 |
-//! | lost end: 0 for none, or 1 (files), 2 (journal) or 3 (record) | 1 |
+//! | lost end: 0 for none, or 1 (files), 2 (journal), 3 (record) or 4 (election) | 1 |
 //! | its flag `is_given_up`, and its epoch | 1, 4 |
 //! | its kept end, committed end, flushed end and unused start | 32 |
 //! | flag and time of `aborts_before` | 1, 8 |
@@ -28,7 +28,7 @@ use crate::follower::FirstCopy;
 pub const RECORD_BYTES: usize = 105;
 const MAGIC: &[u8] = b"KRR";
 const VERSION: u8 = b'1';
-const CAUSES: [Cause; 3] = [Cause::Files, Cause::Journal, Cause::Record];
+const CAUSES: [Cause; 4] = [Cause::Files, Cause::Journal, Cause::Record, Cause::Election];
 
 /// Why bytes are not a replica's record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

@@ -55,6 +55,8 @@ pub enum Cause {
     Journal,
     /// The record itself is damaged.
     Record,
+    /// The replica was out of sync, and has been elected in place of one that has lost its end.
+    Election,
 }
 
 /// Why a log may have fewer records than remote storage. The fact lapses when the log start offset changes.

@@ -475,6 +475,11 @@ impl Dir {
         }
     }
 
+    /// Returns the topic that the checkpoints of this name belong to, if they say so.
+    pub(super) fn checkpointed_topic(&self, topic: &str) -> Option<TopicId> {
+        self.checkpoints().topic_ids.get(topic).copied()
+    }
+
     /// Returns whether this directory has checkpointed a log of the partition.
     pub(super) fn has_checkpoint(&self, topic: &str, index: PartitionIndex) -> bool {
         self.checkpoints().recovery_points.get(&(topic.to_owned(), index)).is_some()

@@ -78,6 +78,9 @@ impl LogDirs {
             _ if end < lost.flushed_end => format!("has lost its records from offset {end} on"),
             Cause::Files => format!("has lost any records that it had from offset {end} on"),
             Cause::Journal => format!("may have lost records from offset {end} on with the commit journal"),
+            Cause::Election => {
+                format!("lacks any records that its in-sync replicas have lost from offset {end} on")
+            }
             Cause::Record => {
                 format!("has a damaged replica record, so it may have lost records from offset {end} on")
             }

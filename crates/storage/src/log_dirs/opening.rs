@@ -165,6 +165,7 @@ impl LogDirs {
             dir.state.clone(),
         );
         partition.adopt_record(record, standing);
+        partition.inherit_loss(&spec.role, now);
 
         let limits = partition.view.limits();
         let may_lack_archived = limits.log_start == limits.end.offset || partition.has_lost_end();

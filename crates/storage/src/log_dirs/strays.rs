@@ -96,7 +96,6 @@ impl LogDirs {
         for DeletedReplica { topic, index, log, .. } in &mut replicas {
             *log = None;
             self.faulty_logs().failures.remove(&(topic.id, *index));
-            self.node.pending_aborts().remove(&(topic.id, *index));
             self.cancel_move(&(topic.name.clone(), *index));
         }
 

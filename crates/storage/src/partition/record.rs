@@ -2,12 +2,14 @@
 //!
 //! The file is in the log directory, so it outlives the partition's own directory. The default record has no file.
 //!
-//! **Invariant:** the record changes only while the log is held, and in memory only after the file has.
+//! **Invariant:** the record changes only while the log is held, and in memory only after the file has. The exception is
+//! [an inherited loss](Partition::inherit_loss).
 
 use std::io::ErrorKind;
 use std::sync::MutexGuard;
 use std::sync::atomic::Ordering;
 
+use klamm_cluster::epoch_skips::SkippedEpochs;
 use klamm_log::disk::Disk;
 use klamm_log::{Log, LogError};
 use klamm_protocol::ids::{PartitionIndex, TopicId, Uuid};
@@ -17,7 +19,7 @@ use klamm_replication::replica::{
 };
 use klamm_util::sync::Poison;
 
-use super::Partition;
+use super::{Partition, Role};
 use crate::log_dir::DirState;
 
 /// The file's name continues with a [`key_name`].
@@ -151,10 +153,31 @@ impl Partition {
         self.has_lost_end() && self.is_leader() || self.awaits_archive()
     }
 
-    /// Takes over what opening the log has decided. The partition must not be shared yet.
+    /// Takes over what opening the log or an election has decided.
     pub(crate) fn adopt_record(&self, record: ReplicaRecord, standing: Standing) {
         self.replica_state().standing = standing;
         self.publish_record(record);
+    }
+
+    /// Takes over the loss of the replica that this one is elected to replace, if there is one. Call this before `role` applies.
+    ///
+    /// The record is stored with the step that gives the offsets up. Until then, the metadata shows the election again.
+    pub(crate) fn inherit_loss(&self, role: &Role, now: WallMs) {
+        if !role.membership.is_recovering {
+            return;
+        }
+        let epoch = role.assignment.leader_epoch;
+        let limits = self.view.limits();
+        let last_epoch = self.view.epoch_for_offset(limits.end.offset.plus(-1).max(limits.log_start));
+        let earlier = last_epoch.filter(|last| *last < epoch).unwrap_or_default();
+        let is_marked = last_epoch != Some(epoch) && SkippedEpochs::between(earlier, epoch).for_election;
+
+        let replica = self.describe(Health::SOUND);
+        if let Some((record, standing)) =
+            replica.on_election(role.membership, is_marked, (epoch, limits.end.offset), now)
+        {
+            self.adopt_record(record, standing);
+        }
     }
 
     pub(super) fn observe_membership(&self, membership: Membership) {

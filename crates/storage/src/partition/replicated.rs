@@ -122,8 +122,10 @@ impl Partition {
         }
 
         let partition = self.clone();
+        let now = host.wall();
         // The epoch is only stored with its first batch, so this job does not access the disk.
         let applied = self.with_log(host, move |log| {
+            partition.inherit_loss(&role, now);
             let assigned = if role.is_leader() { log.assign_leader_epoch(epoch) } else { Ok(()) };
             partition.set_role(&role);
             if !role.is_leader() {

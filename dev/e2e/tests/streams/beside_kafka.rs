@@ -59,7 +59,12 @@ fn streams_groups_respond_as_on_kafka_and_migrate_both_ways() {
     println!("compared {} responses", responses.len());
     let differences: Vec<_> =
         responses.filter(|(klamm_response, kafka_response)| klamm_response != kafka_response).collect();
-    assert!(differences.is_empty(), "{differences:#?}");
+    // Kafka 4.4.0 has the wrong error for another topology at the same epoch (KAFKA-21370).
+    let [(klamm_error, kafka_error)] = differences[..] else { panic!("{differences:#?}") };
+    assert!(
+        klamm_error.contains("error_code: 131") && kafka_error.contains("error_code: 42"),
+        "{differences:#?}"
+    );
     assert_eq!(klamm_responses.len(), kafka_responses.len(), "the transcripts should have the same length");
 
     let before = Scenario::new(&config).snapshot();
@@ -244,6 +249,17 @@ impl Scenario {
         let mut group =
             raw::send_request(&mut self.stream, &request, 1).expect("a response").groups.remove(0);
         group.members.sort_by_key(|member| member.member_id.clone());
+        // Kafka 4.4.0 omits the tasks that a member is revoking (KAFKA-21182).
+        for member in &mut group.members {
+            let target = &member.target_assignment.active_tasks;
+            member.assignment.active_tasks.retain_mut(|tasks| {
+                let kept = target.iter().find(|kept| kept.subtopology_id == tasks.subtopology_id);
+                tasks
+                    .partitions
+                    .retain(|partition| kept.is_some_and(|kept| kept.partitions.contains(partition)));
+                !tasks.partitions.is_empty()
+            });
+        }
         for part in group.topology.iter_mut().flat_map(|topology| &mut topology.subtopologies).flatten() {
             part.repartition_source_topics.sort_by_key(|topic| topic.name.clone());
         }

@@ -19,8 +19,9 @@ use super::client::{TOPIC, create_topic_request, produce};
 use super::faults::pick;
 use super::{Cluster, NODES, run};
 use crate::broker::conditions::ConditionKind;
+use crate::simulation::codes::TOPIC_RESOURCE;
 use crate::simulation::produce_request;
-use crate::simulation::share::message;
+use crate::simulation::share::{message, set_config_request};
 
 /// The transaction's other topic, which has a replica on every node.
 const OTHER: &str = "other";
@@ -368,4 +369,43 @@ fn a_coordinator_that_was_elected_uncleanly_takes_no_transaction_for_empty() {
         Box::pin(run.recover(1)).await;
         assert!(!run.commit().await);
     });
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_stale_replica_that_replaces_a_lost_one_uses_no_offset_again() {
+    for cause in [Some(Cause::LostDisk), Some(Cause::LostDirectory), None] {
+        run(0, &["transaction.state.log.num.partitions=1"], async |cluster| {
+            cluster.use_dedicated_controller();
+            cluster.start_all();
+            let topic = cluster.start_with_topic(&[1, 2]).await;
+            let one_is_enough = set_config_request(TOPIC_RESOURCE, TOPIC, "min.insync.replicas", "1");
+            cluster.send_request(1, &one_is_enough).await;
+            cluster.send_request(1, &create_topic_request(OTHER, &NODES)).await;
+            let mut run =
+                Run { cluster, rng: Rng::new(0), topic, acknowledged: BTreeMap::new(), producer: (-1, -1) };
+            Box::pin(run.init_producer()).await;
+            for _ in 0..40 {
+                run.write().await;
+            }
+            run.cluster.stop_and_wait(2).await;
+            Box::pin(run.write_transaction()).await;
+            let last = run.write().await;
+            run.cluster.sleep(2_500).await;
+
+            match cause {
+                Some(cause) => Box::pin(run.strike(cause, &[1])).await,
+                // The controller elects the longer log by itself.
+                None => {
+                    run.cluster.stop_and_wait(1).await;
+                    let segment = Path::new("/data/t-0/00000000000000000000.log");
+                    run.cluster.machine(1).disk.tamper(segment, |bytes| bytes.truncate(500)).unwrap();
+                }
+            }
+            Box::pin(run.recover(1)).await;
+            assert!(run.write().await > last, "{cause:?}");
+            assert!(!run.commit().await, "{cause:?}");
+            assert!(run.cluster.reports(2, ConditionKind::LostRecords), "{cause:?}");
+        });
+    }
 }
