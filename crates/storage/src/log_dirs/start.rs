@@ -273,7 +273,8 @@ impl LogDirs {
                     let topic_id = topic_id_for(&entry.topic);
                     let has_topic = topic_id.is_some() && self.topic_in(dir, &entry.name)? == topic_id;
                     // A crash may have left the deleted topic's offsets, which a new topic of that name must not miss.
-                    let are_current = topic_id.is_some() && dir.checkpointed_topic(&entry.topic) == topic_id;
+                    let are_current = dir.was_clean
+                        || topic_id.is_some() && dir.checkpointed_topic(&entry.topic) == topic_id;
                     if !has_topic && !are_current && !scan.locations.contains_key(&key) {
                         dir.remove_offsets(&entry.topic, entry.partition);
                     }
