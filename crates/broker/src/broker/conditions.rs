@@ -20,7 +20,6 @@ use klamm_util::sync::Poison;
 
 use super::Broker;
 use super::write_conditions::full_disk_conditions;
-use crate::net::listener::listener_setting;
 use crate::observability::exposition::Exposition;
 
 /// The file in which a standalone node keeps the time that it trusts. Deleting it confirms a jump of the clock.
@@ -275,7 +274,7 @@ impl Broker {
             self.listener_limits.lock().unpoisoned().clone().into_iter().map(|(name, limits)| Limit {
                 resource: "connections",
                 used: limits.count(),
-                max: listener_setting(self, &name, "max.connections"),
+                max: self.listener_setting(&name, "max.connections"),
                 setting: format!("listener.name.{}.max.connections", name.to_lowercase()).into(),
             });
         let limits = self.limits().into_iter().chain(listeners);
@@ -286,6 +285,12 @@ impl Broker {
             let kind = if used >= max && resource != "fetch_sessions" { ConditionKind::LimitReached } else { ConditionKind::LimitNear };
             kind.with(format!("{used} of at most {max} {} are in use; find the clients that create them, or raise {setting}", resource.replace('_', " ")))
         })
+    }
+
+    /// Returns the limit `listener.name.<listener>.<key>`, which applies in addition to the broker-wide `<key>`.
+    pub(crate) fn listener_setting(&self, listener: &str, key: &str) -> usize {
+        let key = format!("listener.name.{}.{key}", listener.to_lowercase());
+        self.config_layers.load().text(&key).and_then(|text| text.trim().parse().ok()).unwrap_or(usize::MAX)
     }
 
     fn limits(&self) -> [Limit; 6] {

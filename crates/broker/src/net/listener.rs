@@ -86,7 +86,7 @@ pub(crate) async fn accept_loop(
         }
 
         // Charge the rate only for admitted connections, so that rejected ones cannot use it up.
-        let listener_rate = listener_setting(&broker, &listener_name, "max.connection.creation.rate");
+        let listener_rate = broker.listener_setting(&listener_name, "max.connection.creation.rate");
         let until = broker.throttle_new_connection(&listener_name, &mut listener_throttle, listener_rate);
         if until > broker.host.mono() {
             tokio::select! { biased;
@@ -162,12 +162,6 @@ fn throttled_until(broker: &Broker, ip: IpAddr) -> Option<MonoMs> {
     })
 }
 
-/// Returns the limit `listener.name.<listener>.<key>`, which applies in addition to the broker-wide `<key>`.
-pub(crate) fn listener_setting(broker: &Broker, listener: &str, key: &str) -> usize {
-    let key = format!("listener.name.{}.{key}", listener.to_lowercase());
-    broker.config_layers.load().text(&key).and_then(|text| text.trim().parse().ok()).unwrap_or(usize::MAX)
-}
-
 /// Waits for a permit from both the listener and the broker. Returns `None` if the address has reached its
 /// limit.
 async fn admit(
@@ -177,7 +171,7 @@ async fn admit(
     ip: IpAddr,
 ) -> Option<[ConnectionPermit; 2]> {
     let listener_caps = || ConnectionCaps {
-        count_max: listener_setting(broker, listener, "max.connections"),
+        count_max: broker.listener_setting(listener, "max.connections"),
         per_ip_max: usize::MAX,
     };
     let broker_caps = || broker.allowed_connections(listener, ip);
