@@ -28,6 +28,8 @@ use crate::transport::{CONNECT_MS_MAX, Interest, SendOutcome, Transport};
 const IO_SLICES_MAX: usize = 64;
 /// A region without a file descriptor is copied in chunks of this size.
 const COPY_BYTES_MAX: usize = 256 * 1024;
+/// The most that one call sends from a segment's chain. A socket rarely takes more.
+const CHAINED_BYTES_MAX: usize = 1 << 20;
 #[cfg(all(target_os = "linux", not(feature = "portable")))]
 const SEND_FLAGS: SendFlags = SendFlags::NOSIGNAL.union(SendFlags::DONTWAIT);
 /// macOS has no `MSG_NOSIGNAL`. A Rust program ignores SIGPIPE anyway, unless it has asked for that signal.
@@ -369,6 +371,10 @@ fn send_region(
     region: &klamm_log::FileRegion,
     count: usize,
 ) -> io::Result<usize> {
+    let chained = region.chained(count.min(CHAINED_BYTES_MAX));
+    if !chained.is_empty() {
+        return send_slices(stream, &Vec::from_iter(chained.iter().map(|block| IoSlice::new(block))), false);
+    }
     #[cfg(all(target_os = "linux", not(feature = "portable")))]
     if let Some((file, len_bytes)) = region.fd() {
         let mut position = region.position;

@@ -195,17 +195,15 @@ impl FlushJob {
         Ok(())
     }
 
-    /// Writes the segments' tails. Call this before the sync that [`FlushJob::finish_after_syncfs`] relies on.
+    /// Writes the segments' chains. Call this before the sync that [`FlushJob::finish_after_syncfs`] relies on.
     ///
     /// # Errors
     /// See [`FlushJob::run`].
-    pub fn write_tails(&self) -> Result<(), LogError> {
+    pub fn write_chains(&self) -> Result<(), LogError> {
         let flush = &self.view.flush;
-        for (index, file) in self.files.iter().enumerate().filter(|(_, file)| file.used_tail().is_some()) {
+        for file in self.files.iter().filter(|file| file.has_chain()) {
             let _guard = flush.lock()?;
-            // Only the last file may still grow into its allocated space.
-            let written = if index + 1 < self.files.len() { file.settle_tail() } else { file.write_tail() };
-            written.map_err(|error| flush.fail_write(file, error))?;
+            file.write_chain().map_err(|error| flush.fail_write(file, error))?;
         }
         Ok(())
     }
@@ -217,7 +215,7 @@ impl FlushJob {
     /// [running out of file descriptors](LogError::lacks_descriptors), in which case the next flush does all
     /// the work.
     pub fn run(self) -> Result<LogPosition, LogError> {
-        self.write_tails()?;
+        self.write_chains()?;
         let flush = &self.view.flush;
         let _guard = flush.lock()?;
         self.sync().inspect_err(|error| match error {
@@ -229,7 +227,7 @@ impl FlushJob {
     }
 
     /// Like [`FlushJob::run`], but relies on a sync of the log directory's file system that began after
-    /// [`FlushJob::write_tails`]. `outcome` is the result of that sync. Files that it has not covered are synced one by one.
+    /// [`FlushJob::write_chains`]. `outcome` is the result of that sync. Files that it has not covered are synced one by one.
     ///
     /// # Errors
     /// See [`FlushJob::run`].
@@ -345,8 +343,8 @@ impl FlushJob {
     }
 
     fn publish(&self) -> LogPosition {
-        let tail_start = self.files.last().map_or(u64::MAX, |file| file.tail_start());
-        assert!(tail_start >= self.target.position.into(), "a flush writes the tail first");
+        let chain_start = self.files.last().map_or(u64::MAX, |file| file.chain_start());
+        assert!(chain_start >= self.target.position.into(), "a flush writes the chain first");
 
         self.view.flush.dir_changes.mark_durable(self.dir_changes);
         self.view.flush.epoch_changes.mark_durable(self.epoch_changes);

@@ -109,7 +109,7 @@ impl FlushState {
         }
     }
 
-    /// Records that a segment's tail could not be written, which counts as a failed flush.
+    /// Records that a segment's chain could not be written, which counts as a failed flush.
     pub(crate) fn fail_write(&self, file: &SegmentFile, error: std::io::Error) -> LogError {
         self.poison(LogError::io("append to", file.path())(error).to_string())
     }

@@ -65,7 +65,7 @@ pub use flag_file::FlagFile;
 pub use flush::FlushJob;
 pub use journal::{
     CommitJournal, FullHalf, JOURNAL, JournalContents, JournalRound, JournaledBatches, JournaledLogs,
-    KAFKA_GUARD, read_journal, remove_journal, rewrite_journal,
+    KAFKA_GUARD, read_journal, release_journal_reserve, remove_journal, rewrite_journal,
 };
 pub use leader_epochs::{EpochEnd, EpochStart, LeaderEpochs};
 pub use limits::{LogLimits, LogPosition};
@@ -82,5 +82,5 @@ pub use remnant::{Kind as RemnantKind, examine as examine_remnant};
 pub use removal::Removal;
 pub use reserve::Reserve;
 pub use retention::{HeadTruncation, RetentionLimits};
-pub use segment::{AbortedTransaction, FileRegion, Segment, SegmentFile, TailBudget};
+pub use segment::{AbortedTransaction, ChainBudget, FileRegion, Segment, SegmentFile};
 pub use start::{CorruptLocation, OpenLogOptions, RecoveryReport, Remnant, Truncation};

@@ -61,7 +61,7 @@ impl Drop for Log {
     fn drop(&mut self) {
         self.pending_removals.close();
         // The files may be opened again. After a failure, no flush succeeds, so the commit journal keeps its copies.
-        let _ = self.settle_tails();
+        let _ = self.write_chains();
     }
 }
 
@@ -192,15 +192,15 @@ impl Log {
         self.begin_flush()?.run().map(drop)
     }
 
-    /// Writes the segments' tails, and releases the disk space that was allocated for them. This waits for a running flush.
+    /// Writes the segments' chains. This waits for a running flush.
     ///
     /// # Errors
     /// A failure counts as a failed flush.
-    pub fn settle_tails(&self) -> Result<(), LogError> {
-        for segment in self.view.segments().iter().filter(|segment| segment.file().used_tail().is_some()) {
+    pub fn write_chains(&self) -> Result<(), LogError> {
+        for segment in self.view.segments().iter().filter(|segment| segment.file().has_chain()) {
             let _guard = self.view.flush.lock()?;
             let file = segment.file();
-            file.settle_tail().map_err(|error| self.view.flush.fail_write(file, error))?;
+            file.write_chain().map_err(|error| self.view.flush.fail_write(file, error))?;
         }
         Ok(())
     }
@@ -217,7 +217,7 @@ impl Log {
     /// This does not write `.kafka_cleanshutdown`, which belongs to the log directory.
     pub fn close(mut self) -> Result<(), LogError> {
         self.check_not_poisoned()?;
-        self.settle_tails()?;
+        self.write_chains()?;
         self.view.begin_flush().run()?;
         self.write_shutdown_files(true)?;
         files::sync_indexes(&*self.disk, &self.dir, self.active.segment.base_offset())?;
@@ -236,7 +236,7 @@ impl Log {
             self.close()?;
         } else {
             self.check_not_poisoned()?;
-            self.settle_tails()?;
+            self.write_chains()?;
             self.write_shutdown_files(false)?;
         }
         Ok(view.begin_flush())
@@ -373,14 +373,14 @@ impl Log {
 
     /// Closes the active segment and starts a new one at `base`, which is the offset of the next batch.
     pub(crate) fn roll(&mut self, base: Offset, now: WallMs) -> Result<(), LogError> {
-        // If the next segment survived a power cut without this one's tail, recovery would take the gap for compaction's.
+        // If the next segment survived a power cut without this one's end, recovery would take the gap for compaction's.
         // A closed segment may also be deleted, and recovery could then not find its epochs.
         if self.config.is_compacted || self.view.has_unflushed_epochs() {
             self.flush()?;
         }
 
         let file = self.active.segment.file();
-        file.write_tail().map_err(LogError::io("append to", file.path()))?;
+        file.write_chain().map_err(LogError::io("append to", file.path()))?;
         self.active
             .finish(&*self.disk, &self.dir)
             .map_err(LogError::io("write the indexes of", self.active.segment.file().path()))?;

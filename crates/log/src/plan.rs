@@ -166,6 +166,12 @@ impl AppendPlan {
     pub fn writes_nothing(&self) -> bool {
         self.steps.iter().all(|step| matches!(step, PlanStep::Done(_)))
     }
+
+    /// Returns whether a batch starts a new segment.
+    #[must_use]
+    pub fn rolls(&self) -> bool {
+        self.steps.iter().any(|step| matches!(step, PlanStep::Append(batch) if batch.rolls))
+    }
 }
 
 impl Log {

@@ -76,7 +76,7 @@ impl Log {
             Cut::EndAt(end) => end,
         };
         self.pending_removals.rename_all()?;
-        self.settle_tails()?;
+        self.write_chains()?;
         self.write_indexes()?;
         if end.segment_base < limits.end.segment_base {
             self.unlist_segments(end.segment_base..Offset(i64::MAX))?;

@@ -10,7 +10,6 @@ use crate::error::LogError;
 use crate::files::remove_if_exists;
 use crate::log::Log;
 use crate::producer::snapshot_path;
-use crate::read::PartitionView;
 
 /// The number of bytes that may be appended before another producer snapshot is taken. Recovery scans the
 /// headers of this much data in about a millisecond.
@@ -19,18 +18,6 @@ const SNAPSHOT_BYTES: u64 = 4 << 20;
 const SNAPSHOT_BYTES_PER_PRODUCER: u64 = 512;
 /// A copied producer is kept for at least this long, because it may be backfilling old records right now.
 const COPIED_PRODUCER_MS_MIN: i64 = 900_000;
-
-impl PartitionView {
-    /// Returns whether [`Log::settle_tails`] is due, because a segment has more space allocated than was appended to it since
-    /// the last call.
-    #[must_use]
-    pub fn review_tails(&self) -> bool {
-        let segments = self.segments();
-        let tails = segments.iter().filter_map(|segment| segment.file().optional_tail());
-        // Each tail must be reviewed, so `any` would stop too early.
-        tails.filter(|tail| tail.review()).count() > 0
-    }
-}
 
 impl Log {
     /// Closes the files that have not been used since the last call.

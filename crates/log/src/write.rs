@@ -1,5 +1,5 @@
-//! Performs a planned append, with at most one vectored write for all batches that go to the same segment. Their last bytes may
-//! stay in the segment's tail instead.
+//! Performs a planned append, with at most one vectored write for all batches that go to the same segment. They may
+//! stay in the segment's chain instead.
 //!
 //! The order is: write the batches, update the indexes, update the producer state, and publish the log end.
 //! If the write fails, nothing is published and the file is truncated to its previous size. If that also
@@ -14,37 +14,48 @@ use std::sync::Arc;
 use klamm_protocol::records::BATCH_HEADER_BYTES;
 use klamm_protocol::time::WallMs;
 
-use crate::disk::DiskFile;
+use crate::disk::{DiskFile, write_all_vectored_at};
 use crate::error::{AppendError, LogError};
 use crate::limits::{LogLimits, LogPosition};
 use crate::log::Log;
 use crate::plan::{AppendPlan, BatchAppendInfo, PlanStep, PlannedBatch};
-use crate::segment::{AbortedTransaction, Entry, TailBudget};
+use crate::segment::{AbortedTransaction, ChainBudget, Entry};
 
 impl Log {
     /// Performs the append described by `plan`, and returns one result per batch, in order. The batches survive a kill.
     pub fn write(&mut self, plan: AppendPlan) -> Vec<Result<BatchAppendInfo, AppendError>> {
-        self.write_with_tail(plan, None)
+        self.write_with_chain(plan, None)
     }
 
-    /// Returns whether [`Log::write_with_tail`] would only copy the batches to memory, so that it cannot block.
+    /// Returns whether [`Log::write_with_chain`] would only copy the batches to memory, so that it cannot block.
     #[must_use]
-    pub fn fits_tail(&self, plan: &AppendPlan) -> bool {
+    pub fn fits_chain(&self, plan: &AppendPlan, budget: &ChainBudget) -> bool {
         let latest_epoch = self.epochs.latest().map(|entry| entry.leader_epoch);
-        let mut len_bytes = 0;
-        let is_plain = plan.steps.iter().filter_map(PlanStep::planned).all(|batch| {
-            len_bytes += u64::from(batch.header.batch_bytes);
+        let run = Run(&plan.steps);
+        let is_plain = run.batches().all(|batch| {
             !batch.rolls && batch.marker.is_none() && Some(batch.header.leader_epoch) == latest_epoch
         });
         let has_stored_epochs = !self.has_unwritten_epoch && !self.has_stale_checkpoint;
-        is_plain && has_stored_epochs && self.active.segment.file().tail().fits(len_bytes)
+        is_plain && has_stored_epochs && self.may_chain(run.len_bytes(), budget)
+    }
+
+    /// Returns the size of the active segment's chain, which a roll or an ordinary append must write first.
+    #[must_use]
+    pub fn chain_bytes(&self) -> u64 {
+        u64::from(self.active.size).saturating_sub(self.active.segment.file().chain_start())
+    }
+
+    /// A flush must not lack a descriptor for the chain, and the budget's disk space must be on the same file system.
+    fn may_chain(&self, len_bytes: u64, budget: &ChainBudget) -> bool {
+        let file = self.active.segment.file();
+        budget.has_room(len_bytes) && (file.has_chain() || file.is_open() && !self.view.flush.is_elsewhere)
     }
 
     /// Like [`Log::write`]. With a `budget`, a kill may lose the batches until they are durable.
-    pub fn write_with_tail(
+    pub fn write_with_chain(
         &mut self,
         plan: AppendPlan,
-        budget: Option<&Arc<TailBudget>>,
+        budget: Option<&Arc<ChainBudget>>,
     ) -> Vec<Result<BatchAppendInfo, AppendError>> {
         if plan.version != self.version || plan.end != self.view.limits().end.offset {
             let stale = || Err(AppendError::StalePlan(self.name.clone()));
@@ -72,7 +83,7 @@ impl Log {
     }
 
     /// Writes the plan's batches in runs, each of which goes to one segment. Stops at the first failure.
-    fn write_runs(&mut self, plan: &AppendPlan, budget: Option<&Arc<TailBudget>>) -> Result<(), LogError> {
+    fn write_runs(&mut self, plan: &AppendPlan, budget: Option<&Arc<ChainBudget>>) -> Result<(), LogError> {
         let rolls = |step: &PlanStep| step.planned().is_some_and(|batch| batch.rolls);
         for steps in plan.steps.chunk_by(|_, next| !rolls(next)) {
             self.write_run(Run(steps), plan, budget)?;
@@ -84,7 +95,7 @@ impl Log {
         &mut self,
         run: Run<'_>,
         plan: &AppendPlan,
-        budget: Option<&Arc<TailBudget>>,
+        budget: Option<&Arc<ChainBudget>>,
     ) -> Result<(), LogError> {
         let Some(first) = run.batches().next() else { return Ok(()) };
         self.check_not_poisoned()?;
@@ -106,10 +117,14 @@ impl Log {
 
         let file = segment.file();
         let position = self.active.size;
-        if budget.is_none() || !file.tail().copy(run.parts(), position.into()) {
-            let slices = Vec::from_iter(run.parts().map(IoSlice::new));
+        let len_bytes = run.len_bytes();
+        if let Some(budget) = budget.filter(|budget| self.may_chain(len_bytes, budget)) {
+            file.chain().append(run.parts(), position.into()..u64::from(position) + len_bytes, budget);
+        } else {
+            let mut slices = Vec::from_iter(run.parts().map(IoSlice::new));
             let handle = file.get_for_writing().map_err(LogError::io("open", file.path()))?;
-            if let Err(error) = file.append(&*handle, &slices, position, budget) {
+            let append = |()| write_all_vectored_at(&*handle, &mut slices, position.into());
+            if let Err(error) = file.chain().write(&*handle).and_then(append) {
                 let path = file.path().to_owned();
                 self.undo_write(&*handle, position, &error);
                 return Err(LogError::io("append to", &path)(error));
@@ -200,6 +215,10 @@ struct Run<'a>(&'a [PlanStep]);
 impl<'a> Run<'a> {
     fn batches(self) -> impl Iterator<Item = &'a PlannedBatch> + Clone {
         self.0.iter().filter_map(PlanStep::planned)
+    }
+
+    fn len_bytes(self) -> u64 {
+        self.batches().map(|batch| batch.bytes.len() as u64).sum()
     }
 
     /// Returns the bytes to append. Each header is a part of its own, so that assigning offsets needs no copy of the records.

@@ -8,6 +8,7 @@ mod support;
 
 mod aborted;
 mod append_and_read;
+mod chains;
 mod cleaner;
 mod cleaner_crash;
 mod copy;
@@ -26,7 +27,6 @@ mod prefill;
 mod quarantine;
 mod repair;
 mod retention;
-mod tails;
 mod tiered;
 mod transactions;
 mod transactions_model;

@@ -4,7 +4,7 @@
 //! A file is idle if it was not appended to or read between two checks, which are [`INTERVAL_MS`] apart. While files
 //! or connections take more than half of their descriptors, they are only [`SHORT_INTERVAL_MS`] apart.
 //!
-//! The same checks release the disk space that was allocated ahead for a partition that has become quiet.
+//! The same task frees the memory that chains no longer need.
 //!
 //! This module does not cap the number of open files. Beyond that half, a read or an append closes the file that it has opened,
 //! and this task makes room for the files that are in use now.
@@ -12,10 +12,9 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use klamm_host::Host;
 use tokio::sync::watch;
 
-use crate::partition::{Partition, Readers};
+use crate::partition::Readers;
 use crate::storage::Storage;
 
 /// The interval between checks of every partition.
@@ -36,6 +35,8 @@ pub async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) {
             _ = stop.wait_for(|stop| *stop) => return,
             () = storage.host.sleep_until(next) => {}
         }
+
+        storage.dirs.states().filter_map(|dir| dir.chains()).for_each(|chains| chains.trim());
 
         let now = storage.host.mono();
         let has_lacked_descriptor = storage.dirs.node.has_lacked_descriptor.take();
@@ -60,19 +61,10 @@ pub async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) {
 
         for topic in storage.topics.load_full().topics() {
             for partition in topic.partitions.load_full().iter().flatten() {
-                if is_due && partition.view.review_tails() {
-                    storage.host.spawn("settle tails", settle_tails(storage.host.clone(), partition.clone()));
-                }
                 // Take exclusive access to the log, so that no append is using a handle that is dropped here.
                 partition.submit(&storage.host, Readers::LeaveWaiting, |log| log.close_idle_files());
                 tokio::task::coop::consume_budget().await;
             }
         }
-    }
-}
-
-async fn settle_tails(host: Host, partition: Arc<Partition>) {
-    if let Some(Err(error)) = partition.with_log_blocking(&host, |log| log.settle_tails()).await {
-        partition.dir().fail(&error);
     }
 }

@@ -33,7 +33,7 @@ pub fn directory_on(disk: &MemoryDisk) -> Arc<DirState> {
         path,
         DirectoryId(Uuid(1)),
         Arc::default(),
-        DirFlusher::new(disk, path),
+        DirFlusher::new(disk, path, 1),
         reserve,
         CapState::default(),
         Arc::default(),

@@ -23,7 +23,7 @@ use std::sync::Arc;
 
 use klamm_log::directory::LogDirectory;
 use klamm_log::disk::{Fault, MemoryDisk};
-use klamm_log::{CommitJournal, Log, LogConfig, TailBudget};
+use klamm_log::{ChainBudget, CommitJournal, Log, LogConfig};
 use klamm_protocol::time::WallMs;
 
 use self::corruption::Damage;
@@ -80,8 +80,8 @@ pub(crate) struct Simulation {
     sabotage: Sabotage,
     config: LogConfig,
     is_flushed_mode: bool,
-    /// In flushed mode, appends may stay in their segment's tail.
-    tails: Option<Arc<TailBudget>>,
+    /// In flushed mode, appends may stay in their segment's chain once there is a journal.
+    chains: Option<Arc<ChainBudget>>,
     has_producers: bool,
     directory: Option<LogDirectory>,
     log: Option<Log>,
@@ -121,7 +121,7 @@ impl Simulation {
                 ..LogConfig::default()
             },
             is_flushed_mode: case.is_flushed_mode,
-            tails: case.is_flushed_mode.then(|| TailBudget::new(u32::MAX)),
+            chains: None,
             has_producers: case.has_producers,
             directory: None,
             log: None,

@@ -78,8 +78,8 @@ const QUEUED_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// While at least this much of a request is missing, the connection sleeps until all of it has arrived. Waking up for each
 /// packet costs more than decrypting it.
 const AWAITED_BYTES_MIN: usize = 4 * 1024;
-/// The most that it lets the socket collect, which leaves room in the usual receive window.
-const AWAITED_BYTES_MAX: usize = 64 * 1024;
+/// The most that it lets the socket collect, which is a whole request of a default producer. Linux grows the receive window for it.
+const AWAITED_BYTES_MAX: usize = 1 << 20;
 /// After this long, it reads whatever has arrived, so that a slow client is not taken for one that has stalled.
 const AWAITED_MS_MAX: u64 = 50;
 

@@ -75,7 +75,11 @@ impl Disk for RealDisk {
             OpenMode::Create => options.write(true).create(true).truncate(false),
             OpenMode::CreateNew => options.write(true).create_new(true),
         };
-        Ok(Arc::new(RealFile::new(options.open(path)?, mode == OpenMode::WriteDirect)))
+        let file = options.open(path)?;
+        if !matches!(mode, OpenMode::Read | OpenMode::WriteDirect) {
+            system::skip_access_times(&file);
+        }
+        Ok(Arc::new(RealFile::new(file, mode == OpenMode::WriteDirect)))
     }
 
     fn has_many_open_files(&self) -> bool {

@@ -240,6 +240,13 @@ impl CommitJournal {
         self.partitions.lock().unpoisoned().iter().any(|half| half.contains(&(topic, partition)))
     }
 
+    /// Returns the file beyond whose end the [`ChainBudget`](crate::ChainBudget) keeps its disk space, which then lasts as long
+    /// as the journal.
+    #[must_use]
+    pub fn reserve_file(&self) -> Arc<dyn DiskFile> {
+        Arc::clone(&self.file_for_clearing)
+    }
+
     /// Returns the size of each half.
     #[must_use]
     pub fn half_bytes(&self) -> u32 {
@@ -376,6 +383,12 @@ pub fn rewrite_journal(disk: &dyn Disk, dir: &Path, logs: &JournaledLogs) -> Res
 
     let path = dir.join(JOURNAL);
     disk.write_file_atomically(&path, &bytes).map_err(LogError::io("replace", &path))
+}
+
+/// Frees the disk space that an earlier process has kept for its chains, so that their batches can be restored on a full disk.
+pub fn release_journal_reserve(disk: &dyn Disk, dir: &Path) {
+    // If this fails, the space is freed with the file.
+    let _ = disk.open(&dir.join(JOURNAL), OpenMode::Write).and_then(|file| file.release_spare_space());
 }
 
 /// Deletes a directory's journal. Call this after a clean shutdown, when all data is in the segments.

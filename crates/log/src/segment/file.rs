@@ -1,17 +1,18 @@
 //! A segment's log file, its verification state, and the regions of it that reads return.
 
-use std::io::{self, IoSlice};
+use std::io;
 use std::os::fd::BorrowedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, Ordering};
 
+use bytes::Bytes;
 use klamm_protocol::ids::Offset;
 use klamm_protocol::time::WallMs;
 
+use super::chain::Chain;
 use super::checked::{CheckedUnits, overlapping_units};
 use super::lazy_file::LazyFile;
-use super::tail::{SegmentTail, TailBudget};
 use crate::disk::{Disk, DiskFile, OpenMode, Residency, read_full_at};
 use crate::quarantine::{Quarantine, QuarantinedRange};
 
@@ -103,7 +104,7 @@ impl SegmentFile {
         file: Arc<dyn DiskFile>,
         size_bytes: u32,
     ) -> Self {
-        let file = LazyFile::new(disk, path, OpenMode::Write).with_tail(file);
+        let file = LazyFile::new(disk, path, OpenMode::Write).with_chain(file);
         Self::from_parts(file, CheckedUnits::with_existing_bytes(size_bytes))
     }
 
@@ -134,54 +135,24 @@ impl SegmentFile {
         self.file.get_for_writing()
     }
 
-    /// Returns the tail of a segment that is being appended to.
-    pub(crate) fn tail(&self) -> &SegmentTail {
-        self.file.tail().expect("an active segment has a tail")
-    }
-
-    /// Returns the tail, unless this process has never appended to the segment.
-    pub(crate) fn optional_tail(&self) -> Option<&SegmentTail> {
-        self.file.tail()
-    }
-
-    /// Appends through a `handle` of this file. See [`SegmentTail::append`].
-    pub(crate) fn append(
-        &self,
-        handle: &dyn DiskFile,
-        slices: &[IoSlice<'_>],
-        position: u32,
-        budget: Option<&Arc<TailBudget>>,
-    ) -> io::Result<()> {
-        self.tail().append(handle, slices, position.into(), budget, || self.file.available_bytes())
+    /// Returns the chain of a segment that is being appended to.
+    pub(crate) fn chain(&self) -> &Chain {
+        self.file.chain().expect("an active segment has a chain")
     }
 
     /// Returns the position from which only memory may have the bytes, or `u64::MAX`.
-    pub(crate) fn tail_start(&self) -> u64 {
-        self.file.tail().map_or(u64::MAX, SegmentTail::start)
+    pub(crate) fn chain_start(&self) -> u64 {
+        self.file.chain().map_or(u64::MAX, Chain::start)
     }
 
-    /// Returns the tail if it may have bytes or allocated space.
-    pub(crate) fn used_tail(&self) -> Option<&SegmentTail> {
-        self.file.tail().filter(|tail| tail.is_in_use())
+    /// Returns whether the file lacks bytes that are in the chain.
+    pub(crate) fn has_chain(&self) -> bool {
+        self.chain_start() != u64::MAX
     }
 
-    /// Writes the tail to the file.
-    pub(crate) fn write_tail(&self) -> io::Result<()> {
-        // A file that has been closed was flushed before.
-        match self.used_tail() {
-            Some(tail) if self.is_open() => tail.write(&*self.get()?),
-            _ => Ok(()),
-        }
-    }
-
-    /// Writes the tail and releases its disk space. Nothing may append to the file or truncate it in the meantime.
-    pub(crate) fn settle_tail(&self) -> io::Result<()> {
-        let Some(tail) = self.used_tail() else { return Ok(()) };
-        self.write_tail()?;
-        tail.forget_space();
-        // If this fails, the space is freed with the file.
-        let _ = self.get().and_then(|handle| handle.release_spare_space());
-        Ok(())
+    /// Writes the chain to the file.
+    pub(crate) fn write_chain(&self) -> io::Result<()> {
+        if self.has_chain() { self.chain().write(&*self.get_for_writing()?) } else { Ok(()) }
     }
 
     /// Returns whether the file is kept open. Otherwise, each handle takes a file descriptor of its own.
@@ -254,17 +225,19 @@ impl FileRegion {
     }
 
     /// Returns the file descriptor for `sendfile`, and how many of the region's bytes it has. Returns `None` if the file is not a
-    /// real file, or if the region starts in the segment's tail.
+    /// real file, or if the region starts in the segment's chain.
     #[must_use]
     pub fn fd(&self) -> Option<(BorrowedFd<'_>, usize)> {
-        let len_bytes = self.file.tail_start().saturating_sub(self.position).min(self.len_bytes.into());
+        let len_bytes = self.file.chain_start().saturating_sub(self.position).min(self.len_bytes.into());
         (len_bytes > 0).then_some((self.handle.fd()?, len_bytes as usize))
     }
 
-    /// Returns whether the region ends in the segment's tail, which `sendfile` cannot send.
+    /// Returns up to `count` of the region's first bytes if it starts in the segment's chain, which `sendfile` cannot send.
     #[must_use]
-    pub fn ends_in_tail(&self) -> bool {
-        self.position + u64::from(self.len_bytes) > self.file.tail_start()
+    pub fn chained(&self, count: usize) -> Vec<Bytes> {
+        let end = self.position + u64::from(self.len_bytes).min(count as u64);
+        let chain = self.file.file.chain().filter(|chain| chain.start() <= self.position);
+        chain.map_or_else(Vec::new, |chain| chain.share(self.position..end))
     }
 
     /// Returns whether the region is in the page cache or must be read from the device.

@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use arc_swap::ArcSwapOption;
 
-use super::tail::{SegmentTail, TailedFile};
+use super::chain::{Chain, ChainedFile};
 use crate::disk::{BlockingMode, Disk, DiskFile, Metadata, OpenMode};
 
 pub(crate) struct LazyFile {
@@ -24,37 +24,39 @@ pub(crate) struct LazyFile {
     /// Whether the file has been used since the last [`LazyFile::close_if_idle`].
     is_used: AtomicBool,
     /// Only a segment that this process appends to has one. Every handle includes it.
-    tail: Option<Arc<SegmentTail>>,
+    chain: Option<Arc<Chain>>,
 }
 
 struct Opened(Arc<dyn DiskFile>);
 
 impl LazyFile {
     pub(crate) fn new(disk: Arc<dyn Disk>, path: PathBuf, mode: OpenMode) -> Self {
-        Self { disk, path, mode, opened: ArcSwapOption::empty(), is_used: AtomicBool::new(false), tail: None }
-    }
-
-    /// Gives the file a tail, and `file` as its open handle.
-    pub(crate) fn with_tail(mut self, file: Arc<dyn DiskFile>) -> Self {
-        self.tail = Some(Arc::default());
-        self.opened.store(Some(Arc::new(Opened(self.include_tail(file)))));
-        self
-    }
-
-    pub(crate) fn tail(&self) -> Option<&SegmentTail> {
-        self.tail.as_deref()
-    }
-
-    fn include_tail(&self, file: Arc<dyn DiskFile>) -> Arc<dyn DiskFile> {
-        match &self.tail {
-            Some(tail) => Arc::new(TailedFile { file, tail: Arc::clone(tail) }),
-            None => file,
+        Self {
+            disk,
+            path,
+            mode,
+            opened: ArcSwapOption::empty(),
+            is_used: AtomicBool::new(false),
+            chain: None,
         }
     }
 
-    /// Returns the free space on the file's disk, or 0 if that is unknown.
-    pub(crate) fn available_bytes(&self) -> u64 {
-        self.disk.available_bytes(&self.path).unwrap_or(0)
+    /// Gives the file a chain, and `file` as its open handle.
+    pub(crate) fn with_chain(mut self, file: Arc<dyn DiskFile>) -> Self {
+        self.chain = Some(Arc::new(Chain::new()));
+        self.opened.store(Some(Arc::new(Opened(self.include_chain(file)))));
+        self
+    }
+
+    pub(crate) fn chain(&self) -> Option<&Chain> {
+        self.chain.as_deref()
+    }
+
+    fn include_chain(&self, file: Arc<dyn DiskFile>) -> Arc<dyn DiskFile> {
+        match &self.chain {
+            Some(chain) => Arc::new(ChainedFile { file, chain: Arc::clone(chain) }),
+            None => file,
+        }
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -86,7 +88,7 @@ impl LazyFile {
         if let Some(opened) = &*self.opened.load() {
             return Ok(Arc::clone(&opened.0));
         }
-        let file = self.include_tail(self.disk.open(&self.path, self.mode)?);
+        let file = self.include_chain(self.disk.open(&self.path, self.mode)?);
         if !should_keep() {
             return Ok(file);
         }

@@ -10,13 +10,14 @@
 //! corrupts them anyway, [`crate::read`] detects it and the range is quarantined.
 
 mod append_only;
+mod chain;
+mod chain_budget;
 mod checked;
 mod entry;
 mod file;
 mod index;
 mod lazy_file;
 mod reader;
-mod tail;
 mod transaction_index;
 
 use std::io;
@@ -33,6 +34,7 @@ use crate::limits::LogPosition;
 use index::IndexFile;
 use reader::SegmentReader;
 
+pub use chain_budget::ChainBudget;
 pub(crate) use checked::{UNIT_BYTES, overlapping_units};
 pub(crate) use entry::{Entry, LOOKUP_BUFFER_BYTES, Walk, WalkError, is_intact, scan_buffer};
 pub use file::{FileRegion, SegmentFile};
@@ -40,8 +42,6 @@ pub(crate) use index::{
     IndexEntry, OFFSET_ENTRY_BYTES, OffsetEntry, OffsetIndex, TIME_ENTRY_BYTES, TimeEntry, TimeIndex,
     decode_valid_prefix, last_entry_where, write_entries,
 };
-pub(crate) use tail::PIECE_BYTES;
-pub use tail::TailBudget;
 pub use transaction_index::AbortedTransaction;
 pub(crate) use transaction_index::{
     ENTRY_BYTES as TRANSACTION_ENTRY_BYTES, TransactionIndex, decode as decode_transaction,

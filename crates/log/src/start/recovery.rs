@@ -27,7 +27,7 @@ use klamm_protocol::ids::Offset;
 
 use super::contract::{CorruptLocation, OpenLogOptions, RecoveryReport, Remnant, Truncation};
 use crate::active::ActiveSegment;
-use crate::disk::Disk;
+use crate::disk::{DIRECT_ALIGN_BYTES, Disk};
 use crate::error::LogError;
 use crate::files::{
     self, INDEX, LEADER_EPOCH_CHECKPOINT, LOG, TIME_INDEX, TXN_INDEX, remove_if_exists, remove_segment,
@@ -35,7 +35,7 @@ use crate::files::{
 use crate::leader_epochs::LeaderEpochs;
 use crate::limits::LogPosition;
 use crate::remnant;
-use crate::segment::{PIECE_BYTES, Segment, SegmentFile, WalkError};
+use crate::segment::{Segment, SegmentFile, WalkError};
 use scan::{ScanDepth, SegmentScan};
 
 pub(crate) struct Recovery<'a> {
@@ -281,14 +281,15 @@ impl<'a> Recovery<'a> {
             WalkError::Torn { .. } | WalkError::Io { .. } => "incomplete batch".to_owned(),
         };
 
-        // A kill ends the file with its last piece. Batches within the incomplete one are only the contents of its records.
-        let remnant =
-            if matches!(error, WalkError::Torn { .. }) && scan.len.is_multiple_of(PIECE_BYTES.into()) {
-                remnant::Kind::NothingValid
-            } else {
-                remnant::examine(&*handle, position, scan.len, scan.next_offset)
-                    .map_err(LogError::io("read", file.path()))?
-            };
+        // A kill ends a write with a whole page. Batches within the incomplete one are only the contents of its records.
+        let remnant = if matches!(error, WalkError::Torn { .. })
+            && scan.len.is_multiple_of(DIRECT_ALIGN_BYTES as u64)
+        {
+            remnant::Kind::NothingValid
+        } else {
+            remnant::examine(&*handle, position, scan.len, scan.next_offset)
+                .map_err(LogError::io("read", file.path()))?
+        };
         let base = scan.active.shape.base_offset;
         let remnant = match remnant {
             remnant::Kind::Zeros => Remnant::Zeros,

@@ -2,10 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard};
 
-use klamm_host::Host;
-use klamm_log::{LogError, TailBudget};
+use klamm_log::LogError;
 use klamm_protocol::ids::{PartitionIndex, TopicId};
 use klamm_protocol::time::{MonoMs, WallMs};
 use klamm_util::sync::Poison;
@@ -43,16 +42,10 @@ pub struct NodeState {
     pub(crate) is_unwell: AtomicBool,
     interrupted_logs: Mutex<BTreeSet<(TopicId, PartitionIndex)>>,
     pending_aborts: Mutex<PendingAborts>,
-    tails: OnceLock<Arc<TailBudget>>,
     last_shortage: Mutex<Option<(MonoMs, String)>>,
 }
 
 impl NodeState {
-    /// Returns the limit on the memory of the segments' tails.
-    pub fn tails(&self, host: &Host) -> &Arc<TailBudget> {
-        self.tails.get_or_init(|| TailBudget::new(host.scale_down_factor()))
-    }
-
     /// Returns the logs that were closed in the middle of a change, and must be recovered as after a crash.
     pub(crate) fn interrupted_logs(&self) -> MutexGuard<'_, BTreeSet<(TopicId, PartitionIndex)>> {
         self.interrupted_logs.lock().unpoisoned()

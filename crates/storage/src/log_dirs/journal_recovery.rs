@@ -9,7 +9,10 @@ use std::path::Path;
 use std::sync::MutexGuard;
 
 use klamm_log::disk::Disk;
-use klamm_log::{JournaledBatches, JournaledLogs, LogError, read_journal, remove_journal, rewrite_journal};
+use klamm_log::{
+    JournaledBatches, JournaledLogs, LogError, read_journal, release_journal_reserve, remove_journal,
+    rewrite_journal,
+};
 use klamm_protocol::ids::{Offset, PartitionIndex, TopicId};
 use klamm_replication::replica::JournalState;
 use klamm_util::sync::Poison;
@@ -50,6 +53,7 @@ impl Dir {
             return Ok(());
         }
 
+        release_journal_reserve(disk, self.directory.path());
         let contents = read_journal(disk, self.directory.path())?;
         if let Some(reason) = &contents.damage {
             tracing::error!(

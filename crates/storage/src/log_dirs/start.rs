@@ -138,7 +138,7 @@ impl LogDirs {
             }
             previous_epochs.push(clean.map(|clean| clean.broker_epoch));
 
-            let flusher = DirFlusher::new(&*disk, directory.path());
+            let flusher = DirFlusher::new(&*disk, directory.path(), paths.len());
             let cap = CapState::new(cap_exceeded.clone());
             let state = DirState::new(
                 directory.path(),

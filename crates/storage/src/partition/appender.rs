@@ -21,6 +21,8 @@ use klamm_host::Host;
 
 /// The number of rounds of queued work that an appender does before it hands the log to a dedicated task.
 const ROUNDS_MAX: usize = 4;
+/// The page cache takes this much in about half a millisecond.
+const QUICK_WRITE_BYTES_MAX: u64 = 2 << 20;
 
 /// The batches that are collected for one write.
 struct PendingWrite {
@@ -177,6 +179,8 @@ impl Partition {
             return Err(Arc::new(dir.cap_error("append to")));
         }
 
+        dir.check_chains(host)?;
+
         let must_roll = dir.cap.segment_bytes().is_some_and(|max| log.active_segment_bytes() >= max);
         if must_roll
             && !dir.is_offline()
@@ -208,22 +212,23 @@ impl Partition {
             return batches.iter().map(|_| rejected()).collect();
         }
 
-        // A kill loses the segment's tail, so it takes only batches that nobody relies on before they are durable. A cap leaves
-        // no room for the space that tails allocate ahead.
-        let may_use_tail =
-            wait_for_commit && self.commits_by_flushing() && self.dir.cap.segment_bytes().is_none();
-        let tails = may_use_tail.then(|| self.dir.node.tails(host));
+        // A kill loses the segment's chain, so it takes only batches that nobody relies on before they are durable.
+        let chains = self.dir.chains().filter(|_| wait_for_commit && self.commits_by_flushing());
         let mut lacks_descriptor = false;
         let mut write = || {
             let plan = log.plan(&self.context(host, origin), batches);
             if !plan.writes_nothing() {
-                self.may_have_tail.store(tails.is_some(), Ordering::Relaxed);
+                self.may_have_chain.store(chains.is_some(), Ordering::Relaxed);
             }
-            if tails.is_some() && log.fits_tail(&plan) {
-                return log.write_with_tail(plan, tails);
+            if chains.is_some_and(|chains| log.fits_chain(&plan, chains)) {
+                return log.write_with_chain(plan, chains);
             }
+
             lacks_descriptor |= log.lacks_descriptor();
-            host.maybe_slow(&self.dir.pressure, || log.write_with_tail(plan, tails))
+            if plan.rolls() || chains.is_none_or(|chains| chains.is_running_out()) {
+                self.expect_chain_write(host, log);
+            }
+            host.maybe_slow(&self.dir.pressure, || log.write_with_chain(plan, chains))
         };
         let mut results = write();
         if is_disk_full(&results) && self.is_needed_to_free_space() {
@@ -251,6 +256,13 @@ impl Partition {
             self.report_write_error(host, log, error);
         }
         results
+    }
+
+    /// Keeps a write of the whole chain from blocking the other tasks of a network worker.
+    fn expect_chain_write(&self, host: &Host, log: &Log) {
+        if log.chain_bytes() > QUICK_WRITE_BYTES_MAX {
+            self.dir.pressure.expect_slow_writes(host.mono());
+        }
     }
 
     /// Closes the file that an append has opened although too many are open. That takes a flush, because a descriptor that is

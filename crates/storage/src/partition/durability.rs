@@ -137,7 +137,7 @@ impl Partition {
         let limits = self.view.limits();
         let unflushed = limits.end.offset.0 - limits.durable.offset.0;
         unflushed >= self.flush_policy.flush_messages.load(Ordering::Relaxed)
-            || unflushed > 0 && self.may_have_tail.load(Ordering::Relaxed)
+            || unflushed > 0 && self.may_have_chain.load(Ordering::Relaxed)
     }
 
     /// Waits until everything that is in the log now is committed under the current leadership. Returns false
@@ -233,6 +233,10 @@ impl Flushable for Partition {
 
     fn may_be_journaled(&self) -> bool {
         !self.is_truncating() && !self.is_closed()
+    }
+
+    fn is_coordinators(&self) -> bool {
+        klamm_cluster::controller::is_internal(&self.topic)
     }
 
     fn is_closed(&self) -> bool {

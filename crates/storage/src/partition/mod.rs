@@ -202,8 +202,8 @@ pub struct Partition {
     flush_policy: AtomicFlushPolicy,
     /// The bytes appended since the last flush began.
     unflushed_bytes: AtomicU64,
-    /// Whether the last append may have stayed in its segment's tail.
-    may_have_tail: AtomicBool,
+    /// Whether the last append may have stayed in its segment's chain.
+    may_have_chain: AtomicBool,
     /// The follower fetches that are waiting for more data, whether committed or not.
     pub replica_waiters: Waiters,
     watermark: Watermark,
@@ -267,7 +267,7 @@ impl Partition {
             dirty_flags: DirtyFlags::default(),
             flush_policy: AtomicFlushPolicy::new(flush_policy),
             unflushed_bytes: AtomicU64::new(0),
-            may_have_tail: AtomicBool::new(false),
+            may_have_chain: AtomicBool::new(false),
             replica_waiters: Waiters::default(),
             watermark,
             leader_epoch: AtomicI32::new(role.assignment.leader_epoch.0),

@@ -30,8 +30,6 @@ use crate::partition::registry::{PartitionUnavailable, Topic, TopicIndex};
 /// Regions up to this size are copied into the response, which takes one system call less than `sendfile`. In
 /// measurements, `sendfile` pays off from about 16 KiB.
 pub const COPY_BYTES_MAX: u32 = 16 * 1024;
-/// The same for a region that ends in its segment's tail, where `sendfile` takes yet another call.
-const TAIL_COPY_BYTES_MAX: u32 = 96 * 1024;
 /// The most cached but unverified data per request that is verified on the calling thread. Verifying 1 MiB
 /// takes about as long as sending it (0.1 ms).
 const INLINE_CHECK_BYTES_MAX: u64 = 1024 * 1024;
@@ -254,7 +252,7 @@ impl Isolation {
 
 /// Returns whether copying a region into the response is cheaper than sending it from its file.
 pub fn is_worth_copying(region: &FileRegion) -> bool {
-    region.len_bytes <= COPY_BYTES_MAX || region.len_bytes <= TAIL_COPY_BYTES_MAX && region.ends_in_tail()
+    region.len_bytes <= COPY_BYTES_MAX
 }
 
 /// Looks up the partition that a key identifies, if this node may serve a request with these limits.

@@ -120,8 +120,8 @@ impl Simulation {
         }
 
         let plan = self.log().plan(&context, group);
-        let tails = self.tails.clone();
-        let results = self.log().write_with_tail(plan, tails.as_ref());
+        let chains = self.chains.clone();
+        let results = self.log().write_with_chain(plan, chains.as_ref());
 
         let mut failure = None;
         let mut failed = Vec::new();

@@ -41,7 +41,7 @@ impl Damage {
 impl Simulation {
     /// Corrupts either a batch below the recovery point, or one after it that is followed by other batches.
     pub(super) fn corrupt(&mut self, seed: u64, is_below_recovery_point: bool) -> StepResult {
-        self.log().settle_tails().map_err(error_text)?;
+        self.log().write_chains().map_err(error_text)?;
         if is_below_recovery_point {
             self.checkpoint()?;
         }

@@ -1,6 +1,6 @@
 //! Uses the directory's commit journal as a flusher does.
 
-use klamm_log::{CommitJournal, JournalRound};
+use klamm_log::{ChainBudget, CommitJournal, JournalRound};
 use klamm_protocol::ids::PartitionIndex;
 
 use super::restarts::TOPIC_ID;
@@ -17,6 +17,12 @@ impl Simulation {
             let disk = sabotaged(&self.disk, self.sabotage);
             // If the journal cannot be created, a commit falls back to a flush.
             self.journal = CommitJournal::create(&*disk, self.directory().path(), HALF_BYTES, 7).ok();
+            let journal = self.journal.as_ref().filter(|_| self.is_flushed_mode);
+            self.chains = journal
+                .map(|journal| ChainBudget::new(journal.reserve_file(), 2 * u64::from(HALF_BYTES), u32::MAX));
+        }
+        if let Some(chains) = &self.chains {
+            chains.review(u64::MAX);
         }
 
         let job = self.log().begin_flush().map_err(error_text)?;

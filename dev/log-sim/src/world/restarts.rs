@@ -87,11 +87,12 @@ impl Simulation {
 
     pub(super) fn restart(&mut self, shutdown: ShutdownKind) -> StepResult {
         if shutdown == ShutdownKind::Kill {
-            // A killed process does not write its tail.
+            // A killed process does not write its chain.
             self.disk.inject(Fault::Write(ErrorKind::Other));
         }
         self.log = None;
         self.journal = None;
+        self.chains = None;
         self.directory = None;
         if shutdown != ShutdownKind::PowerCut {
             self.disk.clear_faults();
@@ -193,9 +194,9 @@ impl Simulation {
             self.model.durable_end = self.model.durable_end.min(offset);
         }
 
-        let loses_tail = shutdown == ShutdownKind::Kill && self.tails.is_some();
+        let loses_chain = shutdown == ShutdownKind::Kill && self.is_flushed_mode;
         let may_lose =
-            shutdown == ShutdownKind::PowerCut || loses_tail || self.is_torn || truncates_at.is_some();
+            shutdown == ShutdownKind::PowerCut || loses_chain || self.is_torn || truncates_at.is_some();
         let accepted = self.model.accept(found, !may_lose)?;
         self.is_torn = false;
         if shutdown == ShutdownKind::Clean && found.log_start != self.model.live.log_start {

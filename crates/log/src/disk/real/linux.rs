@@ -25,8 +25,8 @@ const FAR_PAST_EOF: u64 = 1 << 62;
 /// tmpfs. Linux leaves the call to each file system. It does nothing on FUSE and SMB, and hides failed writes on overlayfs.
 const SYNCFS_MAGICS: [u32; 4] = [0xEF53, 0x5846_5342, 0x9123_683E, 0x0102_1994];
 
-/// The magic numbers of the file systems that write in place, so that allocated space cannot run out: ext4 and XFS.
-/// On tmpfs, that space would be memory, and allocating it costs more than a tail saves.
+/// The magic numbers of the file systems on which released space can be written at once: ext4 and XFS. On tmpfs, that space
+/// would be memory.
 const IN_PLACE_MAGICS: [u32; 2] = [0xEF53, 0x5846_5342];
 
 /// A file system, identified by any open file on it. Here that file is a directory.
@@ -56,12 +56,16 @@ fn magic(file: &File) -> io::Result<u32> {
     Ok(rustix::fs::fstatfs(file)?.f_type as u32)
 }
 
+/// Each read of a growing file would otherwise update its access time. This clears the flag for direct I/O.
+pub(super) fn skip_access_times(file: &File) {
+    // Only the file's owner may do this.
+    let _ = rustix::fs::fcntl_setfl(file, rustix::fs::OFlags::NOATIME);
+}
+
 pub(super) fn allocate(file: &File, position: u64, len_bytes: u64) -> io::Result<()> {
     if !IN_PLACE_MAGICS.contains(&magic(file)?) {
         return Err(io::ErrorKind::Unsupported.into());
     }
-    // Each read of a growing file would otherwise update its access time. Only the file's owner may turn that off.
-    let _ = rustix::fs::fcntl_setfl(file, rustix::fs::OFlags::NOATIME);
     Ok(rustix::fs::fallocate(file, rustix::fs::FallocateFlags::KEEP_SIZE, position, len_bytes)?)
 }
 

@@ -24,7 +24,9 @@ pub(super) fn file_system(_path: &Path) -> io::Result<Arc<dyn FileSystem>> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
-/// Without allocated space, segments have no tails.
+pub(super) fn skip_access_times(_file: &File) {}
+
+/// Without allocated space, segments have no chains.
 pub(super) fn allocate(_file: &File, _position: u64, _len_bytes: u64) -> io::Result<()> {
     Err(io::ErrorKind::Unsupported.into())
 }

@@ -105,7 +105,7 @@ impl Recovery<'_> {
             let unflushed_start =
                 self.first_unflushed_position(&*file, start, len).map_err(LogError::io("read", &path))?;
             rewrite_unflushed(&*file, unflushed_start, len).map_err(LogError::io("rewrite", &path))?;
-            // A killed process leaves the space of its tail behind. If this fails, the space is freed with the file.
+            // Release 0.4.0 leaves space behind that it has allocated ahead. If this fails, the space is freed with the file.
             let _ = file.release_spare_space();
         }
 

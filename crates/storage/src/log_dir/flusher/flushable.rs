@@ -17,6 +17,8 @@ pub(crate) trait Flushable: Send + Sync {
     /// Returns whether a copy in the commit journal may count as durable. It may not for a log that is being
     /// truncated or replaced, because the next startup would restore the removed batches.
     fn may_be_journaled(&self) -> bool;
+    /// Returns whether a coordinator stores its state in the log, so that heartbeats and commits wait for it.
+    fn is_coordinators(&self) -> bool;
     /// Returns whether the log has been closed and no longer completes any requests.
     fn is_closed(&self) -> bool;
     /// Returns the approximate number of bytes that the next flush has to write.

@@ -18,13 +18,14 @@
 //! again (see
 //! `after_a_failed_round_nothing_is_flushed_and_every_append_fails` in `storage/src/log_dir/flusher/tests.rs`).
 
+mod chains;
 mod flushable;
 mod rounds;
+mod routes;
 mod schedule;
 #[cfg(test)]
 mod tests;
 mod threads;
-mod valve;
 mod write_back;
 
 use std::path::Path;
@@ -33,7 +34,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock};
 
 use klamm_host::{DirPressure, Host};
 use klamm_log::disk::{Disk, DiskMutex, FileSystem};
-use klamm_log::{CommitJournal, FullHalf, JournalRound};
+use klamm_log::{ChainBudget, CommitJournal, FullHalf, JournalRound};
 use klamm_protocol::time::MonoMs;
 use klamm_util::sync::Poison;
 use tokio::sync::Notify;
@@ -87,12 +88,18 @@ pub(crate) struct DirFlusher {
     write_back_changed: Notify,
     /// The commit journal, which is created once the directory has had a few rounds.
     journal: OnceLock<CommitJournal>,
+    /// What the segments' chains may use. It is created with the journal.
+    chains: OnceLock<Arc<ChainBudget>>,
+    /// The number of the node's log directories, which share the memory for chains.
+    dir_count: usize,
     /// The buffers of the journal rounds, by slot.
     copies: [Mutex<JournalRound>; SLOTS_MAX],
     /// Locked from the decision to copy a partition's batches until the journal lists the copies.
     copying: DiskMutex<()>,
     /// A full half of the journal that could not be cleared yet. Locked during a write-back.
     uncleared: DiskMutex<Option<FullHalf>>,
+    /// Whether the last write-back has found such a half, so that no round should wait for room.
+    is_clearing_stuck: AtomicBool,
     is_journal_requested: AtomicBool,
     /// The earliest time, in milliseconds, to retry creating the journal after there was no space for it.
     journal_retry_at_ms: AtomicU64,
@@ -109,7 +116,7 @@ pub(crate) struct DirFlusher {
 impl DirFlusher {
     /// Creates the flusher. Call this before the first write to the directory, because a file system handle
     /// reports only the failures that occur after it was opened.
-    pub fn new(disk: &dyn Disk, path: &Path) -> Self {
+    pub fn new(disk: &dyn Disk, path: &Path, dir_count: usize) -> Self {
         let file_system = disk.file_system(path).ok();
         let schedule = Schedule::new(file_system.is_some());
         Self {
@@ -123,9 +130,12 @@ impl DirFlusher {
             write_back_bytes: AtomicU64::new(0),
             write_back_changed: Notify::new(),
             journal: OnceLock::new(),
+            chains: OnceLock::new(),
+            dir_count,
             copies: Default::default(),
             copying: DiskMutex::default(),
             uncleared: DiskMutex::new(None),
+            is_clearing_stuck: AtomicBool::new(false),
             is_journal_requested: AtomicBool::new(false),
             journal_retry_at_ms: AtomicU64::new(0),
             is_writing_back: AtomicBool::new(false),

@@ -1,7 +1,7 @@
 //! A flush round: selects the system calls that make the partitions durable, and reports the results.
 //!
 //! A journal round copies appends to the commit journal (see `docs/adr/0002-group-commit.md`), and passes the other
-//! partitions back to the schedule. Those are flushed individually, or with a single sync of their file system.
+//! partitions back to the schedule (see [`super::routes`]). Those that bypass the journal are flushed individually, or with a single sync of their file system.
 //!
 //! **Invariants:** a partition is listed for write-back before its batches are written to the journal. A failed flush takes
 //! the directory offline before its round ends, because the next round with that handle would not see the error.
@@ -15,12 +15,10 @@ use klamm_log::{CommitJournal, FlushJob, LogError};
 use klamm_util::sync::Poison;
 
 use super::Flushable;
+use super::routes::{Room, Route, Router};
 use super::schedule::{FILE_SYNCS_MAX, Round, RoundKind};
-use super::valve::{ROUND_BYTES_MAX, SMALL_BYTES_MAX};
 use crate::log_dir::DirState;
 
-/// Only small appends may use the last part of a half of the journal, which is one in this many.
-const RESERVED_SHARE: u32 = 16;
 /// A directory whose rounds have only one partition gets a journal after this many rounds.
 const ROUNDS_BEFORE_JOURNAL: u64 = 32;
 /// The most data submitted to the device at once, which limits how long other I/O has to wait.
@@ -46,16 +44,18 @@ impl DirState {
             return None;
         }
 
-        let copied_bytes = match (round.kind, self.flusher.journal.get()) {
+        match (round.kind, self.flusher.journal.get()) {
             (RoundKind::Journal { slot }, Some(journal)) => {
-                self.commit_via_journal(host, journal, slot, round, jobs)?
+                if !self.commit_via_journal(host, journal, slot, round, jobs) {
+                    return None;
+                }
             }
             (RoundKind::Journal { .. }, None) => {
                 let has_copies = jobs.iter().any(|(.., job)| job.copy_bytes().is_some());
                 if jobs.len() > 1 || has_copies && self.round_count() >= ROUNDS_BEFORE_JOURNAL {
                     self.flusher.request_journal(host);
                 }
-                self.bypass_journal(round, jobs);
+                self.flusher.lock_dispatch().schedule.bypass(round.give_up(jobs));
                 return None;
             }
             (kind, _) => {
@@ -64,12 +64,10 @@ impl DirState {
                 for partition in self.flush_jobs(host, jobs, file_system) {
                     self.requeue_for_commit(host, partition);
                 }
-                0
             }
-        };
+        }
 
         let flush_us = host.mono_us() - started_us;
-        self.flusher.lock_dispatch().schedule.valve.record(started_us + flush_us, copied_bytes, flush_us);
         let [count, total_us] = &self.flusher.commit_stats;
         count.fetch_add(1, Ordering::Relaxed);
         total_us.fetch_add(flush_us, Ordering::Relaxed);
@@ -111,8 +109,7 @@ impl DirState {
         jobs
     }
 
-    /// Commits the jobs that suit the journal, and passes the others on. Returns the [`large_bytes`] that it
-    /// has copied, or `None` if it has not flushed the journal.
+    /// Commits the jobs that suit the journal, and passes the others on. Returns whether it has flushed the journal.
     fn commit_via_journal(
         &self,
         host: &Host,
@@ -120,45 +117,60 @@ impl DirState {
         slot: usize,
         round: &mut Round,
         jobs: Vec<Job>,
-    ) -> Option<u64> {
+    ) -> bool {
         let mut copies = self.flusher.copies[slot].lock().unpoisoned();
         let copying = self.flusher.copying.lock().unpoisoned();
-        let sizes = jobs.iter().filter_map(|(.., job)| job.copy_bytes());
-        let mut bytes_max = self.flusher.lock_dispatch().schedule.valve.bytes_max();
+        let room = Room {
+            half_bytes: journal.half_bytes(),
+            free_bytes: journal.free_bytes(),
+            will_grow: !self.flusher.is_clearing_stuck.load(Ordering::SeqCst),
+        };
+        let mut router = Router::new(room, jobs.iter().filter_map(|(.., job)| job.copy_bytes()));
 
-        // Copy all large appends or none. A request would wait for the flush of the rest anyway.
-        let room_bytes = journal.free_bytes().saturating_sub(journal.half_bytes() / RESERVED_SHARE);
-        let wanted_bytes: u64 = sizes.filter(|bytes| *bytes <= bytes_max).map(u64::from).sum();
-        if wanted_bytes > room_bytes.min(ROUND_BYTES_MAX).into() {
-            bytes_max = SMALL_BYTES_MAX;
-        }
-
-        let (journaled, others): (Vec<Job>, Vec<Job>) = jobs.into_iter().partition(|(partition, _, job)| {
+        let mut journaled = Vec::with_capacity(jobs.len());
+        let [mut bypassing, mut carried, mut waiting] = [const { Vec::new() }; 3];
+        for (partition, bytes, job) in jobs {
             let (topic_id, index) = partition.key();
-            let fits = |bytes| bytes <= bytes_max && copies.len_bytes() <= (ROUND_BYTES_MAX - bytes) as usize;
-            // If the batches cannot be read, fall back to a flush, which reports the error.
-            job.copy_bytes().is_some_and(fits)
-                && partition.may_be_journaled()
-                && copies.add(topic_id, index, job).unwrap_or(false)
-        });
-        self.bypass_journal(round, others);
-        if journaled.is_empty() {
-            return None;
+            let copy_bytes = job.copy_bytes().filter(|_| partition.may_be_journaled());
+            let list = match copy_bytes.map(|bytes| router.route(bytes, || partition.is_coordinators())) {
+                // If the batches cannot be read, fall back to a flush, which reports the error.
+                Some(Route::Journal) if copies.add(topic_id, index, &job).unwrap_or(false) => &mut journaled,
+                Some(Route::NextRound) => &mut carried,
+                Some(Route::AfterCheckpoint) => &mut waiting,
+                Some(Route::Journal | Route::Bypass) | None => &mut bypassing,
+            };
+            list.push((partition, bytes, job));
         }
-        self.flusher.unlock_and_wake(self.flusher.lock_dispatch());
+
+        let mut dispatch = self.flusher.lock_dispatch();
+        dispatch.schedule.bypass(round.give_up(bypassing));
+        dispatch.schedule.carry(round.give_up(carried));
+        // A write-back that has just switched halves would not end a wait that begins now.
+        let must_wait = !waiting.is_empty() && journal.free_bytes() <= room.free_bytes;
+        match must_wait {
+            true => dispatch.schedule.wait_for_room(round.give_up(waiting)),
+            false => dispatch.schedule.carry(round.give_up(waiting)),
+        }
+        if must_wait {
+            self.expedite_write_back(host);
+        }
+        if journaled.is_empty() {
+            return false;
+        }
+        self.flusher.unlock_and_wake(dispatch);
 
         self.add_journaled(host, journaled.iter().map(|(partition, ..)| partition));
+        let round_bytes = copies.len_bytes();
         let is_written = journal.write(&mut copies, copying);
         // Switch to the other half before another round of this size finds no room.
-        if u64::from(journal.free_bytes()) < u64::from(journal.half_bytes() / 4) + wanted_bytes {
+        if (journal.free_bytes() as usize) < room.half_bytes as usize / 4 + round_bytes {
             self.expedite_write_back(host);
         }
         if !is_written {
-            self.bypass_journal(round, journaled);
-            return None;
+            self.flusher.lock_dispatch().schedule.bypass(round.give_up(journaled));
+            return false;
         }
 
-        let large_bytes = large_bytes(&journaled);
         match journal.flush(slot) {
             Ok(()) => {
                 for (partition, bytes, job) in journaled {
@@ -167,18 +179,7 @@ impl DirState {
             }
             Err(error) => self.fail_all(error, &journaled),
         }
-        Some(large_bytes)
-    }
-
-    /// Passes partitions on to a round that flushes their own files. `jobs` are in the order of the round's partitions.
-    fn bypass_journal(&self, round: &mut Round, jobs: Vec<Job>) {
-        let mut jobs = jobs.into_iter().peekable();
-        let bypassing = Vec::from_iter(round.partitions.extract_if(.., |partition| {
-            let job = jobs.next_if(|(other, ..)| Arc::ptr_eq(partition, other));
-            job.inspect(|(_, bytes, _)| partition.flush_abandoned(*bytes)).is_some()
-        }));
-        assert!(jobs.next().is_none(), "every job belongs to the round");
-        self.flusher.lock_dispatch().schedule.bypass(bypassing);
+        true
     }
 
     /// Takes the directory offline and fails all `jobs`, because nothing may be flushed after a failure.
@@ -209,6 +210,7 @@ impl DirState {
             _ => self.flush_files(host, jobs),
         };
         self.flusher.round_count.fetch_add(1, Ordering::SeqCst);
+        self.review_chains(host);
         postponed
     }
 
@@ -222,7 +224,7 @@ impl DirState {
             |source| LogError::Io { action: "sync the file system of", path: self.path.clone(), source };
         let outcome = jobs
             .iter()
-            .try_for_each(|(_, _, job)| job.write_tails())
+            .try_for_each(|(_, _, job)| job.write_chains())
             .and_then(|()| file_system.sync().map_err(sync_error))
             // A file system may leave its last writes in the disk's write cache. Syncing any one file flushes that
             // cache.
@@ -288,9 +290,20 @@ impl DirState {
     }
 }
 
-/// Returns the size of the jobs that are not small.
-fn large_bytes(jobs: &[Job]) -> u64 {
-    jobs.iter().map(|(_, bytes, _)| *bytes).filter(|bytes| *bytes > SMALL_BYTES_MAX.into()).sum()
+impl Round {
+    /// Removes the partitions of `jobs`, which are in the same order, so that another round can take them.
+    fn give_up(&mut self, jobs: Vec<Job>) -> Vec<Arc<dyn Flushable>> {
+        if jobs.is_empty() {
+            return Vec::new();
+        }
+        let mut jobs = jobs.into_iter().peekable();
+        let removed = Vec::from_iter(self.partitions.extract_if(.., |partition| {
+            let job = jobs.next_if(|(other, ..)| Arc::ptr_eq(partition, other));
+            job.inspect(|(_, bytes, _)| partition.flush_abandoned(*bytes)).is_some()
+        }));
+        assert!(jobs.next().is_none(), "every job belongs to the round");
+        removed
+    }
 }
 
 /// Takes the directory offline if a round panics, because it is then unknown which data is durable and

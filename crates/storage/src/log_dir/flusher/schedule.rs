@@ -1,9 +1,12 @@
 //! Decides when a round starts, and which partitions it takes. This module does no I/O.
 //!
 //! ```text
-//! listed ─────────────────> journal round ─────────────────────────> durable
-//!    │                            │ (no room, or a new segment)         ^
-//!    └───(the valve is open)> bypassing ──> file or file system round ──┘
+//!             carried <── waiting for room
+//!                │           ^ (the journal is full)
+//!                v           │
+//! listed ─────> journal round ──────────────────────────> durable
+//!    │               │ (large, or a new segment)             ^
+//!    └──(large)> bypassing ──> file or file system round ────┘
 //! ```
 //!
 //! Journal rounds normally run one at a time, so that each covers as much as possible. A follower is the exception if the disk
@@ -20,7 +23,7 @@ use std::sync::atomic::Ordering;
 use klamm_log::CommitJournal;
 
 use super::Flushable;
-use super::valve::Valve;
+use super::routes::BYPASS_BYTES_MIN;
 
 /// How many journal rounds may run at a time.
 pub(super) const SLOTS_MAX: usize = CommitJournal::FLUSHES_MAX;
@@ -62,7 +65,6 @@ pub(super) struct Round {
 /// The rounds of one log directory.
 #[derive(Default)]
 pub(super) struct Schedule {
-    pub(super) valve: Valve,
     can_sync_file_system: bool,
     /// Partitions whose readers see only durable data, or that have a waiting producer.
     listed: Vec<Arc<dyn Flushable>>,
@@ -72,7 +74,11 @@ pub(super) struct Schedule {
     blocked: Vec<Arc<dyn Flushable>>,
     /// Partitions whose own files must be flushed. They count as being in a round.
     bypassing: VecDeque<Arc<dyn Flushable>>,
-    /// When the next journal round is due. This is `None` if no partition is listed.
+    /// Partitions that the last journal round has left to the next one. They count as being in a round.
+    carried: Vec<Arc<dyn Flushable>>,
+    /// The same, for those that need more room than the journal has until the next write-back begins.
+    waiting_for_room: Vec<Arc<dyn Flushable>>,
+    /// When the next journal round is due for the listed partitions. This is `None` if no partition is listed.
     due_us: Option<u64>,
     /// The same for the blocked partitions.
     blocked_due_us: Option<u64>,
@@ -116,9 +122,23 @@ impl Schedule {
         self.bypassing.extend(partitions);
     }
 
+    /// Takes over partitions from a journal round for the next one.
+    pub(super) fn carry(&mut self, partitions: Vec<Arc<dyn Flushable>>) {
+        self.carried.extend(partitions);
+    }
+
+    /// Takes over partitions from a journal round until [`Schedule::end_wait_for_room`].
+    pub(super) fn wait_for_room(&mut self, partitions: Vec<Arc<dyn Flushable>>) {
+        self.waiting_for_room.extend(partitions);
+    }
+
+    pub(super) fn end_wait_for_room(&mut self) {
+        self.carried.append(&mut self.waiting_for_room);
+    }
+
     /// Returns when the next round should start, or `None` if that takes an append, a request or the end of a round.
     pub(super) fn next_start_us(&self) -> Option<u64> {
-        if self.next_bypass().is_some() { Some(0) } else { self.next_slot().and(self.due_us) }
+        if self.next_bypass().is_some() { Some(0) } else { self.next_slot().and(self.journal_due_us()) }
     }
 
     /// Returns when a sleeping thread should look for a round. Soon after one, another append is likely, which then need not
@@ -128,9 +148,13 @@ impl Schedule {
             .or((now_us < self.last_start_us + COMMIT_DELAY_US).then_some(now_us + COMMIT_DELAY_US))
     }
 
-    /// Returns whether no round is running.
+    /// Returns whether no round is running or has left partitions to another journal round.
     pub(super) fn is_idle(&self) -> bool {
-        !self.is_slot_taken.contains(&true) && self.file_round_count == 0 && !self.is_syncing_file_system
+        self.carried.is_empty()
+            && self.waiting_for_room.is_empty()
+            && !self.is_slot_taken.contains(&true)
+            && self.file_round_count == 0
+            && !self.is_syncing_file_system
     }
 
     /// Returns whether a waiter may run the next round on its network worker.
@@ -193,7 +217,7 @@ impl Schedule {
 
     /// Starts a round with all listed partitions. A later waiter must request another one.
     fn start_journal_round(&mut self, now_us: u64) -> Option<Round> {
-        self.due_us.filter(|due_us| *due_us <= now_us)?;
+        self.journal_due_us().filter(|due_us| *due_us <= now_us)?;
         let slot = self.next_slot()?;
         self.is_slot_taken[slot] = true;
 
@@ -203,7 +227,13 @@ impl Schedule {
 
         self.sorted_count = 0;
         self.listed.iter().for_each(enter_round);
-        Some(Round { kind: RoundKind::Journal { slot }, partitions: std::mem::take(&mut self.listed) })
+        let mut partitions = std::mem::take(&mut self.listed);
+        partitions.splice(..0, self.carried.drain(..));
+        Some(Round { kind: RoundKind::Journal { slot }, partitions })
+    }
+
+    fn journal_due_us(&self) -> Option<u64> {
+        if self.carried.is_empty() { self.due_us } else { Some(0) }
     }
 
     /// Lets awaited partitions with much data bypass the journal at once. They could otherwise miss a sync of the file system
@@ -213,9 +243,9 @@ impl Schedule {
             return;
         }
 
-        let bytes_max = u64::from(self.valve.bytes_max());
-        let large =
-            self.listed.extract_if(self.sorted_count.., |partition| partition.unflushed_bytes() > bytes_max);
+        let large = self.listed.extract_if(self.sorted_count.., |partition| {
+            partition.unflushed_bytes() >= BYPASS_BYTES_MIN.into()
+        });
         self.bypassing.extend(large.inspect(enter_round));
         self.sorted_count = self.listed.len();
         self.due_us.take_if(|_| self.listed.is_empty());
@@ -226,7 +256,7 @@ impl Schedule {
         self.is_slot_taken
             .iter()
             .position(|is_taken| !is_taken)
-            .filter(|_| may_start && !self.listed.is_empty())
+            .filter(|_| may_start && !(self.listed.is_empty() && self.carried.is_empty()))
     }
 
     fn next_bypass(&self) -> Option<RoundKind> {

@@ -337,12 +337,11 @@ async fn a_small_write_does_not_wait_for_the_files_of_large_ones() {
     run(&dir, &host, start_round(&dir));
     assert!(dir.flusher.journal.set(CommitJournal::create(&disk, &dir.path, 512 << 10, 7).unwrap()).is_ok());
 
-    assert!(append(0, 140_000) && append(1, 140_000));
+    assert!(append(0, 80_000) && append(1, 80_000));
     run_alone(&dir, &host, start_round(&dir));
-    assert_eq!(committed(), [true; 3], "large writes go to the journal too");
+    assert_eq!(committed(), [true; 3], "a default producer's writes go to the journal");
 
-    dir.flusher.lock_dispatch().schedule.valve.record(u64::MAX / 2, 1 << 20, 50_000);
-    assert!(append(0, 20_000) && append(1, 20_000) && append(2, 1_000));
+    assert!(append(0, 140_000) && append(1, 140_000) && append(2, 1_000));
     run_alone(&dir, &host, start_round(&dir));
     assert_eq!(committed(), [false, false, true]);
 
@@ -353,6 +352,32 @@ async fn a_small_write_does_not_wait_for_the_files_of_large_ones() {
     assert_eq!(committed(), [false, true, true]);
     run_alone(&dir, &host, hanging);
     assert_eq!(committed(), [true; 3]);
+}
+
+#[tokio::test]
+async fn a_full_journal_makes_a_flood_wait_for_the_write_back_but_not_a_quiet_producer() {
+    let host = Host::real();
+    let disk = MemoryDisk::new();
+    let dir = directory_on(&disk);
+    let [flood, quiet] = [0, 1].map(|index| partition_in(&dir, &disk, index, Durability::Flushed));
+    let commit = |partition: &Arc<Partition>, bytes| {
+        assert!(append_value(&host, partition, &Arc::default(), &vec![0; bytes]));
+        run(&dir, &host, start_round(&dir));
+        partition.is_committed()
+    };
+    assert!(commit(&flood, 1) && commit(&quiet, 1));
+    assert!(dir.flusher.journal.set(CommitJournal::create(&disk, &dir.path, 512 << 10, 7).unwrap()).is_ok());
+
+    let _ = disk.take_journal();
+    assert_eq!((0..20).take_while(|_| commit(&flood, 50_000)).count(), 9);
+    assert!(commit(&quiet, 100));
+    assert_eq!(next_start_us(&dir), None);
+    let is_segment_sync = |operation: &DiskOperation| matches!(operation, DiskOperation::Sync(path) if path.extension().is_some());
+    assert!(!disk.take_journal().iter().any(is_segment_sync));
+
+    assert!(dir.write_back(&host, &mut None));
+    run(&dir, &host, start_round(&dir));
+    assert!(flood.is_committed());
 }
 
 #[tokio::test]

@@ -187,12 +187,17 @@ impl DirState {
     pub(super) fn write_back(&self, host: &Host, uncleared: &mut Option<FullHalf>) -> bool {
         let journal = self.flusher.journal.get().inspect(|journal| self.flusher.free_large_buffers(journal));
         // Switch halves first, so that anything journaled from now on belongs to the next write-back.
+        self.flusher.is_clearing_stuck.store(uncleared.is_some(), Ordering::SeqCst);
         if uncleared.is_none() {
             *uncleared = journal.map(CommitJournal::switch_half);
         }
+        self.flusher.is_writing_back.store(true, Ordering::SeqCst);
         let partitions = self.flusher.take_write_backs();
 
-        self.flusher.is_writing_back.store(true, Ordering::SeqCst);
+        let mut dispatch = self.flusher.lock_dispatch();
+        dispatch.schedule.end_wait_for_room();
+        self.flusher.unlock_and_wake(dispatch);
+
         let postponed = self.write_back_round(host, partitions);
         self.flusher.is_writing_back.store(false, Ordering::SeqCst);
 
@@ -237,7 +242,7 @@ impl DirState {
             match CommitJournal::create(&*disk, &self.path, half_bytes, host.random() as u64) {
                 Ok(journal) => {
                     self.cap.record_written(2 * u64::from(half_bytes));
-                    let _ = self.flusher.journal.set(journal);
+                    self.allow_chains(host, self.flusher.journal.get_or_init(|| journal));
                     return;
                 }
                 Err(error) => {

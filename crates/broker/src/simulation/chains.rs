@@ -1,4 +1,4 @@
-//! Tests that a kill loses no acknowledged record, although it loses the tails of segments.
+//! Tests that a kill loses no acknowledged record, although it loses the chains of segments.
 
 use std::path::Path;
 
@@ -29,7 +29,7 @@ fn is_last_value_in_file(disk: &MemoryDisk, dir: &str) -> bool {
 
 #[test]
 fn a_kill_loses_nothing_that_was_acknowledged_with_any_durability() {
-    for (durability, acks, has_tail) in
+    for (durability, acks, has_chain) in
         [("flushed", -1, true), ("flushed", 1, false), ("page_cache", -1, false)]
     {
         let disk = Arc::new(MemoryDisk::default());
@@ -37,7 +37,7 @@ fn a_kill_loses_nothing_that_was_acknowledged_with_any_durability() {
             let running = start_with(&host, &[format!("klamm.durability={durability}")]).await.unwrap();
             produce_many(&host, &running, acks).await
         });
-        assert_eq!(is_last_value_in_file(&disk, "/data"), !has_tail, "{durability} with acks={acks}");
+        assert_eq!(is_last_value_in_file(&disk, "/data"), !has_chain, "{durability} with acks={acks}");
 
         sim::run_on(2, disk, |host| async move {
             let running = start(&host).await;
@@ -47,7 +47,7 @@ fn a_kill_loses_nothing_that_was_acknowledged_with_any_durability() {
 }
 
 #[test]
-fn a_capped_directory_has_no_tails() {
+fn a_capped_directory_has_no_chains() {
     let disk = Arc::new(MemoryDisk::default());
     sim::run_on(1, disk.clone(), |host| async move {
         let running = start_with(&host, &["klamm.disk.max.bytes=1073741824".to_owned()]).await.unwrap();
@@ -57,7 +57,7 @@ fn a_capped_directory_has_no_tails() {
 }
 
 #[test]
-fn a_partition_that_was_moved_by_hand_after_a_kill_gets_its_tail_back() {
+fn a_partition_that_was_moved_by_hand_after_a_kill_gets_its_chain_back() {
     let disk = Arc::new(MemoryDisk::default());
     let (acknowledged, _) = sim::run_on(1, disk.clone(), |host| async move {
         let running = start_on(&host).await;
@@ -74,7 +74,7 @@ fn a_partition_that_was_moved_by_hand_after_a_kill_gets_its_tail_back() {
 }
 
 #[test]
-fn the_journal_keeps_a_tail_that_the_disk_rejects() {
+fn the_journal_keeps_a_chain_that_the_disk_rejects() {
     let disk = Arc::new(MemoryDisk::default());
     let run_disk = disk.clone();
     let (acknowledged, _) = sim::run_on(1, disk.clone(), |host| async move {
@@ -90,6 +90,45 @@ fn the_journal_keeps_a_tail_that_the_disk_rejects() {
     sim::run_on(2, disk, |host| async move {
         let running = start(&host).await;
         assert_eq!(all_values(&mut Client::connect(&host, &running)).await, acknowledged);
+    });
+}
+
+#[test]
+fn a_disk_that_fills_up_at_once_takes_the_acknowledged_records_and_stays_online() {
+    for is_killed in [false, true] {
+        let disk = Arc::new(MemoryDisk::default());
+        let run_disk = disk.clone();
+        let (acknowledged, _) = sim::run_on(1, disk.clone(), |host| async move {
+            let running = start(&host).await;
+            let acknowledged = produce_many(&host, &running, -1).await;
+            assert!(!is_last_value_in_file(&run_disk, "/data"));
+            run_disk.set_capacity_bytes(Some(1 << 40));
+            run_disk
+                .set_capacity_bytes(Some((1 << 40) - run_disk.available_bytes(Path::new("/data")).unwrap()));
+            if !is_killed {
+                host.sleep_until(host.mono().plus_ms(2_000)).await;
+                assert!(is_last_value_in_file(&run_disk, "/data"));
+                assert!(!running.broker().dirs.states().any(|dir| dir.is_offline()));
+            }
+            acknowledged
+        });
+
+        sim::run_on(2, disk, |host| async move {
+            let running = start(&host).await;
+            assert_eq!(all_values(&mut Client::connect(&host, &running)).await, acknowledged);
+        });
+    }
+}
+
+#[test]
+fn an_idle_node_has_no_memory_for_chains() {
+    sim::run(1, |host| async move {
+        let running = start(&host).await;
+        produce_many(&host, &running, -1).await;
+        let chains = running.broker().dirs.states().next().unwrap().chains().unwrap().clone();
+        assert!(chains.memory_bytes() > 0);
+        host.sleep_until(host.mono().plus_ms(4_000)).await;
+        assert_eq!(chains.memory_bytes(), 0);
     });
 }
 
