@@ -121,13 +121,15 @@ fn appends_do_not_use_the_disk_and_a_flush_writes_them_in_one_piece() {
     let budget = budget(&disk);
     let mut log = log_with_chain(&disk, &budget);
     drop(disk.take_journal());
-    (0..100).for_each(|_| append(&mut log, 1, Some(&budget)).unwrap());
+    (0..50).for_each(|_| append(&mut log, 1, Some(&budget)).unwrap());
     assert_eq!(disk.take_journal(), []);
 
+    let chain_bytes = log.chain_bytes();
     log.view().begin_flush().write_chains().unwrap();
     let operations = disk.take_journal();
     assert!(
-        matches!(operations[..], [DiskOperation::Write { len_bytes, .. }] if len_bytes == log.size_bytes())
+        matches!(operations[..], [DiskOperation::Write { len_bytes, .. }] if len_bytes == chain_bytes),
+        "{operations:?}"
     );
 }
 
@@ -220,13 +222,14 @@ fn a_chain_that_cannot_be_written_is_never_reported_as_flushed() {
 #[test]
 fn chains_have_a_budget_and_an_idle_one_returns_their_memory() {
     let budget = budget(&MemoryDisk::new());
-    let mut logs = Vec::from_iter((0..200).map(|_| {
+    let mut logs = Vec::from_iter((0..600).map(|_| {
         let mut log = create(&MemoryDisk::new(), config());
-        append(&mut log, 6, Some(&budget)).unwrap();
+        // The first append opens the file.
+        (0..2).for_each(|_| append(&mut log, 1, Some(&budget)).unwrap());
         log
     }));
     assert!(budget.is_running_out() && budget.used_bytes() < RESERVE_BYTES);
-    assert!(logs[0].chain_bytes() > 0 && logs[199].chain_bytes() == 0);
+    assert!(logs[0].chain_bytes() > 0 && logs[599].chain_bytes() == 0);
 
     logs.iter_mut().for_each(|log| log.flush().unwrap());
     budget.trim();

@@ -128,7 +128,7 @@ def run(options: argparse.Namespace, klamm: Path, directory: Path) -> None:
             table = suite.results.ratio_table(SUMMARY_ROWS)
         print(table, *suite.notes, sep="\n\n")
     flushes = f"{number(flush_before_ms, 2)} ms before the run and {number(machine.flush_ms(directory), 2)} ms after it"
-    print(f"\nOne flush of the disk took {flushes}.")
+    print(f"\nOne flush of the disk took {flushes}. It writes {machine.bandwidth_mb_per_s(directory):.0f} MB/s.")
     minutes = (time.monotonic() - started_s) / 60
     host = f"{os.cpu_count()} cores, Linux {platform.release()}"
     peer = f", Kafka {tools.KAFKA_VERSION}" if has_kafka(options) else ""

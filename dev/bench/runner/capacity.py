@@ -16,9 +16,9 @@ from typing import NamedTuple
 
 from java_workloads import PROBE_COUNT, Rates, record_count
 from load import Admin
-from meter import measuring_cpu
+from meter import add_rates, measuring_cpu
 from nodes import STEP_TIMEOUT_S, MeasuredCluster
-from report import RATE, Row
+from report import Row
 from scaling import messages, wire
 from tools import BenchmarkError
 from workloads import TOPIC_NUMBERS, WRITTEN, Samples, settle
@@ -48,6 +48,8 @@ class Shape(NamedTuple):
 
 SHAPES = {
     "capacity-full": Shape("60 batches of 15 records", 60, 15, 1024, 120, connection_count=1, window=5),
+    "capacity-large": Shape("4 batches of 120 records", 4, 120, 1024, 4, connection_count=1, window=5),
+    "capacity-spread": Shape("60 of 1,200 partitions", 60, 15, 1024, 1200, connection_count=1, window=5),
     "capacity-small": Shape("10 batches of 1 record", 10, 1, 1024, 100, connection_count=8, window=5),
     "capacity-single": Shape("1 record of 100 B", 1, 1, 100, 1, connection_count=64, window=1),
 }
@@ -97,7 +99,7 @@ class Capacity:
                 producer.check_responses()
 
             written_bytes = cluster.written_bytes() - written_before
-            samples[Row(self.label, RATE)] = total / elapsed_s / 1000
+            add_rates(samples, self.label, total, elapsed_s)
             samples[Row(self.label, WRITTEN)] = written_bytes / cluster.replica_bytes(topic)
             samples[Row(self.label, PRODUCER_BUSY)] = 100 * own_s / elapsed_s
         self.rates[self.label, admin.product] = total / elapsed_s

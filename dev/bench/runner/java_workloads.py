@@ -7,7 +7,7 @@ from pathlib import Path
 
 from java_client import RECORD_BYTES, JavaClient, tls_settings
 from load import Admin
-from meter import measuring_cpu
+from meter import add_rates, measuring_cpu
 from nodes import MeasuredCluster, read_field
 from report import RATE, Row
 from workloads import TOPIC_NUMBERS, WRITTEN, Samples, settle
@@ -51,8 +51,8 @@ class JavaBulk:
             written_before = cluster.written_bytes()
             with measuring_cpu(cluster, self.label, count) as samples:
                 rate = self.client.produce(bootstrap, topic, count, settings, self.record_bytes).records_per_s
+            add_rates(samples, self.label, count, count / rate)
             samples |= {
-                Row(self.label, RATE): rate / 1000,
                 Row(self.label, WRITTEN): (cluster.written_bytes() - written_before) / cluster.replica_bytes(topic),
                 Row(self.label, "Length of a run, s"): count / rate,
             }

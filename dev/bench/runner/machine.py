@@ -14,6 +14,7 @@ WRITE_BACK_NAMES = ("kworker/", "jbd2/", "xfsaild/")
 HUGE_PAGE_BYTES = 2 << 20
 FLUSH_BYTES = 4096
 FLUSH_COUNT = 300
+BANDWIDTH_MIB = 256
 
 
 def write_back_cpu_s() -> dict[Path, float]:
@@ -58,3 +59,18 @@ def flush_ms(directory: Path) -> float:
             times_s.append(time.monotonic() - started_s)
     path.unlink()
     return 1000 * statistics.median(times_s)
+
+
+def bandwidth_mb_per_s(directory: Path) -> float:
+    """Return the rate at which a new file is written and flushed."""
+    path = directory / "bandwidth-probe"
+    block = os.urandom(1 << 20)
+    touch_memory(BANDWIDTH_MIB << 20)
+    with path.open("wb", buffering=0) as file:
+        started_s = time.monotonic()
+        for _ in range(BANDWIDTH_MIB):
+            file.write(block)
+        os.fdatasync(file.fileno())
+        elapsed_s = time.monotonic() - started_s
+    path.unlink()
+    return BANDWIDTH_MIB * len(block) / 1e6 / elapsed_s

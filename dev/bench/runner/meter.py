@@ -3,12 +3,13 @@
 import os
 import re
 import subprocess
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 import machine
 from nodes import MeasuredCluster
-from report import CPU, TOTAL_CPU, Row
+from report import CPU, FINAL_SYNC, RATE, SUSTAINED_RATE, TOTAL_CPU, Row
 from tools import BenchmarkError
 
 # perf can fail if a thread exits while it attaches, as the idle threads of a node do.
@@ -27,10 +28,19 @@ def measuring_cpu(cluster: MeasuredCluster, label: str, record_count: int) -> It
     samples[Row(label, CPU)] = nodes_s * 1e6 / record_count
 
     # Otherwise, a product that does not flush would leave most of its write-back until after a short run.
+    sync_started_s = time.monotonic()
     os.sync()
+    samples[Row(label, FINAL_SYNC)] = 1000 * (time.monotonic() - sync_started_s)
     if kernel_after_s := machine.write_back_cpu_s():
         kernel_s = sum(after_s - kernel_before_s.get(thread, 0) for thread, after_s in kernel_after_s.items())
         samples[Row(label, TOTAL_CPU)] = (nodes_s + kernel_s) * 1e6 / record_count
+
+
+def add_rates(samples: dict[Row, float], label: str, record_count: int, elapsed_s: float) -> None:
+    """Add a producer's rates to the samples of `measuring_cpu`."""
+    samples[Row(label, RATE)] = record_count / elapsed_s / 1000
+    sync_s = samples[Row(label, FINAL_SYNC)] / 1000
+    samples[Row(label, SUSTAINED_RATE)] = record_count / (elapsed_s + sync_s) / 1000
 
 
 @contextmanager

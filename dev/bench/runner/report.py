@@ -17,7 +17,9 @@ JAVA = "Java"
 CPU = "CPU per record, us"
 TOTAL_CPU = "CPU per record with the kernel's write-back, us"
 RATE = "Thousand records/s"
-SUMMARY_METRICS = {RATE: "Rate", CPU: "CPU", TOTAL_CPU: "CPU with write-back"}
+SUSTAINED_RATE = "Thousand records/s with the final sync"
+FINAL_SYNC = "Final sync, ms"
+SUMMARY_METRICS = {SUSTAINED_RATE: "Sustained rate", TOTAL_CPU: "CPU with write-back", RATE: "Rate", CPU: "CPU"}
 # The colour of each bar of the chart, by product and peer.
 BARS = {("flushed", "kafka"): "#1f6f8b", ("page-cache", "kafka"): "#e0a030", ("flushed", "kafka-flushed"): "#7fb7a4"}
 

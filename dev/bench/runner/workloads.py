@@ -11,9 +11,9 @@ from pathlib import Path
 import load
 import machine
 from load import Admin, Input
-from meter import measuring_cpu
+from meter import add_rates, measuring_cpu
 from nodes import DURABILITIES
-from report import CPU, RATE, Row, percentile_ms
+from report import CPU, Row, percentile_ms
 
 P99 = "p99 latency, ms"
 DISK_P99 = "p99 of a bare flush loop at the same time, ms"
@@ -47,8 +47,9 @@ class Bulk:
             with measuring_cpu(cluster, label, self.records.count) as samples:
                 started_s = time.monotonic()
                 work()
-                rate = self.records.count / (time.monotonic() - started_s) / 1000
-            return samples | {Row(label, RATE): rate}
+                elapsed_s = time.monotonic() - started_s
+            add_rates(samples, label, self.records.count, elapsed_s)
+            return samples
 
         with admin.topic(f"bulk-{next(TOPIC_NUMBERS)}", self.partition_count) as topic:
             settle(len(cluster.nodes) * self.records.count * self.records.record_bytes)

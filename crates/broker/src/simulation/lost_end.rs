@@ -85,11 +85,14 @@ fn a_damaged_round_is_reported_only_if_it_has_cost_records() {
     let journal = klamm_log::read_journal(&*killed, Path::new("/data")).unwrap();
     let first_journaled = journal.logs.values().find_map(|batches| batches.start()).unwrap().0 as usize;
 
+    let segment = Path::new("/data/t-0/00000000000000000000.log");
+    let whole = disk_with_records(true).read_file(segment, u64::MAX).unwrap();
+
     // The segment has either everything before the damaged round, or that round's record too.
     for (record_count, is_lost) in [(first_journaled, true), (first_journaled + 1, false)] {
         let disk = killed.fork();
-        let segment = Path::new("/data/t-0/00000000000000000000.log");
-        disk.tamper(segment, |bytes| bytes.truncate(record_count * batch(&["value"]).len())).unwrap();
+        disk.tamper(segment, |bytes| *bytes = whole[..record_count * batch(&["value"]).len()].to_vec())
+            .unwrap();
         disk.tamper(Path::new(JOURNAL), |bytes| bytes[100] ^= 1).unwrap();
 
         let (offset, report_count) = next_offset_and_reports(disk);
