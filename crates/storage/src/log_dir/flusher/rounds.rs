@@ -1,7 +1,8 @@
 //! A flush round: selects the system calls that make the partitions durable, and reports the results.
 //!
 //! A journal round copies appends to the commit journal (see `docs/adr/0002-group-commit.md`), and passes the other
-//! partitions back to the schedule (see [`super::routes`]). Those that bypass the journal are flushed individually, or with a single sync of their file system.
+//! partitions back to the schedule (see [`super::routes`]). Those that bypass the journal are flushed individually, or with
+//! a single sync of their file system.
 //!
 //! **Invariants:** a partition is listed for write-back before its batches are written to the journal. A failed flush takes
 //! the directory offline before its round ends, because the next round with that handle would not see the error.
