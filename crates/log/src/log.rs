@@ -192,12 +192,17 @@ impl Log {
         self.begin_flush()?.run().map(drop)
     }
 
-    /// Writes the segments' chains. This waits for a running flush.
+    /// Writes the segments' chains. This waits for a running flush, whose late write could otherwise undo a truncation.
     ///
     /// # Errors
     /// A failure counts as a failed flush.
     pub fn write_chains(&self) -> Result<(), LogError> {
-        for segment in self.view.segments().iter().filter(|segment| segment.file().has_chain()) {
+        for segment in self
+            .view
+            .segments()
+            .iter()
+            .filter(|segment| segment.file().take_chain_use() || segment.file().has_chain())
+        {
             let _guard = self.view.flush.lock()?;
             let file = segment.file();
             file.write_chain().map_err(|error| self.view.flush.fail_write(file, error))?;

@@ -197,6 +197,7 @@ impl Log {
     /// Deletes all data. The next batch is appended at `offset`.
     pub fn truncate_fully_and_start_at(&mut self, offset: Offset, now: WallMs) -> Result<(), LogError> {
         self.check_not_poisoned()?;
+        self.write_chains()?;
         self.pending_removals.rename_all()?;
         let segments = self.view.segments();
         if segments.active().base_offset() > offset || segments.len() > 1 {

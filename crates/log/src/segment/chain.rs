@@ -20,7 +20,7 @@ use std::collections::VecDeque;
 use std::io::{self, ErrorKind, IoSlice};
 use std::ops::Range;
 use std::os::fd::BorrowedFd;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
@@ -38,6 +38,8 @@ const LOCKED_COPY_BYTES_MAX: usize = 256 << 10;
 pub(crate) struct Chain {
     /// The position of the first byte that the file may lack. It changes only under the lock.
     start: AtomicU64,
+    /// Whether a flush may be writing old blocks, which it can be even after an append has emptied the chain.
+    pub(crate) may_be_written: AtomicBool,
     state: Mutex<State>,
 }
 
@@ -85,7 +87,7 @@ impl State {
 
 impl Chain {
     pub(crate) fn new() -> Self {
-        Self { start: AtomicU64::new(NOWHERE), state: Mutex::default() }
+        Self { start: AtomicU64::new(NOWHERE), may_be_written: false.into(), state: Mutex::default() }
     }
 
     /// Returns the position from which the file may lack bytes, or `u64::MAX` if it has all.
@@ -103,6 +105,7 @@ impl Chain {
         let mut state = self.lock();
         if self.start() == NOWHERE {
             self.start.store(positions.start, Ordering::Release);
+            self.may_be_written.store(true, Ordering::Relaxed);
             state.end = positions.start;
             state.budget = Some(Arc::clone(budget));
         }

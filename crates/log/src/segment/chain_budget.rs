@@ -12,7 +12,7 @@
 //!
 //! **Invariant:** a chain gets memory only while the reserve is held.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use klamm_util::sync::Poison;
@@ -27,6 +27,8 @@ const BLOCK_BYTES_MIN: usize = 128;
 const FIRST_BLOCK_DIVISOR: usize = 4;
 /// Chains are used while the free space is this multiple of the reserve. Our own appends then rarely reach the reserve.
 const FREE_SPACE_FACTOR: u64 = 4;
+/// The free space does not show a quota, so the reserve is not taken again for this many reviews after space has run out.
+const PAUSED_REVIEWS: u32 = 60;
 
 /// See the module's documentation.
 pub struct ChainBudget {
@@ -35,6 +37,8 @@ pub struct ChainBudget {
     used_bytes: AtomicU64,
     is_on: AtomicBool,
     is_released_early: AtomicBool,
+    /// The number of reviews that will not try to allocate the reserve.
+    paused_count: AtomicU32,
     pool: Mutex<Pool>,
     /// The reserve is allocated beyond the end of this file.
     reserve_file: Arc<dyn DiskFile>,
@@ -67,6 +71,7 @@ impl ChainBudget {
             used_bytes: AtomicU64::new(0),
             is_on: AtomicBool::new(false),
             is_released_early: AtomicBool::new(false),
+            paused_count: AtomicU32::new(0),
             pool: Mutex::default(),
             reserve_file,
             is_reserve_held: DiskMutex::new(false),
@@ -83,9 +88,18 @@ impl ChainBudget {
         }
 
         // The two thresholds differ by more than the reserve itself, so that taking it does not end in releasing it.
-        if !*is_held && is_empty && has_space(FREE_SPACE_FACTOR + 2) {
+        let is_paused = self
+            .paused_count
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |count| count.checked_sub(1))
+            .is_ok();
+        if !*is_held && !is_paused && is_empty && has_space(FREE_SPACE_FACTOR + 2) {
             let file = &self.reserve_file;
             *is_held = file.len().and_then(|len| file.allocate(len, self.reserve_bytes)).is_ok();
+            if !*is_held {
+                // A part may have been allocated.
+                let _ = file.release_spare_space();
+                self.paused_count.store(PAUSED_REVIEWS, Ordering::Relaxed);
+            }
         }
         let was_on = self.is_on.swap(*is_held && has_space(FREE_SPACE_FACTOR), Ordering::SeqCst);
 
@@ -139,6 +153,7 @@ impl ChainBudget {
         let mut is_held = self.is_reserve_held.lock().unpoisoned();
         self.is_on.store(false, Ordering::SeqCst);
         self.is_released_early.store(true, Ordering::SeqCst);
+        self.paused_count.store(PAUSED_REVIEWS, Ordering::Relaxed);
         *is_held = *is_held && self.reserve_file.release_spare_space().is_err();
     }
 

@@ -150,6 +150,11 @@ impl SegmentFile {
         self.chain_start() != u64::MAX
     }
 
+    /// Returns whether a chain has been started since the last call. Only the appender may call this.
+    pub(crate) fn take_chain_use(&self) -> bool {
+        self.file.chain().is_some_and(|chain| chain.may_be_written.swap(false, Ordering::Relaxed))
+    }
+
     /// Writes the chain to the file.
     pub(crate) fn write_chain(&self) -> io::Result<()> {
         if self.has_chain() { self.chain().write(&*self.get_for_writing()?) } else { Ok(()) }
