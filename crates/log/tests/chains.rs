@@ -249,7 +249,6 @@ fn readers_get_the_same_bytes_while_other_threads_append_and_flush() {
     let mut log = create(&disk, config());
     let view = log.view();
     let is_done = || view.limits().end.position as usize == expected.len();
-    #[expect(clippy::disallowed_methods, reason = "the race needs real threads")]
     std::thread::scope(|scope| {
         scope.spawn(|| {
             while !is_done() {
@@ -269,7 +268,7 @@ fn readers_get_the_same_bytes_while_other_threads_append_and_flush() {
             }
         });
         for number in 0..3_000 {
-            append(&mut log, 2, Some(&budget).filter(|_| number % 50 > 0)).unwrap();
+            append(&mut log, 2, (number % 50 > 0).then_some(&budget)).unwrap();
         }
     });
     log.flush().unwrap();
