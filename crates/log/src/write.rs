@@ -48,7 +48,9 @@ impl Log {
     /// A flush must not lack a descriptor for the chain, and the budget's disk space must be on the same file system.
     fn may_chain(&self, len_bytes: u64, budget: &ChainBudget) -> bool {
         let file = self.active.segment.file();
-        budget.has_room(len_bytes) && (file.has_chain() || file.is_open() && !self.view.flush.is_elsewhere)
+        let is_large = budget.is_worth_a_chain(u64::from(self.active.size) + len_bytes);
+        let may_start = || is_large && file.is_open() && !self.view.flush.is_elsewhere;
+        budget.has_room(len_bytes) && (file.has_chain() || may_start())
     }
 
     /// Like [`Log::write`]. With a `budget`, a kill may lose the batches until they are durable.

@@ -224,8 +224,8 @@ fn chains_have_a_budget_and_an_idle_one_returns_their_memory() {
     let budget = budget(&MemoryDisk::new());
     let mut logs = Vec::from_iter((0..600).map(|_| {
         let mut log = create(&MemoryDisk::new(), config());
-        // The first append opens the file.
-        (0..2).for_each(|_| append(&mut log, 1, Some(&budget)).unwrap());
+        // A small segment has no chain.
+        (0..4).for_each(|_| append(&mut log, 1, Some(&budget)).unwrap());
         log
     }));
     assert!(budget.is_running_out() && budget.used_bytes() < RESERVE_BYTES);

@@ -25,6 +25,8 @@ const BLOCK_BYTES: usize = 16 << 10;
 const BLOCK_BYTES_MIN: usize = 128;
 /// A quiet partition gets a first block that is this many times smaller. That is still a block of the file system.
 const FIRST_BLOCK_DIVISOR: usize = 4;
+/// A segment has no chain until it has the size of this many blocks, which is 64 KiB.
+const UNCHAINED_BLOCKS: usize = 4;
 /// Chains are used while the free space is this multiple of the reserve. Our own appends then rarely reach the reserve.
 const FREE_SPACE_FACTOR: u64 = 4;
 /// The free space does not show a quota, so the reserve is not taken again for this many reviews after space has run out.
@@ -146,6 +148,11 @@ impl ChainBudget {
     /// the file system's own needs.
     pub(crate) fn has_room(&self, len_bytes: u64) -> bool {
         self.is_on.load(Ordering::Relaxed) && self.used_bytes() + len_bytes <= self.reserve_bytes / 8 * 7
+    }
+
+    /// Returns whether a segment of this size may have a chain. Tools see the records of a small one in its file at once.
+    pub(crate) fn is_worth_a_chain(&self, segment_bytes: u64) -> bool {
+        segment_bytes >= (UNCHAINED_BLOCKS * self.block_bytes) as u64
     }
 
     /// Gives the reserve to the chains, one of which has found the disk full. This blocks.
