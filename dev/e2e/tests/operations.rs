@@ -305,6 +305,12 @@ fn a_lost_partition_holds_up_only_the_end_of_a_decommission_and_the_standing_rat
     cli.refuses("cluster elect --unclean --yes", "--recreate-lost");
     cli.run("cluster elect --unclean --recreate-lost --yes");
     cli.run(&format!("cluster decommission 4 {MOVE}"));
+
+    let report = wait::until("the report of the loss", || {
+        let findings = cli.try_run("cluster health").stdout;
+        findings.split_whitespace().find(|word| word.contains("klamm-lost-records-")).map(str::to_owned)
+    });
+    std::fs::remove_file(report).unwrap();
     assert!(cli.run("cluster health --wait").contains("only one replica (lost)"));
 }
 
