@@ -19,6 +19,8 @@ TOTAL_CPU = "CPU per record with the kernel's write-back, us"
 RATE = "Thousand records/s"
 SUSTAINED_RATE = "Thousand records/s with the final sync"
 FINAL_SYNC = "Final sync, ms"
+# These come first among the metrics of a producer.
+HEADLINE_METRICS = (SUSTAINED_RATE, TOTAL_CPU)
 SUMMARY_METRICS = {SUSTAINED_RATE: "Sustained rate", TOTAL_CPU: "CPU with write-back", RATE: "Rate", CPU: "CPU"}
 # The colour of each bar of the chart, by product and peer.
 BARS = {("flushed", "kafka"): "#1f6f8b", ("page-cache", "kafka"): "#e0a030", ("flushed", "kafka-flushed"): "#7fb7a4"}
@@ -75,6 +77,14 @@ class Results:
             if upper is not None and lower:
                 self.add(product, {row: upper / lower})
 
+    def rows(self, workload: str) -> list[Row]:
+        """Return the rows of a workload in the order of the table."""
+        rows = [row for row in self.samples if row.workload == workload]
+        if Row(workload, SUSTAINED_RATE) not in rows:
+            return rows
+        headlines = [row for metric in HEADLINE_METRICS for row in rows if row.metric == metric]
+        return headlines + [row for row in rows if row not in headlines]
+
     def table(self) -> str:
         """Return a Markdown table without empty columns."""
         products = [product for product in HEADINGS if any(product in row for row in self.samples.values())]
@@ -84,7 +94,7 @@ class Results:
 
         lines = [headings, ["---"] * len(headings)]
         for workload in dict.fromkeys(row.workload for row in self.samples):
-            for index, row in enumerate(it for it in self.samples if it.workload == workload):
+            for index, row in enumerate(self.rows(workload)):
                 cells = [summary(self.samples[row].get(product, [])) for product in products]
                 cells += [self.ratio_cell(row, column) for column in comparisons]
                 lines.append([workload if index == 0 else "", row.metric, *cells])
