@@ -1,6 +1,6 @@
 """The `capacity` group: one node on one core, and a producer of pre-encoded requests on another.
 
-Kafka's own producer costs more than a broker does, so it cannot show how much a broker can take.
+Kafka's own clients cost more than a broker does, so they cannot show how much a broker can take.
 """
 
 import os
@@ -8,22 +8,26 @@ import select
 import socket
 import struct
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from itertools import count
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
+import consumer
 from java_workloads import PROBE_COUNT, Rates, record_count
 from load import Admin
 from meter import add_rates, measuring_cpu
 from nodes import STEP_TIMEOUT_S, MeasuredCluster
-from report import Row
+from report import RATE, Row
 from scaling import messages, wire
 from tools import BenchmarkError
 from workloads import TOPIC_NUMBERS, WRITTEN, Samples, settle
 
 PRODUCER_BUSY = "CPU of the producer, % of its core"
+CONSUMER_BUSY = "CPU of the consumer, % of its core"
+PEAK_MEMORY = "Peak memory, MiB"
 # The positions of fields in a record batch. The checksum covers everything after itself.
 CRC_START, CRC_END = 17, 21
 SEQUENCE_START, SEQUENCE_END = 53, 57
@@ -35,7 +39,10 @@ ENTRY_ERROR = 5
 
 
 class Shape(NamedTuple):
-    """A request has `batch_count` batches for different partitions, and `window` requests are in flight."""
+    """A request has `batch_count` batches for different partitions, and `window` requests are in flight.
+
+    A current consumer reads the records as they arrive, and a late one reads them after the producer has ended.
+    """
 
     name: str
     batch_count: int
@@ -44,19 +51,27 @@ class Shape(NamedTuple):
     partition_count: int
     connection_count: int
     window: int
+    consumer: Literal["current", "late"] | None = None
 
 
+FULL = Shape("60 batches of 15 records", 60, 15, 1024, 120, connection_count=1, window=5)
 SHAPES = {
-    "capacity-full": Shape("60 batches of 15 records", 60, 15, 1024, 120, connection_count=1, window=5),
+    "capacity-full": FULL,
     "capacity-large": Shape("4 batches of 120 records", 4, 120, 1024, 4, connection_count=1, window=5),
     "capacity-spread": Shape("60 of 1,200 partitions", 60, 15, 1024, 1200, connection_count=1, window=5),
     "capacity-small": Shape("10 batches of 1 record", 10, 1, 1024, 100, connection_count=8, window=5),
     "capacity-single": Shape("1 record of 100 B", 1, 1, 100, 1, connection_count=64, window=1),
+    "capacity-current": FULL._replace(name=f"{FULL.name}, with a current consumer", consumer="current"),
+    "capacity-late": FULL._replace(name="a late consumer of 120 partitions", consumer="late"),
 }
 
 
 def broker_core() -> int:
     return min(os.sched_getaffinity(0))
+
+
+def client_core() -> int:
+    return max(os.sched_getaffinity(0))
 
 
 @dataclass(frozen=True)
@@ -87,23 +102,53 @@ class Capacity:
                 stack.enter_context(closing(Producer(cluster, topic, shape, request_count, number)))
                 for number in range(shape.connection_count)
             ]
+            if shape.consumer:
+                port = cluster.nodes[0].port
+                consume = stack.enter_context(consumer.prepare(client_core(), port, topic, shape.partition_count))
+            # Each partition got a record when the topic was created.
+            stored_count = total + shape.partition_count
+
             settle(total * shape.record_bytes)
+            cluster.reset_peak_memory()
             written_before = cluster.written_bytes()
             with measuring_cpu(cluster, self.label, total) as samples, on_last_core():
                 own_before_s = time.thread_time()
                 started_s = time.monotonic()
+                consumer_cpu_s = consume(stored_count) if shape.consumer == "current" else None
                 drive(producers)
+                if consumer_cpu_s:
+                    # The consumer would wait in vain for a batch that was refused.
+                    check_responses(producers)
+                    consumer_cpu_s.result()
                 elapsed_s = time.monotonic() - started_s
                 own_s = time.thread_time() - own_before_s
-            for producer in producers:
-                producer.check_responses()
+            check_responses(producers)
 
             written_bytes = cluster.written_bytes() - written_before
             add_rates(samples, self.label, total, elapsed_s)
             samples[Row(self.label, WRITTEN)] = written_bytes / cluster.replica_bytes(topic)
+            samples[Row(self.label, PEAK_MEMORY)] = cluster.resident_mib("VmHWM")
             samples[Row(self.label, PRODUCER_BUSY)] = 100 * own_s / elapsed_s
+            if consumer_cpu_s:
+                samples[Row(self.label, CONSUMER_BUSY)] = 100 * consumer_cpu_s.result() / elapsed_s
+
+            if shape.consumer == "late":
+                samples = self.measure_late(cluster, consume, stored_count)
         self.rates[self.label, admin.product] = total / elapsed_s
         return samples
+
+    def measure_late(self, cluster: MeasuredCluster, consume: Callable[[int], Future[float]], total: int) -> Samples:
+        cluster.reset_peak_memory()
+        with measuring_cpu(cluster, self.label, total) as samples:
+            started_s = time.monotonic()
+            consumer_cpu_s = consume(total).result()
+            elapsed_s = time.monotonic() - started_s
+        return {
+            Row(self.label, RATE): total / elapsed_s / 1000,
+            **samples,
+            Row(self.label, PEAK_MEMORY): cluster.resident_mib("VmHWM"),
+            Row(self.label, CONSUMER_BUSY): 100 * consumer_cpu_s / elapsed_s,
+        }
 
 
 class Producer:
@@ -223,10 +268,15 @@ def drive(producers: list[Producer]) -> None:
                     del active[descriptor]
 
 
+def check_responses(producers: list[Producer]) -> None:
+    for producer in producers:
+        producer.check_responses()
+
+
 @contextmanager
 def on_last_core() -> Iterator[None]:
     cores = os.sched_getaffinity(0)
-    os.sched_setaffinity(0, {max(cores)})
+    os.sched_setaffinity(0, {client_core()})
     try:
         yield
     finally:

@@ -73,6 +73,11 @@ class MeasuredCluster(Cluster):
         """Return the mean of a field of /proc/PID/status over the nodes."""
         return sum(node.resident_mib(field) for node in self.running()) / len(self.running())
 
+    def reset_peak_memory(self) -> None:
+        """Lower each node's `VmHWM` to the memory that is resident now."""
+        for node in self.running():
+            Path(f"/proc/{node.pid}/clear_refs").write_text("5")
+
     def active_controller(self) -> int:
         state = self.nodes[0].data / "__cluster_metadata-0/quorum-state"
         return int(json.loads(state.read_text())["leaderId"])

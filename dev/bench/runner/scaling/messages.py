@@ -2,7 +2,7 @@
 
 import struct
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from nodes import STEP_TIMEOUT_S
@@ -10,9 +10,16 @@ from nodes import STEP_TIMEOUT_S
 from .wire import NULL_STRING, ProducerState, Reader, Request, array, int32, string
 
 ACKS_ALL = -1
-# This is the default of Java's producer.
+CONSUMER_REPLICA_ID = -1
+READ_UNCOMMITTED = 0
+# These are the defaults of Java's producer.
 PRODUCE_TIMEOUT_MS = 30_000
 TRANSACTION_TIMEOUT_MS = 60_000
+# These are the defaults of Java's consumer.
+FETCH_WAIT_MS = 500
+FETCH_BYTES_MIN = 1
+FETCH_BYTES_MAX = 50 << 20
+PARTITION_BYTES_MAX = 1 << 20
 ADMIN_TIMEOUT_MS = 1000 * STEP_TIMEOUT_S
 # UNKNOWN_TOPIC_OR_PARTITION, LEADER_NOT_AVAILABLE and NOT_LEADER_OR_FOLLOWER.
 LEADERSHIP_ERRORS = {3, 5, 6}
@@ -82,6 +89,24 @@ def read_produce(response: Reader) -> dict[Partition, Append]:
             number, error, offset, _append_time, _log_start_offset = response.numbers("ihqqq")
             appends[Partition(topic, number)] = Append(error, offset)
     return appends
+
+
+def fetch(topic: str, offsets: Mapping[int, int]) -> Request:
+    """Return a request without a session, for the offset of each partition number."""
+    head = struct.pack(">iiiib", CONSUMER_REPLICA_ID, FETCH_WAIT_MS, FETCH_BYTES_MIN, FETCH_BYTES_MAX, READ_UNCOMMITTED)
+    partitions = array(struct.pack(">iqi", number, offset, PARTITION_BYTES_MAX) for number, offset in offsets.items())
+    return Request(1, 4, head + array([string(topic) + partitions]))
+
+
+def read_fetch(response: Reader) -> Iterator[tuple[int, int, memoryview]]:
+    """Yield the number, the error code and the records of each partition."""
+    _throttle_ms = response.int32()
+    for _ in range(response.int32()):
+        _topic = response.string()
+        for _ in range(response.int32()):
+            number, error, _high_watermark, _last_stable_offset, aborted_count, length = response.numbers("ihqqii")
+            assert aborted_count <= 0, "only read_committed lists aborted transactions"
+            yield number, error, response.take(max(length, 0))
 
 
 def create_topic(name: str, replicas: Sequence[Sequence[int]], settings: Mapping[str, str]) -> Request:

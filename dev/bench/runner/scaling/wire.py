@@ -34,8 +34,8 @@ class ProducerState(NamedTuple):
 class Reader:
     """Reads the fields of a response in order."""
 
-    def __init__(self, data: bytes) -> None:
-        self.data = data
+    def __init__(self, data: bytes | memoryview) -> None:
+        self.data = memoryview(data)
         self.position = 0
 
     def numbers(self, layout: str) -> tuple[int, ...]:
@@ -52,9 +52,11 @@ class Reader:
 
     def string(self) -> str:
         """Read a string. A null string is returned as an empty one."""
-        length = max(self.int16(), 0)
+        return str(self.take(max(self.int16(), 0)), "utf-8")
+
+    def take(self, length: int) -> memoryview:
         self.position += length
-        return self.data[self.position - length : self.position].decode()
+        return self.data[self.position - length : self.position]
 
     def int32_array(self) -> tuple[int, ...]:
         return self.numbers(f"{self.int32()}i")
