@@ -15,7 +15,7 @@ import suites
 import tools
 from klamm_nodes import NodeError
 
-DEFAULT_GROUPS = ["start", "node", "cluster", "capacity", "partitions"]
+DEFAULT_GROUPS = ["start", "node", "cluster", "capacity", "volume", "partitions"]
 GROUPS = [*DEFAULT_GROUPS, "scaling"]
 PRODUCTS = ["flushed", "page-cache", "kafka", "kafka-flushed"]
 SUMMARY_DEFAULTS = {
@@ -29,6 +29,7 @@ SUMMARY_WORKLOADS = {
     "node": ["java", "java-spread", "java-100b", "java-lz4"],
     "cluster": ["java", "java-spread"],
     "capacity": ["capacity-full", "capacity-small"],
+    "volume": ["volume-full", "volume-large"],
 }
 WARM_UP_MINUTES = 10
 SECONDS_MAX = 300
@@ -78,8 +79,9 @@ def parse_options() -> argparse.Namespace:
         parser.error("--flush-ms needs --group scaling")
     options.flush_ms = options.flush_ms or FLUSH_MS
     options.scaling_rounds = options.rounds or 1
-    if set(options.group) == {"scaling"}:
+    if set(options.group) <= {"volume", "scaling"}:
         options.product = options.product or ["flushed"]
+    if set(options.group) == {"scaling"}:
         options.rounds = options.scaling_rounds
     options.product = [it for it in PRODUCTS if it in (options.product or PRODUCTS)]
     options.rounds = options.rounds or (3 if options.quick else 5)

@@ -15,13 +15,16 @@ import nodes
 import partitions
 import scaling
 import tools
+import volume
 import warmth
 from confluent_kafka import KafkaException
 from java_client import JavaClient
 from java_workloads import JavaBulk, JavaLatency, Rates
+from klamm_nodes import Klamm
 from load import Admin, Input
 from nodes import KAFKA_TOPIC_SETTINGS, SIZE_NAMES
 from report import CPU, JAVA, RATE, Results, Row, number
+from scaling.disk import Library
 from tools import BenchmarkError
 from workloads import DISK_P99, P99, Bulk, Samples, Steady, Workload
 
@@ -33,6 +36,7 @@ WORKLOADS = {
     "node": NODE_WORKLOADS,
     "cluster": CLUSTER_WORKLOADS,
     "capacity": list(capacity.SHAPES),
+    "volume": list(volume.SHAPES),
     "scaling": scaling.WORKLOADS,
 }
 ONE_CORE = "One core"
@@ -44,8 +48,11 @@ SUMMARY_ROWS = [
     "Three nodes, Java: produce 1 KiB",
     "Three nodes, Java: produce 1 KiB to 100 partitions",
     *(f"{ONE_CORE}: {shape.name}" for shape in capacity.SHAPES.values()),
+    *(f"{volume.NAME}: {shape.name}" for shape in volume.SHAPES.values()),
     "One node, Java: consume 1 KiB from 100 partitions",
 ]
+# Only these products wait for flushes, and run under the library that slows them down.
+SLOW_DISK_PRODUCTS = ("flushed", "baseline")
 SPREAD_SETTINGS = ["batch.size=16384", "sticky.partitioning.linger.ms=0"]
 IDEMPOTENT = "enable.idempotence=true"
 # With more partitions only the first product runs, because each takes ten minutes or longer.
@@ -68,10 +75,11 @@ def check(options: argparse.Namespace) -> None:
     if options.perf:
         tools.require("perf", "linux-perf")
         options.perf.mkdir(parents=True, exist_ok=True)
-    if "capacity" in options.group:
+    if "capacity" in options.group or "volume" in options.group:
         tools.require("taskset", "util-linux")
-    if "scaling" in options.group:
+    if "volume" in options.group or "scaling" in options.group:
         tools.require("rustc", "rustup")
+    if "scaling" in options.group:
         tools.require("prlimit", "util-linux")
         if "flushed" not in options.product:
             raise BenchmarkError("the group scaling needs the product flushed")
@@ -113,6 +121,8 @@ def run(options: argparse.Namespace, klamm: Path, directory: Path) -> None:
                 suite.measure_rounds(3, CLUSTER_WORKLOADS)
         if "capacity" in options.group:
             suite.measure_rounds(1, WORKLOADS["capacity"], capacity.broker_core())
+        if "volume" in options.group:
+            suite.measure_volume()
         if "partitions" in options.group:
             suite.measure_partitions()
         if "scaling" in options.group:
@@ -159,6 +169,8 @@ class Suite:
         def workload(name: str) -> Workload:
             if shape := capacity.SHAPES.get(name):
                 return capacity.Capacity(self.rates, duration_s, f"{ONE_CORE}: {shape.name}", shape)
+            if shape := volume.SHAPES.get(name):
+                return capacity.Capacity(self.rates, duration_s, f"{volume.NAME}: {shape.name}", shape)
             if name in JAVA_WORKLOADS:
                 return self.java_workload(name, node_count, duration_s, latency_count)
             return self.librdkafka_workload(name, node_count)
@@ -249,24 +261,35 @@ class Suite:
                     samples[Row(label, "Memory without mapped files, MiB")] = cluster.resident_mib("RssAnon")
                     self.record(product, samples)
 
-    def measure_rounds(self, node_count: int, names: list[str], core: int | None = None) -> None:
-        names = [it for it in names if it in (self.options.workload or names)]
+    def selected(self, names: list[str]) -> list[str]:
+        return [name for name in names if name in (self.options.workload or names)]
+
+    def measure_rounds(
+        self, node_count: int, names: list[str], core: int | None = None, slow_disk: Library | None = None
+    ) -> None:
+        names = self.selected(names)
         if not names:
             return
         seconds = self.options.seconds
         workloads = self.workloads(names, node_count, seconds, LATENCY_COUNT)
         certificate = self.certificate if node_count == 1 else None
         size_name = SIZE_NAMES[node_count] if core is None else ONE_CORE
+        programs = self.programs
+        if slow_disk:
+            size_name = volume.NAME
+            programs = {product: slow_disk.preloaded(klamm) for product, klamm in self.slow_disk_programs().items()}
+
         with ExitStack() as stack:
             clusters = {}
             admins = {}
-            for product in self.options.product:
+            for product, program in programs.items():
                 name = "kafka" if product in KAFKA_TOPIC_SETTINGS else product
                 if name not in clusters:
-                    program = self.programs[product]
                     prepared = nodes.prepare(name, program, self.directory, node_count, certificate, core)
                     clusters[name] = stack.enter_context(prepared)
                     clusters[name].start()
+                    if slow_disk:
+                        slow_disk.check_loaded(clusters[name])
                 admins[product] = Admin(clusters[name], product)
 
             # Kafka's warm-up also warms the client, so the short pass after it estimates the rates well.
@@ -289,13 +312,26 @@ class Suite:
             for round_number in range(self.options.rounds):
                 for workload in workloads:
                     for product in self.turns(round_number):
-                        self.record(product, workload(admins[product]))
+                        if product in admins:
+                            self.record(product, workload(admins[product]))
             if meter:
                 self.notes[-1] += f" They used {meter.share():.1%} in the measured rounds."
 
             label = f"{size_name}: after all workloads"
             for product, cluster in clusters.items():
                 self.record(product, {Row(label, "Memory per node, MiB"): cluster.resident_mib()})
+
+    def slow_disk_programs(self) -> dict[str, Klamm]:
+        return {product: klamm for product, klamm in self.programs.items() if product in SLOW_DISK_PRODUCTS}
+
+    def measure_volume(self) -> None:
+        if not self.slow_disk_programs() or not self.selected(WORKLOADS["volume"]):
+            return
+        if slow_disk := volume.create(self.directory):
+            self.measure_rounds(1, WORKLOADS["volume"], capacity.broker_core(), slow_disk)
+        else:
+            reason = f"{self.directory.parent} has no block device statistics"
+            self.notes.append(f"{volume.NAME}: the rows are left out, because {reason}. Choose another --directory.")
 
     def measure_partitions(self) -> None:
         # Three Kafka nodes with thousands of partitions overload a small machine, which says little about Kafka.
@@ -311,8 +347,7 @@ class Suite:
                     self.record(product, partitions.measure(cluster, count, idle_s, self.steady_s))
 
     def measure_scaling(self) -> None:
-        programs = {product: self.programs[product] for product in ("flushed", "baseline") if product in self.programs}
-        with closing(scaling.measure(self.options, programs, self.directory)) as results:
+        with closing(scaling.measure(self.options, self.slow_disk_programs(), self.directory)) as results:
             for product, samples in results:
                 self.record(product, samples)
 

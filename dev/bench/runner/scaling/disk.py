@@ -17,6 +17,7 @@ from klamm_nodes import Klamm, Node
 from nodes import STEP_TIMEOUT_S, MeasuredCluster
 from tools import BenchmarkError
 
+FLUSH_LOOP = Path(__file__).with_name("flush_loop.py")
 MEMORY_FILE_SYSTEM = Path("/dev/shm")
 # This leaves room for 30,000 partitions with three replicas, each of which has a few files of one page.
 MEMORY_BYTES_MIN = 3 << 30
@@ -39,13 +40,27 @@ class Counts(NamedTuple):
         return Counts(*(now - before for now, before in zip(self, earlier, strict=True)))
 
 
+class Library(NamedTuple):
+    """The command that runs a program under the library, and the directory in which it keeps the counts."""
+
+    wrapper: list[str]
+    counts_directory: Path
+
+    def preloaded(self, klamm: Klamm) -> Klamm:
+        return replace(klamm, wrapper=self.wrapper)
+
+    def check_loaded(self, cluster: MeasuredCluster) -> None:
+        if not all((self.counts_directory / str(node.pid)).exists() for node in cluster.nodes):
+            raise BenchmarkError("the slow disk needs a dynamically linked binary")
+
+
 @dataclass(frozen=True)
 class SlowDisk:
     """Starts clusters under the library. `flush_ms` is the measured time of a flush, not the configured delay."""
 
     klamm: Klamm
     data: Path
-    counts_directory: Path
+    library: Library
     flush_ms: float
 
     @contextmanager
@@ -56,17 +71,16 @@ class SlowDisk:
         klamm = replace(self.klamm, wrapper=[*limit, *self.klamm.wrapper])
         with nodes.prepare("flushed", klamm, self.data, node_count) as cluster:
             cluster.start()
-            if not all((self.counts_directory / str(node.pid)).exists() for node in cluster.nodes):
-                raise BenchmarkError("the slow disk needs a dynamically linked binary")
+            self.library.check_loaded(cluster)
             yield cluster
 
     def running(self, klamm: Klamm) -> SlowDisk:
         """Return the same disk with another binary."""
-        return replace(self, klamm=replace(klamm, wrapper=self.klamm.wrapper))
+        return replace(self, klamm=self.library.preloaded(klamm))
 
     def counts(self, *running: Node) -> Counts:
         """Return the sum of the nodes' calls since each was last started."""
-        files = [(self.counts_directory / str(node.pid)).read_bytes() for node in running]
+        files = [(self.library.counts_directory / str(node.pid)).read_bytes() for node in running]
         rows = [struct.unpack(f"{len(Counts._fields)}Q", content) for content in files]
         return Counts(*map(sum, zip(*rows, strict=True)))
 
@@ -74,22 +88,27 @@ class SlowDisk:
 @contextmanager
 def create(klamm: Klamm, directory: Path, delay_ms: float) -> Iterator[SlowDisk]:
     """Compile the library and measure its flush time. The data is kept in memory if there is enough space."""
-    library = directory / "slow_disk.so"
-    options = ["--edition=2024", "--crate-type=cdylib", "-Copt-level=2", "-Cpanic=abort"]
-    subprocess.run(["rustc", *options, "-o", library, "dev/bench/preload/slow_disk.rs"], cwd=tools.ROOT, check=True)
-
     is_in_memory = MEMORY_FILE_SYSTEM.is_dir() and shutil.disk_usage(MEMORY_FILE_SYSTEM).free >= MEMORY_BYTES_MIN
     if not is_in_memory:
         tools.progress(f"{MEMORY_FILE_SYSTEM} is too small, so a flush takes the real disk's time as well")
     with tempfile.TemporaryDirectory(prefix="klamm-", dir=MEMORY_FILE_SYSTEM if is_in_memory else directory) as name:
         data = Path(name)
-        counts_directory = data / "counts"
-        counts_directory.mkdir()
-        wrapper = ["env", f"LD_PRELOAD={library}", f"SLOW_DISK_COUNTS={counts_directory}"]
-        wrapper.append(f"SLOW_DISK_FLUSH_US={round(1000 * delay_ms)}")
+        library = compile_library(directory, data / "counts", delay_ms)
 
-        loop = [*wrapper, sys.executable, "-B", str(Path(__file__).with_name("flush_loop.py")), str(data / "probe")]
+        loop = [*library.wrapper, sys.executable, "-B", str(FLUSH_LOOP), str(data / "probe")]
         flush_ms = float(subprocess.check_output(loop, timeout=STEP_TIMEOUT_S))
         if flush_ms < delay_ms:
-            raise BenchmarkError(f"a flush took only {flush_ms:.3f} ms, so {library} was not loaded")
-        yield SlowDisk(replace(klamm, wrapper=wrapper), data, counts_directory, flush_ms)
+            raise BenchmarkError(f"a flush took only {flush_ms:.3f} ms, so the library was not loaded")
+        yield SlowDisk(library.preloaded(klamm), data, library, flush_ms)
+
+
+def compile_library(directory: Path, counts_directory: Path, delay_ms: float, *variables: str) -> Library:
+    """Compile the library into `directory`. The variables are further settings of it, as `NAME=VALUE`."""
+    file = directory / "slow_disk.so"
+    options = ["--edition=2024", "--crate-type=cdylib", "-Copt-level=2", "-Cpanic=abort"]
+    subprocess.run(["rustc", *options, "-o", file, "dev/bench/preload/slow_disk.rs"], cwd=tools.ROOT, check=True)
+
+    counts_directory.mkdir()
+    wrapper = ["env", f"LD_PRELOAD={file}", f"SLOW_DISK_COUNTS={counts_directory}"]
+    wrapper += [f"SLOW_DISK_FLUSH_US={round(1000 * delay_ms)}", *variables]
+    return Library(wrapper, counts_directory)
