@@ -9,6 +9,7 @@ use bytes::Bytes;
 use klamm_protocol::ids::{LeaderEpoch, Offset, ProducerId};
 use klamm_protocol::records::{BATCH_HEADER_BYTES, BatchHeader, TimestampType, ValidatedBatch};
 use klamm_protocol::time::WallMs;
+use smallvec::SmallVec;
 
 use crate::active::SegmentShape;
 use crate::config::LogConfig;
@@ -51,7 +52,7 @@ pub struct BatchAppendInfo {
 /// A planned append. It is only valid as long as the log does not change.
 #[must_use = "nothing is written until the plan is passed to `Log::write`"]
 pub struct AppendPlan {
-    pub(crate) steps: Vec<PlanStep>,
+    pub(crate) steps: SmallVec<[PlanStep; 1]>,
     /// The log end offset and the log version that must still be current when the plan is written.
     pub(crate) end: Offset,
     pub(crate) version: u64,
@@ -187,13 +188,11 @@ impl Log {
             remaining_count: batches.len(),
         };
 
-        let steps = batches
-            .iter()
-            .map(|batch| match self.plan_batch(context, batch, &mut provisional) {
-                Ok(step) => step,
-                Err(error) => PlanStep::Done(Err(error)),
-            })
-            .collect();
+        let mut steps = SmallVec::with_capacity(batches.len());
+        for batch in batches {
+            let step = self.plan_batch(context, batch, &mut provisional);
+            steps.push(step.unwrap_or_else(|error| PlanStep::Done(Err(error))));
+        }
         AppendPlan { steps, end: limits.end.offset, version: self.version, now: context.now }
     }
 

@@ -83,8 +83,8 @@ pub fn append_value(
     let mut batch = BatchBuilder::new();
     batch.push(1, None, Some(value), &[]);
     let group = AppendGroup {
-        batches: vec![trusted_batch(batch.build()).expect("a batch")],
-        tickets: vec![Ticket {
+        batches: &[trusted_batch(batch.build()).expect("a batch")],
+        tickets: &[Ticket {
             slot: 0,
             response_index: (0, 0),
             waits_for_commit: true,

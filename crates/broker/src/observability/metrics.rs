@@ -114,10 +114,14 @@ impl Metrics {
     }
 
     pub(crate) fn record_batches<'a>(&self, batches: impl IntoIterator<Item = &'a ValidatedBatch>) {
+        let mut record_count = 0;
+        let mut size_bytes = 0;
         for batch in batches {
-            self.produced_records.inc_by(u64::try_from(batch.header.record_count).unwrap_or(0));
-            self.produced_bytes.inc_by(batch.bytes.len() as u64);
+            record_count += u64::try_from(batch.header.record_count).unwrap_or(0);
+            size_bytes += batch.bytes.len() as u64;
         }
+        self.produced_records.inc_by(record_count);
+        self.produced_bytes.inc_by(size_bytes);
     }
 
     /// Renders the metrics as text for `/metrics`.

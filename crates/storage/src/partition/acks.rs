@@ -1,6 +1,6 @@
 //! Producer acknowledgements that wait until their batches are committed or flushed.
 //!
-//! The appender parks an acknowledgement and then checks the limits again. The flusher publishes the limits
+//! The appender reads the limits and parks an acknowledgement under one lock. The flusher publishes the limits
 //! and then releases the acknowledgements that are due. This ordering ensures that none is missed, which
 //! `storage/src/partition/stress.rs` tests under contention. This module deliberately does not know how or
 //! when a flush happens.
@@ -15,10 +15,14 @@ use klamm_log::BatchAppendInfo;
 use klamm_protocol::ids::Offset;
 use klamm_protocol::time::MonoMs;
 use klamm_util::sync::Poison;
+use smallvec::SmallVec;
 
 use super::{AppendFailure, AppendResult, Ticket};
 use crate::partition::waker::Completion;
 use crate::partition::waker::ProduceWaker;
+
+/// An idempotent producer has at most this many batches in flight for a partition.
+const USUAL_DUE_COUNT: usize = 5;
 
 /// The initiator of an append, either a connection or a coordinator. It receives delayed results, from any
 /// thread.
@@ -95,20 +99,15 @@ pub(crate) struct ParkedAcks {
 }
 
 impl ParkedAcks {
-    /// Parks an acknowledgement. The caller must check the limits again afterwards.
-    pub(crate) fn park(&self, ack: ParkedAck) {
-        self.lock_queue().push_back(ack);
-    }
-
     /// Completes the acknowledgements that are due. This always takes the lock, so that a thread that
-    /// publishes and then releases cannot miss a thread that parks and then checks the limits.
+    /// publishes and then releases cannot miss a thread that has read the old limits.
     pub(crate) fn release(&self, progress: LogProgress) {
-        let mut due = Vec::new();
+        let mut due = SmallVec::<[ParkedAck; USUAL_DUE_COUNT]>::new();
         {
             let mut queue = self.lock_queue();
             // The queue is in offset order, except for duplicates, which refer to earlier batches.
-            while queue.front().is_some_and(|ack| ack.is_due(progress)) {
-                due.extend(queue.pop_front());
+            while let Some(ack) = queue.pop_front_if(|ack| ack.is_due(progress)) {
+                due.push(ack);
             }
             if queue.iter().any(|ack| ack.is_due(progress)) {
                 let (now, later): (Vec<_>, Vec<_>) = queue.drain(..).partition(|ack| ack.is_due(progress));
@@ -116,7 +115,7 @@ impl ParkedAcks {
                 queue.extend(later);
             }
         }
-        complete_all(due, |ack| Ok(ack.append_info));
+        complete_all(&due, |ack| Ok(ack.append_info));
     }
 
     /// Fails the acknowledgements whose deadline has passed, and returns whether any others are waiting.
@@ -128,27 +127,28 @@ impl ParkedAcks {
             queue.extend(rest);
             (expired, !queue.is_empty())
         };
-        complete_all(expired, |_| Err(AppendFailure::TimedOut));
+        complete_all(&expired, |_| Err(AppendFailure::TimedOut));
         has_others
     }
 
     /// Completes every acknowledgement with the given failure.
     pub fn fail(&self, result: &AppendResult) {
         let parked: Vec<ParkedAck> = self.lock_queue().drain(..).collect();
-        complete_all(parked, |_| result.clone());
+        complete_all(&parked, |_| result.clone());
     }
 
-    fn lock_queue(&self) -> MutexGuard<'_, VecDeque<ParkedAck>> {
+    /// Locks the queue, in order to add to its back.
+    pub(crate) fn lock_queue(&self) -> MutexGuard<'_, VecDeque<ParkedAck>> {
         self.queue.lock().unpoisoned()
     }
 }
 
 /// Delivers the results. A connection's acknowledgements are adjacent, so it is woken once for all of them.
-fn complete_all(acks: Vec<ParkedAck>, result: impl Fn(&ParkedAck) -> AppendResult) {
-    let mut rest = acks.into_iter().peekable();
+fn complete_all(acks: &[ParkedAck], result: impl Fn(&ParkedAck) -> AppendResult) {
+    let mut rest = acks.iter().peekable();
     while let Some(ack) = rest.next() {
         let Ticket { slot, response_index, .. } = ack.ticket;
-        ack.owner.complete(Completion { slot, response_index, result: result(&ack) });
+        ack.owner.complete(Completion { slot, response_index, result: result(ack) });
         if rest.peek().is_none_or(|next| !Arc::ptr_eq(&next.owner, &ack.owner)) {
             ack.owner.wake();
         }
@@ -194,7 +194,7 @@ mod tests {
         let acks = ParkedAcks::default();
         let waker = Arc::<ProduceWaker>::default();
         for (slot, last_offset, is_duplicate) in [(1, 9, false), (2, 19, false), (3, 4, true), (4, 9, true)] {
-            acks.park(ack(&waker, slot, last_offset, is_duplicate));
+            acks.lock_queue().push_back(ack(&waker, slot, last_offset, is_duplicate));
         }
         acks.release(progress_at(5));
         assert_eq!(slots(&waker), [(3, true)]);
@@ -227,7 +227,7 @@ mod tests {
         for (slot, deadline) in [(1, 10), (2, 30), (3, 20)] {
             let mut ack = ack(&waker, slot, 0, false);
             ack.ticket.deadline = MonoMs(deadline);
-            acks.park(ack);
+            acks.lock_queue().push_back(ack);
         }
         acks.time_out(MonoMs(20));
         assert_eq!(slots(&waker), [(1, false), (3, false)]);
@@ -239,8 +239,8 @@ mod tests {
     fn a_failure_completes_every_parked_ack() {
         let acks = ParkedAcks::default();
         let waker = Arc::<ProduceWaker>::default();
-        acks.park(ack(&waker, 1, 0, false));
-        acks.park(ack(&waker, 2, 1, false));
+        acks.lock_queue().push_back(ack(&waker, 1, 0, false));
+        acks.lock_queue().push_back(ack(&waker, 2, 1, false));
         acks.fail(&Err(AppendFailure::Closed));
         assert_eq!(slots(&waker), [(1, false), (2, false)]);
         acks.release(progress_at(100));

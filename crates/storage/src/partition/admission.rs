@@ -6,7 +6,7 @@ use klamm_host::Host;
 use klamm_log::{AppendError, AppendOrigin, Log};
 use klamm_protocol::records::{BatchHeader, ValidatedBatch};
 
-use super::{AppendFailure, AppendResult, Partition};
+use super::{AppendFailure, AppendResult, Partition, PerBatch};
 use crate::rejected_batches::TopicKey;
 
 impl Partition {
@@ -19,7 +19,7 @@ impl Partition {
         batches: &[ValidatedBatch],
         origin: AppendOrigin,
         wait_for_commit: bool,
-    ) -> Vec<AppendResult> {
+    ) -> PerBatch<AppendResult> {
         let may_refuse = !self.dir.node.rejected_batches.is_empty() || self.producers.is_used_up();
         let results = if may_refuse && origin == AppendOrigin::Client {
             self.check_and_write(host, log, batches, wait_for_commit)
@@ -42,7 +42,7 @@ impl Partition {
         log: &mut Log,
         batches: &[ValidatedBatch],
         wait_for_commit: bool,
-    ) -> Vec<AppendResult> {
+    ) -> PerBatch<AppendResult> {
         let verdicts: Vec<_> = batches.iter().map(|batch| self.admit(log, &batch.header)).collect();
         let admitted = batches.iter().zip(&verdicts).filter(|(_, verdict)| verdict.is_ok());
         let admitted: Vec<_> = admitted.map(|(batch, _)| batch.clone()).collect();

@@ -27,7 +27,7 @@ impl Partition {
         deadline: MonoMs,
     ) -> AppendResult {
         let ticket = Ticket { slot: 0, response_index: (0, 0), waits_for_commit, deadline };
-        let group = AppendGroup { batches: vec![batch], tickets: vec![ticket], origin };
+        let group = AppendGroup { batches: &[batch], tickets: &[ticket], origin };
         let (owner, committed) = OneshotOwner::channel(None);
         if let AppendOutcome::Done(mut results) = self.append(host, group, &owner) {
             match results.pop().flatten() {

@@ -15,7 +15,7 @@ use klamm_protocol::time::MonoMs;
 
 use super::acks::AppendOwner;
 use super::waiters::FetchWait;
-use super::{AppendFailure, AppendResult, Partition, Ticket};
+use super::{AppendFailure, AppendResult, Partition, PerBatch, Ticket};
 use crate::log_dir::DirState;
 use crate::log_dir::flusher::{DirtyFlags, Flushable, Urgency};
 use klamm_host::Host;
@@ -103,14 +103,16 @@ impl Partition {
     pub(super) fn park(
         &self,
         tickets: &[Ticket],
-        results: Vec<AppendResult>,
+        results: PerBatch<AppendResult>,
         owner: &Arc<dyn AppendOwner>,
-    ) -> Vec<Option<AppendResult>> {
+    ) -> PerBatch<Option<AppendResult>> {
         let immediate = self.watermark.park(tickets, results, owner, self.is_flush_due());
         if immediate.iter().any(Option::is_none) {
             self.dir.has_waiting_acks.set();
-            // A flush may have completed or failed before these acknowledgements were parked.
-            self.release_acks();
+            // The others may have been failed just before these were parked.
+            if !self.can_commit() {
+                self.fail_acks();
+            }
         }
         immediate
     }
@@ -122,8 +124,8 @@ impl Partition {
 
     /// Registers the partition for the next commit round and returns its directory. The caller must start the
     /// round.
-    pub fn request_commit(self: &Arc<Self>, host: &Host) -> Arc<DirState> {
-        let dir = self.dir();
+    pub fn request_commit(self: &Arc<Self>, host: &Host) -> &Arc<DirState> {
+        let dir = &self.dir;
         // With other replicas and no flush required, the commit depends only on those replicas.
         if self.is_sole_replica() || self.watermark.follows_flushes() || self.is_flush_due() {
             dir.add_for_commit(host, self);
@@ -214,11 +216,11 @@ impl Partition {
     }
 
     pub(super) fn release_acks(&self) {
-        if self.is_closed() || self.is_offline() || !self.is_leader() {
-            self.fail_acks();
-        } else {
-            self.watermark.release();
-        }
+        if self.can_commit() { self.watermark.release() } else { self.fail_acks() }
+    }
+
+    fn can_commit(&self) -> bool {
+        self.is_leader() && !self.is_offline() && !self.is_closed()
     }
 }
 

@@ -43,26 +43,25 @@ async fn connection(host: Host, partition: Arc<Partition>, number: u64) -> Vec<O
     for group in 0..GROUPS {
         let slot_for = |index: u64| group * BATCHES + index;
         let group = AppendGroup {
-            batches: (0..BATCHES)
+            batches: &(0..BATCHES)
                 .map(|index| trusted_batch(batch(&format!("{number} {}", slot_for(index)))).expect("a batch"))
-                .collect(),
-            tickets: (0..BATCHES)
+                .collect::<Vec<_>>(),
+            tickets: &(0..BATCHES)
                 .map(|index| Ticket {
                     slot: slot_for(index),
                     response_index: (0, 0),
                     waits_for_commit: true,
                     deadline: Ticket::NO_DEADLINE,
                 })
-                .collect(),
+                .collect::<Vec<_>>(),
             origin: AppendOrigin::Client,
         };
 
-        let tickets = group.tickets.clone();
         match partition.append(&host, group, &owner) {
             AppendOutcome::Queued => {}
             AppendOutcome::Done(results) => {
                 let mut has_parked = false;
-                for (ticket, result) in tickets.into_iter().zip(results) {
+                for (ticket, result) in group.tickets.iter().zip(results) {
                     let Some(result) = result else {
                         has_parked = true;
                         continue;
@@ -124,8 +123,8 @@ fn an_append_to_a_slow_directory_runs_on_its_work_queue() {
         slow_down(&dir, &host);
 
         let group = AppendGroup {
-            batches: vec![trusted_batch(batch("one")).expect("a batch")],
-            tickets: vec![Ticket {
+            batches: &[trusted_batch(batch("one")).expect("a batch")],
+            tickets: &[Ticket {
                 slot: 0,
                 response_index: (0, 0),
                 waits_for_commit: true,

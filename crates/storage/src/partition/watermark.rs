@@ -14,7 +14,7 @@ use klamm_log::PartitionView;
 use klamm_protocol::time::MonoMs;
 
 use super::acks::{AckCondition, AppendOwner, LogProgress, ParkedAck, ParkedAcks};
-use super::{AppendResult, Ticket};
+use super::{AppendResult, PerBatch, Ticket};
 
 /// The high watermark of a partition that this node leads, and the acknowledgements that are waiting for it.
 pub(super) struct Watermark {
@@ -65,10 +65,12 @@ impl Watermark {
     pub(super) fn park(
         &self,
         tickets: &[Ticket],
-        results: Vec<AppendResult>,
+        results: PerBatch<AppendResult>,
         owner: &Arc<dyn AppendOwner>,
         is_flush_due: bool,
-    ) -> Vec<Option<AppendResult>> {
+    ) -> PerBatch<Option<AppendResult>> {
+        // Lock first. A thread that raises the limits after this reading then finds the acknowledgements.
+        let mut queue = self.acks.lock_queue();
         let progress = self.progress();
         let follows_flushes = self.follows_flushes();
 
@@ -87,7 +89,7 @@ impl Watermark {
                 return Some(Ok(append_info));
             }
 
-            self.acks.park(ParkedAck { owner: owner.clone(), ticket: *ticket, append_info, condition });
+            queue.push_back(ParkedAck { owner: owner.clone(), ticket: *ticket, append_info, condition });
             None
         };
 

@@ -112,7 +112,7 @@ impl<C: Coordinator + Default> Shard<C> {
         let slot = end.0 as u64;
         let ticket =
             Ticket { slot, response_index: (0, 0), waits_for_commit: true, deadline: Ticket::NO_DEADLINE };
-        let group = AppendGroup { batches: vec![marker], tickets: vec![ticket], origin };
+        let group = AppendGroup { batches: &[marker], tickets: &[ticket], origin };
 
         let mut dirty = None;
         match self.partition.append_when_free(host, group, &owner).await.pop().flatten() {
@@ -124,7 +124,7 @@ impl<C: Coordinator + Default> Shard<C> {
                 owner.complete(Completion { slot, response_index: ticket.response_index, result });
                 owner.wake();
             }
-            None => dirty = Some(self.partition.request_commit(host)),
+            None => dirty = Some(self.partition.request_commit(host).clone()),
         }
 
         // If the marker turns out not to be in the log, the state machine is reloaded.

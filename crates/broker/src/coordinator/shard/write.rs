@@ -188,8 +188,7 @@ impl<C: Coordinator + Default> Shard<C> {
             waits_for_commit: true,
             deadline: Ticket::NO_DEADLINE,
         };
-        let group =
-            AppendGroup { batches: vec![batch], tickets: vec![ticket], origin: AppendOrigin::Coordinator };
+        let group = AppendGroup { batches: &[batch], tickets: &[ticket], origin: AppendOrigin::Coordinator };
         let owner: Arc<dyn AppendOwner> = self.commits.clone();
 
         Ok(match self.partition.append_blocking(&self.shared.host, group, &owner) {
@@ -205,7 +204,7 @@ impl<C: Coordinator + Default> Shard<C> {
                     self.commits.wake();
                     None
                 }
-                Some(None) | None => Some(self.partition.request_commit(&self.shared.host)),
+                Some(None) | None => Some(self.partition.request_commit(&self.shared.host).clone()),
             },
         })
     }
