@@ -1,7 +1,8 @@
 //! Positions in a log, and the six limits that bound what readers see.
 //!
 //! [`LimitsCell`] is a seqlock, which lets readers load the limits without locking. The writer holds a mutex
-//! and keeps a sequence number odd while it writes. A reader that sees the number change retries.
+//! and keeps a sequence number odd while it writes. A reader that sees the number change retries. A reader of
+//! a single offset needs only its word.
 //!
 //! **Invariants:** by offset, `log_start <= high_watermark <= end`, `last_stable <= high_watermark` and
 //! `flushed <= durable <= end`. Every limit except `log_start` is on a batch boundary.
@@ -49,13 +50,24 @@ pub struct LogLimits {
 }
 
 const WORDS: usize = 17;
+
+/// The words that can be read alone.
+#[derive(Clone, Copy)]
+pub(crate) enum Word {
+    LogStart = 0,
+    End = 1,
+    Durable = 7,
+    HighWatermark = 10,
+    Generation = 16,
+}
+
 /// The number of times that a reader retries during a write before it blocks on the writer's mutex.
 const SPINS_MAX: usize = 64;
 
 pub(crate) struct LimitsCell {
     sequence: AtomicU64,
     words: [AtomicU64; WORDS],
-    writer: Mutex<LogLimits>,
+    writer: Mutex<()>,
 }
 
 impl LimitsCell {
@@ -63,7 +75,7 @@ impl LimitsCell {
         Self {
             sequence: AtomicU64::new(0),
             words: to_words(&limits).map(AtomicU64::new),
-            writer: Mutex::new(limits),
+            writer: Mutex::new(()),
         }
     }
 
@@ -71,35 +83,45 @@ impl LimitsCell {
         for _ in 0..SPINS_MAX {
             let before = self.sequence.load(Ordering::Acquire);
             if before & 1 == 0 {
-                let words = std::array::from_fn(|index| self.words[index].load(Ordering::Relaxed));
+                let limits = self.read_words();
                 fence(Ordering::Acquire);
                 if self.sequence.load(Ordering::Relaxed) == before {
-                    return from_words(&words);
+                    return limits;
                 }
             }
             std::hint::spin_loop();
         }
         // The writer was preempted during its update. Block on it instead of wasting CPU time.
-        *self.writer.lock().unpoisoned()
+        let _writer = self.writer.lock().unpoisoned();
+        self.read_words()
+    }
+
+    pub(crate) fn word(&self, word: Word) -> u64 {
+        self.words[word as usize].load(Ordering::Acquire)
     }
 
     /// Updates the limits, which is the only way to change them. `compute` receives the current limits and
     /// returns the new ones, or `None` to leave them unchanged.
     pub(crate) fn update(&self, compute: impl FnOnce(&LogLimits) -> Option<LogLimits>) -> Option<LogLimits> {
-        let mut current = self.writer.lock().unpoisoned();
-        let next = compute(&current)?;
-        *current = next;
+        let _writer = self.writer.lock().unpoisoned();
+        let next = compute(&self.read_words())?;
         let sequence = self.sequence.load(Ordering::Relaxed);
         self.sequence.store(sequence + 1, Ordering::Relaxed);
         fence(Ordering::Release);
         for (word, value) in self.words.iter().zip(to_words(&next)) {
-            word.store(value, Ordering::Relaxed);
+            word.store(value, Ordering::Release);
         }
         self.sequence.store(sequence + 2, Ordering::Release);
         Some(next)
     }
+
+    #[inline(always)]
+    fn read_words(&self) -> LogLimits {
+        from_words(&std::array::from_fn(|index| self.words[index].load(Ordering::Relaxed)))
+    }
 }
 
+#[inline(always)]
 fn to_words(limits: &LogLimits) -> [u64; WORDS] {
     let mut words = [0; WORDS];
     words[0] = limits.log_start.0 as u64;
@@ -114,6 +136,7 @@ fn to_words(limits: &LogLimits) -> [u64; WORDS] {
     words
 }
 
+#[inline(always)]
 fn from_words(words: &[u64; WORDS]) -> LogLimits {
     let log_position = |at: usize| LogPosition {
         offset: Offset(words[at] as i64),
@@ -162,7 +185,11 @@ mod tests {
             last_stable: log_position(6),
             generation: 14,
         };
-        assert_eq!(LimitsCell::new(limits).load(), limits);
+        let cell = LimitsCell::new(limits);
+        assert_eq!(cell.load(), limits);
+
+        let words = [Word::LogStart, Word::End, Word::Durable, Word::HighWatermark, Word::Generation];
+        assert_eq!(words.map(|word| cell.word(word)), [u64::MAX, 2, 4, u32::MAX.into(), 14]);
     }
 
     #[test]

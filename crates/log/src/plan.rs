@@ -178,13 +178,13 @@ impl AppendPlan {
 impl Log {
     /// Plans the append of `batches` to the log in its current state.
     pub fn plan(&self, context: &AppendContext, batches: &[ValidatedBatch]) -> AppendPlan {
-        let limits = self.view.limits();
+        let end = self.view.end_offset();
         let mut provisional = ProvisionalState {
-            next_offset: limits.end.offset,
+            next_offset: end,
             shape: self.active.shape,
             producers: ProducerState::default(),
             ended: Vec::new(),
-            log_start: limits.log_start,
+            log_start: self.view.log_start_offset(),
             remaining_count: batches.len(),
         };
 
@@ -193,7 +193,7 @@ impl Log {
             let step = self.plan_batch(context, batch, &mut provisional);
             steps.push(step.unwrap_or_else(|error| PlanStep::Done(Err(error))));
         }
-        AppendPlan { steps, end: limits.end.offset, version: self.version, now: context.now }
+        AppendPlan { steps, end, version: self.version, now: context.now }
     }
 
     /// Checks one batch, and gives it its place after the batches that are already planned.
@@ -259,7 +259,7 @@ impl Log {
             // Compaction may have left a gap in the leader's log.
             AppendOrigin::Replication => header.base_offset >= next_offset,
             AppendOrigin::Mirror { start } => {
-                start == self.view.limits().end.offset && header.previous_end() == next_offset
+                start == self.view.end_offset() && header.previous_end() == next_offset
             }
             _ => true,
         };

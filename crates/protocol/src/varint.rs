@@ -37,7 +37,7 @@ pub fn take_u32(bytes: &mut &[u8]) -> Result<u32, VarintError> {
 }
 
 /// Reads a signed varint. Returns the value and the number of bytes read.
-#[inline]
+#[inline(always)]
 pub(crate) fn read_i32(bytes: &[u8]) -> Result<(i32, usize), VarintError> {
     // Nearly every field of a record fits in one or two bytes.
     let (raw, read) = match *bytes {
@@ -52,7 +52,7 @@ pub(crate) fn read_i32(bytes: &[u8]) -> Result<(i32, usize), VarintError> {
 }
 
 /// Reads a signed varlong. Returns the value and the number of bytes read.
-#[inline]
+#[inline(always)]
 pub(crate) fn read_i64(bytes: &[u8]) -> Result<(i64, usize), VarintError> {
     let (raw, read) = match *bytes {
         [a, ..] if a < 0x80 => (u64::from(a), 1),

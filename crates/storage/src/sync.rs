@@ -1,3 +1,3 @@
-//! The mutex that `turn` uses. The model in `storage/tests/turn.rs` replaces this module with loom's.
+//! The mutex and the atomics that `turn` uses. The model in `storage/tests/turn.rs` replaces this module with loom's.
 
-pub(crate) use std::sync::{Mutex, MutexGuard};
+pub(crate) use std::sync::{Mutex, MutexGuard, atomic};

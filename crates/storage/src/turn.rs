@@ -15,15 +15,19 @@ use std::collections::VecDeque;
 
 use klamm_util::sync::Poison;
 
+use super::sync::atomic::{AtomicBool, Ordering};
 use super::sync::{Mutex, MutexGuard};
 
 /// A lock around a `State`, with a queue of `Work` for the thread that holds it.
-pub struct CombiningLock<State, Work>(Mutex<Inner<State, Work>>);
+pub struct CombiningLock<State, Work> {
+    inner: Mutex<Inner<State, Work>>,
+    /// It changes only under the mutex.
+    is_closed: AtomicBool,
+}
 
 struct Inner<State, Work> {
     /// `None` while a thread holds the state.
     state: Option<State>,
-    is_closed: bool,
     queue: VecDeque<Work>,
 }
 
@@ -60,7 +64,10 @@ impl<State, Work> CombiningLock<State, Work> {
     }
 
     fn with(state: Option<State>) -> Self {
-        Self(Mutex::new(Inner { is_closed: state.is_none(), state, queue: VecDeque::new() }))
+        Self {
+            is_closed: AtomicBool::new(state.is_none()),
+            inner: Mutex::new(Inner { state, queue: VecDeque::new() }),
+        }
     }
 
     /// Takes the state if it is free.
@@ -68,7 +75,7 @@ impl<State, Work> CombiningLock<State, Work> {
         let mut inner = self.lock_inner();
         match inner.state.take() {
             Some(state) => TakeResult::Free(state),
-            None if inner.is_closed => TakeResult::Closed,
+            None if self.is_closed() => TakeResult::Closed,
             None => TakeResult::Taken(QueueGuard(inner)),
         }
     }
@@ -78,7 +85,9 @@ impl<State, Work> CombiningLock<State, Work> {
     #[must_use = "the caller must do the queued work"]
     pub fn release(&self, state: State) -> Option<(State, VecDeque<Work>)> {
         let mut inner = self.lock_inner();
-        inner.is_closed = false;
+        if self.is_closed() {
+            self.is_closed.store(false, Ordering::SeqCst);
+        }
         if !inner.queue.is_empty() {
             return Some((state, std::mem::take(&mut inner.queue)));
         }
@@ -100,21 +109,22 @@ impl<State, Work> CombiningLock<State, Work> {
     #[must_use = "the caller must handle the queued work"]
     pub fn close(&self) -> VecDeque<Work> {
         let mut inner = self.lock_inner();
-        inner.is_closed = true;
+        self.is_closed.store(true, Ordering::SeqCst);
         std::mem::take(&mut inner.queue)
     }
 
     /// Accepts work for a state that the caller is about to release.
     pub fn open(&self) {
-        self.lock_inner().is_closed = false;
+        let _inner = self.lock_inner();
+        self.is_closed.store(false, Ordering::SeqCst);
     }
 
     /// Returns true while no work can be queued.
     pub fn is_closed(&self) -> bool {
-        self.lock_inner().is_closed
+        self.is_closed.load(Ordering::SeqCst)
     }
 
     fn lock_inner(&self) -> MutexGuard<'_, Inner<State, Work>> {
-        self.0.lock().unpoisoned()
+        self.inner.lock().unpoisoned()
     }
 }

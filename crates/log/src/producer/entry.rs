@@ -117,8 +117,9 @@ impl ProducerEntry {
         if header.producer_epoch != self.producer_epoch {
             return None;
         }
+        let last_sequence = header.last_sequence();
         let has_same_sequences = |batch: &&BatchMetadata| {
-            batch.first_sequence() == header.base_sequence && batch.last_sequence == header.last_sequence()
+            batch.last_sequence == last_sequence && batch.first_sequence() == header.base_sequence
         };
         self.batches().iter().find(has_same_sequences).copied()
     }
@@ -140,7 +141,7 @@ impl ProducerEntry {
     /// Retains `batch` as the newest one.
     pub(crate) fn push_batch(&mut self, batch: BatchMetadata) {
         if self.is_full() {
-            self.batches.rotate_left(1);
+            self.batches.copy_within(1.., 0);
             self.batch_count -= 1;
         }
         self.batches[usize::from(self.batch_count)] = batch;

@@ -23,7 +23,7 @@ use crate::disk::BlockingMode;
 use crate::error::ReadError;
 use crate::flush_state::FlushState;
 use crate::leader_epochs::{EpochEnd, LeaderEpochs};
-use crate::limits::{LimitsCell, LogLimits, LogPosition};
+use crate::limits::{LimitsCell, LogLimits, LogPosition, Word};
 use crate::producer::UnstableTransaction;
 use crate::quarantine::QuarantinedRange;
 use crate::segment::{Entry, FileRegion, Segment, WalkError};
@@ -42,6 +42,8 @@ pub struct PartitionView {
     segments: ArcSwap<Segments>,
     leader_epochs: ArcSwap<LeaderEpochs>,
     unstable: ArcSwap<Vec<UnstableTransaction>>,
+    /// Whether `unstable` has any, which spares most appends and commits a look at it.
+    has_unstable: AtomicBool,
     holes: ArcSwapOption<Vec<Range<Offset>>>,
     is_tiered: AtomicBool,
     copied_end: AtomicI64,
@@ -88,6 +90,7 @@ impl PartitionView {
             segments: ArcSwap::from_pointee(segments),
             leader_epochs: ArcSwap::from_pointee(epochs),
             unstable: ArcSwap::from_pointee(Vec::new()),
+            has_unstable: AtomicBool::new(false),
             holes: ArcSwapOption::empty(),
             is_tiered: AtomicBool::new(false),
             copied_end: AtomicI64::new(0),
@@ -98,6 +101,35 @@ impl PartitionView {
     #[must_use]
     pub fn limits(&self) -> LogLimits {
         self.limits.load()
+    }
+
+    /// Returns the log start offset. This and the next three are much cheaper than [`PartitionView::limits`], but the results of
+    /// two calls need not be consistent with each other.
+    #[must_use]
+    pub fn log_start_offset(&self) -> Offset {
+        self.offset(Word::LogStart)
+    }
+
+    /// Returns the log end offset.
+    #[must_use]
+    pub fn end_offset(&self) -> Offset {
+        self.offset(Word::End)
+    }
+
+    /// Returns the offset up to which records survive a power failure.
+    #[must_use]
+    pub fn durable_offset(&self) -> Offset {
+        self.offset(Word::Durable)
+    }
+
+    /// Returns the high watermark.
+    #[must_use]
+    pub fn high_watermark_offset(&self) -> Offset {
+        self.offset(Word::HighWatermark)
+    }
+
+    fn offset(&self, word: Word) -> Offset {
+        Offset(self.limits.word(word).cast_signed())
     }
 
     /// Returns whether the process has so many files open that reads no longer keep theirs open.
@@ -203,7 +235,7 @@ impl PartitionView {
     /// invalid.
     #[must_use]
     pub fn generation(&self) -> u64 {
-        self.limits.load().generation
+        self.limits.word(Word::Generation)
     }
 
     /// Returns a region that starts at the batch containing `from`, lies within one segment and ends below
@@ -363,7 +395,9 @@ impl PartitionView {
     /// Publishes the unstable transactions. They affect the last stable offset at the next
     /// [`PartitionView::advance`].
     pub(crate) fn publish_unstable(&self, transactions: Vec<UnstableTransaction>) {
+        let has_any = !transactions.is_empty();
         self.unstable.store(Arc::new(transactions));
+        self.has_unstable.store(has_any, Ordering::Release);
     }
 
     pub(crate) fn segments(&self) -> Arc<Segments> {
@@ -385,6 +419,10 @@ impl PartitionView {
 
     fn last_stable(&self, limits: &LogLimits) -> LogPosition {
         let watermark = limits.high_watermark;
+        if !self.has_unstable.load(Ordering::Acquire) {
+            return watermark;
+        }
+
         // The transactions are ordered by first offset. The first one that is open, or whose marker is not
         // yet below the high watermark, holds back the last stable offset.
         let unstable = self.unstable.load();

@@ -226,7 +226,9 @@ pub(super) struct RawRecord<S> {
 }
 
 /// Parses one record. It allocates nothing, whatever lengths the record declares.
-#[inline]
+///
+/// Most of a record's fields take two or three instructions, so a call for each would cost more than the parsing.
+#[inline(always)]
 pub(super) fn parse_record<S: Source>(source: &mut S) -> Result<RawRecord<S::Span>, S::Error> {
     let declared = source.varint()?;
     source.begin_record(declared)?;
@@ -275,7 +277,7 @@ fn parse_header<S: Source>(source: &mut S) -> Result<RawHeader<S::Span>, S::Erro
     Ok((source.span(key_bytes as usize)?, nullable(source)?))
 }
 
-#[inline]
+#[inline(always)]
 fn nullable<S: Source>(source: &mut S) -> Result<Option<S::Span>, S::Error> {
     match source.varint()? {
         -1 => Ok(None),
@@ -322,14 +324,14 @@ impl<'a> Source for SliceSource<'a> {
         Ok(byte)
     }
 
-    #[inline]
+    #[inline(always)]
     fn varint(&mut self) -> Result<i32, RecordError> {
         let (value, read) = varint::read_i32(self.rest())?;
         self.position += read;
         Ok(value)
     }
 
-    #[inline]
+    #[inline(always)]
     fn varlong(&mut self) -> Result<i64, RecordError> {
         let (value, read) = varint::read_i64(self.rest())?;
         self.position += read;

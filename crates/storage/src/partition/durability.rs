@@ -136,8 +136,8 @@ impl Partition {
     /// Returns true if every acknowledgement must wait for a flush: at least `flush.messages` records are unflushed, or a kill
     /// could lose some. The latter matters for a duplicate, and just after a change of the durability.
     fn is_flush_due(&self) -> bool {
-        let limits = self.view.limits();
-        let unflushed = limits.end.offset.0 - limits.durable.offset.0;
+        let durable = self.view.durable_offset();
+        let unflushed = self.view.end_offset().0 - durable.0;
         unflushed >= self.flush_policy.flush_messages.load(Ordering::Relaxed)
             || unflushed > 0 && self.may_have_chain.load(Ordering::Relaxed)
     }

@@ -107,8 +107,7 @@ impl Watermark {
     }
 
     fn progress(&self) -> LogProgress {
-        let limits = self.view.limits();
-        LogProgress { watermark: limits.high_watermark.offset, durable: limits.durable.offset }
+        LogProgress { watermark: self.view.high_watermark_offset(), durable: self.view.durable_offset() }
     }
 
     /// Completes every pending acknowledgement with the given failure.

@@ -305,7 +305,7 @@ impl Collector<'_> {
         self.charge_growth(batch.bytes.len().saturating_sub(sent_bytes))?;
 
         // A failed append has no offsets of its own to report.
-        response.log_start_offset = partition.view.limits().log_start.0;
+        response.log_start_offset = partition.view.log_start_offset().0;
 
         let entry =
             PendingBatch { partition, batch, origin: AppendOrigin::Client, ticket: self.ticket(position) };
@@ -365,7 +365,7 @@ impl Collector<'_> {
 
         let batch = checked.map_err(|rejection| {
             partition.counters.record_produces(1);
-            PartitionRejection { log_start_offset: partition.view.limits().log_start.0, ..rejection }
+            PartitionRejection { log_start_offset: partition.view.log_start_offset().0, ..rejection }
         })?;
         Ok(Some((partition, batch)))
     }
