@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use klamm_log::disk::BlockingMode;
 use tokio::sync::watch;
 
 use crate::log_dir::ChangeFlag;
@@ -43,7 +44,7 @@ async fn prepare_recovery_points(storage: &Storage, error_throttle: &Arc<ErrorTh
         for partition in grown {
             let job_host = host.clone();
             let error_throttle = error_throttle.clone();
-            partition.submit(&host, Readers::LeaveWaiting, move |log| {
+            partition.submit(&host, Readers::LeaveWaiting, BlockingMode::Blocking, move |log| {
                 // Throttle the warning, because the same error is likely to affect thousands of partitions.
                 if let Err(error) = log.prepare_recovery_point()
                     && error_throttle.should_log_error(job_host.mono())
@@ -95,9 +96,12 @@ pub async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) {
             let partitions: Vec<_> = topics.topics().map(|topic| topic.partitions.load_full()).collect();
             for partition in partitions.iter().flat_map(|topic_partitions| topic_partitions.iter().flatten())
             {
-                partition.submit(&storage.host, Readers::LeaveWaiting, move |log| {
-                    _ = log.expire_producers(clocks)
-                });
+                partition.submit(
+                    &storage.host,
+                    Readers::LeaveWaiting,
+                    BlockingMode::NonBlocking,
+                    move |log| _ = log.expire_producers(clocks),
+                );
                 tokio::task::coop::consume_budget().await;
             }
         }

@@ -12,6 +12,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use klamm_log::disk::BlockingMode;
 use tokio::sync::watch;
 
 use crate::partition::Readers;
@@ -62,7 +63,9 @@ pub async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) {
         for topic in storage.topics.load_full().topics() {
             for partition in topic.partitions.load_full().iter().flatten() {
                 // Take exclusive access to the log, so that no append is using a handle that is dropped here.
-                partition.submit(&storage.host, Readers::LeaveWaiting, |log| log.close_idle_files());
+                partition.submit(&storage.host, Readers::LeaveWaiting, BlockingMode::NonBlocking, |log| {
+                    log.close_idle_files()
+                });
                 tokio::task::coop::consume_budget().await;
             }
         }

@@ -26,6 +26,8 @@ const READ: Interest = Interest { read: true, write: false };
 /// A socket, optionally wrapped in TLS.
 pub(crate) struct Channel<T = Socket> {
     socket: T,
+    /// The socket's low watermark.
+    low_watermark_bytes: usize,
     tls: Option<Box<Tls>>,
 }
 
@@ -34,8 +36,6 @@ struct Tls {
     /// Bytes read from the socket that are not yet decrypted.
     received: BytesMut,
     unfinished_record: UnfinishedRecord,
-    /// The socket's low watermark.
-    low_watermark_bytes: usize,
     /// The buffer for reading from files. It is kept only while there is more to send.
     file_bytes: Vec<u8>,
     /// TLS records that are waiting to be written to the socket.
@@ -78,7 +78,7 @@ impl UnfinishedRecord {
 
 impl<T: Transport> Channel<T> {
     pub(crate) fn plain(socket: T) -> Self {
-        Self { socket, tls: None }
+        Self { socket, low_watermark_bytes: 1, tls: None }
     }
 
     /// Sets up the client side of a connection to the server `name`, with a TLS handshake if `tls` is given.
@@ -107,7 +107,6 @@ impl<T: Transport> Channel<T> {
             connection,
             received: BytesMut::new(),
             unfinished_record: UnfinishedRecord::default(),
-            low_watermark_bytes: 1,
             file_bytes: Vec::new(),
             encrypted: OutQueue::default(),
             plaintext_bytes: 0,
@@ -122,7 +121,7 @@ impl<T: Transport> Channel<T> {
             let sent = send_all(&mut socket, std::mem::take(&mut tls.encrypted)).await;
             processed.and(sent)?;
             if !tls.connection.is_handshaking() {
-                return Ok(Self { socket, tls: Some(tls) });
+                return Ok(Self { tls: Some(tls), ..Self::plain(socket) });
             }
 
             while tls.received.is_empty() {
@@ -187,16 +186,17 @@ impl<T: Transport> Transport for Channel<T> {
         Ok(sent)
     }
 
-    /// Follows the hint only with TLS, where some clients send each Kafka record as a TLS record and a packet of its own.
     fn set_low_watermark(&mut self, bytes: usize) -> bool {
-        let Some(tls) = &mut self.tls else { return false };
-        // The peer sends at least one byte for each byte of plaintext, but some of them have arrived already.
-        let bytes =
-            if tls.has_unread() { 1 } else { bytes.saturating_sub(tls.unfinished_record.bytes).max(1) };
-        if bytes != tls.low_watermark_bytes && self.socket.set_low_watermark(bytes) {
-            tls.low_watermark_bytes = bytes;
+        let bytes = match &self.tls {
+            None => bytes,
+            Some(tls) if tls.has_unread() => 1,
+            // The peer sends at least one byte for each byte of plaintext, but some of them have arrived already.
+            Some(tls) => bytes.saturating_sub(tls.unfinished_record.bytes).max(1),
+        };
+        if bytes != self.low_watermark_bytes && self.socket.set_low_watermark(bytes) {
+            self.low_watermark_bytes = bytes;
         }
-        tls.low_watermark_bytes > 1
+        self.low_watermark_bytes > 1
     }
 
     async fn ready(&mut self, interest: Interest) -> io::Result<()> {

@@ -27,7 +27,7 @@ pub(crate) use cap::Writer;
 pub use cap::{CapState, CapUsage};
 pub use flag::ChangeFlag;
 use flusher::DirFlusher;
-use klamm_host::DirPressure;
+use klamm_host::{DirPressure, Host};
 pub use node::{NodeState, PendingAborts};
 use work_queue::WorkQueue;
 
@@ -154,7 +154,9 @@ impl DirState {
     }
 
     /// Updates [`DirState::is_full`], and returns `true` if it changed. This call blocks.
-    pub fn check_space(&self) -> bool {
+    pub fn check_space(&self, host: &Host) -> bool {
+        // No flush may come that would give the chains' reserve back.
+        self.review_chains(host);
         self.has_space_error.store(false, Ordering::Relaxed);
         let is_full = !self.reserve.has_spare_space();
         self.is_full.swap(is_full, Ordering::Relaxed) != is_full

@@ -139,7 +139,7 @@ impl Partition {
         let durable = self.view.durable_offset();
         let unflushed = self.view.end_offset().0 - durable.0;
         unflushed >= self.flush_policy.flush_messages.load(Ordering::Relaxed)
-            || unflushed > 0 && self.may_have_chain.load(Ordering::Relaxed)
+            || unflushed > 0 && self.watermark.may_have_chain()
     }
 
     /// Waits until everything that is in the log now is committed under the current leadership. Returns false
@@ -172,14 +172,14 @@ impl Partition {
     /// Returns true if the partition has unflushed records that must be flushed before they can be committed.
     pub fn needs_flush(&self) -> bool {
         let limits = self.view.limits();
-        self.watermark.follows_flushes() && limits.durable.offset < limits.end.offset
+        self.watermark.needs_durable() && limits.durable.offset < limits.end.offset
     }
 
     /// On a follower, waits until the whole log is durable if the topic's durability requires that. Returns
     /// immediately if this node has become the leader.
     pub async fn flushed(self: &Arc<Self>, host: &Host) {
         let end = self.view.limits().end.offset;
-        while self.watermark.follows_flushes() {
+        while self.watermark.needs_durable() {
             let wait = FetchWait::new(1);
             self.replica_waiters.register(&wait);
             if self.view.limits().durable.offset >= end
@@ -249,6 +249,13 @@ impl Flushable for Partition {
         self.unflushed_bytes.load(Ordering::Relaxed)
     }
 
+    fn unsynced_bytes(&self) -> u64 {
+        let (limits, segments) = self.view.load();
+        let unsynced = &segments[segments.floor(limits.flushed.segment_base)..];
+        let size_bytes: u64 = unsynced.iter().map(|segment| u64::from(segment.size_bytes())).sum();
+        size_bytes.saturating_sub(limits.flushed.position.into())
+    }
+
     fn begin_flush_for_commit(&self) -> (u64, FlushJob) {
         let bytes = self.unflushed_bytes.swap(0, Ordering::SeqCst);
         (bytes, self.view.begin_flush())
@@ -267,7 +274,7 @@ impl Flushable for Partition {
     }
 
     fn flushed(&self, bytes: u64) {
-        if self.watermark.follows_flushes() && self.raise_watermark() {
+        if self.watermark.needs_durable() && self.raise_watermark() {
             self.waiters.advanced(bytes);
         }
         if !self.is_leader() {

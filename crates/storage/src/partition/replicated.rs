@@ -266,7 +266,7 @@ impl Partition {
     /// Advances the high watermark to the offset that every replica in the ISR has reached.
     fn raise_watermark_from_isr(&self) {
         let limits = self.view.limits();
-        let local_end = if self.watermark.follows_flushes() { limits.durable } else { limits.end };
+        let local_end = if self.watermark.needs_durable() { limits.durable } else { limits.end };
         let to = match &mut *self.replication() {
             ReplicationState::Leading(followers) => {
                 followers.advance(limits.end, local_end.offset, self.flush_policy.min_isr())

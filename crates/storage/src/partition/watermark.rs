@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use klamm_cluster::config::Durability;
-use klamm_log::PartitionView;
+use klamm_log::{LogLimits, PartitionView};
 use klamm_protocol::time::MonoMs;
 
 use super::acks::{AckCondition, AppendOwner, LogProgress, ParkedAck, ParkedAcks};
@@ -21,6 +21,8 @@ pub(super) struct Watermark {
     view: Arc<PartitionView>,
     /// True if records can be committed only once they are flushed, rather than once they are written.
     follows_flushes: AtomicBool,
+    /// Whether the last append may have stayed in its segment's chain.
+    may_have_chain: AtomicBool,
     acks: ParkedAcks,
 }
 
@@ -32,7 +34,7 @@ impl Watermark {
             view.raise_high_watermark_to_end();
         }
         let follows_flushes = AtomicBool::new(durability == Durability::Flushed);
-        Self { view, follows_flushes, acks: ParkedAcks::default() }
+        Self { view, follows_flushes, may_have_chain: AtomicBool::new(false), acks: ParkedAcks::default() }
     }
 
     /// Changes the durability setting. Records that were already written may become committable immediately.
@@ -45,13 +47,33 @@ impl Watermark {
         self.follows_flushes.load(Ordering::SeqCst)
     }
 
+    /// Call this with `true` before an append to a chain, and with `false` after the chain was written.
+    pub(super) fn set_may_have_chain(&self, may_have_chain: bool) {
+        self.may_have_chain.store(may_have_chain, Ordering::Release);
+    }
+
+    /// Returns true if a kill could lose the records that are not durable. Read the log's limits first.
+    pub(super) fn may_have_chain(&self) -> bool {
+        self.may_have_chain.load(Ordering::Acquire)
+    }
+
+    /// Returns true if only durable records may be committed now. After a change to `page_cache`, that lasts as long as the chain.
+    /// Read the log's limits first.
+    pub(super) fn needs_durable(&self) -> bool {
+        self.follows_flushes() || self.may_have_chain()
+    }
+
     /// Advances the high watermark after the log has grown or been flushed.
     pub(super) fn follow_log(&self) {
         if self.follows_flushes() {
             self.view.raise_high_watermark_to_durable();
-        } else {
-            self.view.raise_high_watermark_to_end();
+            return;
         }
+        self.view.advance(|current| {
+            let to = if self.may_have_chain() { current.durable } else { current.end };
+            (to.offset >= current.high_watermark.offset)
+                .then_some(LogLimits { high_watermark: to, ..*current })
+        });
     }
 
     /// Returns true if every written record is visible to readers.

@@ -27,7 +27,10 @@ pub(crate) async fn run(broker: Arc<Broker>, mut stop: watch::Receiver<bool>) {
 
 async fn check(broker: &Broker, dir: &Arc<DirState>) {
     let job_dir = dir.clone();
-    if !broker.host.offload(Pool::Flush, move || job_dir.check_space()).await || broker.membership.is_none() {
+    let job_host = broker.host.clone();
+    if !broker.host.offload(Pool::Flush, move || job_dir.check_space(&job_host)).await
+        || broker.membership.is_none()
+    {
         return;
     }
     let directory = dir.path.display();

@@ -2,6 +2,7 @@
 //!
 //! - Partitions that are committed by a flush are apart from those that are not, because a fetcher waits for its flushes.
 //! - Each of the two kinds is spread over `num.replica.fetchers` groups.
+//! - The coordinators' topics have a group of their own, so that commits do not wait while a flood has filled the journal.
 //! - Within a group, the partitions that are catching up are apart from those that are in sync. In a shared response,
 //!   `acks=all` would wait for their bulk data to be sent and flushed.
 //!
@@ -17,6 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use klamm_cluster::controller::is_internal;
 use klamm_storage::partition::{ErrorThrottle, Partition};
 use klamm_storage::shared::{Key, Partitions};
 use klamm_util::sync::Poison;
@@ -33,7 +35,8 @@ pub(super) struct Lane {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Group {
     is_flushed: bool,
-    number: u32,
+    /// This is `None` for the coordinators' topics.
+    number: Option<u32>,
 }
 
 /// What a fetcher is to do next.
@@ -86,6 +89,7 @@ impl Group {
         let position = (partition.topic_id.0.0 as u32)
             .wrapping_add(partition.index.0.cast_unsigned().wrapping_mul(GOLDEN_RATIO));
         let number = ((u64::from(position) * u64::from(count.get())) >> 32) as u32;
+        let number = (!is_internal(&partition.topic)).then_some(number);
         Self { is_flushed: partition.commits_by_flushing(), number }
     }
 }

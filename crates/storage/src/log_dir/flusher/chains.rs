@@ -43,7 +43,7 @@ impl DirState {
     }
 
     /// Turns chains off before the disk is full, and on again afterwards. This blocks.
-    pub(super) fn review_chains(&self, host: &Host) {
+    pub(crate) fn review_chains(&self, host: &Host) {
         let Some(chains) = self.chains() else { return };
         // The reserve would make a capped directory evict or reject records early.
         let is_capped = self.cap.segment_bytes().is_some();

@@ -23,6 +23,8 @@ pub(crate) trait Flushable: Send + Sync {
     fn is_closed(&self) -> bool;
     /// Returns the approximate number of bytes that the next flush has to write.
     fn unflushed_bytes(&self) -> u64;
+    /// Returns the same for a flush of the log's own files, which includes what only the journal has made durable.
+    fn unsynced_bytes(&self) -> u64;
     /// Starts a flush of everything written so far for a commit round, which is a flush that producers or
     /// readers are waiting for. Also returns the byte count to pass to [`Flushable::flushed`].
     fn begin_flush_for_commit(&self) -> (u64, FlushJob);
