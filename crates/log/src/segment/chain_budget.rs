@@ -15,8 +15,10 @@
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
+use bytes::BytesMut;
 use klamm_util::sync::Poison;
 
+use super::block_pool::BlockPool;
 use crate::disk::{DiskFile, DiskMutex};
 
 /// The size of a pooled block. Each busy partition leaves half of one unused on average.
@@ -41,23 +43,17 @@ pub struct ChainBudget {
     is_released_early: AtomicBool,
     /// The number of reviews that will not try to allocate the reserve.
     paused_count: AtomicU32,
-    pool: Mutex<Pool>,
+    pool: Mutex<BlockPool>,
     /// The reserve is allocated beyond the end of this file.
     reserve_file: Arc<dyn DiskFile>,
     is_reserve_held: DiskMutex<bool>,
 }
 
-/// The blocks that no chain has. The allocator would return them to the kernel after each checkpoint.
-#[derive(Default)]
-struct Pool {
-    free: Vec<Vec<u8>>,
-    /// How many of them have not been needed since the last [`ChainBudget::trim`].
-    idle_count: usize,
-}
-
 /// A piece of a chain. It never grows beyond its first capacity.
 pub(super) struct Block {
-    bytes: Vec<u8>,
+    bytes: BytesMut,
+    /// The number of its arena, unless it is a small first block.
+    arena: Option<u64>,
     budget: Arc<ChainBudget>,
 }
 
@@ -67,14 +63,15 @@ impl ChainBudget {
     /// Blocks are smaller by `scale_down_factor`, which is 1 except in simulations.
     #[must_use]
     pub fn new(reserve_file: Arc<dyn DiskFile>, reserve_bytes: u64, scale_down_factor: u32) -> Arc<Self> {
+        let block_bytes = (BLOCK_BYTES / scale_down_factor as usize).max(BLOCK_BYTES_MIN);
         Arc::new(Self {
-            block_bytes: (BLOCK_BYTES / scale_down_factor as usize).max(BLOCK_BYTES_MIN),
+            block_bytes,
             reserve_bytes,
             used_bytes: AtomicU64::new(0),
             is_on: AtomicBool::new(false),
             is_released_early: AtomicBool::new(false),
             paused_count: AtomicU32::new(0),
-            pool: Mutex::default(),
+            pool: Mutex::new(BlockPool::new(block_bytes, reserve_bytes as usize)),
             reserve_file,
             is_reserve_held: DiskMutex::new(false),
         })
@@ -120,7 +117,7 @@ impl ChainBudget {
     /// Returns the memory of the chains and of the pool.
     #[must_use]
     pub fn memory_bytes(&self) -> u64 {
-        self.used_bytes() + (self.pool.lock().unpoisoned().free.len() * self.block_bytes) as u64
+        self.used_bytes() + self.pool.lock().unpoisoned().free_bytes() as u64
     }
 
     /// Returns whether the chains should be written soon, because they have most of their memory.
@@ -135,13 +132,10 @@ impl ChainBudget {
         self.is_released_early.load(Ordering::Relaxed) && self.used_bytes() > 0
     }
 
-    /// Frees the blocks that have not been needed since the last call.
+    /// Frees the pool if most of it has not been needed since the last call.
     pub fn trim(&self) {
-        let mut pool = self.pool.lock().unpoisoned();
-        let idle_count = pool.idle_count;
-        let _idle = Vec::from_iter(pool.free.drain(..idle_count));
-        pool.idle_count = pool.free.len();
-        drop(pool);
+        let unneeded = self.pool.lock().unpoisoned().trim();
+        drop(unneeded);
     }
 
     /// Returns whether a chain may take this many bytes. The last eighth of the reserve is left for concurrent appends and for
@@ -167,17 +161,14 @@ impl ChainBudget {
     /// Returns an empty block for a chain that will then have `chain_bytes`.
     pub(super) fn block(self: &Arc<Self>, chain_bytes: u64) -> Block {
         let first_bytes = self.block_bytes / FIRST_BLOCK_DIVISOR;
-        let bytes = if chain_bytes <= first_bytes as u64 {
-            Vec::with_capacity(first_bytes)
+        let (bytes, arena) = if chain_bytes <= first_bytes as u64 {
+            (BytesMut::with_capacity(first_bytes), None)
         } else {
-            let mut pool = self.pool.lock().unpoisoned();
-            let pooled = pool.free.pop();
-            pool.idle_count = pool.idle_count.min(pool.free.len());
-            drop(pool);
-            pooled.unwrap_or_else(|| Vec::with_capacity(self.block_bytes))
+            let (bytes, arena) = self.pool.lock().unpoisoned().take();
+            (bytes, Some(arena))
         };
         self.used_bytes.fetch_add(bytes.capacity() as u64, Ordering::Relaxed);
-        Block { bytes, budget: Arc::clone(self) }
+        Block { bytes, arena, budget: Arc::clone(self) }
     }
 }
 
@@ -198,11 +189,11 @@ impl AsRef<[u8]> for Block {
 
 impl Drop for Block {
     fn drop(&mut self) {
-        let mut bytes = std::mem::take(&mut self.bytes);
+        let bytes = std::mem::take(&mut self.bytes);
         self.budget.used_bytes.fetch_sub(bytes.capacity() as u64, Ordering::Relaxed);
-        if bytes.capacity() == self.budget.block_bytes {
-            bytes.clear();
-            self.budget.pool.lock().unpoisoned().free.push(bytes);
+        if let Some(arena) = self.arena {
+            let unwanted = self.budget.pool.lock().unpoisoned().give_back(bytes, arena);
+            drop(unwanted);
         }
     }
 }
