@@ -104,7 +104,8 @@ pub fn trusted_batch(bytes: Bytes) -> Result<ValidatedBatch, AppendError> {
 struct ProvisionalState {
     next_offset: Offset,
     shape: SegmentShape,
-    producers: ProducerState,
+    /// This is `None` until a batch needs the effect of an earlier one.
+    producers: Option<ProducerState>,
     /// The producers whose transaction is ended by a marker in this plan. Earlier verifications do not apply
     /// to their batches after the marker.
     ended: Vec<ProducerId>,
@@ -182,18 +183,19 @@ impl Log {
         let mut provisional = ProvisionalState {
             next_offset: end,
             shape: self.active.shape,
-            producers: ProducerState::default(),
+            producers: None,
             ended: Vec::new(),
             log_start: self.view.log_start_offset(),
             remaining_count: batches.len(),
         };
 
-        let mut steps = SmallVec::with_capacity(batches.len());
+        let steps = SmallVec::with_capacity(batches.len());
+        let mut plan = AppendPlan { steps, end, version: self.version, now: context.now };
         for batch in batches {
             let step = self.plan_batch(context, batch, &mut provisional);
-            steps.push(step.unwrap_or_else(|error| PlanStep::Done(Err(error))));
+            plan.steps.push(step.unwrap_or_else(|error| PlanStep::Done(Err(error))));
         }
-        AppendPlan { steps, end, version: self.version, now: context.now }
+        plan
     }
 
     /// Checks one batch, and gives it its place after the batches that are already planned.
@@ -309,7 +311,8 @@ impl Log {
         provisional: &mut ProvisionalState,
     ) -> Result<Option<BatchAppendInfo>, AppendError> {
         let id = header.producer_id;
-        let existing = provisional.producers.get(id).or_else(|| self.producers.get(id));
+        let planned = provisional.producers.as_ref().and_then(|producers| producers.get(id));
+        let existing = planned.or_else(|| self.producers.get(id));
         // A retry would fail the sequence check, so duplicates are recognized first.
         if let Some(entry) = existing.filter(|_| context.origin == AppendOrigin::Client)
             && let Some(original) = entry.duplicate_of(header)
@@ -324,7 +327,7 @@ impl Log {
             }));
         }
 
-        let entry = existing.copied().unwrap_or_else(ProducerEntry::default);
+        let entry = existing.unwrap_or(&ProducerEntry::NEW);
         let attributes = header.attributes;
         let mut verification = None;
         if attributes.is_control() {
@@ -333,7 +336,7 @@ impl Log {
             let epoch = header.producer_epoch;
             let needs_verification = !entry.has_open_transaction(epoch) && !provisional.ended.contains(&id);
             verification = self.verifications.get(id, epoch).filter(|_| needs_verification);
-            self.check_transaction_started(&entry, id, epoch, verification)?;
+            self.check_transaction_started(entry, id, epoch, verification)?;
         }
 
         let check = AppendCheck {
@@ -343,13 +346,15 @@ impl Log {
             verification,
         };
         if !header.attributes.is_control() || marker.is_some() {
-            check_batch(&check, &entry, header, marker)?;
+            check_batch(&check, entry, header, marker)?;
         }
 
         if provisional.remaining_count > 0 {
-            provisional.producers.restore(id, entry, None);
+            let entry = *entry;
+            let producers = provisional.producers.get_or_insert_default();
+            producers.restore(id, entry, None);
             // The position at which a transaction starts only matters to readers, not to these checks.
-            provisional.producers.apply(header, LogPosition::default(), marker, context.now);
+            producers.apply(header, LogPosition::default(), marker, context.now);
         }
         Ok(None)
     }

@@ -65,15 +65,7 @@ impl BatchMetadata {
 
 impl Default for ProducerEntry {
     fn default() -> Self {
-        Self {
-            producer_epoch: ProducerEpoch(-1),
-            coordinator_epoch: -1,
-            last_timestamp: -1,
-            last_append: WallMs(-1),
-            current_txn_first_offset: None,
-            batches: [BatchMetadata::default(); BATCHES_MAX],
-            batch_count: 0,
-        }
+        Self::NEW
     }
 }
 
@@ -92,6 +84,18 @@ impl PartialEq for ProducerEntry {
 impl Eq for ProducerEntry {}
 
 impl ProducerEntry {
+    /// The state of a producer that has not written yet.
+    pub(crate) const NEW: Self = Self {
+        producer_epoch: ProducerEpoch(-1),
+        coordinator_epoch: -1,
+        last_timestamp: -1,
+        last_append: WallMs(-1),
+        current_txn_first_offset: None,
+        batches: [BatchMetadata { last_sequence: 0, last_offset: Offset(0), offset_delta: 0, timestamp: 0 };
+            BATCHES_MAX],
+        batch_count: 0,
+    };
+
     /// Returns the retained batches of the current epoch, oldest first.
     #[must_use]
     pub fn batches(&self) -> &[BatchMetadata] {

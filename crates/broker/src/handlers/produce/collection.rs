@@ -139,6 +139,7 @@ fn try_collect(
         first_entry: group.entries.len(),
         group,
         growth,
+        rules: None,
         transaction: TransactionSummary::default(),
         record_errors_left: RECORD_ERRORS_MAX,
         has_failed: false,
@@ -172,6 +173,8 @@ struct Collector<'a> {
     first_entry: usize,
     /// Set only on the CPU pool.
     growth: Option<&'a mut RecompressionGrowth>,
+    /// The rules of the topic whose partitions are being added, if it is writable.
+    rules: Option<ProduceRules>,
     transaction: TransactionSummary,
     record_errors_left: usize,
     /// Whether any partition has been rejected.
@@ -194,6 +197,7 @@ impl Collector<'_> {
 
         for (topic_position, mut requested) in (0..).zip(topics) {
             let topic = self.writable_topic(&index, &requested);
+            self.rules = topic.ok().map(|topic| topic.produce_rules(self.now, self.meta.version));
             let partitions = std::mem::take(&mut requested.partition_data);
 
             let mut partition_responses = Vec::with_capacity(partitions.len());
@@ -334,7 +338,7 @@ impl Collector<'_> {
             Some(Records::Inline(records)) => records,
             Some(Records::External { .. }) | None => &bytes::Bytes::new(),
         };
-        let mut rules = topic.produce_rules(self.now, self.meta.version);
+        let mut rules = self.rules.clone().expect("a writable topic has rules");
         scheduled::allow_decompression(topic, records.len(), &mut rules);
         let bytes_max = if self.is_offloaded() { usize::MAX } else { INLINE_BYTES_MAX };
         if records.len() > bytes_max && needs_recompression(records, &rules) {
