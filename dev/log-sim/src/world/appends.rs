@@ -121,7 +121,7 @@ impl Simulation {
 
         let plan = self.log().plan(&context, group);
         let chains = self.chains.clone();
-        let results = self.log().write_with_chain(plan, chains.as_ref());
+        let results = self.log().write_with_chain(&plan, chains.as_ref()).collect::<Vec<_>>();
 
         let mut failure = None;
         let mut failed = Vec::new();
