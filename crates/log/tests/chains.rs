@@ -2,12 +2,17 @@
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use std::io::ErrorKind;
+use std::cell::Cell;
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
+use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
 use crate::support::{NOW, context, create, dir, plain_batch, reopen_unclean, small_config};
-use klamm_log::disk::{Disk, DiskOperation, Fault, MemoryDisk, OpenMode, RealDisk};
+use klamm_log::disk::{
+    Disk, DiskOperation, Fault, MemoryDisk, OpenMode, RealDisk, SimulatedWaits, simulate_waits,
+};
 use klamm_log::{AppendError, AppendOrigin, ChainBudget, CommitJournal, Log, LogConfig};
 use klamm_protocol::ids::Offset;
 use proptest::prelude::*;
@@ -34,7 +39,7 @@ fn config() -> LogConfig {
 
 fn append(log: &mut Log, records: usize, budget: Option<&Arc<ChainBudget>>) -> Result<(), AppendError> {
     let plan = log.plan(&context(AppendOrigin::Client), &[plain_batch(&vec![1; records])]);
-    log.write_with_chain(plan, budget).remove(0).map(drop)
+    log.write_with_chain(&plan, budget).next().unwrap().map(drop)
 }
 
 /// Returns a log whose last batch is only in memory.
@@ -174,6 +179,25 @@ fn a_disk_that_another_program_fills_rejects_new_batches_but_not_the_chains() {
 }
 
 #[test]
+fn a_budget_drains_from_the_chain_that_finds_the_disk_full_until_the_last_one_is_written() {
+    let disk = MemoryDisk::new();
+    let budget = budget(&disk);
+    let mut log = log_with_chain(&disk, &budget);
+    let mut other = log_with_chain(&MemoryDisk::new(), &budget);
+    fill_up(&disk);
+    assert!(!budget.is_draining());
+
+    log.flush().unwrap();
+    assert_eq!(file_bytes(&disk), log.size_bytes());
+    assert!(other.chain_bytes() > 0 && budget.is_draining());
+    budget.review(u64::MAX);
+    assert!(budget.is_draining(), "a review must not end the draining");
+
+    other.flush().unwrap();
+    assert!(!budget.is_draining());
+}
+
+#[test]
 fn chains_end_before_the_disk_is_full_and_return_with_the_space() {
     let disk = MemoryDisk::new();
     let budget = budget(&disk);
@@ -217,6 +241,69 @@ fn a_chain_that_cannot_be_written_is_never_reported_as_flushed() {
     assert!(log.view().begin_flush().write_chains().is_err());
     assert!(log.view().begin_flush().run().is_err());
     assert_eq!(log.view().limits().flushed.offset, Offset(0));
+}
+
+/// Pauses a thread before it writes, until the sender of `resumed` is dropped.
+struct PauseBeforeWrite {
+    paused: SyncSender<()>,
+    resumed: Receiver<()>,
+}
+
+impl SimulatedWaits for PauseBeforeWrite {
+    fn wait_for_device(&self, _ms: u64) -> io::Result<()> {
+        let _ = self.paused.try_send(());
+        let _ = self.resumed.recv();
+        Ok(())
+    }
+
+    fn wait_for_lock(&self) {
+        std::thread::yield_now();
+    }
+}
+
+/// Resumes the paused thread when its own thread waits for a lock, or ends.
+struct ResumeOnContention(Cell<Option<SyncSender<()>>>);
+
+impl SimulatedWaits for ResumeOnContention {
+    fn wait_for_device(&self, _ms: u64) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn wait_for_lock(&self) {
+        self.0.set(None);
+        std::thread::yield_now();
+    }
+}
+
+#[test]
+fn a_truncation_waits_for_a_flush_that_still_writes_an_emptied_chain() {
+    let disk = MemoryDisk::new();
+    let mut log = log_with_chain(&disk, &budget(&disk));
+    let chain_start = file_bytes(&disk);
+    let job = log.view().begin_flush();
+
+    std::thread::scope(|scope| {
+        let (paused, has_paused) = sync_channel(1);
+        let (resume, resumed) = sync_channel(0);
+        scope.spawn(|| {
+            simulate_waits(Some(Rc::new(PauseBeforeWrite { paused, resumed })));
+            job.write_chains().unwrap();
+        });
+        has_paused.recv().unwrap();
+        assert_eq!(file_bytes(&disk), chain_start);
+
+        append(&mut log, 1, None).unwrap();
+        assert_eq!(log.chain_bytes(), 0);
+        scope.spawn(|| {
+            simulate_waits(Some(Rc::new(ResumeOnContention(Cell::new(Some(resume))))));
+            log.truncate_to(Offset(10), NOW).unwrap();
+        });
+    });
+    assert!(log.size_bytes() > chain_start, "the log should end within the old chain");
+    assert_eq!(file_bytes(&disk), log.size_bytes());
+
+    kill(&disk, log);
+    assert_eq!(reopen_unclean(&disk, config(), Offset(0)).0.view().limits().end.offset, Offset(10));
 }
 
 #[test]

@@ -1,15 +1,19 @@
-//! Tests that a kill loses no acknowledged record, although it loses the chains of segments.
+//! Tests that readers see the chains of segments, and that a kill loses no acknowledged record although it loses them.
 
 use std::path::Path;
 
-use klamm_log::disk::{Disk, Fault};
+use klamm_log::disk::{Disk, DiskOperation, Fault};
+use klamm_storage::partition::Partition;
 
-use super::moves::{all_values, start_on};
+use super::codes::TOPIC_RESOURCE;
+use super::moves::{all_values, request_move, start_on, wait_ms};
+use super::retention::alter;
 use super::*;
 
 const SEGMENT: &str = "t-0/00000000000000000000.log";
 
 /// Produces until the directory has a journal, and then once more with `last_acks`. Returns the acknowledged values.
+/// The key of each is its last digit.
 async fn produce_many(host: &SimHost, running: &RunningBroker, last_acks: i16) -> Vec<String> {
     let mut client = Client::connect(host, running);
     client.create_topic("t", 1).await;
@@ -17,7 +21,14 @@ async fn produce_many(host: &SimHost, running: &RunningBroker, last_acks: i16) -
     for value in &values {
         host.sleep_until(host.mono().plus_ms(10)).await;
         let acks = if value == "60" { last_acks } else { -1 };
-        let request = ProduceRequest { acks, ..produce_request("t", 0, batch(&[value])) };
+        let mut builder = BatchBuilder::new();
+        builder.push(
+            sim::WALL_START_MS,
+            Some(&value.as_bytes()[value.len() - 1..]),
+            Some(value.as_bytes()),
+            &[],
+        );
+        let request = ProduceRequest { acks, ..produce_request("t", 0, builder.build()) };
         assert_eq!(client.call(&request, 9).await.responses[0].partition_responses[0].error_code, 0);
     }
     values
@@ -25,6 +36,134 @@ async fn produce_many(host: &SimHost, running: &RunningBroker, last_acks: i16) -
 
 fn is_last_value_in_file(disk: &MemoryDisk, dir: &str) -> bool {
     disk.read_file(&Path::new(dir).join(SEGMENT), u64::MAX).unwrap().ends_with(b"60\0")
+}
+
+/// Returns the broker's replica of `t-0`.
+pub(super) fn replica(broker: &Broker) -> Arc<Partition> {
+    broker.topics.load().by_name("t").unwrap().replica(PartitionIndex(0)).unwrap()
+}
+
+/// Returns whether the file of the active segment of `t-0` lacks the last batch.
+pub(super) fn has_chain(broker: &Broker) -> bool {
+    let active = replica(broker).view.load().1.active().clone();
+    broker.host.disk().metadata(active.file().path()).unwrap().len_bytes < u64::from(active.size_bytes())
+}
+
+#[test]
+fn one_fetch_returns_the_records_of_the_file_and_of_the_chain() {
+    sim::run(1, |host| async move {
+        let running = start(&host).await;
+        let acknowledged = produce_many(&host, &running, -1).await;
+        assert!(has_chain(running.broker()));
+
+        let mut client = Client::connect(&host, &running);
+        for offset in [0, 20, 60] {
+            let response = client.call(&fetch_request("t", 0, offset, 0), 11).await;
+            assert_eq!(values(&response), acknowledged[offset as usize..]);
+        }
+        assert!(has_chain(running.broker()));
+    });
+}
+
+#[test]
+fn compaction_keeps_the_latest_values_from_a_chain() {
+    sim::run(1, |host| async move {
+        let settings = ["log.cleanup.policy=compact", "log.cleaner.backoff.ms=50"].map(str::to_owned);
+        let running = start_with(&host, &settings).await.unwrap();
+        let acknowledged = produce_many(&host, &running, -1).await;
+        assert!(has_chain(running.broker()));
+
+        // This makes the cleaner roll the segment.
+        let mut client = Client::connect(&host, &running);
+        alter(&mut client, TOPIC_RESOURCE, "t", "max.compaction.lag.ms", "1").await;
+        while replica(running.broker()).view.load().1.len() == 1 {
+            assert!(has_chain(running.broker()), "the roll should come before the checkpoint");
+            wait_ms(&host, 1).await;
+        }
+
+        wait_ms(&host, 200).await;
+        assert_eq!(values(&client.call(&fetch_request("t", 0, 0, 0), 11).await), acknowledged[51..]);
+    });
+}
+
+#[test]
+fn a_move_to_another_directory_copies_the_chain() {
+    let disk = Arc::new(MemoryDisk::default());
+    let run_disk = disk.clone();
+    let (acknowledged, _) = sim::run_on(1, disk.clone(), |host| async move {
+        let running = start_on(&host).await;
+        let acknowledged = produce_many(&host, &running, -1).await;
+        assert!(has_chain(running.broker()));
+
+        drop(run_disk.take_journal());
+        let to = if run_disk.exists(Path::new("/a/t-0")).unwrap() { "/b" } else { "/a" };
+        let mut client = Client::connect(&host, &running);
+        assert_eq!(request_move(&mut client, 0, to).await, 0);
+        wait_ms(&host, 200).await;
+        assert!(is_last_value_in_file(&run_disk, to));
+        assert_eq!(all_values(&mut client).await, acknowledged);
+
+        let first_write = run_disk.take_journal().into_iter().find_map(|operation| match operation {
+            DiskOperation::Write { path, len_bytes, .. }
+                if path.to_string_lossy().contains("/t-0") && path.extension() == Some("log".as_ref()) =>
+            {
+                Some((path.starts_with(to), len_bytes))
+            }
+            _ => None,
+        });
+        let size_bytes = replica(running.broker()).view.size_bytes();
+        assert_eq!(first_write, Some((true, size_bytes)), "the copy should be complete before the source");
+        acknowledged
+    });
+
+    sim::run_on(2, disk, |host| async move {
+        let running = start_on(&host).await;
+        assert_eq!(all_values(&mut Client::connect(&host, &running)).await, acknowledged);
+    });
+}
+
+#[test]
+fn a_change_to_page_cache_durability_shows_no_record_that_a_kill_would_lose() {
+    let disk = Arc::new(MemoryDisk::default());
+    let (moments, _) = sim::run_on(1, disk.clone(), |host| async move {
+        let running = start(&host).await;
+        produce_many(&host, &running, -1).await;
+
+        // While the journal flushes the first record, the second one is only in the chain.
+        disk.set_slow(klamm_log::JOURNAL, 2_000);
+        let mut producer = Client::connect(&host, &running);
+        for value in ["journaled", "chained"] {
+            producer.send(&produce_request("t", 0, batch(&[value])), 9).await;
+            wait_ms(&host, 20).await;
+        }
+        assert!(has_chain(running.broker()));
+        assert_eq!(replica(running.broker()).view.limits().end.offset.0, 63);
+
+        // A fork is the disk that a kill would leave.
+        let mut client = Client::connect(&host, &running);
+        let mut moments = vec![(all_values(&mut client).await, disk.fork())];
+        alter(&mut client, TOPIC_RESOURCE, "t", "klamm.durability", "page_cache").await;
+        for pause_ms in [0, 50, 1_000, 10_000] {
+            wait_ms(&host, pause_ms).await;
+            moments.push((all_values(&mut client).await, disk.fork()));
+        }
+        moments
+    });
+    assert_eq!(moments.last().unwrap().0.len(), 63, "every record should become visible");
+
+    for (moment, (seen, disk)) in moments.into_iter().enumerate() {
+        let (survivors, _) = sim::run_on(2, Arc::new(disk), |host| async move {
+            let running = start(&host).await;
+            all_values(&mut Client::connect(&host, &running)).await
+        });
+        assert!(moment > 0 || survivors.len() < 63, "a kill before the change should lose the chain");
+        assert!(
+            survivors.starts_with(&seen),
+            "at moment {moment}, a consumer saw {:?}, but a kill leaves only {:?}",
+            seen.last(),
+            survivors.last()
+        );
+    }
 }
 
 #[test]

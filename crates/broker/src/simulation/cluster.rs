@@ -7,6 +7,7 @@ mod administration;
 mod availability;
 mod balancer;
 mod bootstrapping;
+mod chains;
 mod client;
 mod controller_port;
 mod damage;

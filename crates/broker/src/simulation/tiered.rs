@@ -4,6 +4,7 @@ mod cap;
 mod failures;
 mod operator_mistakes;
 
+use super::chains::has_chain;
 use super::codes::{
     BROKER_RESOURCE, EARLIEST, EARLIEST_LOCAL, EARLIEST_PENDING_UPLOAD, LATEST_TIERED, MAX_TIMESTAMP,
     READ_COMMITTED, TOPIC_RESOURCE,
@@ -210,6 +211,21 @@ fn clients_see_one_log_even_after_the_loss_of_the_epoch_file() {
             );
         });
     }
+}
+
+#[test]
+fn a_segment_that_is_rolled_with_a_chain_is_archived_whole() {
+    run(&MemoryDisk::default(), async |node| {
+        node.configure("internal.segment.bytes", "100000").await;
+        node.produce(0..60).await;
+        node.configure("internal.segment.bytes", "300").await;
+        assert!(has_chain(node.running.broker()));
+
+        node.produce(60..61).await;
+        node.sleep(3_000).await;
+        assert_eq!(node.offset(EARLIEST_LOCAL).await, 60);
+        assert_eq!(node.read(0).await, (61, ErrorCode::None));
+    });
 }
 
 #[test]
