@@ -260,6 +260,31 @@ fn a_disk_that_fills_up_at_once_takes_the_acknowledged_records_and_stays_online(
 }
 
 #[test]
+fn chains_wait_for_space_if_another_program_takes_their_reserve_too() {
+    let disk = Arc::new(MemoryDisk::default());
+    sim::run_on(1, disk.clone(), |host| async move {
+        let running = start(&host).await;
+        let acknowledged = produce_many(&host, &running, -1).await;
+        let mut client = Client::connect(&host, &running);
+        let dir = running.broker().dirs.states().next().unwrap().clone();
+
+        disk.set_capacity_bytes(Some(1));
+        host.sleep_until(host.mono().plus_ms(5_000)).await;
+        assert!(!is_last_value_in_file(&disk, "/data") && dir.is_full() && !dir.is_offline());
+        assert_eq!(all_values(&mut client).await, acknowledged);
+
+        let request = produce_request("t", 0, batch(&["later"]));
+        let refused = client.call(&request, 9).await.responses[0].partition_responses[0].error_code;
+        assert_eq!(refused, ErrorCode::KafkaStorageError.code());
+
+        disk.set_capacity_bytes(None);
+        host.sleep_until(host.mono().plus_ms(5_000)).await;
+        assert!(is_last_value_in_file(&disk, "/data") && !dir.is_full());
+        assert_eq!(client.call(&request, 9).await.responses[0].partition_responses[0].error_code, 0);
+    });
+}
+
+#[test]
 fn an_idle_node_has_no_memory_for_chains() {
     sim::run(1, |host| async move {
         let running = start(&host).await;

@@ -123,7 +123,7 @@ impl ChainBudget {
     /// Returns whether the chains should be written soon, because they have most of their memory.
     #[must_use]
     pub fn is_running_out(&self) -> bool {
-        self.used_bytes() > self.reserve_bytes / 4 * 3
+        self.used_bytes() > self.reserve_bytes / 8 * 5
     }
 
     /// Returns whether appends must be rejected, because the disk is full and its last space belongs to the chains.
@@ -138,10 +138,10 @@ impl ChainBudget {
         drop(unneeded);
     }
 
-    /// Returns whether a chain may take this many bytes. The last eighth of the reserve is left for concurrent appends and for
+    /// Returns whether a chain may take this many bytes. The last quarter of the reserve is left for concurrent appends and for
     /// the file system's own needs.
     pub(crate) fn has_room(&self, len_bytes: u64) -> bool {
-        self.is_on.load(Ordering::Relaxed) && self.used_bytes() + len_bytes <= self.reserve_bytes / 8 * 7
+        self.is_on.load(Ordering::Relaxed) && self.used_bytes() + len_bytes <= self.reserve_bytes / 4 * 3
     }
 
     /// Returns whether a segment of this size may have a chain. Tools see the records of a small one in its file at once.

@@ -119,7 +119,7 @@ impl DirState {
             tracing::error!(
                 directory = %self.path.display(), %error,
                 "this log directory has failed and is offline; other directories are unaffected. \
-                 Check the disk, then restart the broker"
+                 Check the disk and its free space, then restart the broker"
             );
             self.node.has_new_fault.set();
             self.failure_notify.notify_one();

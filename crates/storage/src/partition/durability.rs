@@ -289,12 +289,17 @@ impl Flushable for Partition {
 
     fn flush_postponed(&self, now: MonoMs, bytes: u64, error: &LogError) {
         self.flush_abandoned(bytes);
-        self.dir.node.record_shortage(now, error);
+        let advice = if error.is_full() {
+            self.dir.record_error(error);
+            "free some disk space"
+        } else {
+            self.dir.node.record_shortage(now, error);
+            "raise the open file limit (ulimit -n)"
+        };
         if self.error_throttle.should_log_error(now) {
             tracing::error!(
                 topic = %self.topic, partition = %self.index, %error,
-                "cannot flush yet and will retry while producers wait; raise the open file limit \
-                 (ulimit -n)"
+                "cannot flush yet and will retry while producers wait; {advice}"
             );
         }
     }

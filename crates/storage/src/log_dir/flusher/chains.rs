@@ -26,11 +26,11 @@ impl DirState {
             self.expedite_write_back(host);
         }
 
-        if is_draining {
-            let source = io::ErrorKind::StorageFull.into();
-            return Err(Arc::new(LogError::Io { action: "append to", path: self.path.clone(), source }));
-        }
-        Ok(())
+        if is_draining { Err(Arc::new(self.full_error("append to"))) } else { Ok(()) }
+    }
+
+    pub(super) fn full_error(&self, action: &'static str) -> LogError {
+        LogError::Io { action, path: self.path.clone(), source: io::ErrorKind::StorageFull.into() }
     }
 
     /// Creates the budget. The chains of a node may be as large as one journal. This blocks.
