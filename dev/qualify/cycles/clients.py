@@ -79,7 +79,8 @@ class Clients(threading.local):
         identity = string(name) + int32(generation) + string(member)
         assert coordinator.call(Request(14, 0, identity + array([string(member) + int32(0)]))).int16() == 0
         offsets = messages.by_topic([SHARED], struct.pack(">q", 1) + NULL_STRING)
-        assert coordinator.call(Request(8, 2, identity + struct.pack(">q", -1) + offsets)).data[-2:] == b"\0\0"
+        committed = coordinator.call(Request(8, 2, identity + struct.pack(">q", -1) + offsets))
+        assert bytes(committed.data).endswith(b"\0\0")
 
     def consumer_group(self, name: str) -> None:
         member = compact(name) + compact("member") + int32(0) + NULL + NULL + int32(TIMEOUT_MS)
