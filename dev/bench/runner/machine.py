@@ -4,17 +4,22 @@ import mmap
 import os
 import statistics
 import time
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from nodes import thread_cpu_s
 
 # Workers write back pages and complete I/O. The others write the journals of ext4 and XFS.
 WRITE_BACK_NAMES = ("kworker/", "jbd2/", "xfsaild/")
-HUGE_PAGE_BYTES = 2 << 20
+# The huge pages that the brokers of a cluster ask for.
+HUGE_BYTES = 256 << 20
+GAP_BYTES = 1 << 20
+# Python has no name for this advice of Linux.
+MADV_COLD = 20
 FLUSH_BYTES = 4096
 FLUSH_COUNT = 300
 BANDWIDTH_MIB = 256
+KEPT_MEMORY = ExitStack()
 
 
 def write_back_cpu_s() -> dict[Path, float]:
@@ -30,15 +35,30 @@ def write_back_cpu_s() -> dict[Path, float]:
 def touch_memory(size_bytes: int) -> None:
     """Use and free this much memory, because the first use of a page is slow in a virtual machine.
 
-    The page cache takes both small pages and large folios, which come from different free lists.
+    Within two seconds, the kernel gives free blocks of 2 MiB back to its host, which would undo that in the middle of some runs.
+    One page of each MiB therefore stays in use until the next call. The page cache takes the gaps before any larger block.
     """
-    flags = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS
+    KEPT_MEMORY.close()
+    memory = KEPT_MEMORY.enter_context(touched(size_bytes))
+    for position in range(mmap.PAGESIZE, size_bytes, GAP_BYTES):
+        # The first advice splits the huge page, without which the second would free nothing.
+        for advice in (MADV_COLD, mmap.MADV_DONTNEED):
+            memory.madvise(advice, position, GAP_BYTES - mmap.PAGESIZE)
+
+    # The small blocks that were free before may never have been used either.
+    mmap.mmap(-1, size_bytes, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | mmap.MAP_POPULATE).close()
+    touched(HUGE_BYTES).close()
+
+
+def touched(size_bytes: int) -> mmap.mmap:
+    """Return memory that has been written to. It has huge pages if possible, because the page cache takes large blocks."""
+    memory = mmap.mmap(-1, size_bytes, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     # A kernel without transparent huge pages refuses the advice.
-    with mmap.mmap(-1, size_bytes, flags) as memory, suppress(OSError):
+    with suppress(OSError):
         memory.madvise(mmap.MADV_HUGEPAGE)
-        for position in range(0, size_bytes, HUGE_PAGE_BYTES):
-            memory[position] = 1
-    mmap.mmap(-1, size_bytes, flags | mmap.MAP_POPULATE).close()
+    # A split would free a page that has only zeros.
+    memory[:: mmap.PAGESIZE] = b"x" * len(range(0, size_bytes, mmap.PAGESIZE))
+    return memory
 
 
 def flush_ms(directory: Path) -> float:

@@ -101,4 +101,5 @@ def settle(written_bytes: int) -> None:
     # The brokers delete the previous topic in the background.
     time.sleep(0.4)
     os.sync()
-    machine.touch_memory(written_bytes + (128 << 20))
+    # The clients need memory too.
+    machine.touch_memory(written_bytes + (1 << 30))
