@@ -109,9 +109,11 @@ impl FlushState {
         }
     }
 
-    /// Records that a segment's chain could not be written, which counts as a failed flush.
-    pub(crate) fn fail_write(&self, file: &SegmentFile, error: std::io::Error) -> LogError {
-        self.poison(LogError::io("append to", file.path())(error).to_string())
+    /// Writes a segment's chain, for a caller that holds the flush lock. A chain that finds no space loses nothing and can be
+    /// written later. Any other error counts as a failed flush.
+    pub(crate) fn write_chain(&self, file: &SegmentFile) -> Result<(), LogError> {
+        let written = file.write_chain().map_err(LogError::io("append to", file.path()));
+        written.map_err(|error| if error.is_full() { error } else { self.poison(error.to_string()) })
     }
 
     pub(crate) fn poison(&self, reason: String) -> LogError {

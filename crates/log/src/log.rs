@@ -60,8 +60,11 @@ pub struct Log {
 impl Drop for Log {
     fn drop(&mut self) {
         self.pending_removals.close();
-        // The files may be opened again. After a failure, no flush succeeds, so the commit journal keeps its copies.
-        let _ = self.write_chains();
+        // The files may be opened again, so a chain cannot wait for space. After a failure, no flush succeeds, so the commit
+        // journal keeps its copies.
+        if let Err(error) = self.write_chains() {
+            drop(self.view.flush.poison(error.to_string()));
+        }
     }
 }
 
@@ -187,7 +190,10 @@ impl Log {
         Ok(self.view.begin_flush())
     }
 
-    /// Flushes everything. A failure poisons the log, because it is unknown what was lost.
+    /// Flushes everything.
+    ///
+    /// # Errors
+    /// See [`FlushJob::run`].
     pub fn flush(&mut self) -> Result<(), LogError> {
         self.begin_flush()?.run().map(drop)
     }
@@ -195,19 +201,26 @@ impl Log {
     /// Writes the segments' chains. This waits for a running flush, whose late write could otherwise undo a truncation.
     ///
     /// # Errors
-    /// A failure counts as a failed flush.
+    /// See [`FlushJob::write_chains`].
     pub fn write_chains(&self) -> Result<(), LogError> {
-        for segment in self
-            .view
-            .segments()
-            .iter()
-            .filter(|segment| segment.file().take_chain_use() || segment.file().has_chain())
-        {
+        let segments = self.view.segments();
+        for file in segments.iter().map(|segment| segment.file()).filter(|file| file.may_be_written()) {
             let _guard = self.view.flush.lock()?;
-            let file = segment.file();
-            file.write_chain().map_err(|error| self.view.flush.fail_write(file, error))?;
+            self.view.flush.write_chain(file)?;
+            file.mark_written();
         }
         Ok(())
+    }
+
+    /// Drops a log whose files are about to be deleted. Unlike dropping it otherwise, this works on a full disk.
+    pub fn discard(self) {
+        if self.write_chains().is_err_and(|error| error.is_full())
+            && let Ok(_guard) = self.view.flush.lock()
+        {
+            let segments = self.view.segments();
+            let files = segments.iter().map(|segment| segment.file());
+            files.filter(|file| file.has_chain()).for_each(|file| file.chain().discard());
+        }
     }
 
     /// Writes a durable snapshot of the producer state at the log end offset, so that recovery can start

@@ -13,7 +13,7 @@ use crate::support::{NOW, context, create, dir, plain_batch, reopen_unclean, sma
 use klamm_log::disk::{
     Disk, DiskOperation, Fault, MemoryDisk, OpenMode, RealDisk, SimulatedWaits, simulate_waits,
 };
-use klamm_log::{AppendError, AppendOrigin, ChainBudget, CommitJournal, Log, LogConfig};
+use klamm_log::{AppendError, AppendOrigin, ChainBudget, CommitJournal, Log, LogConfig, LogError};
 use klamm_protocol::ids::Offset;
 use proptest::prelude::*;
 
@@ -243,6 +243,74 @@ fn a_chain_that_cannot_be_written_is_never_reported_as_flushed() {
     assert_eq!(log.view().limits().flushed.offset, Offset(0));
 }
 
+#[test]
+fn whatever_needs_a_chain_written_can_be_repeated_once_there_is_space() {
+    let operations: [fn(&mut Log) -> Result<(), LogError>; 5] = [
+        Log::flush,
+        Log::flush_and_close_files,
+        |log| log.truncate_to(Offset(19), NOW),
+        |log| log.truncate_fully_and_start_at(Offset(50), NOW),
+        |log| log.roll_now(NOW).map(drop),
+    ];
+    for (number, operation) in operations.into_iter().enumerate() {
+        let [disk, roomy_disk] = [MemoryDisk::new(), MemoryDisk::new()];
+        let mut log = log_with_chain(&disk, &budget(&disk));
+        let mut expected = log_with_chain(&roomy_disk, &budget(&roomy_disk));
+
+        disk.set_capacity_bytes(Some(1));
+        let error = operation(&mut log).unwrap_err();
+        assert!(error.is_full() && !log.is_poisoned(), "{number}: {error}");
+        assert_eq!(contents(&log), contents(&expected));
+
+        disk.set_capacity_bytes(None);
+        operation(&mut log).unwrap();
+        operation(&mut expected).unwrap();
+        assert_eq!(log.view().limits(), expected.view().limits());
+        assert_eq!(contents(&log), contents(&expected));
+    }
+}
+
+#[test]
+fn only_a_discarded_log_gives_up_a_chain_that_finds_no_space() {
+    for is_discarded in [false, true] {
+        let disk = MemoryDisk::new();
+        let budget = budget(&disk);
+        let log = log_with_chain(&disk, &budget);
+        let view = log.view();
+
+        disk.set_capacity_bytes(Some(1));
+        if is_discarded {
+            log.discard()
+        } else {
+            drop(log)
+        }
+        disk.set_capacity_bytes(None);
+        // A flush that succeeds lets the commit journal drop its copies.
+        assert_eq!(view.begin_flush().run().is_ok(), is_discarded);
+        assert_eq!(budget.used_bytes() == 0, is_discarded);
+    }
+}
+
+#[test]
+fn a_flush_from_before_a_truncation_does_not_publish_the_new_chain() {
+    let disk = MemoryDisk::new();
+    let budget = budget(&disk);
+    let mut log = log_with_chain(&disk, &budget);
+    let job = log.view().begin_flush();
+    job.write_chains().unwrap();
+
+    log.truncate_to(Offset(10), NOW).unwrap();
+    let flushed = log.view().limits().flushed;
+    (0..20).for_each(|_| append(&mut log, 1, Some(&budget)).unwrap());
+    assert!(
+        file_bytes(&disk) < job.target().position.into(),
+        "the new chain should start before the old target"
+    );
+
+    job.finish_after_syncfs(&Ok(())).unwrap();
+    assert_eq!(log.view().limits().flushed, flushed);
+}
+
 /// Pauses a thread before it writes, until the sender of `resumed` is dropped.
 struct PauseBeforeWrite {
     paused: SyncSender<()>,
@@ -281,6 +349,10 @@ fn a_truncation_waits_for_a_flush_that_still_writes_an_emptied_chain() {
     let mut log = log_with_chain(&disk, &budget(&disk));
     let chain_start = file_bytes(&disk);
     let job = log.view().begin_flush();
+    // An attempt that has found no space must not count as having waited.
+    disk.set_capacity_bytes(Some(1));
+    assert!(log.write_chains().unwrap_err().is_full());
+    disk.set_capacity_bytes(None);
 
     std::thread::scope(|scope| {
         let (paused, has_paused) = sync_channel(1);

@@ -291,7 +291,7 @@ impl Repair {
         if let Some(partition) = open {
             let log = partition.close(host).await.ok_or(RepairError::Changed)?;
             partition.mark_discarded();
-            host.offload(Pool::Flush, move || drop(log)).await;
+            host.offload(Pool::Flush, move || log.discard()).await;
         }
         let high_watermark =
             open.map_or(Offset(0), |partition| partition.view.limits().high_watermark.offset);

@@ -7,6 +7,7 @@ use klamm_storage::partition::Partition;
 
 use super::codes::TOPIC_RESOURCE;
 use super::moves::{all_values, request_move, start_on, wait_ms};
+use super::recreated_topics::delete_topic;
 use super::retention::alter;
 use super::*;
 
@@ -281,6 +282,40 @@ fn chains_wait_for_space_if_another_program_takes_their_reserve_too() {
         host.sleep_until(host.mono().plus_ms(5_000)).await;
         assert!(is_last_value_in_file(&disk, "/data") && !dir.is_full());
         assert_eq!(client.call(&request, 9).await.responses[0].partition_responses[0].error_code, 0);
+    });
+}
+
+#[test]
+fn compaction_a_move_and_a_deletion_leave_a_directory_online_while_its_chains_wait_for_space() {
+    let disk = Arc::new(MemoryDisk::default());
+    sim::run_on(1, disk.clone(), |host| async move {
+        let settings = [
+            "log.dirs=/a,/b",
+            "metadata.log.dir=/metadata",
+            "log.cleanup.policy=compact",
+            "log.cleaner.backoff.ms=50",
+        ];
+        let running = start_with(&host, &settings.map(str::to_owned)).await.unwrap();
+        let acknowledged = produce_many(&host, &running, -1).await;
+        let mut client = Client::connect(&host, &running);
+        let dir = replica(running.broker()).dir().clone();
+        disk.set_dir_capacity_bytes(&dir.path, Some(1));
+
+        // This makes the cleaner roll the segment.
+        alter(&mut client, TOPIC_RESOURCE, "t", "max.compaction.lag.ms", "1").await;
+        wait_ms(&host, 5_000).await;
+        assert!(has_chain(running.broker()) && !dir.is_offline());
+
+        let other = if dir.path == Path::new("/a") { "/b" } else { "/a" };
+        assert_eq!(request_move(&mut client, 0, other).await, 0);
+        wait_ms(&host, 5_000).await;
+        assert!(has_chain(running.broker()) && !dir.is_offline());
+        assert_eq!(all_values(&mut client).await, acknowledged);
+
+        delete_topic(&mut client, "t").await;
+        wait_ms(&host, 5_000).await;
+        assert!(!dir.is_offline());
+        assert_eq!(dir.chains().unwrap().used_bytes(), 0);
     });
 }
 

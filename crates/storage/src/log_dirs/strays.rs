@@ -94,7 +94,9 @@ impl LogDirs {
     /// if that is never called.
     pub fn mark_deleted(&self, mut replicas: Vec<DeletedReplica>) -> Vec<PendingDeletion> {
         for DeletedReplica { topic, index, log, .. } in &mut replicas {
-            *log = None;
+            if let Some(log) = log.take() {
+                log.discard();
+            }
             self.faulty_logs().failures.remove(&(topic.id, *index));
             self.cancel_move(&(topic.name.clone(), *index));
         }

@@ -218,6 +218,9 @@ async fn catch_up(
             continue;
         }
         if remaining? <= REMAINING_BYTES_MAX {
+            // A closed log cannot wait for disk space for its chain.
+            let flush = partition.view.begin_flush();
+            broker.host.offload(Pool::Flush, move || flush.write_chains()).await?;
             return Ok(Some(copy));
         }
 
