@@ -8,7 +8,7 @@
 
 use bytes::BytesMut;
 
-use crate::disk::advise_huge_pages;
+use crate::disk::{HUGE_PAGE_BYTES, advise_huge_pages};
 
 /// A pool is not replaced for the sake of fewer idle blocks than this, unless all are idle.
 const IDLE_COUNT_MIN: usize = 128;
@@ -48,7 +48,10 @@ impl BlockPool {
 
         if arena.uncut.capacity() < self.block_bytes {
             arena.uncut = BytesMut::with_capacity(self.arena_bytes);
-            advise_huge_pages(arena.uncut.spare_capacity_mut());
+            // The start keeps small pages, so that a light load never waits for the kernel to find a huge one.
+            advise_huge_pages(
+                arena.uncut.spare_capacity_mut().get_mut(HUGE_PAGE_BYTES..).unwrap_or_default(),
+            );
         }
         let rest = arena.uncut.split_off(self.block_bytes);
         arena.cut_count += 1;

@@ -4,7 +4,6 @@
 
 use std::fs::{File, OpenOptions};
 use std::io;
-use std::mem::MaybeUninit;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
@@ -13,15 +12,12 @@ use std::sync::Arc;
 use rustix::mm::{Advice, madvise};
 
 use super::residency;
-use crate::disk::{FileSystem, Residency};
+use crate::disk::{FileSystem, HUGE_PAGE_BYTES, Residency};
 
 /// A direct read is sent to the device in chunks of this size, and a concurrent flush waits for one chunk.
 /// Larger chunks delay the flush for longer. Smaller ones delay it more often and use more CPU. ADR 0012 has
 /// the measurements.
 const DIRECT_READ_BYTES_MAX: usize = 64 * 1024;
-
-/// The size of a huge page on x86-64, and on ARM64 with pages of 4 KiB.
-const HUGE_PAGE_BYTES: usize = 2 << 20;
 
 pub(super) const DIRECT_FLAG: Option<i32> = Some(libc::O_DIRECT);
 
@@ -192,11 +188,10 @@ pub(super) fn cached_pages(file: &File, position: u64, len_bytes: u64) -> Option
     (result == 0).then_some(pages[CACHED])
 }
 
-/// Asks for huge pages for a buffer through which much data will stream. Its first 2 MiB keep small pages, so that a light load
-/// never waits for the kernel to find a huge one.
-pub(crate) fn advise_huge_pages(memory: &mut [MaybeUninit<u8>]) {
-    let start =
-        (memory.as_ptr().addr() + HUGE_PAGE_BYTES).next_multiple_of(HUGE_PAGE_BYTES) - memory.as_ptr().addr();
+/// Asks for huge pages for a buffer through which much data will stream.
+pub(crate) fn advise_huge_pages<Byte>(memory: &mut [Byte]) {
+    const { assert!(size_of::<Byte>() == 1) };
+    let start = memory.as_ptr().addr().next_multiple_of(HUGE_PAGE_BYTES) - memory.as_ptr().addr();
     let pages = memory.get_mut(start..).unwrap_or_default().as_chunks_mut::<HUGE_PAGE_BYTES>().0;
     if !pages.is_empty() {
         // SAFETY: the range is borrowed, and this advice does not change its contents. Without it, the memory is only slower.

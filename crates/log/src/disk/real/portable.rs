@@ -26,7 +26,7 @@ pub(super) fn file_system(_path: &Path) -> io::Result<Arc<dyn FileSystem>> {
 
 pub(super) fn skip_access_times(_file: &File) {}
 
-pub(crate) fn advise_huge_pages(_memory: &mut [std::mem::MaybeUninit<u8>]) {}
+pub(crate) fn advise_huge_pages<Byte>(_memory: &mut [Byte]) {}
 
 /// Without allocated space, segments have no chains.
 pub(super) fn allocate(_file: &File, _position: u64, _len_bytes: u64) -> io::Result<()> {
