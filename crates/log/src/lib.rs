@@ -17,6 +17,7 @@
 pub mod cleaner;
 pub mod directory;
 pub mod disk;
+pub mod prefetch;
 pub mod tiered;
 
 mod config;
@@ -29,6 +30,7 @@ mod copy;
 mod flag_file;
 mod flush;
 mod flush_state;
+mod footprint;
 mod holes;
 mod journal;
 mod log;

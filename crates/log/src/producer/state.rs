@@ -13,6 +13,7 @@ use klamm_protocol::time::{Clocks, WallMs};
 
 use super::entry::ProducerEntry;
 use super::marker::EndMarker;
+use crate::footprint::Lines;
 use crate::limits::LogPosition;
 
 /// A transaction that a marker has just ended.
@@ -153,6 +154,12 @@ impl ProducerState {
             self.unstable.insert(offset, open);
         }
         self.producers.insert(id, entry);
+    }
+
+    /// Returns where a producer's ID and state are in memory.
+    pub(crate) fn lines(&self, id: ProducerId) -> [Lines; 2] {
+        let found = self.producers.get_key_value(&id);
+        found.map_or_else(Default::default, |(id, entry)| [Lines::of(id), Lines::of(entry)])
     }
 
     pub(crate) fn get_mut(&mut self, id: ProducerId) -> Option<&mut ProducerEntry> {

@@ -22,6 +22,7 @@ use klamm_protocol::ids::{LeaderEpoch, Offset, ProducerEpoch, ProducerId};
 use crate::disk::BlockingMode;
 use crate::error::ReadError;
 use crate::flush_state::FlushState;
+use crate::footprint::Footprint;
 use crate::leader_epochs::{EpochEnd, LeaderEpochs};
 use crate::limits::{LimitsCell, LogLimits, LogPosition, Word};
 use crate::producer::UnstableTransaction;
@@ -47,6 +48,7 @@ pub struct PartitionView {
     holes: ArcSwapOption<Vec<Range<Offset>>>,
     is_tiered: AtomicBool,
     copied_end: AtomicI64,
+    pub(crate) footprint: Footprint,
 }
 
 impl Segments {
@@ -94,6 +96,7 @@ impl PartitionView {
             holes: ArcSwapOption::empty(),
             is_tiered: AtomicBool::new(false),
             copied_end: AtomicI64::new(0),
+            footprint: Footprint::default(),
         }
     }
 

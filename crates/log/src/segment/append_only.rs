@@ -6,6 +6,8 @@
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
+use crate::footprint::Lines;
+
 /// Chunk `k` holds `FIRST_CHUNK << 2k` elements, so 12 chunks have an element for every batch that fits in
 /// the largest possible segment.
 const FIRST_CHUNK: usize = 16;
@@ -36,6 +38,14 @@ impl AppendOnly {
             .get_or_init(|| (0..FIRST_CHUNK << (2 * chunk)).map(|_| AtomicU64::new(0)).collect());
         numbers[index].store(value, Ordering::Relaxed);
         self.len.store(len + 1, Ordering::Release);
+    }
+
+    /// Returns the memory that the next push will use, as far as it has been allocated.
+    pub(crate) fn lines(&self) -> [Lines; 3] {
+        let (chunk, index) = chunk_and_index(self.len.load(Ordering::Relaxed));
+        let chunk = self.chunks.get().and_then(|chunks| chunks.get(chunk));
+        let number = chunk.and_then(OnceLock::get).map(|numbers| &numbers[index]);
+        [Some(Lines::of(self)), chunk.map(Lines::of), number.map(Lines::of)].map(Option::unwrap_or_default)
     }
 
     /// Returns the element at `index`. The caller must have observed that `index` is below `len`.

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering};
 
 use klamm_cluster::config::{Durability, TopicConfig};
-use klamm_log::{AppendError, FlushJob, LogError};
+use klamm_log::{AppendError, FlushJob, LogError, PartitionView};
 use klamm_protocol::ids::{PartitionIndex, TopicId};
 use klamm_protocol::time::MonoMs;
 
@@ -227,6 +227,10 @@ impl Partition {
 impl Flushable for Partition {
     fn dirty_flags(&self) -> &DirtyFlags {
         &self.dirty_flags
+    }
+
+    fn view(&self) -> &Arc<PartitionView> {
+        &self.view
     }
 
     fn key(&self) -> (TopicId, PartitionIndex) {

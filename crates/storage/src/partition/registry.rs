@@ -9,6 +9,7 @@ use std::sync::atomic::AtomicI64;
 use arc_swap::ArcSwap;
 use imbl::OrdMap;
 use klamm_cluster::config::{CompressionType, MessageTimestampType, TopicConfig};
+use klamm_log::prefetch::{Visit, prefetch};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{PartitionIndex, TopicId};
 use klamm_protocol::records::{Codec, ProduceRules, TimestampType, TopicCompression};
@@ -112,6 +113,13 @@ impl Topic {
             return Err(PartitionUnavailable::NotLeader);
         }
         if partition.has_stepped_down() { Err(PartitionUnavailable::Offline) } else { Ok(partition) }
+    }
+
+    /// Starts to load the state of the partitions that a request names.
+    pub fn prefetch(&self, indexes: impl Iterator<Item = i32> + Clone, visit: Visit) {
+        let replicas = self.partitions.load();
+        let partitions = indexes.filter_map(|index| replicas.get(usize::try_from(index).ok()?)?.open());
+        prefetch(partitions, |partition| &partition.view, visit);
     }
 
     /// Returns this node's replica of a partition, whether it is the leader or a follower.

@@ -12,6 +12,7 @@ use klamm_cluster::acl::Operation;
 use klamm_coordinator::transaction::Producer;
 use klamm_host::Pool;
 use klamm_log::AppendOrigin;
+use klamm_log::prefetch::Visit;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{PartitionIndex, TopicId};
 use klamm_protocol::messages::produce::{
@@ -139,7 +140,6 @@ fn try_collect(
         first_entry: group.entries.len(),
         group,
         growth,
-        rules: None,
         transaction: TransactionSummary::default(),
         record_errors_left: RECORD_ERRORS_MAX,
         has_failed: false,
@@ -173,12 +173,16 @@ struct Collector<'a> {
     first_entry: usize,
     /// Set only on the CPU pool.
     growth: Option<&'a mut RecompressionGrowth>,
-    /// The rules of the topic whose partitions are being added, if it is writable.
-    rules: Option<ProduceRules>,
     transaction: TransactionSummary,
     record_errors_left: usize,
     /// Whether any partition has been rejected.
     has_failed: bool,
+}
+
+/// A topic that the request may write to.
+struct Target<'a> {
+    topic: &'a Topic,
+    rules: ProduceRules,
 }
 
 /// The reason why an attempt ends before the last partition.
@@ -196,14 +200,16 @@ impl Collector<'_> {
         let mut responses = Vec::with_capacity(topics.len());
 
         for (topic_position, mut requested) in (0..).zip(topics) {
-            let topic = self.writable_topic(&index, &requested);
-            self.rules = topic.ok().map(|topic| topic.produce_rules(self.now, self.meta.version));
             let partitions = std::mem::take(&mut requested.partition_data);
+            let target = self.writable_topic(&index, &requested).map(|topic| {
+                topic.prefetch(partitions.iter().map(|data| data.index), Visit::Limits);
+                Target { topic, rules: topic.produce_rules(self.now, self.meta.version) }
+            });
 
             let mut partition_responses = Vec::with_capacity(partitions.len());
             for (partition_position, data) in (0..).zip(partitions) {
                 let position = (topic_position, partition_position);
-                partition_responses.push(self.add_partition(topic, &requested, data, position)?);
+                partition_responses.push(self.add_partition(&target, &requested, data, position)?);
             }
 
             responses.push(TopicProduceResponse {
@@ -245,27 +251,27 @@ impl Collector<'_> {
     /// Adds or rejects one partition's data. `position` locates its topic and partition in the response.
     fn add_partition(
         &mut self,
-        topic: Result<&Topic, ErrorCode>,
+        target: &Result<Target<'_>, ErrorCode>,
         requested: &TopicProduceData,
         data: PartitionProduceData,
         position: (u32, u32),
     ) -> Result<PartitionProduceResponse, Interruption> {
         let mut response = response_without_offsets(data.index, ErrorCode::None);
-        match topic {
+        match target {
             Err(error) => response.error_code = error.code(),
             Ok(_) if self.must_offload(&data) => return Err(Interruption::Defer),
-            Ok(topic) if data.keeps_offsets => {
+            Ok(Target { topic, .. }) if data.keeps_offsets => {
                 if let Err(rejection) = self.add_mirrored(topic, requested, &data, position) {
                     rejection.write_to(&mut response);
                 }
             }
-            Ok(topic) => self.add_batch(topic, &data, position, &mut response)?,
+            Ok(target) => self.add_batch(target, &data, position, &mut response)?,
         }
 
         if response.error_code != ErrorCode::None.code() {
             self.has_failed = true;
             if RETRIABLE.contains(&ErrorCode::of(response.error_code)) {
-                self.expect_retry(topic, requested, &data);
+                self.expect_retry(target, requested, &data);
             }
         }
         Ok(response)
@@ -283,12 +289,12 @@ impl Collector<'_> {
     /// Adds an ordinary producer's batch to the group, or writes its rejection to `response`.
     fn add_batch(
         &mut self,
-        topic: &Topic,
+        target: &Target<'_>,
         data: &PartitionProduceData,
         position: (u32, u32),
         response: &mut PartitionProduceResponse,
     ) -> Result<(), Interruption> {
-        let (partition, batch) = match self.validate(topic, data) {
+        let (partition, batch) = match self.validate(target, data) {
             Ok(Some(validated)) => validated,
             Ok(None) => return Err(Interruption::Defer),
             Err(mut rejection) => {
@@ -324,7 +330,7 @@ impl Collector<'_> {
     /// if it is larger than that and has to be recompressed.
     fn validate(
         &self,
-        topic: &Topic,
+        Target { topic, rules }: &Target<'_>,
         data: &PartitionProduceData,
     ) -> Result<Option<(Arc<Partition>, ValidatedBatch)>, PartitionRejection> {
         let partition =
@@ -338,7 +344,7 @@ impl Collector<'_> {
             Some(Records::Inline(records)) => records,
             Some(Records::External { .. }) | None => &bytes::Bytes::new(),
         };
-        let mut rules = self.rules.clone().expect("a writable topic has rules");
+        let mut rules = rules.clone();
         scheduled::allow_decompression(topic, records.len(), &mut rules);
         let bytes_max = if self.is_offloaded() { usize::MAX } else { INLINE_BYTES_MAX };
         if records.len() > bytes_max && needs_recompression(records, &rules) {
@@ -405,15 +411,15 @@ impl Collector<'_> {
     /// Remembers a rejected batch that its producer will send again, so that later batches do not overtake it.
     fn expect_retry(
         &self,
-        topic: Result<&Topic, ErrorCode>,
+        target: &Result<Target<'_>, ErrorCode>,
         requested: &TopicProduceData,
         data: &PartitionProduceData,
     ) {
         let Some(records) = data.records.as_ref().and_then(Records::as_inline) else { return };
         let Ok(header) = BatchHeader::parse(records) else { return };
 
-        let topic = match topic {
-            Ok(topic) => TopicKey::Name(&topic.name),
+        let topic = match target {
+            Ok(target) => TopicKey::Name(&target.topic.name),
             Err(ErrorCode::UnknownTopicId) => TopicKey::Id(TopicId(requested.topic_id)),
             Err(_) => TopicKey::Name(&requested.name),
         };

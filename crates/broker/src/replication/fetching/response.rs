@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use futures_util::{StreamExt, stream};
 use klamm_log::LogError;
+use klamm_log::prefetch::{Visit, prefetch};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, TopicId};
 use klamm_protocol::messages::fetch::{FetchResponse, PartitionData};
@@ -77,6 +78,11 @@ impl Fetcher {
                 }
             }
         }
+        prefetch(
+            results.iter().map(|(_, partition, ..)| partition),
+            |partition| &partition.view,
+            Visit::Append,
+        );
         let received = results.iter().map(|(key, partition, ..)| (*key, partition.clone())).collect();
 
         let diverged = results.iter().filter_map(|(_, partition, fetch_state, response)| {

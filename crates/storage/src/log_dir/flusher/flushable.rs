@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use klamm_log::{FlushJob, LogError};
+use klamm_log::{FlushJob, LogError, PartitionView};
 use klamm_protocol::ids::{PartitionIndex, TopicId};
 use klamm_protocol::time::MonoMs;
 
@@ -12,6 +12,8 @@ use super::DirtyFlags;
 pub(crate) trait Flushable: Send + Sync {
     /// Returns the flags that record which of the directory's dirty lists contain this log.
     fn dirty_flags(&self) -> &DirtyFlags;
+    /// Returns the view of the log.
+    fn view(&self) -> &Arc<PartitionView>;
     /// Returns the topic ID and partition index of the log.
     fn key(&self) -> (TopicId, PartitionIndex);
     /// Returns whether a copy in the commit journal may count as durable. It may not for a log that is being
