@@ -245,7 +245,12 @@ fn a_chain_that_cannot_be_written_is_never_reported_as_flushed() {
 
 #[test]
 fn whatever_needs_a_chain_written_can_be_repeated_once_there_is_space() {
-    let operations: [fn(&mut Log) -> Result<(), LogError>; 5] = [
+    type Operation = fn(&mut Log) -> Result<(), LogError>;
+    let operations: [Operation; 6] = [
+        |log| match append(log, 1, None) {
+            Err(AppendError::Storage(error)) => Err(Arc::into_inner(error).unwrap()),
+            other => other.map_err(|error| panic!("{error}")),
+        },
         Log::flush,
         Log::flush_and_close_files,
         |log| log.truncate_to(Offset(19), NOW),

@@ -9,16 +9,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering};
 
 use klamm_cluster::config::{Durability, TopicConfig};
-use klamm_log::{AppendError, FlushJob, LogError, PartitionView};
+use klamm_log::{AppendError, FlushJob, Log, LogError, PartitionView};
 use klamm_protocol::ids::{PartitionIndex, TopicId};
 use klamm_protocol::time::MonoMs;
 
 use super::acks::AppendOwner;
 use super::waiters::FetchWait;
-use super::{AppendFailure, AppendResult, Partition, PerBatch, Ticket};
+use super::{AppendFailure, AppendResult, PanicGuard, Partition, PerBatch, Ticket};
 use crate::log_dir::DirState;
 use crate::log_dir::flusher::{DirtyFlags, Flushable, Urgency};
-use klamm_host::Host;
+use klamm_host::{Host, Pool};
 
 /// The topic settings that determine when records are flushed and committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -205,6 +205,25 @@ impl Partition {
     /// Returns true if every written record is visible to readers.
     pub fn is_committed(&self) -> bool {
         self.watermark.is_at_end()
+    }
+
+    /// Like [`Partition::close`], but writes the chains first, because those of a closed log cannot wait for disk space. Do not
+    /// cancel this.
+    ///
+    /// # Errors
+    /// The partition stays open if that write fails.
+    pub async fn close_without_chains(self: &Arc<Self>, host: &Host) -> Result<Option<Box<Log>>, LogError> {
+        let Some(log) = self.take_log(host).await else { return Ok(None) };
+        let guard = PanicGuard(self, host.panics());
+        let (written, log) = host.offload(Pool::Flush, move || (log.write_chains(), log)).await;
+        drop(guard);
+
+        if let Err(error) = written {
+            self.drain_and_release(host, log);
+            return Err(error);
+        }
+        self.reject_all();
+        Ok(Some(log))
     }
 
     /// Fails all pending acknowledgements, because the partition can no longer commit them.

@@ -91,20 +91,15 @@ async fn move_partition(
         broker.host.offload(Pool::Flush, move || dirs.begin_copy(&job_partition, &job_request, mark)).await;
     let (copy, future) = begun?;
 
-    let caught_up = catch_up(broker, partition, request, copy, stop).await;
-    let (log, copy) = match caught_up {
-        Ok(Some(copy)) => (close_for_handover(broker, partition).await, Some(copy)),
-        Ok(None) => (None, None),
-        Err(error) => {
-            drop_copy(broker, future).await;
-            return Err(error);
-        }
+    let closed = match catch_up(broker, partition, request, copy, stop).await {
+        Ok(Some(copy)) => close_for_handover(broker, partition).await.map(|log| log.zip(Some(copy))),
+        not_copied => not_copied.map(|_| None),
     };
-    let (Some(log), Some(copy)) = (log, copy) else {
-        if !*stop.borrow() {
+    let Ok(Some((log, copy))) = closed else {
+        if closed.is_err() || !*stop.borrow() {
             drop_copy(broker, future).await;
         }
-        return Ok(());
+        return closed.map(drop);
     };
 
     let dirs = broker.dirs.clone();
@@ -146,7 +141,10 @@ async fn move_partition(
 }
 
 /// Holds producers back, and closes the log once the batches in it have been acknowledged.
-async fn close_for_handover(Broker { host, .. }: &Broker, partition: &Arc<Partition>) -> Option<Box<Log>> {
+async fn close_for_handover(
+    Broker { host, .. }: &Broker,
+    partition: &Arc<Partition>,
+) -> Result<Option<Box<Log>>, LogError> {
     if partition.is_leader() {
         let start = host.mono();
         partition.handover_deadline.get_or_init(|| start.plus_ms(HANDOVER_MS_MAX));
@@ -159,7 +157,7 @@ async fn close_for_handover(Broker { host, .. }: &Broker, partition: &Arc<Partit
             }
         }
     }
-    partition.close(host).await
+    partition.close_without_chains(host).await
 }
 
 /// Waits a limited time for the metadata to name the directory of a reopened partition. Returns whether it is offline.
@@ -218,9 +216,6 @@ async fn catch_up(
             continue;
         }
         if remaining? <= REMAINING_BYTES_MAX {
-            // A closed log cannot wait for disk space for its chain.
-            let flush = partition.view.begin_flush();
-            broker.host.offload(Pool::Flush, move || flush.write_chains()).await?;
             return Ok(Some(copy));
         }
 
