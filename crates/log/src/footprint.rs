@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 const LINE_BYTES: usize = 64;
-/// The locality with which a line is kept in the second cache. The first one is too small for a hundred partitions.
+/// Prefetches go to the L2 cache, because L1 is too small for a hundred partitions.
 const SECOND_LEVEL: i32 = 1;
 /// How many separate pieces of memory a read needs, and an append in addition.
 const READ_PARTS: usize = 6;
 const APPEND_PARTS: usize = 13;
 
-/// The lines that the next visit of a log will probably need, beyond its view.
+/// The cache lines that held a log's state, apart from its view, when they were last recorded.
 #[derive(Default)]
 pub(crate) struct Footprint {
     of_read: [AtomicUsize; READ_PARTS],

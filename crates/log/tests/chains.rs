@@ -276,6 +276,15 @@ fn whatever_needs_a_chain_written_can_be_repeated_once_there_is_space() {
 }
 
 #[test]
+fn a_sync_that_finds_no_space_is_not_reported_as_a_chain_that_can_wait() {
+    let disk = MemoryDisk::new();
+    let mut log = log_with_chain(&disk, &budget(&disk));
+    disk.inject(Fault::Sync(ErrorKind::StorageFull));
+    let error = log.flush().unwrap_err();
+    assert!(!error.is_full() && error.is_disk_failure() && log.is_poisoned(), "{error}");
+}
+
+#[test]
 fn only_a_discarded_log_gives_up_a_chain_that_finds_no_space() {
     for is_discarded in [false, true] {
         let disk = MemoryDisk::new();

@@ -212,7 +212,7 @@ impl Partition {
     ///
     /// # Errors
     /// The partition stays open if that write fails.
-    pub async fn close_without_chains(self: &Arc<Self>, host: &Host) -> Result<Option<Box<Log>>, LogError> {
+    pub async fn write_chains_and_close(self: &Arc<Self>, host: &Host) -> Result<Option<Box<Log>>, LogError> {
         let Some(log) = self.take_log(host).await else { return Ok(None) };
         let guard = PanicGuard(self, host.panics());
         let (written, log) = host.offload(Pool::Flush, move || (log.write_chains(), log)).await;

@@ -115,11 +115,11 @@ impl Topic {
         if partition.has_stepped_down() { Err(PartitionUnavailable::Offline) } else { Ok(partition) }
     }
 
-    /// Starts to load the state of the partitions that a request names.
-    pub fn prefetch(&self, indexes: impl Iterator<Item = i32> + Clone, visit: Visit) {
+    /// Prefetches the partitions that a request names, and their limits, into the CPU cache.
+    pub fn prefetch(&self, indexes: impl Iterator<Item = i32> + Clone) {
         let replicas = self.partitions.load();
         let partitions = indexes.filter_map(|index| replicas.get(usize::try_from(index).ok()?)?.open());
-        prefetch(partitions, |partition| &partition.view, visit);
+        prefetch(partitions, |partition| &partition.view, Visit::Limits);
     }
 
     /// Returns this node's replica of a partition, whether it is the leader or a follower.

@@ -12,7 +12,6 @@ use klamm_cluster::acl::Operation;
 use klamm_coordinator::transaction::Producer;
 use klamm_host::Pool;
 use klamm_log::AppendOrigin;
-use klamm_log::prefetch::Visit;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{PartitionIndex, TopicId};
 use klamm_protocol::messages::produce::{
@@ -202,7 +201,7 @@ impl Collector<'_> {
         for (topic_position, mut requested) in (0..).zip(topics) {
             let partitions = std::mem::take(&mut requested.partition_data);
             let target = self.writable_topic(&index, &requested).map(|topic| {
-                topic.prefetch(partitions.iter().map(|data| data.index), Visit::Limits);
+                topic.prefetch(partitions.iter().map(|data| data.index));
                 Target { topic, rules: topic.produce_rules(self.now, self.meta.version) }
             });
 

@@ -157,7 +157,7 @@ async fn close_for_handover(
             }
         }
     }
-    partition.close_without_chains(host).await
+    partition.write_chains_and_close(host).await
 }
 
 /// Waits a limited time for the metadata to name the directory of a reopened partition. Returns whether it is offline.
